@@ -36,7 +36,7 @@ pub fn run() {
             "opening: {label}: {:.1} s, including {:.1} s in the engine (records verified: {})",
             total_time.as_secs_f64(),
             engine_time.as_secs_f64(),
-            store.open_report().verified
+            store.open_report().fully_verified
         );
         stop_cleanly(store);
     }

@@ -4,7 +4,8 @@
 //! - A **seed** determines a **plan**, which lists the faults and client requests of one run.
 //! - **Shrinking** removes faults and requests from a failing plan for as long as it still fails.
 //! - A **hazard**, such as H31, is a known failure mode (`docs/internals/hazards.md`). A **rule** is the
-//!   safeguard that prevents it, and a **scenario** is a scripted run that tests this rule.
+//!   safeguard that prevents one hazard, and has the same number. A **scenario** is a scripted run that tests
+//!   one rule.
 
 mod experiments;
 mod report;
@@ -127,8 +128,8 @@ impl SimulateArgs {
 
 /// Runs the selected simulation and prints the result.
 pub fn run(arguments: &SimulateArgs) -> Result<(), CliError> {
-    if let Some(scene) = arguments.story {
-        return print_story(scene, arguments.seed.unwrap_or(DEFAULT_SEED));
+    if let Some(story_kind) = arguments.story {
+        return print_story(story_kind, arguments.seed.unwrap_or(DEFAULT_SEED));
     }
     if arguments.experiments.has_node_counts() {
         let (seed, gc_enabled) = (arguments.seed.unwrap_or(DEFAULT_SEED), !arguments.keep_deletes);
@@ -141,12 +142,12 @@ pub fn run(arguments: &SimulateArgs) -> Result<(), CliError> {
     }
 }
 
-fn run_scenarios(arguments: &SimulateArgs, name: &str) -> Result<(), CliError> {
-    let selected = if name == "all" {
+fn run_scenarios(arguments: &SimulateArgs, hazard: &str) -> Result<(), CliError> {
+    let selected = if hazard == "all" {
         scenarios::all()
     } else {
-        let rule = name.parse::<Rule>().ok();
-        let scenario = rule.and_then(scenarios::for_rule).ok_or_else(|| unknown_scenario_error(name))?;
+        let rule = hazard.parse::<Rule>().ok();
+        let scenario = rule.and_then(scenarios::for_rule).ok_or_else(|| unknown_scenario_error(hazard))?;
         vec![scenario]
     };
     let seed = arguments.seed.unwrap_or(0);
@@ -160,11 +161,11 @@ fn run_scenarios(arguments: &SimulateArgs, name: &str) -> Result<(), CliError> {
     if failed_rules.is_empty() {
         return Ok(());
     }
-    let expectation_note =
+    let heading_suffix =
         if arguments.rules_off.is_empty() { "" } else { ", as expected, because a rule is disabled" };
     Err(CliError::Failed(format_failed_scenarios(
         &failed_rules,
-        expectation_note,
+        heading_suffix,
         seed,
         &arguments.replay_flags(),
     )))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hyper::Method;
 use model::Key;
 
-use crate::send::{BufferedResponse, Call};
+use crate::send::{BufferedResponse, PreparedRequest};
 use crate::{BatchOptions, Client, DeleteOptions, Deleted, Error, Problem, PutOptions, Read, Value, Written};
 
 /// One operation of a batch.
@@ -106,8 +106,8 @@ impl Client {
     }
 }
 
-fn batch_call(content_type: &str, options: BatchOptions) -> Result<Call, Error> {
-    options.apply(Call::new(Method::POST, "/v1/batch").header("content-type", content_type)?)
+fn batch_call(content_type: &str, options: BatchOptions) -> Result<PreparedRequest, Error> {
+    options.apply_to(PreparedRequest::new(Method::POST, "/v1/batch").header("content-type", content_type)?)
 }
 
 /// Converts an operation to its JSON representation. Fails if the operation sets its own `w` or `timeout`.
@@ -119,6 +119,7 @@ fn encode_operation(operation: &Operation) -> Result<OperationRepr, Error> {
                 content_type: options.content_type.clone(),
                 ttl: options.ttl.map(|ttl| format!("{}ms", ttl.as_millis())),
                 context: options.context.clone(),
+                // `add` stores the value as an additional sibling, and replaces no value.
                 add: options.add.then_some(true),
                 if_match: options.if_match.as_ref().map(TagsRepr::from),
                 if_none_match: options.if_none_match.as_ref().map(TagsRepr::from),
@@ -156,8 +157,9 @@ fn decode_outcome(
     let ResultView { status, content, content_type, etag, siblings, context, expires, problem, .. } = result;
     let siblings = siblings.unwrap_or_default();
     if let Some(problem) = problem {
-        let is_not_found = matches!(operation, Operation::Get { .. }) && problem.slug() == "key-not-found";
-        return Ok(if is_not_found {
+        let is_get_of_missing_key =
+            matches!(operation, Operation::Get { .. }) && problem.slug() == "key-not-found";
+        return Ok(if is_get_of_missing_key {
             Ok(Outcome::Get(Read { value: None, siblings, context }))
         } else {
             Err(Problem { context, ..problem })

@@ -8,7 +8,7 @@ use hyper::Method;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::send::Call;
+use crate::send::PreparedRequest;
 use crate::{Client, Error};
 
 // These aliases fix the time type to an RFC 3339 string, so that struct literals need no type annotation.
@@ -31,8 +31,8 @@ pub type AgreementView = api::AgreementView<String>;
 pub type PairView = api::PairView<String>;
 /// The result of evicting a member.
 pub type Evicted = api::Evicted<String>;
-/// The progress of tombstone garbage collection, which the API calls "forgetting", and the member that it is
-/// waiting for.
+/// The progress of tombstone garbage collection, which the API calls "forgetting". Includes the member that
+/// the collection is waiting for.
 pub type Forgetting = api::Forgetting<String>;
 /// The member that tombstone garbage collection is waiting for.
 pub type WaitsFor = api::WaitsFor<String>;
@@ -49,13 +49,13 @@ pub struct Readiness {
 impl Client {
     /// Returns the state of the cluster, as seen by the responding node.
     pub async fn cluster(&self) -> Result<ClusterView, Error> {
-        self.send(Call::new(Method::GET, "/v1/cluster")).await?.json()
+        self.send(PreparedRequest::new(Method::GET, "/v1/cluster")).await?.json()
     }
 
     /// Returns when each pair of members was last verified to be in sync, as far as the responding node
     /// knows.
     pub async fn agreement(&self) -> Result<AgreementView, Error> {
-        self.send(Call::new(Method::GET, "/v1/cluster/agreement")).await?.json()
+        self.send(PreparedRequest::new(Method::GET, "/v1/cluster/agreement")).await?.json()
     }
 
     /// Checks whether a node is ready to serve reads and writes. If it is not ready, this still returns `Ok`,
@@ -64,7 +64,7 @@ impl Client {
     /// With several endpoints, `ready` is `true` if any endpoint is ready. If none is, `reason` comes from
     /// the last endpoint that responded.
     pub async fn ready(&self) -> Result<Readiness, Error> {
-        match self.send_without_retry(&Call::new(Method::GET, "/readyz")).await {
+        match self.send_without_retry(&PreparedRequest::new(Method::GET, "/readyz")).await {
             Ok(response) => {
                 let Ready::<IgnoredAny> { ready, .. } = response.json()?;
                 Ok(Readiness { ready, reason: None })
@@ -79,7 +79,7 @@ impl Client {
     /// Checks whether a node's process is running and responding, regardless of whether the node is ready.
     pub async fn healthy(&self) -> Result<bool, Error> {
         let Health { healthy } =
-            self.send_without_retry(&Call::new(Method::GET, "/healthz")).await?.json()?;
+            self.send_without_retry(&PreparedRequest::new(Method::GET, "/healthz")).await?.json()?;
         Ok(healthy)
     }
 }
@@ -90,7 +90,7 @@ impl Client {
     /// Returns the node's progress in leaving the cluster, including the number of keys that may exist only
     /// on that node. This call does not make the node leave. With several endpoints, any of them may respond.
     pub async fn leaving(&self) -> Result<Leave, Error> {
-        self.send(Call::new(Method::GET, "/v1/cluster/leave")).await?.json()
+        self.send(PreparedRequest::new(Method::GET, "/v1/cluster/leave")).await?.json()
     }
 
     /// Makes the node hand over its data and leave the cluster. With `force`, it leaves immediately without a
@@ -121,7 +121,7 @@ impl Client {
 impl Client {
     /// Returns the running and recent repair sessions of the responding node.
     pub async fn repairs(&self) -> Result<Repairs, Error> {
-        self.send(Call::new(Method::GET, "/v1/repairs")).await?.json()
+        self.send(PreparedRequest::new(Method::GET, "/v1/repairs")).await?.json()
     }
 
     /// Starts a repair session between the responding node and the member with the given name or ID. Returns
@@ -135,7 +135,7 @@ impl Client {
 
     /// Returns whether the responding node allows drills (simulated partitions), and whether one is running.
     pub async fn drills(&self) -> Result<Drills, Error> {
-        self.send(Call::new(Method::GET, "/v1/drills")).await?.json()
+        self.send(PreparedRequest::new(Method::GET, "/v1/drills")).await?.json()
     }
 
     /// Simulates a partition by isolating the responding node from its peers. `duration` must be from 1 s to
@@ -154,7 +154,8 @@ impl Client {
         target: &str,
         body: &serde_json::Value,
     ) -> Result<T, Error> {
-        let mut call = Call::new(Method::POST, target).header("content-type", "application/json")?;
+        let mut call =
+            PreparedRequest::new(Method::POST, target).header("content-type", "application/json")?;
         call.body = body.to_string().into();
         self.send(call).await?.json()
     }
@@ -167,6 +168,6 @@ impl Client {
     /// members. `path` is a prefix of 0 to 16 hex digits that selects a range of tokens (key hashes).
     pub async fn tree(&self, path: &str) -> Result<TreeRange, Error> {
         let target = if path.is_empty() { "/v1/tree".to_owned() } else { format!("/v1/tree/{path}") };
-        self.send(Call::new(Method::GET, target)).await?.json()
+        self.send(PreparedRequest::new(Method::GET, target)).await?.json()
     }
 }

@@ -116,9 +116,9 @@ pub(crate) fn with_parameter(target: &str, parameter: &str) -> String {
 
 // TLS configuration.
 
-/// Returns a TLS configuration that trusts the CA certificates in `ca_pem`. If `ca_pem` is `None`, it trusts
-/// the system's CA certificates. Loading those takes a few milliseconds, so they are loaded only if
-/// `uses_https` is set.
+/// Returns a TLS configuration that trusts the CA certificates in `ca_pem`, or the system's CA certificates
+/// if `ca_pem` is `None`. The system's certificates take a few milliseconds to load, so they are loaded only
+/// if `uses_https` is set.
 pub(crate) fn tls_config(ca_pem: Option<&[u8]>, uses_https: bool) -> Result<ClientConfig, Error> {
     let to_error = |error: &dyn Display| Error::BadRequest { reason: format!("cannot use HTTPS: {error}") };
     let provider = Arc::new(crypto_provider());

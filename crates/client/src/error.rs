@@ -56,17 +56,16 @@ pub enum Error {
     },
 }
 
-/// The `reason` of [`Error::Unreachable`] starts with this text if the endpoint has responded before, and the
-/// failed request may have reached it.
+/// The prefix of the `reason` in [`Error::Unreachable`] if the endpoint has responded before and may have
+/// received the failed request.
 pub(crate) const INTERRUPTED_PREFIX: &str = "the transfer was interrupted";
-/// The `reason` starts with this text if the endpoint has responded before, but the failed request was never
-/// sent.
+/// The prefix of the `reason` if the endpoint has responded before, but the failed request was never sent.
 pub(crate) const STOPPED_RESPONDING_PREFIX: &str = "it responded earlier";
 
 impl Error {
-    /// Returns whether the connection failed although the endpoint had already responded, either partly to
-    /// this request or to an earlier request. If so, the endpoint's address, port and protocol are known to
-    /// be correct.
+    /// Returns whether the connection failed after the endpoint had already responded. The endpoint either
+    /// sent part of this response or answered an earlier request, so its address, port and protocol are
+    /// correct.
     pub fn is_interruption(&self) -> bool {
         matches!(self, Self::Unreachable { reason, .. } if reason.starts_with(INTERRUPTED_PREFIX) || reason.starts_with(STOPPED_RESPONDING_PREFIX))
     }

@@ -101,7 +101,7 @@ impl Http {
         Self::with_transport(tcp_connector(connect_timeout), tls, connect_timeout)
     }
 
-    /// Creates a client for an external server, as opposed to a node of the cluster. For HTTPS, the client
+    /// Creates a client for a server outside the cluster, such as a trace collector. For HTTPS, the client
     /// trusts the system's CA certificates and honours `HTTPS_PROXY` and `NO_PROXY`.
     ///
     /// # Errors
@@ -170,6 +170,7 @@ impl Http {
         body_timeout: BodyTimeout,
     ) -> Result<Response, HttpError> {
         let response = timeout(response_timeout, self.0.request(request.map(Full::new)));
+        // `Late` is the public name of the timeout error.
         let (head, body) = response.await.map_err(|_| HttpError::Late)??.into_parts();
         Ok(Response { status: head.status, headers: head.headers, body, body_timeout })
     }

@@ -13,7 +13,7 @@ use model::{HowMany, Key, Tags};
 use serde::Deserialize;
 
 use crate::endpoint::{key_target, with_parameter};
-use crate::send::{BufferedResponse, Call};
+use crate::send::{BufferedResponse, PreparedRequest};
 use crate::{Client, Error};
 
 const CONTEXT_HEADER: &str = "mangrove-context";
@@ -108,8 +108,8 @@ impl Client {
     /// write on disk.
     ///
     /// # Errors
-    /// The write may have been stored despite an [`Error::Unreachable`] with `sent` set, an
-    /// [`Error::Decode`], or a [`crate::Problem`] whose `stored_nothing` returns `false`.
+    /// After some errors, the write may still have been stored. These are an [`Error::Unreachable`] with
+    /// `sent` set, an [`Error::Decode`], and a [`crate::Problem`] whose `stored_nothing` returns `false`.
     pub async fn put(&self, key: &Key, value: impl Into<Bytes>) -> Result<Written, Error> {
         self.put_with(key, value, &PutOptions::default()).await
     }
@@ -125,12 +125,12 @@ impl Client {
         value: impl Into<Bytes>,
         options: &PutOptions,
     ) -> Result<Written, Error> {
-        let mut call = options.apply(Call::new(Method::PUT, key_target(key)))?;
-        call.body = value.into();
-        let response = self.send(call).await?;
+        let mut request = options.apply_to(PreparedRequest::new(Method::PUT, key_target(key)))?;
+        request.body = value.into();
+        let response = self.send(request).await?;
         Ok(Written {
             created: response.status == StatusCode::CREATED,
-            siblings: response.siblings()?,
+            siblings: response.sibling_count()?,
             etag: response.etag()?,
             context: response.context(),
             expires: response.expires(),
@@ -144,7 +144,7 @@ impl Client {
 
     /// Like [`Client::get`], but with [`ReadOptions`].
     pub async fn get_with(&self, key: &Key, options: &ReadOptions) -> Result<Read, Error> {
-        match self.send(options.apply(Call::new(Method::GET, key_target(key)))?).await {
+        match self.send(options.apply_to(PreparedRequest::new(Method::GET, key_target(key)))?).await {
             Ok(response) => parse_read(&response),
             Err(error) => Ok(Read { value: None, siblings: 0, context: context_if_not_found(error)? }),
         }
@@ -163,16 +163,18 @@ impl Client {
         wait_timeout: Duration,
     ) -> Result<Option<Read>, Error> {
         let target = with_parameter(&key_target(key), &format!("wait={}ms", wait_timeout.as_millis()));
-        let mut call = Call { long_poll_timeout: wait_timeout, ..Call::new(Method::GET, target) };
+        let mut request =
+            PreparedRequest { long_poll_timeout: wait_timeout, ..PreparedRequest::new(Method::GET, target) };
         if let Some(etag) = etag {
-            call = call.header("if-none-match", &format!("\"{etag}\""))?;
+            request = request.header("if-none-match", &format!("\"{etag}\""))?;
         }
-        match self.send(call).await {
+        match self.send(request).await {
             Ok(response) if response.status == StatusCode::NOT_MODIFIED => Ok(None),
             Ok(response) => parse_read(&response).map(Some),
             Err(error) => {
                 let context = context_if_not_found(error)?;
-                // The key has no value. That is a change only if the caller passed the tag of a value.
+                // The key has no value. That is a change only if the caller passed an `etag`, which means
+                // that the key had a value before.
                 Ok(etag.map(|_| Read { value: None, siblings: 0, context }))
             }
         }
@@ -185,8 +187,8 @@ impl Client {
 
     /// Like `get_siblings`, but with [`ReadOptions`].
     pub async fn get_siblings_with(&self, key: &Key, options: &ReadOptions) -> Result<Siblings, Error> {
-        let call = Call::new(Method::GET, with_parameter(&key_target(key), "siblings=true"));
-        match self.send(options.apply(call)?).await {
+        let request = PreparedRequest::new(Method::GET, with_parameter(&key_target(key), "siblings=true"));
+        match self.send(options.apply_to(request)?).await {
             Ok(response) => {
                 let SiblingsView { siblings, .. } = response.json()?;
                 Ok(Siblings { siblings, context: response.context() })
@@ -200,7 +202,7 @@ impl Client {
     /// # Errors
     /// Errors from the node have no problem type or detail, because a HEAD response has no body.
     pub async fn head(&self, key: &Key) -> Result<Headed, Error> {
-        match self.send(Call::new(Method::HEAD, key_target(key))).await {
+        match self.send(PreparedRequest::new(Method::HEAD, key_target(key))).await {
             Ok(response) => {
                 let size = response.header_str(CONTENT_LENGTH.as_str()).and_then(|size| size.parse().ok());
                 let head = Head {
@@ -210,7 +212,11 @@ impl Client {
                     etag: response.etag()?,
                     expires: response.expires(),
                 };
-                Ok(Headed { head: Some(head), siblings: response.siblings()?, context: response.context() })
+                Ok(Headed {
+                    head: Some(head),
+                    siblings: response.sibling_count()?,
+                    context: response.context(),
+                })
             }
             Err(error) => Ok(Headed { head: None, siblings: 0, context: context_if_not_found(error)? }),
         }
@@ -233,8 +239,9 @@ impl Client {
     /// # Errors
     /// See [`Client::put_with`].
     pub async fn delete_with(&self, key: &Key, options: &DeleteOptions) -> Result<Deleted, Error> {
-        let response = self.send(options.apply(Call::new(Method::DELETE, key_target(key)))?).await?;
-        Ok(Deleted { siblings: response.siblings()?, context: response.context() })
+        let response =
+            self.send(options.apply_to(PreparedRequest::new(Method::DELETE, key_target(key)))?).await?;
+        Ok(Deleted { siblings: response.sibling_count()?, context: response.context() })
     }
 }
 
@@ -246,7 +253,7 @@ fn parse_read(response: &BufferedResponse) -> Result<Read, Error> {
         expires: response.expires(),
         bytes: response.body.clone(),
     };
-    Ok(Read { value: Some(value), siblings: response.siblings()?, context: response.context() })
+    Ok(Read { value: Some(value), siblings: response.sibling_count()?, context: response.context() })
 }
 
 /// Treats a node's 404 as a successful read of a missing key, and returns the context token of its tombstone,
@@ -284,7 +291,7 @@ impl BufferedResponse {
         self.header_str(EXPIRES_HEADER).map(str::to_owned)
     }
 
-    fn siblings(&self) -> Result<usize, Error> {
+    fn sibling_count(&self) -> Result<usize, Error> {
         let count = self.header_str(SIBLINGS_HEADER).and_then(|count| count.parse().ok());
         count.ok_or_else(|| self.decode_error("the Mangrove-Siblings header is missing"))
     }
@@ -363,19 +370,19 @@ pub struct ReadOptions {
 }
 
 impl PutOptions {
-    pub(crate) fn apply(&self, mut call: Call) -> Result<Call, Error> {
+    pub(crate) fn apply_to(&self, mut request: PreparedRequest) -> Result<PreparedRequest, Error> {
         if let Some(ttl) = self.ttl {
-            call = add_parameter(call, &format!("ttl={}ms", ttl.as_millis()));
+            request = add_parameter(request, &format!("ttl={}ms", ttl.as_millis()));
         }
         if self.add {
-            call = add_parameter(call, "add=true");
+            request = add_parameter(request, "add=true");
         }
         if let Some(content_type) = &self.content_type {
-            call = call.header("content-type", content_type)?;
+            request = request.header("content-type", content_type)?;
         }
         let (if_match, if_none_match) = (self.if_match.as_ref(), self.if_none_match.as_ref());
         apply_common_options(
-            call,
+            request,
             "w",
             self.w,
             self.timeout,
@@ -387,10 +394,10 @@ impl PutOptions {
 }
 
 impl DeleteOptions {
-    pub(crate) fn apply(&self, call: Call) -> Result<Call, Error> {
+    pub(crate) fn apply_to(&self, request: PreparedRequest) -> Result<PreparedRequest, Error> {
         let (if_match, if_none_match) = (self.if_match.as_ref(), self.if_none_match.as_ref());
         apply_common_options(
-            call,
+            request,
             "w",
             self.w,
             self.timeout,
@@ -402,46 +409,46 @@ impl DeleteOptions {
 }
 
 impl BatchOptions {
-    pub(crate) fn apply(&self, call: Call) -> Result<Call, Error> {
-        apply_common_options(call, "w", self.w, self.timeout, None, None, None)
+    pub(crate) fn apply_to(&self, request: PreparedRequest) -> Result<PreparedRequest, Error> {
+        apply_common_options(request, "w", self.w, self.timeout, None, None, None)
     }
 }
 
 impl ReadOptions {
-    pub(crate) fn apply(&self, call: Call) -> Result<Call, Error> {
-        apply_common_options(call, "r", self.r, self.timeout, self.context.as_deref(), None, None)
+    pub(crate) fn apply_to(&self, request: PreparedRequest) -> Result<PreparedRequest, Error> {
+        apply_common_options(request, "r", self.r, self.timeout, self.context.as_deref(), None, None)
     }
 }
 
 /// Adds the parameters and headers that reads and writes share. `replica_count` is the consistency level, and
 /// `replica_count_param` is the name of its query parameter: `r` or `w`.
 fn apply_common_options(
-    mut call: Call,
+    mut request: PreparedRequest,
     replica_count_param: &str,
     replica_count: HowMany,
     timeout: Option<Duration>,
     context: Option<&str>,
     if_match: Option<&Tags>,
     if_none_match: Option<&Tags>,
-) -> Result<Call, Error> {
+) -> Result<PreparedRequest, Error> {
     if replica_count != HowMany::default() {
-        call = add_parameter(call, &format!("{replica_count_param}={replica_count}"));
+        request = add_parameter(request, &format!("{replica_count_param}={replica_count}"));
     }
     if let Some(timeout) = timeout {
-        call = add_parameter(call, &format!("timeout={}ms", timeout.as_millis()));
+        request = add_parameter(request, &format!("timeout={}ms", timeout.as_millis()));
     }
     if let Some(context) = context {
-        call = call.header(CONTEXT_HEADER, context)?;
+        request = request.header(CONTEXT_HEADER, context)?;
     }
     for (header_name, tags) in [("if-match", if_match), ("if-none-match", if_none_match)] {
         if let Some(tags) = tags {
-            call = call.header(header_name, &tags.to_string())?;
+            request = request.header(header_name, &tags.to_string())?;
         }
     }
-    Ok(call)
+    Ok(request)
 }
 
-fn add_parameter(mut call: Call, parameter: &str) -> Call {
-    call.target = with_parameter(&call.target, parameter);
-    call
+fn add_parameter(mut request: PreparedRequest, parameter: &str) -> PreparedRequest {
+    request.target = with_parameter(&request.target, parameter);
+    request
 }

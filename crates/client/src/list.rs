@@ -9,11 +9,11 @@ use model::Key;
 use serde::Deserialize;
 
 use crate::endpoint::url_encode;
-use crate::send::Call;
+use crate::send::PreparedRequest;
 use crate::{Client, Error};
 
 /// The page size that [`Client::keys`] requests.
-const KEYS_PER_PAGE: usize = 1_000;
+const KEY_STREAM_PAGE_SIZE: usize = 1_000;
 
 /// One page of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -33,7 +33,7 @@ impl Client {
         if let Some(start) = start {
             target = format!("{target}&start={}", url_encode(start));
         }
-        self.send(Call::new(Method::GET, target)).await?.json()
+        self.send(PreparedRequest::new(Method::GET, target)).await?.json()
     }
 
     /// Returns a stream of all keys that have the given prefix, fetched page by page. The listing is not a
@@ -41,12 +41,14 @@ impl Client {
     pub fn keys(&self, prefix: &[u8]) -> impl Stream<Item = Result<Listed, Error>> + Send + use<> {
         let client = self.clone();
         let prefix = prefix.to_vec();
-        // The state is the start of the next page, or `None` after the last page.
+        // The state is `Some(None)` before the first page, `Some(Some(start))` before each later page, and
+        // `None` after the last page.
         let pages = stream::try_unfold(Some(None::<Key>), move |cursor| {
             let (client, prefix) = (client.clone(), prefix.clone());
             async move {
                 let Some(start) = cursor else { return Ok::<_, Error>(None) };
-                let page = client.list(&prefix, start.as_ref().map(Key::as_bytes), KEYS_PER_PAGE).await?;
+                let page =
+                    client.list(&prefix, start.as_ref().map(Key::as_bytes), KEY_STREAM_PAGE_SIZE).await?;
                 // The stream ends if the cursor does not advance, so that a faulty server cannot cause an
                 // infinite loop.
                 let next = page.next.filter(|next| start.as_ref().is_none_or(|start| next > start));
@@ -139,15 +141,16 @@ impl Client {
         }
         target += match listing.show {
             Show::Keys => "&keys=true",
-            // Metadata without values is the server's default.
+            // `Heads` means metadata without values, which is the server's default.
             Show::Heads => "",
             Show::Values => "&values=true",
         };
-        let response = self.send(Call::new(Method::GET, target)).await?;
+        let response = self.send(PreparedRequest::new(Method::GET, target)).await?;
         let (mut rows, next) = match listing.show {
             Show::Keys => page_into_rows(response.json()?, |KeyRepr { key }| Row::Key(key)),
             Show::Heads | Show::Values => page_into_rows(response.json()?, Row::Item),
         };
+        // The response lists keys and folders separately, so sort them into one sequence.
         rows.sort_by(|a, b| compare_rows(a, b, listing.reverse));
         Ok((rows, next))
     }
@@ -155,7 +158,7 @@ impl Client {
     /// Returns the number of keys in a range.
     pub async fn count(&self, range: &KeyRange) -> Result<u64, Error> {
         let target = format!("/v1/kv?count=true&{}", range_query(range));
-        let CountView { count } = self.send(Call::new(Method::GET, target)).await?.json()?;
+        let CountView { count } = self.send(PreparedRequest::new(Method::GET, target)).await?.json()?;
         Ok(count)
     }
 
@@ -174,7 +177,7 @@ impl Client {
             }
             target += "&all=true";
         }
-        self.send(Call::new(Method::DELETE, target)).await?.json()
+        self.send(PreparedRequest::new(Method::DELETE, target)).await?.json()
     }
 
     /// Deletes all keys that have the given non-empty prefix, and returns how many were deleted.

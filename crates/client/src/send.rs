@@ -26,7 +26,7 @@ use crate::{Error, Problem};
 const DEFAULT_HEDGE_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum size of an error response's body, in bytes.
-const PROBLEM_BYTES_MAX: usize = 64 * 1024;
+const ERROR_BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// The bounds of the exponential backoff between read retries. Each delay is randomly 50% to 100% of the
 /// backoff, so that clients do not all retry at the same time.
@@ -89,7 +89,7 @@ pub struct Client {
     authorization: Option<HeaderValue>,
     pub(crate) endpoints: Arc<[Endpoint]>,
     /// Whether each endpoint has ever returned a successful response.
-    has_succeeded: Arc<[AtomicBool]>,
+    has_succeeded_by_endpoint: Arc<[AtomicBool]>,
     preferred: Arc<Mutex<PreferredEndpoint>>,
     hedge_delay: Duration,
     request_timeout: Duration,
@@ -98,7 +98,7 @@ pub struct Client {
     pub(crate) response_bytes_max: usize,
 }
 
-/// The endpoint that responded most recently. The next request tries it first.
+/// The endpoint that responded most recently. The next request goes to this endpoint first.
 #[derive(Debug, Clone, Copy, Default)]
 struct PreferredEndpoint {
     index: usize,
@@ -107,7 +107,7 @@ struct PreferredEndpoint {
 }
 
 /// A request that is not yet bound to an endpoint.
-pub(crate) struct Call {
+pub(crate) struct PreparedRequest {
     pub method: Method,
     /// The path and query.
     pub target: String,
@@ -118,9 +118,9 @@ pub(crate) struct Call {
     pub long_poll_timeout: Duration,
 }
 
-impl Call {
+impl PreparedRequest {
     pub fn new(method: Method, target: impl Into<String>) -> Self {
-        Call {
+        PreparedRequest {
             method,
             target: target.into(),
             headers: HeaderMap::new(),
@@ -238,12 +238,13 @@ impl Client {
         Ok(Client {
             http: Http::new(tls, options.connect_time_max),
             authorization: options.token.as_deref().map(bearer_header).transpose()?,
-            has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
+            has_succeeded_by_endpoint: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
             endpoints,
             preferred: Arc::default(),
             hedge_delay: DEFAULT_HEDGE_DELAY,
             request_timeout: options.request_time_max,
-            // A custom request timeout is a fixed deadline. Only the default one is an idle timeout.
+            // A custom request timeout bounds the whole request. The default timeout is an idle timeout, so a
+            // slow transfer can continue while it makes progress.
             allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,
@@ -252,7 +253,7 @@ impl Client {
 
     /// Sends a request, and fails over to the other endpoints if that is safe. If a read fails on all
     /// endpoints with a transient error, it is retried with backoff.
-    pub(crate) async fn send(&self, call: Call) -> Result<BufferedResponse, Error> {
+    pub(crate) async fn send(&self, call: PreparedRequest) -> Result<BufferedResponse, Error> {
         let started_at = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
@@ -270,7 +271,7 @@ impl Client {
     }
 
     /// Like `send`, but tries each endpoint at most once.
-    pub(crate) async fn send_without_retry(&self, call: &Call) -> Result<BufferedResponse, Error> {
+    pub(crate) async fn send_without_retry(&self, call: &PreparedRequest) -> Result<BufferedResponse, Error> {
         if call.is_read() {
             return self
                 .hedge_and_read(
@@ -297,7 +298,7 @@ impl Client {
         Err(best_error)
     }
 
-    async fn send_to(&self, endpoint: &Endpoint, call: &Call) -> Result<BufferedResponse, Error> {
+    async fn send_to(&self, endpoint: &Endpoint, call: &PreparedRequest) -> Result<BufferedResponse, Error> {
         self.buffer_response(endpoint, self.send_unbuffered(endpoint, call, None).await?).await
     }
 
@@ -326,7 +327,7 @@ impl Client {
     pub(crate) async fn send_unbuffered(
         &self,
         endpoint: &Endpoint,
-        call: &Call,
+        call: &PreparedRequest,
         timeout_override: Option<Duration>,
     ) -> Result<Response, Error> {
         let mut request = Request::new(call.body.clone());
@@ -344,10 +345,11 @@ impl Client {
         } else {
             self.http.send(request, request_timeout).await
         };
+        // A failure is reported differently if this endpoint has worked before. See `interrupted_error`.
         let endpoint_and_flag = self
             .endpoints
             .iter()
-            .zip(&*self.has_succeeded)
+            .zip(&*self.has_succeeded_by_endpoint)
             .find(|(candidate, _)| std::ptr::eq(*candidate, endpoint));
         let has_succeeded = endpoint_and_flag.map(|(_, has_succeeded)| has_succeeded);
         let response = result.map_err(|error| match has_succeeded {
@@ -364,7 +366,7 @@ impl Client {
             return Ok(response);
         }
         let headers = response.headers.clone();
-        let body = read_body(endpoint, response, PROBLEM_BYTES_MAX).await?;
+        let body = read_body(endpoint, response, ERROR_BODY_BYTES_MAX).await?;
         Err(error_from_response(endpoint, call, status, &headers, &body))
     }
 }
@@ -418,7 +420,7 @@ fn interrupted_error(endpoint: &str, error: &HttpError) -> Error {
 /// Converts an error response to `Error::Problem`, or to `Error::Decode` if it has no problem document.
 fn error_from_response(
     endpoint: &Endpoint,
-    call: &Call,
+    call: &PreparedRequest,
     status: StatusCode,
     headers: &HeaderMap,
     body: &[u8],
@@ -505,7 +507,7 @@ impl Client {
     /// Sends a hedged read, and returns the response body as a stream.
     pub(crate) async fn send_streaming(
         &self,
-        call: Call,
+        call: PreparedRequest,
     ) -> Result<impl Stream<Item = Result<Bytes, Error>> + Send + use<>, Error> {
         let (endpoint, response) =
             self.open_stream(&call, STREAM_IDLE_TIMEOUT, STREAM_REQUEST_TIMEOUT).await?;
@@ -517,7 +519,7 @@ impl Client {
     /// the client's request timeout.
     pub(crate) async fn open_stream(
         &self,
-        call: &Call,
+        call: &PreparedRequest,
         idle_timeout: Duration,
         request_timeout: Duration,
     ) -> Result<(String, Response), Error> {
@@ -650,7 +652,7 @@ impl Client {
         {
             return;
         }
-        let call = Call::new(Method::GET, "/healthz");
+        let call = PreparedRequest::new(Method::GET, "/healthz");
         // If no endpoint responds to the probe, the write is sent anyway, with the normal request timeout.
         let _ = self
             .hedge(Duration::ZERO, |endpoint| {

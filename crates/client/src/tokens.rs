@@ -6,7 +6,7 @@ use api::TokensView;
 use hyper::Method;
 
 use crate::endpoint::url_encode;
-use crate::send::Call;
+use crate::send::PreparedRequest;
 use crate::{Client, Error};
 
 /// The permissions and lifetime of a new access token. Every token may read the cluster status and metrics.
@@ -31,7 +31,7 @@ pub type NewAccessToken = api::NewAccessToken<String>;
 impl Client {
     /// Returns all valid access tokens, ordered by name.
     pub async fn tokens(&self) -> Result<Vec<AccessToken>, Error> {
-        let view: TokensView = self.send(Call::new(Method::GET, "/v1/tokens")).await?.json()?;
+        let view: TokensView = self.send(PreparedRequest::new(Method::GET, "/v1/tokens")).await?.json()?;
         Ok(view.tokens)
     }
 
@@ -58,7 +58,7 @@ impl Client {
     /// # Errors
     /// Returns a [`crate::Problem`] of type `no-such-token` if no token has this name.
     pub async fn revoke_token(&self, name: &str) -> Result<(), Error> {
-        self.send(Call::new(Method::DELETE, format!("/v1/tokens/{}", url_encode(name.as_bytes()))))
+        self.send(PreparedRequest::new(Method::DELETE, format!("/v1/tokens/{}", url_encode(name.as_bytes()))))
             .await
             .map(drop)
     }

@@ -6,7 +6,7 @@ use futures_util::Stream;
 use hyper::Method;
 
 use crate::endpoint::{url_encode, with_parameter};
-use crate::send::Call;
+use crate::send::PreparedRequest;
 use crate::{Client, Error};
 
 const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
@@ -29,7 +29,11 @@ impl Client {
         &self,
         prefix: &[u8],
     ) -> Result<impl Stream<Item = Result<Bytes, Error>> + Send + use<>, Error> {
-        self.send_streaming(Call::new(Method::GET, format!("/v1/export?prefix={}", url_encode(prefix)))).await
+        self.send_streaming(PreparedRequest::new(
+            Method::GET,
+            format!("/v1/export?prefix={}", url_encode(prefix)),
+        ))
+        .await
     }
 
     /// Imports a complete export of at most 72 MiB, in the format that [`model::ExportWriter`] writes. An
@@ -58,8 +62,9 @@ impl Client {
     }
 
     async fn send_import(&self, target: String, export: Bytes) -> Result<Imported, Error> {
-        let mut call = Call::new(Method::POST, target).header("content-type", EXPORT_MEDIA_TYPE)?;
-        call.body = export;
-        self.send(call).await?.json()
+        let mut request =
+            PreparedRequest::new(Method::POST, target).header("content-type", EXPORT_MEDIA_TYPE)?;
+        request.body = export;
+        self.send(request).await?.json()
     }
 }

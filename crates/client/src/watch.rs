@@ -15,13 +15,12 @@ use tokio::time::sleep;
 use crate::Listed;
 use crate::endpoint::url_encode;
 use crate::http::Response;
-use crate::send::{Call, can_fail_over, next_chunk};
+use crate::send::{PreparedRequest, can_fail_over, next_chunk};
 use crate::{Client, Error};
 
 /// The connection is considered dead if no data arrives for this long. A node sends a heartbeat every 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
-/// A watch is a single long request, so the normal request timeout is too short. The watcher reconnects if
-/// this timeout expires.
+/// The timeout for the whole watch, which is a single long request. The watcher reconnects when it expires.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The bounds of the exponential backoff between reconnection attempts.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -84,7 +83,7 @@ pub enum Change {
 /// The state of a running watch.
 struct Watcher {
     client: Client,
-    target: String,
+    path_and_query: String,
     last_event_id: Option<String>,
     connection: Option<Connection>,
     /// The events that were received but not yet returned to the caller.
@@ -132,10 +131,10 @@ impl Client {
         prefix: &[u8],
         options: WatchOptions,
     ) -> Result<impl Stream<Item = Result<WatchEvent, Error>> + Send + Unpin + use<>, Error> {
-        let target = format!("/v1/watch?values={}&prefix={}", options.values, url_encode(prefix));
+        let path_and_query = format!("/v1/watch?values={}&prefix={}", options.values, url_encode(prefix));
         let mut watcher = Watcher {
             client: self.clone(),
-            target,
+            path_and_query,
             last_event_id: options.after,
             connection: None,
             pending_events: VecDeque::new(),
@@ -164,6 +163,7 @@ impl Watcher {
                 self.backoff = (self.backoff * 2).min(RECONNECT_BACKOFF_MAX);
                 match self.connect().await {
                     Ok(()) => {}
+                    // `true` marks the request as a read, which is safe to repeat.
                     Err(error) if can_fail_over(&error, true) => continue,
                     Err(error) => {
                         self.is_terminated = true;
@@ -184,7 +184,7 @@ impl Watcher {
 
     /// Opens the event stream on the first endpoint that responds, resuming after `last_event_id`.
     async fn connect(&mut self) -> Result<(), Error> {
-        let mut call = Call::new(Method::GET, self.target.clone());
+        let mut call = PreparedRequest::new(Method::GET, self.path_and_query.clone());
         if let Some(last_event_id) = &self.last_event_id {
             call = call.header("last-event-id", last_event_id)?;
         }

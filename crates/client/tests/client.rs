@@ -327,9 +327,9 @@ async fn reads_and_writes_fail_over_to_available_endpoint() {
     assert_eq!(client.get(&key).await.unwrap().value.unwrap().bytes, "w");
     // A read fails over after any server error.
     node_a.fake.not_ready.store(false, Ordering::SeqCst);
-    node_b
-        .fake
-        .inject_failure(InjectedFailure::Error(ServiceError::Stopped { reason: "The disk failed.".into() }));
+    node_b.fake.inject_failure(InjectedFailure::Error(ServiceError::WritesStopped {
+        reason: "The disk failed.".into(),
+    }));
     assert_eq!(client.get(&key).await.unwrap().value.unwrap().bytes, "v");
     node_a.fake.not_ready.store(true, Ordering::SeqCst);
     node_b.fake.not_ready.store(true, Ordering::SeqCst);
@@ -369,9 +369,9 @@ async fn does_not_resend_write_that_may_have_been_stored() {
     let error = client_without_retries(&[closing_server, node_b.address]).put(&key, "v").await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { sent: true, .. }), "{error}");
     let stopped = start_node().await;
-    stopped
-        .fake
-        .inject_failure(InjectedFailure::Error(ServiceError::Stopped { reason: "The disk failed.".into() }));
+    stopped.fake.inject_failure(InjectedFailure::Error(ServiceError::WritesStopped {
+        reason: "The disk failed.".into(),
+    }));
     let error =
         client_without_retries(&[stopped.address, node_b.address]).delete(&key, None).await.unwrap_err();
     assert_eq!(expect_problem(error).slug(), "writes-stopped");

@@ -1,7 +1,8 @@
 //! Runs a cluster of child processes on this machine.
 //!
 //! `mangrove dev`, `mangrove bench` and the benchmarks of other databases all start their nodes through
-//! [`LocalCluster`]. Nodes are identified by their index.
+//! [`LocalCluster`]. Nodes are identified by their index. A *slot* holds a node's name, paths and addresses,
+//! which stay the same across restarts.
 
 mod child;
 mod logs;
@@ -60,7 +61,7 @@ pub struct LocalCluster {
     slots: Vec<NodeSlot>,
     /// The most recent process of each slot. An exited process stays here, so that its log can still be read.
     children: Vec<Option<ChildNode>>,
-    unset_variables: Vec<OsString>,
+    env_vars_to_remove: Vec<OsString>,
     exit_sender: Sender<NodeExit>,
     exit_receiver: Receiver<NodeExit>,
     /// Listeners that keep other local clusters from taking this cluster's ports.
@@ -70,13 +71,13 @@ pub struct LocalCluster {
 
 impl LocalCluster {
     /// Creates a cluster in the given slots, without starting any node. The nodes do not inherit the
-    /// environment variables in `unset_variables`. Dropping the cluster does not delete the nodes' files.
-    pub fn new(slots: Vec<NodeSlot>, unset_variables: Vec<OsString>) -> Self {
+    /// environment variables in `env_vars_to_remove`. Dropping the cluster does not delete the nodes' files.
+    pub fn new(slots: Vec<NodeSlot>, env_vars_to_remove: Vec<OsString>) -> Self {
         let (exit_sender, exit_receiver) = mpsc::channel(slots.len().max(1));
         Self {
             children: slots.iter().map(|_| None).collect(),
             slots,
-            unset_variables,
+            env_vars_to_remove,
             exit_sender,
             exit_receiver,
             _port_locks: Vec::new(),
@@ -89,8 +90,13 @@ impl LocalCluster {
     pub fn temporary(count: usize, temp_dir: TempDir) -> Result<Self, ClusterError> {
         let (slots, port_locks) = reserve_slots(count, temp_dir.path())?;
         let names = std::env::vars_os().map(|(name, _)| name);
-        let unset_variables = names.filter(|name| name.to_string_lossy().starts_with("MANGROVE_")).collect();
-        Ok(Self { _port_locks: port_locks, _temp_dir: Some(temp_dir), ..Self::new(slots, unset_variables) })
+        let env_vars_to_remove =
+            names.filter(|name| name.to_string_lossy().starts_with("MANGROVE_")).collect();
+        Ok(Self {
+            _port_locks: port_locks,
+            _temp_dir: Some(temp_dir),
+            ..Self::new(slots, env_vars_to_remove)
+        })
     }
 
     pub fn slots(&self) -> &[NodeSlot] {
@@ -126,7 +132,7 @@ impl LocalCluster {
     /// Starts a node without waiting for it to become ready. The node must not be running.
     pub fn start(&mut self, index: usize, mut command: NodeCommand) -> Result<(), ClusterError> {
         let slot = self.slot(index)?;
-        command.unset_inherited(&self.unset_variables);
+        command.remove_inherited_env_vars(&self.env_vars_to_remove);
         let child = ChildNode::start(command, &slot.log_path, index, self.exit_sender.clone())
             .map_err(|error| ClusterError::Start { name: slot.name.clone(), error })?;
         if let Some(entry) = self.children.get_mut(index) {
@@ -141,10 +147,10 @@ impl LocalCluster {
         &mut self,
         time_limit: Duration,
         interval: Duration,
-        mut probe: impl AsyncFnMut() -> bool,
+        mut condition: impl AsyncFnMut() -> bool,
     ) -> Result<bool, ClusterError> {
         let deadline = Instant::now() + time_limit;
-        while !probe().await {
+        while !condition().await {
             self.ensure_none_exited()?;
             if Instant::now() >= deadline {
                 return Ok(false);

@@ -36,9 +36,9 @@ impl CliError {
         }
     }
 
-    /// Changes the exit code of a failure from 1 to 2. Like `diff`, commands that compare data reserve exit
-    /// code 1 for "the data differs".
-    pub fn with_diff_exit_code(self) -> Self {
+    /// Changes the exit code of a failure from 1 to 2, which means that a comparison had no result. Like
+    /// diff(1), the commands that compare data reserve exit code 1 for "the data differs".
+    pub fn into_inconclusive(self) -> Self {
         match self {
             Self::Failed(text) => Self::Refused(text),
             other => other,

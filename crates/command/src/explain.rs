@@ -87,6 +87,7 @@ pub fn error_message(error: Error, is_write: bool) -> String {
     let line = match &error {
         // The `detail` of a node's problem document already includes advice.
         Error::Problem(problem) if !problem.detail.is_empty() => problem.detail.clone(),
+        // An interruption means that the endpoint responded at first, and the connection failed later.
         Error::Unreachable { endpoint, reason, sent } if error.is_interruption() => {
             describe_interruption(endpoint, reason, *sent, is_write)
         }
@@ -209,8 +210,8 @@ const TLS_VERSION_DIAGNOSIS: &str = "has no compatible TLS 1.2 or 1.3 configurat
 const TLS_VERSION_HINT: &str =
     "enable either version on the server, or use the node's own address as --endpoint";
 
-/// The only TLS alert that can arrive after the client has sent its request. Even then, the server has not
-/// read the request.
+/// The only TLS alert that can arrive after the client has sent its request. The server sends it without
+/// reading the request, so a write was not applied.
 const CERTIFICATE_REQUIRED_ALERT: &str = "CertificateRequired";
 
 /// Returns a diagnosis and a suggested fix, or `None` if the error is not a TLS error.

@@ -189,9 +189,9 @@ pub fn print_stderr(text: &str) {
 
 /// Asks the user for confirmation, unless `assume_yes` (the `--yes` flag) is set.
 ///
-/// If stdin is not a terminal, no prompt is shown. The call then fails if `require_yes` is set, and succeeds
-/// otherwise.
-pub fn confirm(assume_yes: bool, require_yes: bool, prompt: &str) -> Result<(), CliError> {
+/// If stdin is not a terminal, no prompt is shown. The call then fails if `require_yes_without_terminal` is
+/// set, and succeeds otherwise.
+pub fn confirm(assume_yes: bool, require_yes_without_terminal: bool, prompt: &str) -> Result<(), CliError> {
     if assume_yes {
         return Ok(());
     }
@@ -199,7 +199,7 @@ pub fn confirm(assume_yes: bool, require_yes: bool, prompt: &str) -> Result<(), 
     if !stdin.is_terminal() {
         let refusal =
             || CliError::Refused(format!("{prompt}: pass --yes to confirm, because stdin is not a terminal"));
-        return if require_yes { Err(refusal()) } else { Ok(()) };
+        return if require_yes_without_terminal { Err(refusal()) } else { Ok(()) };
     }
     let _ = write!(io::stderr().lock(), "{prompt}. Continue? [y/N] ");
     let mut answer = String::new();
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn escape_yields_one_printable_line() {
+    fn escapes_value_to_one_printable_line() {
         assert_eq!(escape("two\r\n\tlines, \u{fc}".as_bytes()), "two\\r\\n\\tlines, \u{fc}");
         assert_eq!(escape(b"\x1b[2J \\n \x7f\0 \xc2\x9b \xff"), r"\x1b[2J \n \x7f\x00 \u009b \xff");
         let all_bytes: Vec<u8> = (0..=255).collect();

@@ -24,8 +24,8 @@ pub enum OpenError {
     Io { path: PathBuf, error: io::Error },
 }
 
-/// The reason why [`check_writable`] rejects a path. The caller prints the path before the message. The
-/// messages mention a chart, because only the benchmarks use this check, for their charts.
+/// The reason why [`check_writable`] rejects a path. The caller prints the path before the message. The first
+/// message mentions a chart, because the check is used only for the chart files of benchmarks.
 #[derive(Debug, Error)]
 pub enum NotWritableError {
     #[error("cannot write the chart to stdout: specify a file (use ./- for that name)")]
@@ -57,8 +57,9 @@ impl OutputFile {
         match path.metadata() {
             Ok(metadata) if metadata.is_dir() => Err(OpenError::IsDirectory(path.to_owned())),
             Ok(metadata) if !metadata.is_file() => open_in_place().map_err(write_error),
-            // The symlink resolves to something other than the file that it opens. This happens with
-            // `/proc/self/fd/N` after the open file was unlinked. Such a file has no path to replace.
+            // `path` opens a file, but its resolved `target` is missing or is a different file. This happens
+            // with `/proc/self/fd/N` after the open file was unlinked. There is no path to rename to, so
+            // write in place.
             Ok(metadata)
                 if !target
                     .metadata()
@@ -116,8 +117,8 @@ pub fn check_writable(path: &Path) -> Result<(), NotWritableError> {
     if metadata.as_ref().is_some_and(|metadata| !metadata.is_file() && !metadata.is_dir()) {
         return Ok(());
     }
-    let opened = OpenOptions::new().append(true).create(true).open(&path);
-    opened.map_err(NotWritableError::Io)?;
+    let open_result = OpenOptions::new().append(true).create(true).open(&path);
+    open_result.map_err(NotWritableError::Io)?;
     if metadata.is_none() {
         let _ = std::fs::remove_file(&path);
     }
@@ -125,7 +126,7 @@ pub fn check_writable(path: &Path) -> Result<(), NotWritableError> {
 }
 
 /// Returns whether `path` can be read only once, as is the case for stdin, pipes and devices.
-pub fn is_read_once(path: &Path) -> bool {
+pub fn is_readable_only_once(path: &Path) -> bool {
     path == Path::new("-") || path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 

@@ -15,7 +15,7 @@ use super::output;
 /// The minimum interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A progress indicator for a known number of steps. It can be shared between threads.
+/// A progress indicator for a known number of steps. Threads can share the indicator.
 #[derive(Debug)]
 pub struct Progress {
     label: String,

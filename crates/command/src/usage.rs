@@ -40,9 +40,9 @@ impl CpuSample {
     /// if a thread has exited in between.
     pub fn since(&self, earlier: &Self) -> Duration {
         // The per-thread times are more precise, but a thread's time disappears when the thread exits.
-        let has_all_threads = !self.thread_nanos.is_empty()
+        let earlier_threads_still_exist = !self.thread_nanos.is_empty()
             && earlier.thread_nanos.keys().all(|id| self.thread_nanos.contains_key(id));
-        if !has_all_threads {
+        if !earlier_threads_still_exist {
             return self.total().saturating_sub(earlier.total());
         }
         let thread_delta = |(id, nanos): (&u32, &u64)| {

@@ -1,5 +1,6 @@
-//! Founds (creates) or joins a cluster on a node's first start, and defines the join protocol. This module
-//! does no I/O. Its caller, the *driver*, sends the requests and writes to disk.
+//! Creates or joins a cluster on a node's first start, and defines the join protocol. To *found* a cluster
+//! means to create it, so `can_found` means "may create a cluster". This module does no I/O. Its caller, the
+//! *driver*, sends the requests and writes to disk.
 //!
 //! | seeds | `found` setting | behavior |
 //! |---|---|---|
@@ -17,8 +18,9 @@
 //! cluster. Such a sender is a *rival*. A node does not found a cluster if it has recently seen a rival with
 //! a smaller node ID.
 //!
-//! After a node has decided to found a cluster, it needs time to persist that decision. Meanwhile it answers
-//! join requests like a busy member, so that no other node founds a second cluster.
+//! After a node has decided to found a cluster, it needs time to persist that decision. Meanwhile it rejects
+//! join requests with `NotReady`. Only members send rejections, so the requester does not found a second
+//! cluster.
 
 mod admission;
 mod messages;
@@ -205,7 +207,7 @@ impl Bootstrap {
             return Vec::new();
         }
         if self.seeds.is_empty() {
-            return vec![self.found_cluster()];
+            return vec![self.create_cluster()];
         }
         if self.round_in_progress {
             self.in_flight.clear();
@@ -287,8 +289,8 @@ impl Bootstrap {
             .iter()
             .all(|(_, state)| matches!(state, SeedState::NotJoinedYet | SeedState::LocalNode));
         let grace_elapsed = now.mono.saturating_sub(self.started_at) >= FOUNDING_GRACE;
-        // If all nodes share one DNS name, each node may have reached only itself. So `require_all_seeds`
-        // also needs a response from another node.
+        // If all nodes share one DNS name, a node may have reached only itself, which says nothing about the
+        // other nodes. So `require_all_seeds` also needs a response from another node.
         let other_node_responded = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
         let all_seeds_confirm_no_cluster = no_seed_has_cluster && other_node_responded;
         let seeds_allow_founding = if self.settings.require_all_seeds {
@@ -296,7 +298,7 @@ impl Bootstrap {
         } else {
             no_seed_has_cluster || grace_elapsed
         };
-        let is_search_complete = self.completed_rounds >= FOUNDING_ROUNDS_MIN && seeds_allow_founding;
+        let has_searched_enough = self.completed_rounds >= FOUNDING_ROUNDS_MIN && seeds_allow_founding;
         // Do not found a second cluster if any seed may be a member. Only members send rejections. A seed
         // that declined the connection or sent an invalid response may also be a member.
         let seed_may_be_member = self.seeds.iter().any(|(_, state)| {
@@ -309,17 +311,17 @@ impl Bootstrap {
             )
         });
         if self.settings.request.can_found
-            && is_search_complete
+            && has_searched_enough
             && !seed_may_be_member
             && self.preferred_founder(now).is_none()
         {
-            return vec![self.found_cluster()];
+            return vec![self.create_cluster()];
         }
         self.schedule_next_round(now);
         Vec::new()
     }
 
-    fn found_cluster(&mut self) -> BootstrapStep {
+    fn create_cluster(&mut self) -> BootstrapStep {
         self.done = true;
         BootstrapStep::Founded {
             cluster: self.settings.cluster,

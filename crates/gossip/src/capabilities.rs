@@ -11,7 +11,7 @@ pub struct Capabilities(u64);
 
 impl Capabilities {
     pub const NONE: Self = Self(0);
-    /// The member accepts a membership in which the records of removed members have been garbage-collected.
+    /// The node can merge a membership list from which removed members have been garbage-collected.
     pub const MEMBER_GC: Self = Self(1);
     /// Every capability of this version.
     pub const ALL: Self = Self::MEMBER_GC;

@@ -21,7 +21,7 @@ use crate::rules::{Rule, Rules};
 /// How far a remote timestamp may be ahead of the wall clock and still advance the HLC.
 pub const SKEW_MS_MAX: u64 = 5_000;
 
-/// The reservation is renewed when less than this much of it remains.
+/// The reservation is renewed when it is less than this far ahead of the wall clock.
 pub const RESERVATION_RENEW_MARGIN_MS: u64 = 1_000;
 
 /// How far a new reservation is ahead of the wall clock. A restarted node resumes at its reservation, so a
@@ -40,13 +40,13 @@ pub const WALL_MS_MAX: u64 = 253_402_300_799_999;
 
 /// The error returned when the next timestamp would exceed the persisted reservation.
 ///
-/// If [`Clock::next_reservation`] is called with the same wall-clock time, it returns a reservation of
-/// `at_least` or more.
+/// To continue, call [`Clock::next_reservation`] with the same wall-clock time. It returns a reservation of
+/// `min_reservation` or more.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("the clock cannot advance until a reservation of at least {at_least} is persisted")]
+#[error("the clock cannot advance until a reservation of at least {min_reservation} is persisted")]
 pub struct ReservationRequired {
     /// The timestamp that could not be issued.
-    pub at_least: Hlc,
+    pub min_reservation: Hlc,
 }
 
 /// The offset of a remote timestamp from this node's wall clock.
@@ -64,14 +64,14 @@ pub struct Clock {
     /// The greatest timestamp issued or observed.
     last: Hlc,
     /// The greatest timestamp that may be issued.
-    reserved: Hlc,
+    reserved_until: Hlc,
 }
 
 impl Clock {
     /// Creates a clock from the reservation stored on disk, or from [`Hlc::ZERO`] on the first start. All new
-    /// timestamps are above `reserved`, because any lower one may have been issued already.
-    pub fn new(reserved: Hlc) -> Self {
-        Self { last: reserved, reserved }
+    /// timestamps are above `reserved_until`, because any lower one may have been issued already.
+    pub fn new(reserved_until: Hlc) -> Self {
+        Self { last: reserved_until, reserved_until }
     }
 
     /// Issues the next timestamp, which is at or after the wall clock and above every timestamp issued or
@@ -82,11 +82,11 @@ impl Clock {
     /// reservation.
     pub fn tick(&mut self, now_wall_ms: u64) -> Result<Hlc, ReservationRequired> {
         let Some(after_last) = self.last.next() else {
-            return Err(ReservationRequired { at_least: Hlc::MAX });
+            return Err(ReservationRequired { min_reservation: Hlc::MAX });
         };
         let next = after_last.max(wall_timestamp(now_wall_ms));
-        if next > self.reserved {
-            return Err(ReservationRequired { at_least: next });
+        if next > self.reserved_until {
+            return Err(ReservationRequired { min_reservation: next });
         }
         self.last = next;
         Ok(next)
@@ -103,11 +103,13 @@ impl Clock {
         Skew { ahead_ms, too_far_ahead }
     }
 
-    /// Advances the clock to `timestamp`, ignoring the skew limit. A node uses this to move its clock past
-    /// the time at which it joined, and past any time that it has reported to its peers. Otherwise the peers
-    /// could discard its new writes as already replaced (`Rule::ClockStartsAboveWatermark`).
-    pub fn start_above(&mut self, timestamp: Hlc) {
-        self.last = self.last.max(timestamp.min(start_above_limit()));
+    /// Advances the clock to `timestamp`, ignoring the skew limit.
+    ///
+    /// A node moves its clock past its join time, and past any time that it has reported to its peers. The
+    /// peers assume that they have already seen all of its writes up to those times. They could therefore
+    /// discard a new write with an earlier timestamp as already replaced (`Rule::ClockStartsAboveWatermark`).
+    pub fn advance_past(&mut self, timestamp: Hlc) {
+        self.last = self.last.max(timestamp.min(advance_past_limit()));
     }
 
     /// Returns the reservation to persist next, or `None` if the current one is sufficient.
@@ -118,7 +120,7 @@ impl Clock {
         let wall_ms = wall_timestamp(now_wall_ms).millis();
         let renew_threshold = end_of_millisecond(wall_ms, RESERVATION_RENEW_MARGIN_MS)
             .max(end_of_millisecond(self.last.millis(), RESERVATION_STEP_MS / 2));
-        if self.reserved >= renew_threshold {
+        if self.reserved_until >= renew_threshold {
             return None;
         }
         let limit = end_of_millisecond(wall_ms, RESERVATION_AHEAD_MS)
@@ -128,7 +130,7 @@ impl Clock {
 
     /// Records that a reservation up to `limit` has been persisted. The reservation never decreases.
     pub fn confirm_reservation(&mut self, limit: Hlc) {
-        self.reserved = self.reserved.max(limit);
+        self.reserved_until = self.reserved_until.max(limit);
     }
 
     /// Returns the greatest timestamp issued or observed. Initially this is the reservation read from disk.
@@ -138,7 +140,7 @@ impl Clock {
 
     /// Returns the greatest timestamp that may be issued.
     pub fn reservation(&self) -> Hlc {
-        self.reserved
+        self.reserved_until
     }
 }
 
@@ -146,9 +148,10 @@ fn wall_timestamp(now_wall_ms: u64) -> Hlc {
     Hlc::new(now_wall_ms.min(WALL_MS_MAX), 0)
 }
 
-/// Returns the limit for `start_above`. A joining node gets its start time from the member that admits it.
-/// Without the limit, a faulty member could leave the node with no timestamps to issue.
-fn start_above_limit() -> Hlc {
+/// Returns the largest timestamp that `advance_past` accepts. A joining node gets its start time from the
+/// member that admits it. Without the limit, a faulty member could leave the node with no timestamps to
+/// issue.
+fn advance_past_limit() -> Hlc {
     Hlc::new(WALL_MS_MAX, 0)
 }
 
@@ -174,7 +177,7 @@ const EXPIRY_OFFSET_STEP_MS: u64 = 1_000;
 pub struct ExpiryClock {
     /// The maximum of `horizon - uptime` over all readings. Adding the current uptime gives the horizon plus
     /// the time that has elapsed since it was observed.
-    horizon_at_start_ms: u64,
+    horizon_minus_uptime_ms: u64,
     /// How far this clock is currently ahead of the wall clock.
     ahead_ms: u64,
 }
@@ -192,10 +195,11 @@ impl ExpiryClock {
     /// Returns the clock's reading at `now`, given the current expiry horizon.
     pub fn time_at(&mut self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
         let uptime_ms = u64::try_from(now.mono.as_millis()).unwrap_or(u64::MAX);
-        self.horizon_at_start_ms = self.horizon_at_start_ms.max(horizon.millis().saturating_sub(uptime_ms));
+        self.horizon_minus_uptime_ms =
+            self.horizon_minus_uptime_ms.max(horizon.millis().saturating_sub(uptime_ms));
         let counts_from_horizon =
             rules.is_enabled(Rule::TtlCountsFromHorizon) && rules.is_enabled(Rule::AdvanceByElapsedTime);
-        let ahead_ms = self.horizon_at_start_ms.saturating_add(uptime_ms).saturating_sub(now.wall_ms);
+        let ahead_ms = self.horizon_minus_uptime_ms.saturating_add(uptime_ms).saturating_sub(now.wall_ms);
         if ahead_ms <= SKEW_MS_MAX || !counts_from_horizon {
             self.ahead_ms = 0;
         } else if ahead_ms < self.ahead_ms || ahead_ms >= self.ahead_ms + EXPIRY_OFFSET_STEP_MS {
@@ -295,9 +299,9 @@ mod tests {
     fn new_clock_requires_reservation() {
         let mut clock = Clock::new(Hlc::ZERO);
         let error = clock.tick(NOW_MS).unwrap_err();
-        assert_eq!(error.at_least, Hlc::new(NOW_MS, 0));
+        assert_eq!(error.min_reservation, Hlc::new(NOW_MS, 0));
         let limit = clock.next_reservation(NOW_MS).unwrap();
-        assert!(limit >= error.at_least);
+        assert!(limit >= error.min_reservation);
         clock.confirm_reservation(limit);
         assert_eq!(clock.tick(NOW_MS), Ok(Hlc::new(NOW_MS, 0)));
         assert_eq!(clock.next_reservation(NOW_MS), None);
@@ -348,7 +352,7 @@ mod tests {
     #[test]
     fn exhausted_clock_issues_no_timestamp() {
         let mut clock = Clock::new(Hlc::MAX);
-        assert_eq!(clock.tick(NOW_MS), Err(ReservationRequired { at_least: Hlc::MAX }));
+        assert_eq!(clock.tick(NOW_MS), Err(ReservationRequired { min_reservation: Hlc::MAX }));
         assert_eq!(clock.next_reservation(NOW_MS), None);
     }
 
@@ -366,12 +370,12 @@ mod tests {
     }
 
     #[test]
-    fn joining_node_starts_above_its_addition_despite_skew() {
+    fn joining_node_issues_timestamps_after_join_time_despite_skew() {
         let mut clock = Clock::new(Hlc::ZERO);
         let added_at = Hlc::new(NOW_MS + 86_400_000, 9);
-        clock.start_above(added_at);
+        clock.advance_past(added_at);
         assert!(tick(&mut clock, NOW_MS) > added_at);
-        clock.start_above(Hlc::MAX);
+        clock.advance_past(Hlc::MAX);
         tick(&mut clock, NOW_MS);
     }
 
@@ -427,7 +431,7 @@ mod tests {
                         }
                         Err(error) => {
                             let reservation = clock.next_reservation(wall_ms);
-                            prop_assert!(reservation.is_some_and(|limit| limit >= error.at_least));
+                            prop_assert!(reservation.is_some_and(|limit| limit >= error.min_reservation));
                         }
                     },
                     Step::Observe(ahead_ms) => {

@@ -7,17 +7,17 @@
 //! replaces all of the coordinator's siblings. A client that ignores contexts therefore never accumulates
 //! siblings.
 //!
-//! Like a put, a delete creates a dot, so that its tombstone is kept until every member has seen it
+//! Like a put, a delete creates a dot, so that its tombstone is kept until every member has seen the delete
 //! (`Rule::DeleteMakesDot`). A delete with a context creates a dot even if the key has no local value,
-//! because the value may still be in flight (`Rule::ContextDeleteMakesDot`).
+//! because the value may still be on its way to this node (`Rule::ContextDeleteMakesDot`).
 //!
-//! The *watermark* is the time up to which every member has every write. A context's *floor* is a time up to
-//! which it covers the writes of all writers. Above the floor, a context has one timestamp per writer.
+//! The *watermark* is the time up to which every member has every write. A context covers the writes of all
+//! writers up to a time called its *floor*. Above the floor, a context has one timestamp per writer.
 //!
 //! Each node hides expired values according to its own clock. They are removed only when the *expiry horizon*
-//! passes them. The horizon is a time that a majority of the members has reached, so one fast clock cannot
-//! remove values (`Rule::HorizonByMajority`). Until then, writes replace expired values like any other
-//! sibling, and they count towards the limits.
+//! passes their expiry time. The horizon is a time that the clocks of a majority have reached, so one fast
+//! clock cannot remove values (`Rule::HorizonByMajority`). Until its removal, an expired value is an ordinary
+//! sibling: writes replace it, and it counts towards the limits.
 
 use std::time::Duration;
 
@@ -115,17 +115,17 @@ pub fn compute_expiry(
 
 /// Returns the context to use for a client's write.
 ///
-/// The floor of the client's context applies only if it was issued under this node's membership, and only up
-/// to this node's watermark. A higher floor could replace values that the client has never seen
-/// (`Rule::ClientFloorIsBounded`).
+/// The client's floor is ignored unless the context was issued under this node's current membership version.
+/// The floor is also capped at this node's watermark. A higher floor could replace values that the client has
+/// never seen (`Rule::ClientFloorIsBounded`).
 pub fn effective_context(
     client_context: &ClientContext,
-    membership: MembershipVersion,
+    membership_version: MembershipVersion,
     watermark: Hlc,
     rules: Rules,
 ) -> Context {
     if rules.is_enabled(Rule::ClientFloorIsBounded) {
-        client_context.to_write_context(membership.short_hash(), watermark)
+        client_context.to_write_context(membership_version.short_hash(), watermark)
     } else {
         client_context.context().clone()
     }
@@ -188,8 +188,8 @@ pub fn delete(
     watermark: Hlc,
     limits: &WriteLimits,
 ) -> Result<Option<Entry>, WriteLimitError> {
-    let can_skip = client_context.is_none() || !limits.rules.is_enabled(Rule::ContextDeleteMakesDot);
-    if can_skip && entry.siblings().is_empty() {
+    let can_skip_if_empty = client_context.is_none() || !limits.rules.is_enabled(Rule::ContextDeleteMakesDot);
+    if can_skip_if_empty && entry.siblings().is_empty() {
         return Ok(None);
     }
     let client_context = client_context.cloned().unwrap_or_else(|| entry.context().clone());
@@ -199,7 +199,7 @@ pub fn delete(
     entry.write(&client_context, dot, None);
     let entry = compact_context(entry, watermark, limits);
     // The context size limit does not apply to deletes, so a key that rejects puts can still be deleted.
-    check_siblings(&entry, limits)?;
+    check_sibling_limit(&entry, limits)?;
     Ok(Some(entry))
 }
 
@@ -211,13 +211,13 @@ fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> En
     }
     // Only the simulator reaches this code. It unsafely truncates the context to the two latest writers and
     // the writers of the siblings.
-    let mut latest: Vec<(Hlc, WriterId)> =
+    let mut latest_writes: Vec<(Hlc, WriterId)> =
         entry.context().versions().iter().map(|(writer, hlc)| (*hlc, *writer)).collect();
-    latest.sort_unstable_by(|a, b| b.cmp(a));
+    latest_writes.sort_unstable_by(|a, b| b.cmp(a));
     let mut context = Context::default();
     context.raise_floor(entry.context().floor());
     let sibling_dots = entry.siblings().iter().map(Sibling::dot);
-    let dots = latest.into_iter().take(2).map(|(hlc, writer)| Dot { hlc, writer }).chain(sibling_dots);
+    let dots = latest_writes.into_iter().take(2).map(|(hlc, writer)| Dot { hlc, writer }).chain(sibling_dots);
     dots.for_each(|dot| context.insert(dot));
     Entry::from_parts(context, entry.siblings().to_vec(), entry.max_expiry()).unwrap_or(entry)
 }
@@ -231,7 +231,7 @@ fn delete_without_dot(entry: &Entry, client_context: &Context) -> Entry {
     Entry::from_parts(context, remaining.cloned().collect(), entry.max_expiry()).unwrap_or_default()
 }
 
-fn check_siblings(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
+fn check_sibling_limit(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
     let siblings = entry.siblings().len();
     if siblings > limits.siblings_max {
         return Err(WriteLimitError::TooManySiblings { siblings, max: limits.siblings_max });
@@ -240,7 +240,7 @@ fn check_siblings(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitE
 }
 
 fn check_limits(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
-    check_siblings(entry, limits)?;
+    check_sibling_limit(entry, limits)?;
     let writers = entry.context().writer_count();
     if writers > limits.context_writers_max {
         return Err(WriteLimitError::ContextTooLarge { writers, max: limits.context_writers_max });
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_starts_at_later_of_clock_and_horizon() {
+    fn ttl_counts_from_the_later_of_clock_and_horizon() {
         let (now, horizon, rules) = (1_000, Hlc::new(61_000, 2), Rules::default());
         let ttl = Some(Duration::from_secs(30));
         assert_eq!(compute_expiry(ttl, now, Hlc::ZERO, rules), Ok(Expiry::at(Hlc::new(31_000, 0))));

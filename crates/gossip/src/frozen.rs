@@ -3,6 +3,9 @@
 //! The expected bytes are in `tests/frozen`. The string next to each example, such as `"a roster"`, is only
 //! the key of that example in its golden file. The `each!` macro checks that a list has an example of every
 //! enum variant.
+//!
+//! The field values are arbitrary. The `stability` module explains the terms of tombstone garbage collection,
+//! such as watermark, horizon and publication.
 
 use std::num::{NonZeroU64, NonZeroU128};
 
@@ -103,7 +106,7 @@ fn stability_info() -> StabilityInfo {
         unvalidated: true,
     };
     let mut publication = Publication::new(members[0], publisher, &vector, &PublicationTable::default());
-    publication.covered_reconfigurations = ReconfigurationHash::from_times([(members[0], Some(at(1)))]);
+    publication.reconfiguration_times_hash = ReconfigurationHash::from_times([(members[0], Some(at(1)))]);
     publication.sync_times = SyncTimes::new([(members[1], START_MS)]);
     StabilityInfo {
         watermark: Hlc::new(START_MS, 0),
@@ -130,8 +133,8 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         Offer { key: key("b"), summary: tombstone().summary() },
     ];
     let requests = [
-        EntryRequest { skipped: 0, summary: EntrySummary::default() },
-        EntryRequest { skipped: 300, summary: entry().summary() },
+        EntryRequest { skipped_offers: 0, summary: EntrySummary::default() },
+        EntryRequest { skipped_offers: 300, summary: entry().summary() },
     ];
     let full_delta = entry().into_delta_for(&EntrySummary::default()).unwrap();
     let (mut first_sibling_only, sibling) = (Entry::default(), entry().siblings()[0].clone());
@@ -198,7 +201,7 @@ fn request_frames() -> Vec<(&'static str, Frame)> {
         }))
     };
     let requests = each!(KeyOp {
-        Write "keep this" = KeyOp::Write { entry: entry(), informed: vec![NodeId(1)] },
+        Write "keep this" = KeyOp::Write { entry: entry(), informed_members: vec![NodeId(1)] },
         Read "show what you hold" = KeyOp::Read { known_digest: u128::MAX },
     });
     let response_frame = |response| Frame::KeyResponse { request_id: 7, watermark: at(0), response };
@@ -229,7 +232,7 @@ fn request_frames() -> Vec<(&'static str, Frame)> {
     requests.chain(responses).chain(decisions.into_iter().chain(rejections).map(promise_frame)).collect()
 }
 
-/// An alias for `each!`, which needs a type name without a path.
+/// This alias exists because the `each!` macro needs a type name without a path.
 type KeyOp = quorum::KeyOperation;
 
 #[test]
@@ -297,7 +300,7 @@ fn join_encoding_is_stable() {
         Rejected "refused" = JoinResponse::Rejected(JoinRejection::NotReady),
         NotJoinedYet "not joined yet" = JoinResponse::NotJoinedYet { node, can_found: false },
     });
-    let summary = ClusterSummary { cluster: CLUSTER, members: 3, entries: 300 };
+    let summary = ClusterSummary { cluster: CLUSTER, member_count: 3, entry_count: 300 };
     let rejections = each!(JoinRejection {
         OtherCluster "refused: another cluster" = JoinRejection::OtherCluster(summary),
         NotReady "refused: not ready" = JoinRejection::NotReady,
@@ -342,7 +345,7 @@ fn meta_encoding_is_stable() {
         published_at: at(5),
         unvalidated_limit: Some(at(6)),
         lost_own_writes: true,
-        maybe_solo_since: Some(at(7)),
+        sole_member_since: Some(at(7)),
         behind_reason: Some(behind_reason),
         last_handover_ms: 8,
     };

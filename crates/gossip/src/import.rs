@@ -35,28 +35,28 @@ pub struct ImportParams {
     /// Whether the export came from this cluster. If so, dots and contexts show whether a value was replaced.
     /// Otherwise only timestamps can be compared, and a later local write counts as a replacement.
     pub is_same_cluster: bool,
-    /// The watermark, and the *expiry horizon*, up to which values have expired on all members.
+    /// The watermark and the *expiry horizon*, which is the time up to which expired values can be removed.
     pub gc_bounds: GcBounds,
     /// The current time for checking expiries, in Unix milliseconds.
-    pub expiry_clock_ms: u64,
+    pub now_ms: u64,
 }
 
 impl ImportParams {
     /// Returns the later of the current time and the expiry horizon.
-    fn now(&self) -> Hlc {
-        Hlc::new(self.expiry_clock_ms, u16::MAX).max(self.gc_bounds.horizon)
+    fn expiry_cutoff(&self) -> Hlc {
+        Hlc::new(self.now_ms, u16::MAX).max(self.gc_bounds.horizon)
     }
 }
 
 /// Returns the status of each sibling of `exported`, in order. For an absent key, pass [`Entry::default`] as
 /// `stored`.
 pub fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
-    let has_visible_values = !visible_siblings(stored, params.expiry_clock_ms).is_empty();
-    let now = params.now();
+    let has_visible_values = !visible_siblings(stored, params.now_ms).is_empty();
+    let expiry_cutoff = params.expiry_cutoff();
     let status = |sibling: &Sibling| {
-        if stored.siblings().iter().any(|stored_sibling| subsumes(stored_sibling, sibling)) {
+        if stored.siblings().iter().any(|stored_sibling| makes_redundant(stored_sibling, sibling)) {
             ImportStatus::Present
-        } else if sibling.expiry().is_expired_at(now) {
+        } else if sibling.expiry().is_expired_at(expiry_cutoff) {
             ImportStatus::Expired
         } else if !was_overwritten(stored, sibling, params) {
             ImportStatus::Missing
@@ -74,18 +74,22 @@ pub fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<I
 /// Here [`ImportStatus::Superseded`] means that the exported value will replace the stored values. An expired
 /// value is not restored and replaces nothing.
 pub fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
-    let now = params.now();
-    let is_live = |sibling: &&Sibling| !sibling.expiry().is_expired_at(now);
-    let visible = visible_siblings(stored, params.expiry_clock_ms);
+    let expiry_cutoff = params.expiry_cutoff();
+    let is_unexpired = |sibling: &&Sibling| !sibling.expiry().is_expired_at(expiry_cutoff);
+    let visible = visible_siblings(stored, params.now_ms);
     let is_present =
-        |sibling: &Sibling| visible.iter().any(|stored_sibling| subsumes(stored_sibling, sibling));
-    let is_exported = |stored_sibling: &Sibling| {
-        exported.siblings().iter().filter(is_live).any(|sibling| subsumes(stored_sibling, sibling))
+        |sibling: &Sibling| visible.iter().any(|stored_sibling| makes_redundant(stored_sibling, sibling));
+    let is_in_export = |stored_sibling: &Sibling| {
+        exported
+            .siblings()
+            .iter()
+            .filter(is_unexpired)
+            .any(|sibling| makes_redundant(stored_sibling, sibling))
     };
-    let is_unchanged = exported.siblings().iter().filter(is_live).all(is_present)
-        && visible.iter().all(|sibling| is_exported(sibling));
+    let is_unchanged = exported.siblings().iter().filter(is_unexpired).all(is_present)
+        && visible.iter().all(|sibling| is_in_export(sibling));
     let status = |sibling: &Sibling| {
-        if !is_live(&sibling) {
+        if !is_unexpired(&sibling) {
             ImportStatus::Expired
         } else if is_unchanged {
             ImportStatus::Present
@@ -101,7 +105,7 @@ pub fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportPara
 }
 
 /// Returns whether `stored` makes importing `exported` redundant.
-fn subsumes(stored: &Sibling, exported: &Sibling) -> bool {
+fn makes_redundant(stored: &Sibling, exported: &Sibling) -> bool {
     let same_value = stored.value() == exported.value() && stored.content_type() == exported.content_type();
     stored.hash() == exported.hash() || (same_value && stored.expiry() >= exported.expiry())
 }
@@ -131,9 +135,9 @@ pub fn with_imported_dots<'a>(
 ) -> Entry {
     let mut context = entry.context().clone();
     imported.for_each(|sibling| context.insert(sibling.dot()));
-    // The context now also covers earlier dots of the same writers, so the entry must be kept until their
-    // values have expired (`Rule::EntryKeepsLatestExpiry`). None of those values expires later than the
-    // exported entry.
+    // A context that covers a dot also covers all earlier dots of the same writer. The entry must be kept
+    // until the values of those earlier writes have expired (`Rule::EntryKeepsLatestExpiry`). The exported
+    // entry's `max_expiry` is an upper bound for their expiries.
     let max_expiry: Expiry = entry.max_expiry().max(exported.max_expiry());
     Entry::from_parts(context, entry.siblings().to_vec(), max_expiry).unwrap_or(entry)
 }
@@ -173,7 +177,7 @@ mod tests {
 
     fn import_params(is_same_cluster: bool, watermark: u64) -> ImportParams {
         let gc_bounds = GcBounds { watermark: Hlc::new(watermark, 0), horizon: Hlc::ZERO };
-        ImportParams { is_same_cluster, gc_bounds, expiry_clock_ms: 1_000 }
+        ImportParams { is_same_cluster, gc_bounds, now_ms: 1_000 }
     }
 
     #[test]
@@ -263,7 +267,7 @@ mod tests {
             classify(&deleted(restored, dot(110, 2)), &old, import_params(true, 0)),
             [ImportStatus::Deleted]
         );
-        // A stored sibling from an earlier write of the same incarnation is kept.
+        // An earlier write of writer 1 remains a sibling, although the context now covers its dot.
         let stored = with_write(
             single_value(dot(40, 1), "first"),
             Some(&empty_context),

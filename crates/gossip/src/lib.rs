@@ -17,9 +17,9 @@
 //! | `quorum` | messages for quorum reads and writes |
 //! | [`ranges`] | summaries of key hash ranges, with which operators compare members |
 //! | [`membership`] | the set of members and their addresses |
-//! | [`bootstrap`] | founding or joining a cluster |
+//! | [`bootstrap`] | creating or joining a cluster |
 //! | [`governor`] | rate limiting of repair |
-//! | [`stability`] | tracking which writes all members have, so that tombstones can be collected |
+//! | [`stability`] | tracking which writes all members have, so that tombstones can be garbage-collected |
 //! | [`promise`] | the majority vote that evicts a member that is down |
 //! | [`clock`] | the hybrid logical clock |
 //! | [`rules`] | safety rules that only the simulator can disable |

@@ -127,9 +127,9 @@ impl Liveness {
     /// Creates a failure detector with no members.
     ///
     /// `epoch` should increase with each start of the node, because peers may still consider its previous
-    /// epoch down. The wall-clock time in milliseconds works well. It encodes compactly, and it grows faster
-    /// than a running node increments its epoch. If the epoch does not increase, the node takes a second or
-    /// two to detect and correct that.
+    /// epoch down. The wall-clock time in milliseconds works well: it encodes compactly, and it stays ahead
+    /// of the increments that a running node makes. If the epoch does not increase, the node takes a second
+    /// or two to detect and correct that.
     pub fn new(local_id: NodeId, cluster: ClusterId, epoch: u64, seed: u64, config: LivenessConfig) -> Self {
         let identity = Identity { node: local_id, epoch };
         let rng = StdRng::seed_from_u64(seed);
@@ -166,7 +166,7 @@ impl Liveness {
         self.members.insert(node, liveness);
         self.down_count += 1;
         if self.state(node) != LivenessState::Down {
-            // The node connected before this node learned that it is a member.
+            // The new member is already connected, so it counts as alive.
             self.output.changes.push((node, self.state(node)));
         }
         if self.members.len() <= self.config.eager_announce_members_max {
@@ -228,8 +228,8 @@ impl Liveness {
         }
         let filtered = self.filter_packet(body)?;
         self.compensate_for_pause(now);
-        if filtered.max_local_epoch > self.foca.identity().epoch {
-            self.advance_epoch_past(now, filtered.max_local_epoch);
+        if filtered.highest_local_epoch_seen > self.foca.identity().epoch {
+            self.advance_epoch_past(now, filtered.highest_local_epoch_seen);
         }
         let result = self.foca.handle_data(&filtered.bytes, &mut self.runtime);
         let is_rejected_by_foca = result.is_err();
@@ -280,7 +280,7 @@ impl Liveness {
         let active_count = self.foca.num_members();
         let result = self.foca.leave_cluster(&mut self.runtime);
         self.process_foca_output(now, result);
-        // Each round reaches a few random members, so this many rounds reach nearly all of them directly.
+        // Each round reaches a few random members. Run enough rounds to reach nearly all members directly.
         let rounds = (2 * active_count / self.config.indirect_probes.max(1) + 1).min(12);
         for _ in 0..rounds {
             let result = self.foca.gossip(&mut self.runtime);
@@ -371,7 +371,7 @@ impl Liveness {
                 ((deadline.saturating_add(lateness), seq), timer)
             };
             self.timers = timers.into_iter().map(postpone).collect();
-            self.idle.postpone(lateness);
+            self.idle.shift_last_seen(lateness);
         }
     }
 
@@ -456,7 +456,7 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
         max_packet_size: at_least_one(BODY_BYTES_MAX),
         notify_down_members: true,
         periodic_announce: None,
-        // Foca stops these announcements when no member is alive, which is when they are needed most.
+        // Foca would stop these announcements when no member is alive, but that is when they matter most.
         // `announce_to_down_members` sends them instead.
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(foca::PeriodicParams {
@@ -489,10 +489,10 @@ pub struct LivenessConfig {
     /// member. Probes are suspended while all beacons arrive, so an idle cluster sends nothing else.
     pub beacon_period: Duration,
     /// How long a member of a small cluster can be silent before it is probed. This should be only slightly
-    /// above `beacon_period`. It adds to the detection time, whereas a premature timeout only costs a few
-    /// probes.
+    /// above `beacon_period`. A longer timeout delays failure detection, whereas a timeout that is too short
+    /// only costs a few probes.
     pub silence_timeout: Duration,
-    /// The largest cluster that counts as small, including the local node.
+    /// The maximum size of a small cluster, which uses beacons. The size includes the local node.
     pub small_cluster_max: usize,
     /// The time to wait for a direct response before probing indirectly. It should exceed the round-trip time
     /// plus the usual stalls of a busy machine, but a low value only costs packets. It must not be zero.
@@ -518,8 +518,8 @@ pub struct LivenessConfig {
     /// rest in later rounds. Otherwise a cluster whose members all start together would send a quadratic
     /// number of packets.
     pub eager_announce_members_max: usize,
-    /// If a timer fires later than its deadline by more than this, the process is assumed to have been
-    /// paused. See [`Liveness::poll_timers`].
+    /// How late a timer can fire before the process is assumed to have been paused. See
+    /// [`Liveness::poll_timers`].
     pub pause_threshold: Duration,
 }
 
@@ -639,9 +639,9 @@ fn decode_packet(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketError>
 // heartbeats stop, only connections opened afterward count, because the existing ones may be half-open
 // connections to a dead machine.
 //
-// Sending heartbeats over the connections would detect a dead machine sooner, but older releases close a
-// connection when they receive an unknown frame. So if datagrams are blocked, a process exit is still
-// detected immediately. A dead machine is detected only when its connections time out, after 24 s.
+// Heartbeats are not sent over the connections, because older releases close a connection when they receive
+// an unknown frame. If datagrams are blocked, a dead machine is therefore detected only when its connections
+// time out, after 24 s. A process exit closes the connections, so it is still detected immediately.
 
 /// The open connections to each peer. This includes non-members, because a new member may connect before this
 /// node learns of its addition.
@@ -657,7 +657,7 @@ struct ConnectionState {
     /// Whether the connection on which the peer sends frames is open.
     inbound: bool,
     /// Whether a long repair is using the connections.
-    transferring: bool,
+    in_long_repair: bool,
 }
 
 impl PeerConnections {
@@ -674,7 +674,7 @@ impl PeerConnections {
 
     /// Stops counting a member's current connections as a sign of life, unless a repair is using them.
     fn invalidate(&mut self, node: NodeId) {
-        if self.by_peer.get(&node).is_some_and(|connection| !connection.transferring) {
+        if self.by_peer.get(&node).is_some_and(|connection| !connection.in_long_repair) {
             self.by_peer.remove(&node);
         }
     }
@@ -710,13 +710,13 @@ impl Liveness {
     pub fn record_transfer(&mut self, now: Now, node: NodeId) {
         self.update_connection(now, node, true, true);
         self.update_connection(now, node, false, true);
-        self.connections.by_peer.entry(node).or_default().transferring = true;
+        self.connections.by_peer.entry(node).or_default().in_long_repair = true;
     }
 
     /// Records that the repair with the member has ended.
     pub fn finish_transfer(&mut self, node: NodeId) {
         if let Some(connection) = self.connections.by_peer.get_mut(&node) {
-            connection.transferring = false;
+            connection.in_long_repair = false;
         }
     }
 
@@ -753,14 +753,14 @@ impl Liveness {
         let mut codec = PostcardCodec;
         let header: Header<Identity> = codec.decode_header(&mut body).map_err(malformed)?;
         self.check_header(&header)?;
-        let mut max_local_epoch = header.dst.epoch;
+        let mut highest_local_epoch_seen = header.dst.epoch;
         let mut accepted_updates: Vec<Member<Identity>> = Vec::new();
         if let Some((count, mut updates)) = body.split_first_chunk::<2>() {
             for _ in 0..u16::from_be_bytes(*count) {
                 let member: Member<Identity> = codec.decode_member(&mut updates).map_err(malformed)?;
                 let id = *member.id();
                 if id.node == self.local_id {
-                    max_local_epoch = max_local_epoch.max(id.epoch);
+                    highest_local_epoch_seen = highest_local_epoch_seen.max(id.epoch);
                 }
                 if id == *self.foca.identity() || self.members.contains_key(&id.node) {
                     accepted_updates.push(member);
@@ -794,7 +794,7 @@ impl Liveness {
             bytes,
             overflow_updates: accepted_updates.split_off(encoded_count.into()),
             header,
-            max_local_epoch,
+            highest_local_epoch_seen,
             is_goodbye,
         })
     }
@@ -832,7 +832,7 @@ pub(crate) struct FilteredPacket {
     overflow_updates: Vec<Member<Identity>>,
     header: Header<Identity>,
     /// The highest epoch of the local node that the packet mentions.
-    max_local_epoch: u64,
+    highest_local_epoch_seen: u64,
     /// Whether the sender declares itself down.
     is_goodbye: bool,
 }

@@ -15,8 +15,8 @@
 //!
 //! Membership is independent of liveness: a node that is down or leaving is still a member. A leaving member
 //! has a marker that stays until its removal. The marker is part of the version, so two members agree on
-//! which nodes are leaving before they exchange data. This keeps two leaving nodes from handing their data
-//! over to each other (`Rule::NoHandOverToLeavingNode`).
+//! which nodes are leaving before they exchange data. Otherwise two leaving nodes could hand their data over
+//! to each other and both exit (`Rule::NoHandOverToLeavingNode`).
 
 mod delta;
 mod gc;
@@ -71,7 +71,7 @@ pub struct Addition {
     /// The time of the admission, on the introducer's clock. The introducer persists it before responding.
     /// The new member starts its clock above this time (`Rule::ClockStartsAboveWatermark`).
     pub added_at: Hlc,
-    /// The member that admitted the node. The founder is its own introducer.
+    /// The member that admitted the node. The *founder*, which created the cluster, is its own introducer.
     pub introducer: NodeId,
     /// The node's human-readable name. See [`check_name`].
     pub name: String,
@@ -110,15 +110,15 @@ impl ContactRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange {
     /// Whether the additions, removals or leaving markers changed. If so, `Membership::version` changed too.
-    pub members: bool,
+    pub members_changed: bool,
     /// Whether the contact records changed. If so, `Membership::contacts_version` changed too.
-    pub contacts: bool,
+    pub contacts_changed: bool,
 }
 
 impl MembershipChange {
     /// Returns whether anything changed, in which case the membership must be persisted.
     pub fn has_changes(self) -> bool {
-        self.members || self.contacts
+        self.members_changed || self.contacts_changed
     }
 }
 
@@ -160,7 +160,10 @@ impl Membership {
         if self.adds.len() >= IDS_MAX && !self.adds.contains_key(&id) {
             return Err(MembershipError::Full(IDS_MAX));
         }
-        Ok(MembershipChange { members: merge_addition(&mut self.adds, id, &addition), contacts: false })
+        Ok(MembershipChange {
+            members_changed: merge_addition(&mut self.adds, id, &addition),
+            contacts_changed: false,
+        })
     }
 
     /// Permanently removes a member and drops its contact. If it was already removed, the earlier removal is
@@ -172,10 +175,10 @@ impl Membership {
         if !self.adds.contains_key(&id) {
             return Err(MembershipError::Unknown(id));
         }
-        let members = merge_removal(&mut self.removes, id, removal);
-        let contacts = self.contacts.remove(&id).is_some();
+        let members_changed = merge_removal(&mut self.removes, id, removal);
+        let contacts_changed = self.contacts.remove(&id).is_some();
         self.leaving.remove(&id);
-        Ok(MembershipChange { members, contacts })
+        Ok(MembershipChange { members_changed, contacts_changed })
     }
 
     /// Marks a member as leaving. If it is already marked, the earlier time is kept.
@@ -186,7 +189,10 @@ impl Membership {
         if !self.contains(id) {
             return Err(MembershipError::Unknown(id));
         }
-        Ok(MembershipChange { members: merge_leaving_marker(&mut self.leaving, id, since), contacts: false })
+        Ok(MembershipChange {
+            members_changed: merge_leaving_marker(&mut self.leaving, id, since),
+            contacts_changed: false,
+        })
     }
 
     /// Updates a member's contact if `contact` is newer than the stored one.
@@ -203,7 +209,10 @@ impl Membership {
         if !self.contains(id) {
             return Err(MembershipError::Unknown(id));
         }
-        Ok(MembershipChange { members: false, contacts: merge_contact(&mut self.contacts, id, &contact) })
+        Ok(MembershipChange {
+            members_changed: false,
+            contacts_changed: merge_contact(&mut self.contacts, id, &contact),
+        })
     }
 
     /// Merges another membership into this one.
@@ -211,6 +220,7 @@ impl Membership {
     /// # Errors
     /// Returns [`MembershipError::Full`] if the result would have more than [`IDS_HARD_MAX`] IDs.
     pub fn merge(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
+        // No node has the ID `GC_SENTINEL`, so this merge keeps no node's collected removal record.
         self.merge_keeping_own_removal(GC_SENTINEL, other)
     }
 
@@ -221,18 +231,19 @@ impl Membership {
         local_id: NodeId,
         other: &Self,
     ) -> Result<MembershipChange, MembershipError> {
+        // A zero cutoff means that neither side has garbage-collected any removed IDs (see the `gc` module).
         if self.gc_cutoff().max(other.gc_cutoff()) == Hlc::ZERO {
             return self.merge_records(other);
         }
-        let remote = self.strip_collected_from(other);
+        let remote = self.copy_without_collected(other);
         let mut merged = self.clone();
         let gc_change = merged.apply_remote_gc(other);
         let records_change = merged.merge_records(&remote)?;
         merged.prune_collected(local_id);
         *self = merged;
         Ok(MembershipChange {
-            members: gc_change.members || records_change.members,
-            contacts: gc_change.contacts || records_change.contacts,
+            members_changed: gc_change.members_changed || records_change.members_changed,
+            contacts_changed: gc_change.contacts_changed || records_change.contacts_changed,
         })
     }
 
@@ -244,21 +255,21 @@ impl Membership {
         }
         let mut change = MembershipChange::default();
         for (id, addition) in &other.adds {
-            change.members |= merge_addition(&mut self.adds, *id, addition);
+            change.members_changed |= merge_addition(&mut self.adds, *id, addition);
         }
         for (id, removal) in &other.removes {
-            change.members |= merge_removal(&mut self.removes, *id, *removal);
-            change.contacts |= self.contacts.remove(id).is_some();
+            change.members_changed |= merge_removal(&mut self.removes, *id, *removal);
+            change.contacts_changed |= self.contacts.remove(id).is_some();
             self.leaving.remove(id);
         }
         for (id, since) in &other.leaving {
             if !self.removes.contains_key(id) {
-                change.members |= merge_leaving_marker(&mut self.leaving, *id, *since);
+                change.members_changed |= merge_leaving_marker(&mut self.leaving, *id, *since);
             }
         }
         for (id, contact) in &other.contacts {
             if !self.removes.contains_key(id) {
-                change.contacts |= merge_contact(&mut self.contacts, *id, contact);
+                change.contacts_changed |= merge_contact(&mut self.contacts, *id, contact);
             }
         }
         Ok(change)
@@ -375,8 +386,9 @@ fn disambiguate_name(name: &str, id: NodeId) -> String {
 
 /// Keeps the earlier addition and returns whether the map changed.
 ///
-/// Two introducers can admit the same node, which may learn of only one addition and start its clock from
-/// there. Only the earlier addition is therefore certain to be below all of the node's timestamps.
+/// Two introducers can admit the same node. The node may learn of only one of the additions, and start its
+/// clock from that time. Only the earlier addition is therefore certain to be below all of the node's
+/// timestamps.
 fn merge_addition(adds: &mut BTreeMap<NodeId, Addition>, id: NodeId, addition: &Addition) -> bool {
     match adds.get(&id) {
         Some(existing) if existing <= addition => false,

@@ -16,20 +16,21 @@
 //! The evictor counts member M as established in two cases:
 //!
 //! * M was added at or below the *watermark*, the time up to which every member has every write.
-//! * All other members listed M when they were last verified to be in sync with the evictor.
+//! * Every other member had M in its membership when it was last verified to be in sync with the evictor.
 //!
 //! A voter promises only if all of the following hold:
 //!
 //! 1. The voter has the same membership as the evictor, the evictor is a member, and the voter considers the
 //!    target down.
 //! 2. The voter has not promised to evict the evictor.
-//! 3. If the voter has promised to support an eviction run by the target, the request's timestamp (its
-//!    *stamp*) is later than the stamp of that eviction.
+//! 3. The request's timestamp (its *stamp*) is later than the stamp of every eviction that the voter has
+//!    promised to the target, that is, in which the target is the evictor.
 //!
 //! These conditions rule out cycles of evictions under one membership. Suppose that A evicts B and B evicts
-//! C. The two majorities share a voter. By condition 2, that voter promised B's eviction before A's. By
-//! condition 3, A's stamp is then later than B's. Stamps would have to decrease all the way around a cycle,
-//! which is impossible, so at least one member always remains. The tests check all message orders.
+//! C. The two majorities share a voter. That voter must have promised B first, because after a promise to
+//! evict B it would refuse B's request (condition 2). By condition 3, A's stamp is then later than B's.
+//! Stamps would have to decrease all the way around a cycle, which is impossible, so at least one member
+//! always remains. The tests check all message orders.
 //!
 //! As a consequence, **a two-member cluster cannot replace a member that is down**. One member is not a
 //! majority, and it cannot distinguish a dead peer from a partitioned one that still serves clients. An
@@ -179,8 +180,8 @@ impl Promises {
         self.len() != len_before
     }
 
-    /// Drops the local node's promises to its own evictions that are no longer pending. `evictor` is the
-    /// local node's ID. Returns whether any promises were dropped. Persisting this change is optional.
+    /// Drops the promises that the local node (`evictor`) made to itself for evictions that it has since
+    /// abandoned. Returns whether any promises were dropped. Persisting this change is optional.
     ///
     /// This is safe because an abandoned attempt is never resumed; a retry collects new promises. Keeping
     /// these promises would make the node reject requests from a target that has recovered.
@@ -232,7 +233,7 @@ impl PromiseCounts {
 
     /// Returns `(promised, needed)` for the majority that blocks the eviction. These are the counts of the
     /// established members if only their majority is missing, and otherwise those of the whole membership.
-    pub fn limiting_counts(self) -> (usize, usize) {
+    pub fn blocking_majority_counts(self) -> (usize, usize) {
         if self.promised >= self.needed && !self.is_sufficient() {
             return (self.established_promised, self.established_needed);
         }
@@ -254,7 +255,7 @@ impl Eviction {
     /// Starts an attempt and makes the evictor's own promise. The caller must **persist the returned promises
     /// before sending the request**.
     ///
-    /// `stamp` comes from the evictor's clock and must exceed the [`Eviction::stamp_floor`] of the previous
+    /// `stamp` comes from the evictor's clock and must exceed the [`Eviction::next_stamp_lower_bound`] of the previous
     /// attempt. Members added at or below `watermark` count as established.
     ///
     /// # Errors
@@ -287,8 +288,8 @@ impl Eviction {
         self.established.extend(self.members.iter().copied().filter(is_established));
     }
 
-    /// Marks `members` as established. The caller must have verified that all members know that they were
-    /// added.
+    /// Marks `members` as established. The caller must have verified that the whole cluster knows of their
+    /// addition.
     pub fn add_established(&mut self, members: &[NodeId]) {
         self.established.extend(members.iter().copied().filter(|id| self.members.contains(id)));
     }
@@ -356,7 +357,7 @@ impl Eviction {
 
     /// Returns the lower bound that the next attempt's stamp must exceed. It is the maximum of this attempt's
     /// stamp and the stamps in all `StampTooOld` rejections.
-    pub fn stamp_floor(&self) -> Hlc {
+    pub fn next_stamp_lower_bound(&self) -> Hlc {
         let rejected_stamps = self.rejections.values().filter_map(|rejection| match rejection {
             PromiseRejection::StampTooOld { must_exceed } => Some(*must_exceed),
             _ => None,

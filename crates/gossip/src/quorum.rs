@@ -104,7 +104,7 @@ pub enum KeyOperation {
     Write {
         entry: Entry,
         /// The members that already have the entry or are also receiving it, and therefore need no rumor.
-        informed: Vec<NodeId>,
+        informed_members: Vec<NodeId>,
     },
     /// Return the stored entry, unless its digest equals `known_digest`.
     Read {

@@ -9,8 +9,8 @@ use storage::Store;
 /// The maximum number of entries listed in a response to a peer. For larger ranges, only the subrange digests
 /// are sent.
 pub const LISTED_ENTRIES_MAX: u64 = 256;
-/// The maximum number of tombstones that a listing may have to skip. Garbage-collected tombstones leave the
-/// tree but stay on disk until they are purged, so a scan still reads them.
+/// The maximum number of unpurged tombstones that a listing may have to skip. Garbage collection first
+/// removes a tombstone from the tree, and *purges* it from disk later. Until then, a scan still reads it.
 const UNPURGED_TOMBSTONES_MAX: u64 = 65_536;
 const DIGIT_BITS: u8 = 4;
 /// The number of subranges of a range, one for each value of the next hexadecimal digit.
@@ -38,7 +38,7 @@ pub fn summarize(
 ) -> Result<RangeSummary, SnapshotError> {
     let prefixes: Vec<TokenPrefix> = range.children(range.bits() + DIGIT_BITS).collect();
     let subranges = match snapshot.ranges(&prefixes) {
-        Err(SnapshotError::TooDeep) => scan_digests(snapshot, &prefixes)?,
+        Err(SnapshotError::OutOfRange) => scan_digests(snapshot, &prefixes)?,
         subranges => subranges?,
     };
     let digests = if subranges.is_empty() { scan_digests(snapshot, &[range])? } else { subranges.clone() };
@@ -49,14 +49,15 @@ pub fn summarize(
 
 /// Returns the maximum number of entries to list for `range`: normally `limit`, but 0 if the scan would have
 /// to skip too many unpurged tombstones.
-pub fn entry_limit(store: &Store, range: TokenPrefix, limit: u64) -> u64 {
-    // Tokens are uniformly distributed, so each bit of the prefix halves the estimate.
+pub fn effective_entry_limit(store: &Store, range: TokenPrefix, limit: u64) -> u64 {
+    // Estimate the range's share of the unpurged tombstones. Tokens are uniformly distributed, so each bit of
+    // the prefix halves that share.
     let unpurged = store.tombstone_stats().collected.checked_shr(range.bits().into()).unwrap_or(0);
     if unpurged > UNPURGED_TOMBSTONES_MAX { 0 } else { limit }
 }
 
-/// Computes digests by scanning entries. This is needed for ranges that are narrower than the tree's leaves,
-/// which contain few entries.
+/// Computes digests by scanning entries. The tree has no digests for ranges that are narrower than its
+/// leaves. Such ranges contain few entries, so the scan is cheap.
 fn scan_digests(
     snapshot: &impl SnapshotReader,
     ranges: &[TokenPrefix],
@@ -64,7 +65,8 @@ fn scan_digests(
     let mut digests = Vec::with_capacity(SUBRANGES);
     for range in ranges {
         let mut digest = RangeDigest::ZERO;
-        let mut visit = |_, _: &[u8], entry| digest = digest.add(RangeDigest::from_entry(entry));
+        let mut visit =
+            |_, _: &[u8], entry_digest| digest = digest.add(RangeDigest::from_entry(entry_digest));
         snapshot.scan(range.first_token(), range.last_token(), None, usize::MAX, &mut visit)?;
         digests.push(digest);
     }

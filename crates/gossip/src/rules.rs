@@ -11,7 +11,7 @@
 //! The rules use these terms (see `docs/internals/forgetting.md`):
 //!
 //! - The *watermark* is the time up to which every member knows every write. Tombstones at or below it are
-//!   garbage-*collected*, and later *purged* from disk.
+//!   *collected* (removed from the Merkle tree), and later *purged* (removed from disk).
 //! - The *expiry horizon* is the time up to which expired values are removed.
 //! - A node's *summary vector* records, for each member, the time up to which the node has all of that
 //!   member's data. Nodes *publish* it periodically, and the watermark is computed from these publications.
@@ -20,6 +20,9 @@
 //! - A *writer ID* identifies one incarnation of a node in the dots of its writes.
 //! - A node is *behind* if it may lack data that other members assume it has.
 //! - A restarted node is *unvalidated* until a session shows that its disk is not an old backup.
+//! - A node *claims* data if its summary vector covers that data.
+//! - A *rumor* is a write that is spread by gossip. A *session* is an anti-entropy exchange between two
+//!   nodes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -73,8 +76,8 @@ rules! {
     /// Under continuous writes, the live roots of two nodes are never equal. Comparing them would keep
     /// sessions from completing and stall the watermark.
     SessionUsesSnapshotRoots(H6) = "a session compares the roots of the snapshots taken when it started",
-    /// Two different digests can collide in the sketch's narrower field, which would hide the difference on
-    /// every retry.
+    /// Two different digests can be equal after they are truncated for the diff. A retry with the same
+    /// truncation would miss the difference again.
     RetryDiffAtFullWidth(H7) = "if a session's closing check fails, it diffs again using the tree and full-width digests",
     /// A rumor from a restored node can carry a deleted sibling whose tombstone has been collected.
     /// Accepting that sibling would resurrect it.
@@ -101,9 +104,9 @@ rules! {
     EvictionNeedsMajority(H15) = "an eviction requires promises from a majority of the members",
     /// Two independently founded clusters would otherwise mix their data when they meet.
     RandomClusterId(H16) = "cluster IDs are random, and clusters with different IDs never merge",
-    /// A node that lost a tombstone would otherwise still claim to have the delete. A member that has the
-    /// value would adopt that claim in a session without receiving the tombstone. The other members would
-    /// then collect the tombstone, and the value would be resurrected.
+    /// A node that lost a tombstone would otherwise still claim to have the delete. After a session with that
+    /// node, a member that still stores the value would claim the delete too, without having received the
+    /// tombstone. The other members would then collect the tombstone, and the value would be resurrected.
     DataLossResetsVector(H17) = "a node that has lost records resets its summary vector",
     /// Writes accepted by a node with a fast clock would otherwise never reach the other members.
     SkewNeverRejectsData(H19) = "a skewed timestamp does not advance other clocks, but its data is always accepted",
@@ -120,14 +123,15 @@ rules! {
     /// A node restored from a backup would otherwise claim to have all of its own writes. It would not notice
     /// that it is behind, and its next write to a key would replace a value that it has never seen.
     UnvalidatedNodeClaimsOnlyDisk(H25) = "until a session validates its disk, a node claims only what that disk last published",
-    /// A member that is restored from a backup can lose a write that it was assumed to pass on. All summary
+    /// A member that is restored from a backup can lose a write that it had not yet forwarded. All summary
     /// vectors could otherwise look complete although a third member has never received that write.
     RestartIsReconfiguration(H26) = "every member that learns of a new incarnation treats it like a membership change",
-    /// A joining node knows the watermark before it has the data. It would mistake an old value in a rumor
-    /// for a replaced one and spread that mistake.
+    /// A joining node knows the watermark before it has the data. If a rumor brought a value below the
+    /// watermark, the node would conclude that the value had been replaced, and would spread that conclusion.
     BehindNodeIgnoresRumors(H27) = "a node that is behind does not accept, send or forward rumors",
     /// Two nodes that are both behind cannot distinguish a lost value from a replaced one. If their session
-    /// let them serve again, a write could replace a value that its coordinator has not seen.
+    /// counted as catching up, they would serve clients again. A write could then replace a value that its
+    /// coordinator has not seen.
     WithholdUndecidableEntries(H28) = "a session omits entries that neither side can decide, and then does not count as catching up",
     /// If every member is behind, the members would otherwise wait forever for an up-to-date peer.
     MergeWhenAllBehind(H29) = "if every member is behind, sessions merge all entries as usual",
@@ -159,8 +163,8 @@ rules! {
     /// collected repeatedly.
     RejectStaleRumorEntries(H39) = "a rumor's entry for an absent key is rejected if it is entirely at or below the watermark",
     /// An evicted node can keep accepting writes until it learns of the eviction. These writes may be below
-    /// the floor of a context token from another member. A write with that token would replace them although
-    /// the client has never seen them.
+    /// the floor of a context token from another member. A write with that token would then replace values
+    /// that the client has never seen.
     ClientFloorIsBounded(H40) = "a context token's floor applies only to the same membership, and only up to the node's watermark",
     /// A client would otherwise be promised more durable copies than exist.
     AckWriteOnlyDurable(H41) = "a member acknowledges a quorum write only after it is durable",
@@ -172,8 +176,8 @@ rules! {
     /// replicating.
     ConnectionImpliesAlive(H44) = "a member with a working connection counts as alive even if its heartbeats are lost",
     /// A member can admit a node and then be evicted. Another member could otherwise admit that node again
-    /// with a later timestamp, and would wrongly assume that all of the node's writes are later than that
-    /// timestamp.
+    /// with a later timestamp. The second member would then wrongly assume that the node wrote nothing before
+    /// that timestamp.
     NeverReadmitMember(H45) = "a join request from a node that is already in the cluster returns the membership and never adds the node again",
     /// A quorum write could otherwise count a copy on a node that is no longer a member.
     IgnoreAcksOfRemovedMembers(H46) = "a response does not count towards a quorum if its sender has since been removed",
@@ -183,8 +187,9 @@ rules! {
     /// After a fast clock is corrected, expiry and tombstone collection would otherwise stall until the
     /// clocks reach the old, incorrect time.
     AdvanceByElapsedTime(H48) = "a horizon or published time that is ahead of the clock advances by elapsed time",
-    /// If a node collected removed IDs up to its own current time, it would mistake a member that was added
-    /// on the other side of a partition for a removed one.
+    /// The membership eventually drops the records of removed members. If a node dropped them up to its
+    /// current time, it would mistake a member that was added on the other side of a partition for a removed
+    /// one.
     CollectRemovedMembers(H49) = "removed IDs are collected only up to a time for which every member knows all additions",
 }
 

@@ -1,9 +1,9 @@
 //! Pushes new writes to other members until they are widely known.
 //!
-//! The algorithm is rumor mongering with feedback and counter (Demers et al., "Epidemic Algorithms for
-//! Replicated Database Maintenance", 1987, section 1.4). In addition, a rumor lists its recipients so far,
-//! which are called *informed*. If the cluster is no larger than the fanout, each member therefore receives
-//! the rumor only once.
+//! The algorithm is rumor mongering in the "feedback, counter" variant (Demers et al., "Epidemic Algorithms
+//! for Replicated Database Maintenance", 1987, section 1.4). In addition, a rumor lists its recipients so
+//! far, which are called *informed*. If the cluster is no larger than the fanout, each member therefore
+//! receives the rumor only once.
 //!
 //! Any rumor may be lost, because anti-entropy guarantees delivery. Every table here may therefore drop items
 //! when it is full.
@@ -30,14 +30,14 @@ pub const KEYS_PER_RUMOR_MAX: usize = 1_024;
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// The interval between rounds for keys that have not been sent to all members.
 pub const RESEND_INTERVAL: Duration = Duration::from_millis(100);
-/// Targets are chosen by rejection sampling if the number of live members exceeds this multiple of the
-/// informed members plus the fanout. A round in a large cluster then does not scan all members.
+/// If `live > RATIO * (informed + fanout)`, targets are chosen by rejection sampling. A round in a large
+/// cluster then does not scan all members.
 const REJECTION_SAMPLING_RATIO: usize = 4;
 
 #[derive(Clone, Debug, Default)]
 struct PendingRumor {
     informed: BTreeSet<NodeId>,
-    duplicates: u8,
+    duplicate_count: u8,
 }
 
 /// A rumor to send to one member.
@@ -64,8 +64,8 @@ pub struct RumorSpreader {
     pending: BTreeMap<Key, PendingRumor>,
     awaiting_response: BTreeMap<u64, Vec<Key>>,
     last_batch_number: u64,
-    last_round: Option<Duration>,
-    next_round: Option<Duration>,
+    last_round_at: Option<Duration>,
+    next_round_at: Option<Duration>,
 }
 
 impl RumorSpreader {
@@ -78,13 +78,13 @@ impl RumorSpreader {
             pending: BTreeMap::new(),
             awaiting_response: BTreeMap::new(),
             last_batch_number: 0,
-            last_round: None,
-            next_round: None,
+            last_round_at: None,
+            next_round_at: None,
         }
     }
 
-    /// Sets how many recipients must already know a rumor before it stops, which must be at least 1. This
-    /// allows comparisons with published measurements.
+    /// Sets how many recipients must report a duplicate before a rumor stops. The number must be at least 1.
+    /// The simulator varies it to compare its results with those of Demers et al.
     #[must_use]
     pub fn with_duplicates_max(self, duplicates_max: u8) -> Self {
         Self { duplicates_max, ..self }
@@ -96,14 +96,15 @@ impl RumorSpreader {
             return;
         }
         // Replace any pending rumor, because the recipients of the older entry do not have this one.
-        self.pending.insert(key, PendingRumor { informed: informed.into_iter().collect(), duplicates: 0 });
-        let earliest = self.last_round.map_or(now, |last| now.max(last + ROUND_INTERVAL_MIN));
-        self.next_round = Some(self.next_round.map_or(earliest, |deadline| deadline.min(earliest)));
+        self.pending
+            .insert(key, PendingRumor { informed: informed.into_iter().collect(), duplicate_count: 0 });
+        let earliest = self.last_round_at.map_or(now, |last| now.max(last + ROUND_INTERVAL_MIN));
+        self.next_round_at = Some(self.next_round_at.map_or(earliest, |deadline| deadline.min(earliest)));
     }
 
     /// Returns the time at which the next round is due.
     pub fn next_deadline(&self) -> Option<Duration> {
-        self.next_round
+        self.next_round_at
     }
 
     /// Returns the number of pending keys.
@@ -112,19 +113,20 @@ impl RumorSpreader {
     }
 
     /// Returns the number of awaited responses.
-    pub fn awaited_count(&self) -> usize {
+    pub fn awaited_response_count(&self) -> usize {
         self.awaiting_response.len()
     }
 
     /// Runs a round if one is due, and returns the rumors to send. `live` must be sorted and free of
     /// duplicates.
     pub fn poll_round(&mut self, now: Duration, live: &[NodeId], rng: &mut impl Rng) -> Vec<RumorPush> {
-        if self.next_round.is_none_or(|deadline| deadline > now) {
+        if self.next_round_at.is_none_or(|deadline| deadline > now) {
             return Vec::new();
         }
-        self.last_round = Some(now);
-        self.next_round = None;
-        // Keys with the same recipient, informed members and need for a response share a rumor.
+        self.last_round_at = Some(now);
+        self.next_round_at = None;
+        // Keys share a rumor if they have the same recipient, the same informed members and the same
+        // `wants_response` flag.
         let mut groups: BTreeMap<(NodeId, Vec<NodeId>, bool), Vec<Key>> = BTreeMap::new();
         let (local_id, fanout) = (self.local_id, self.fanout);
         self.pending.retain(|key, pending| {
@@ -138,7 +140,7 @@ impl RumorSpreader {
             has_uninformed_left
         });
         if !self.pending.is_empty() {
-            self.next_round = Some(now + RESEND_INTERVAL);
+            self.next_round_at = Some(now + RESEND_INTERVAL);
         }
         let mut pushes = Vec::new();
         for ((to, informed, wants_response), keys) in groups {
@@ -151,7 +153,7 @@ impl RumorSpreader {
 
     /// Makes the next round due immediately, if one is scheduled.
     pub fn expedite(&mut self, now: Duration) {
-        self.next_round = self.next_round.map(|deadline| deadline.min(now));
+        self.next_round_at = self.next_round_at.map(|deadline| deadline.min(now));
     }
 
     fn build_push(
@@ -171,14 +173,14 @@ impl RumorSpreader {
         RumorPush { to, batch: self.last_batch_number, wants_response, informed, keys: keys.to_vec() }
     }
 
-    /// Handles a response. `duplicates` lists the keys that the recipient already had, as indexes into the
-    /// batch.
-    pub fn handle_response(&mut self, batch: u64, duplicates: &[u32]) {
+    /// Handles a response. `duplicate_indexes` identifies the keys of the batch that the recipient already
+    /// had.
+    pub fn handle_response(&mut self, batch: u64, duplicate_indexes: &[u32]) {
         let Some(keys) = self.awaiting_response.remove(&batch) else { return };
-        for key in duplicates.iter().filter_map(|index| keys.get(*index as usize)) {
+        for key in duplicate_indexes.iter().filter_map(|index| keys.get(*index as usize)) {
             if let Some(pending) = self.pending.get_mut(key) {
-                pending.duplicates += 1;
-                if pending.duplicates >= self.duplicates_max {
+                pending.duplicate_count += 1;
+                if pending.duplicate_count >= self.duplicates_max {
                     self.pending.remove(key);
                 }
             }

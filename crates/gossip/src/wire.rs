@@ -20,7 +20,8 @@ pub const WIRE_VERSION: u8 = 5;
 /// The maximum size of a frame, in bytes. Larger entries are sent in chunks.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// The size limit for *unpacking* a session's data frame (decoding its items) as soon as it arrives.
+/// The maximum size of a session's data frame that is *unpacked* (has its items decoded) as soon as it
+/// arrives.
 ///
 /// Unpacked data can take forty times as much memory, so a larger frame stays packed until a session has
 /// accepted it. The limit is twice the size of a sender's batch, so only a frame with a single large value
@@ -138,8 +139,8 @@ impl Frame {
 pub struct Rumor {
     /// A number chosen by the sender and echoed in the response.
     pub batch: u64,
-    /// Whether the sender wants to know which items were duplicates. It asks if it still has other members to
-    /// notify.
+    /// Whether the sender wants to know which items were duplicates. The sender sets this flag if it still
+    /// has other members to send the rumor to.
     pub wants_response: bool,
     /// The members that have already been sent this rumor and need not receive it again, in ascending order.
     pub already_sent_to: Vec<NodeId>,

@@ -42,7 +42,7 @@ fn kill_and_disconnect(cluster: &mut TestCluster, node: u64) {
     cluster.kill(id(node));
     for peer in cluster.nodes.keys().copied().filter(|peer| *peer != id(node)).collect::<Vec<_>>() {
         for dialed in [true, false] {
-            cluster.handle_event(peer, Event::Disconnected { peer: id(node), dialed });
+            cluster.handle_event(peer, Event::Disconnected { peer: id(node), is_outbound: dialed });
         }
     }
 }

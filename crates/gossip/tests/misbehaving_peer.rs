@@ -58,7 +58,10 @@ fn offers_frame(indexes: &[usize], is_last: bool) -> SessionFrame {
 }
 
 fn requests_frame(skipped: u64) -> SessionFrame {
-    SessionFrame::Requests(pack_requests(&[EntryRequest { skipped, summary: EntrySummary::default() }]))
+    SessionFrame::Requests(pack_requests(&[EntryRequest {
+        skipped_offers: skipped,
+        summary: EntrySummary::default(),
+    }]))
 }
 
 fn close_frame() -> SessionFrame {

@@ -249,7 +249,7 @@ fn behind_node_rejects_replica_reads_and_writes() {
     let engine = cluster.nodes[&id(2)].engine.clone();
     cluster.start(meta, engine);
     for operation in
-        [KeyOperation::Write { entry, informed: Vec::new() }, KeyOperation::Read { known_digest: 0 }]
+        [KeyOperation::Write { entry, informed_members: Vec::new() }, KeyOperation::Read { known_digest: 0 }]
     {
         cluster.intercepted.clear();
         cluster.inject_frame(

@@ -32,7 +32,7 @@ fn late_connection_from_dead_process_does_not_block_successor() {
         id(1),
         Event::Connected { peer: id(2), incarnation, address: None, capabilities: Capabilities::ALL },
     );
-    cluster.handle_event(id(1), Event::Disconnected { peer: id(2), dialed: false });
+    cluster.handle_event(id(1), Event::Disconnected { peer: id(2), is_outbound: false });
     cluster.put(id(2), &key("k"), "v", None);
     cluster.run_for(Duration::from_secs(10));
     assert_eq!(cluster.values(id(1), &key("k")), ["v"]);

@@ -75,7 +75,7 @@ fn generate_seeds() -> BTreeMap<String, Vec<u8>> {
     // The impersonated member also sends requests, so that the corpus contains the responses.
     let entry = cluster.get(id(1), &key("k")).unwrap();
     for operation in
-        [KeyOperation::Read { known_digest: 0 }, KeyOperation::Write { entry, informed: vec![id(3)] }]
+        [KeyOperation::Read { known_digest: 0 }, KeyOperation::Write { entry, informed_members: vec![id(3)] }]
     {
         let request = KeyRequest { request_id: 1, key: key("k"), operation, trace: None };
         cluster.intercepted.push_back((id(3), Frame::KeyRequest(Box::new(request.clone()))));

@@ -336,7 +336,7 @@ fn cluster_recovers_when_all_members_are_behind() {
         assert_eq!(status(&cluster, member).serving, ServingState::Ready, "{:?}", status(&cluster, member));
         assert!(status(&cluster, member).gc.awaited_members.is_empty());
         assert!(
-            status(&cluster, member).recovered_from_all_behind,
+            status(&cluster, member).recovered_after_all_members_were_behind,
             "member {member} must report that it recovered from peers that were also behind"
         );
         assert_eq!(

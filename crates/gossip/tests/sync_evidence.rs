@@ -59,7 +59,7 @@ fn every_member_knows_last_sync_time_of_each_pair() {
             && pair_synced_ms(&cluster, 1, 2, 3) > Some(partitioned_ms + 60_000)
     );
     let complete_until_ms =
-        status(&cluster, 1).members.iter().find(|member| member.id == id(4)).unwrap().complete_until_ms;
+        status(&cluster, 1).members.iter().find(|member| member.id == id(4)).unwrap().has_all_data_until_ms;
     assert!(complete_until_ms <= Some(partitioned_ms), "{complete_until_ms:?}");
 
     // A restarted member recovers the times from its disk and from its peers.
@@ -93,7 +93,7 @@ fn large_cluster_reports_completeness_per_member() {
     let status = status(&cluster, 1);
     assert!(status.pairs.is_empty());
     assert!(status.converged_ms > Some(now_ms(&cluster) - 200_000), "{:?}", status.converged_ms);
-    assert!(status.members.iter().all(|member| member.complete_until_ms >= status.converged_ms));
+    assert!(status.members.iter().all(|member| member.has_all_data_until_ms >= status.converged_ms));
 }
 
 /// The new member is partitioned before it receives any data.

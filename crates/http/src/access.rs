@@ -32,8 +32,9 @@ pub(crate) const CHALLENGE: HeaderValue = HeaderValue::from_static("Bearer realm
 pub(crate) enum AuthRequirement {
     /// No access token, because the route reveals no data.
     Public,
-    /// No access token, because the route is a load balancer probe and reveals nothing. Probes also skip the
-    /// concurrency limit, and the check of the `Host` header because they use arbitrary host names.
+    /// No access token, because the route is a load balancer probe and reveals nothing. Probes are exempt
+    /// from the concurrency limit. They also skip the `Host` header check, because load balancers use
+    /// arbitrary host names.
     Probe,
     /// No access token, because this route is where users submit one. It has a separate concurrency limit.
     SignIn,
@@ -60,7 +61,7 @@ impl From<AccessError> for Problem {
     }
 }
 
-/// If the node is not serving, hides the reason from non-admins, because it can name keys and members.
+/// Hides from non-admins why the node is not serving, because the reason can mention keys and members.
 pub(crate) fn redact_problem(mut problem: Problem, is_admin: bool) -> Problem {
     if !is_admin && matches!(problem.kind, ProblemKind::NotReady | ProblemKind::WritesStopped) {
         problem.detail = format!(
@@ -91,8 +92,8 @@ fn find_cookie<'a>(headers: &'a HeaderMap, cookie_name: &str) -> Option<&'a str>
     cookies.find(|(name, value)| *name == cookie_name && !value.is_empty()).map(|(_, value)| value)
 }
 
-/// Returns a `Set-Cookie` value for a session cookie that scripts and other sites cannot use. An empty token
-/// deletes the cookie.
+/// Returns a `Set-Cookie` value that stores the access token in a session cookie. Scripts and other sites
+/// cannot use the cookie. An empty token deletes it.
 pub(crate) fn set_cookie_header(access_token: &str, https: bool) -> Result<HeaderValue, Problem> {
     let (name, secure_attribute) = (cookie_name(https), if https { "; Secure" } else { "" });
     let max_age = if access_token.is_empty() { "; Max-Age=0" } else { "" };

@@ -131,7 +131,7 @@ pub(crate) mod spec {
             .property("read", prefixes())
             .property("write", prefixes())
             .property("admin", params::boolean())
-            .property("ttl", params::duration());
+            .property("ttl", params::duration_schema());
         OperationSpec::new("makeToken", "Create an access token", description)
             .tag(tag::ACCESS_TOKENS)
             .request_body(
@@ -202,8 +202,8 @@ mod tests {
             name,
             read: vec!["".into()],
             write: vec![],
-            // `made` is the public JSON name of the creation time.
             admin: false,
+            // `made` is the public JSON name of the creation time.
             made: created_at,
             expires: None,
         };

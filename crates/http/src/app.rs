@@ -19,8 +19,8 @@ use crate::middleware::{AllowedHosts, AuthFailureLog};
 use crate::problem::{Problem, overloaded};
 use crate::routes::build_routes;
 
-/// The maximum number of concurrent sign-in requests. They are unauthenticated, so they get their own limit.
-/// This keeps them from using up the permits of other requests.
+/// The maximum number of concurrent sign-in requests. Anyone can send them without authentication, so they
+/// have a separate limit and cannot use up the permits of other requests.
 const SIGN_INS_MAX: usize = 16;
 
 /// The maximum number of key listings that are streamed concurrently. Each stream buffers a few pages of
@@ -151,7 +151,7 @@ impl<S: Service> App<S> {
         Ok((bytes, reservation))
     }
 
-    /// Returns the number of request permits in use, and their total number.
+    /// Returns the number of request permits in use, and the total number of permits.
     pub fn permit_usage(&self) -> (usize, usize) {
         (self.options.requests_max - self.request_permits.available_permits(), self.options.requests_max)
     }

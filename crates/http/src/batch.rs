@@ -25,7 +25,7 @@ use service::{
 use crate::access::redact_problem;
 use crate::app::{App, json_response};
 use crate::body::{BodyGuard, BodyLimits, strip_bom};
-use crate::budget::charge_response;
+use crate::budget::reserve_response_memory;
 use crate::list::{NDJSON, append_json_line, is_ndjson, to_content};
 use crate::middleware::AdmittedRequest;
 use crate::options::{self, CONTEXT, COPIES, SIBLINGS, parse_replica_count, parse_timeout, parse_ttl};
@@ -57,14 +57,14 @@ pub(crate) async fn run_batch<S: Service>(
     let format = batch_format(request.headers())?;
     let limits = BodyLimits { bytes_max: BATCH_BYTES_MAX, ..app.body_limits };
     let (bytes, _reservation) = app.read_body(&mut body, &limits).await.map_err(reword_too_large_error)?;
-    let (metadata, operations) = parse_batch(&bytes, format)?;
+    let (operation_metas, operations) = parse_batch(&bytes, format)?;
     drop(bytes);
     let outcomes = app
         .service
         .batch(&access, BatchRequest { operations, w: write_replicas, timeout, trace: trace_span })
         .await?;
-    build_response(&metadata, outcomes, format, &access, |response| {
-        charge_response(response, body.client_ip, &app.response_budget)
+    build_response(&operation_metas, outcomes, format, &access, |response| {
+        reserve_response_memory(response, body.client_ip, &app.response_budget)
     })
 }
 
@@ -74,14 +74,14 @@ fn parse_batch(
     format: BatchFormat,
 ) -> Result<(Vec<OperationMeta>, Vec<BatchOperation>), Problem> {
     let reprs = deserialize_operations(bytes, format)?;
-    let mut metadata = Vec::with_capacity(reprs.len());
+    let mut operation_metas = Vec::with_capacity(reprs.len());
     let mut operations = Vec::with_capacity(reprs.len());
     for (index, repr) in reprs.into_iter().enumerate() {
         let (meta, operation) = parse_operation(repr, index + 1)?;
-        metadata.push(meta);
+        operation_metas.push(meta);
         operations.push(operation);
     }
-    Ok((metadata, operations))
+    Ok((operation_metas, operations))
 }
 
 /// Selects the format from `Content-Type`. Requiring one of these types also prevents CSRF, because browsers
@@ -138,25 +138,27 @@ const PLAIN_TEXT_VALUE_HINT: &str = "'value' was decoded as base64, and the resu
 /// hidden from other clients.
 ///
 /// If the response does not fit in the memory budget, the successful reads are replaced with "overloaded"
-/// errors. The results of writes are always reported.
+/// errors. The results of writes are always reported, because the writes have already run.
 fn build_response(
-    metadata: &[OperationMeta],
+    operation_metas: &[OperationMeta],
     outcomes: BatchOutcomes,
     format: BatchFormat,
     access: &Access,
     charge_budget: impl FnOnce(Response) -> Result<Response, Problem>,
 ) -> Result<Response, Problem> {
-    if outcomes.len() != metadata.len() {
+    if outcomes.len() != operation_metas.len() {
         return Err(Problem::internal(format!(
             "{} results for {} operations",
             outcomes.len(),
-            metadata.len()
+            operation_metas.len()
         )));
     }
-    let results =
-        metadata.iter().zip(outcomes).map(|(meta, outcome)| to_operation_result(&meta.key, outcome, access));
+    let results = operation_metas
+        .iter()
+        .zip(outcomes)
+        .map(|(meta, outcome)| to_operation_result(&meta.key, outcome, access));
     let mut results: Vec<OperationResult> = results.collect();
-    if let Ok(response) = charge_budget(encode_results(metadata, &results, format)?) {
+    if let Ok(response) = charge_budget(encode_results(operation_metas, &results, format)?) {
         return Ok(response);
     }
     for result in
@@ -164,15 +166,15 @@ fn build_response(
     {
         *result = OperationResult::Failed(overloaded());
     }
-    encode_results(metadata, &results, format)
+    encode_results(operation_metas, &results, format)
 }
 
 fn encode_results(
-    metadata: &[OperationMeta],
+    operation_metas: &[OperationMeta],
     results: &[OperationResult],
     format: BatchFormat,
 ) -> Result<Response, Problem> {
-    let views = metadata.iter().zip(results).map(|(meta, result)| result.to_view(meta));
+    let views = operation_metas.iter().zip(results).map(|(meta, result)| result.to_view(meta));
     if format == BatchFormat::Json {
         return json_response(&ResultsView { results: views.collect() });
     }
@@ -416,9 +418,9 @@ fn parse_put(
     Ok(PutRequest { key, value, content_type, context: repr.context, add_as_sibling: add, ttl, options })
 }
 
-/// Returns whether a `value` looks like a plain word rather than base64. The first letter may be a capital. A
-/// short base64 string can look like a word too, so the result only triggers a hint and never changes the
-/// decoding.
+/// Returns whether a `value` looks like a plain word rather than base64. The check skips the first character,
+/// which may be a capital. A short base64 string can look like a word too, so the result only triggers a hint
+/// and never changes the decoding.
 fn looks_like_word(value: &str) -> bool {
     value.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
@@ -514,7 +516,7 @@ pub(crate) mod spec {
                 .property(field, value)
                 .required(field)
                 .property("content_type", nullable(params::content_type_schema(), Type::String))
-                .property("ttl", nullable(params::duration(), Type::String))
+                .property("ttl", nullable(params::duration_schema(), Type::String))
                 .property("add", nullable(params::boolean(), Type::Boolean))
                 .property("context", context_schema())
                 .property("if_match", etags_schema())
@@ -608,8 +610,8 @@ mod tests {
                 "send one",
             ),
         ] {
-            // This document lacks its closing brace. Either that error or the operation's own may be
-            // reported.
+            // This document has two errors: the invalid operation and a missing closing brace. The parser may
+            // report either one.
             let (actual_kind, detail) =
                 parse_error(&format!("{{\"operations\":[{operation}]"), BatchFormat::Json);
             let complete_body = format!("{{\"operations\":[{operation}]}}");

@@ -1,4 +1,5 @@
 //! Reads request bodies within size and time limits, and parses the small JSON bodies of admin requests.
+//! Errors are returned as a `Problem`, an RFC 9457 error response.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -32,13 +33,13 @@ const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The maximum time to spend draining such a body.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum buffer size that is allocated on the basis of `Content-Length`. Beyond this, the buffer grows
-/// only as data arrives.
+/// The maximum number of bytes to preallocate based on `Content-Length`. Beyond this, the buffer grows only
+/// as data arrives.
 const PREALLOCATE_BYTES_MAX: usize = 1024 * 1024;
 
-/// A request reserves memory budget for this many times the bytes received so far, but never for more than
-/// the declared length of its body. Because of this head start, an upload is rarely rejected when it is
-/// almost complete. A client that sends nothing still reserves nothing.
+/// A request reserves `RESERVE_AHEAD_FACTOR * bytes received` from the memory budget, but never more than the
+/// declared length of its body. Reserving early means that an almost complete upload is rarely rejected. A
+/// client that sends nothing still reserves nothing.
 const RESERVE_AHEAD_FACTOR: usize = 16;
 
 /// How long a body may stall before its request releases the concurrency permit.
@@ -47,8 +48,8 @@ const PERMIT_RELEASE_DELAY: Duration = Duration::from_millis(50);
 /// How long a request that has released its permit waits for a new one, once its body is complete.
 const PERMIT_REACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A body that arrives at least this fast never times out. This is half of 64 kbit/s, the slowest supported
-/// link.
+/// A body that arrives at least this fast never times out. This rate is half the speed of the slowest
+/// supported link (64 kbit/s).
 const BYTES_PER_SECOND_MIN: u32 = 4_000;
 
 /// A request body, together with the request's concurrency permit.
@@ -232,9 +233,9 @@ impl RequestBody {
 
     /// Drains the rest of a rejected request's body in the background.
     ///
-    /// Without draining, closing the connection would reset it, and the client would lose the response. A
-    /// client that still waits for `100 Continue` is the exception. It has not sent the body, and a read
-    /// would ask it to.
+    /// Without draining, closing the connection would reset it, and the client would lose the response.
+    /// Nothing is drained if the client is still waiting for `100 Continue`. That client has not sent the
+    /// body, and a read would tell it to start sending.
     pub fn drain(mut self, expects_continue: bool) {
         self.permit = RequestPermit::default();
         if self.body.is_end_stream() || (expects_continue && !self.read_started) {
@@ -317,7 +318,7 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for JsonBody {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App<S>>) -> Result<Self, Problem> {
         require_json_content_type(parts)?;
         let limits = BodyLimits { bytes_max: JSON_BYTES_MAX, ..app.body_limits };
-        BodyGuard::from_parts(parts)?.read(&limits).await.map(JsonBody).map_err(reword_too_large_error)
+        BodyGuard::from_parts(parts)?.read(&limits).await.map(JsonBody).map_err(map_to_body_too_large)
     }
 }
 
@@ -451,7 +452,7 @@ pub(crate) fn bad_field(detail: String) -> Problem {
 }
 
 /// Rewords a "value too large" error for a JSON body.
-fn reword_too_large_error(problem: Problem) -> Problem {
+fn map_to_body_too_large(problem: Problem) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;
     }

@@ -58,16 +58,17 @@ impl BodyBudget {
 
     /// Grows a reservation to a total of `bytes`, or to the size of the whole budget if that is smaller.
     pub fn grow(&self, reservation: &mut BudgetReservation, bytes: usize) -> Result<(), Problem> {
-        let reserved = reservation.memory_permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let additional = bytes.div_ceil(UNIT_BYTES).min(self.total_units).saturating_sub(reserved);
-        if additional == 0 {
+        let reserved_units = reservation.memory_permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let additional_units =
+            bytes.div_ceil(UNIT_BYTES).min(self.total_units).saturating_sub(reserved_units);
+        if additional_units == 0 {
             return Ok(());
         }
-        let permit_count = u32::try_from(additional).unwrap_or(u32::MAX);
+        let permit_count = u32::try_from(additional_units).unwrap_or(u32::MAX);
         let additional_permit = Arc::clone(&self.available_units)
             .try_acquire_many_owned(permit_count)
             .map_err(|_| overloaded())?;
-        if reservation.address_permit.as_mut().is_some_and(|permit| !permit.try_grow(additional)) {
+        if reservation.address_permit.as_mut().is_some_and(|permit| !permit.try_grow(additional_units)) {
             return Err(overloaded());
         }
         match &mut reservation.memory_permit {
@@ -85,7 +86,7 @@ const BUDGETED_RESPONSE_BYTES_MIN: usize = 64 * 1024;
 /// Reserves budget for a large response until the response has been sent or dropped. This bounds the memory
 /// that slow readers can tie up. Fails if the budget is exhausted. Streaming responses have separate limits
 /// and are not charged.
-pub(crate) fn charge_response(
+pub(crate) fn reserve_response_memory(
     response: Response,
     client_ip: Option<IpAddr>,
     budget: &BodyBudget,
@@ -180,15 +181,15 @@ impl AddressLimits {
 
 impl AddressPermit {
     /// Adds units to this permit. Returns false and adds nothing if the address would exceed its limit. As an
-    /// exception, a permit that is the address's only usage may exceed the limit.
-    pub fn try_grow(&mut self, additional: usize) -> bool {
+    /// exception, this permit may exceed the limit if the address holds no other units.
+    pub fn try_grow(&mut self, additional_units: usize) -> bool {
         let mut usage_by_address = self.limits.lock();
         let address_total = usage_by_address.entry(self.address).or_default();
-        if *address_total > self.amount && *address_total + additional > self.limits.per_address_max {
+        if *address_total > self.amount && *address_total + additional_units > self.limits.per_address_max {
             return false;
         }
-        *address_total += additional;
-        self.amount += additional;
+        *address_total += additional_units;
+        self.amount += additional_units;
         true
     }
 }

@@ -30,6 +30,7 @@ pub(crate) async fn agreement<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
+    // `difference_age_ms` is how long the members' data has differed.
     let ClusterView { node, converged_at, difference_age_ms, .. } = app.service.cluster_view(&access).await?;
     json_response(&AgreementView {
         node: node.name,
@@ -120,6 +121,7 @@ pub(crate) async fn isolate<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
+    // The JSON field `isolate` holds the duration of the drill.
     let duration = JsonFields::parse(&body, &["isolate"])?.take_duration(
         "isolate",
         DRILL_DURATION_MIN,
@@ -177,13 +179,15 @@ pub(crate) mod spec {
             Endpoint(
                 "/healthz",
                 Get,
-                OperationSpec::tool("health", "Check that the process is running", "")
+                // `tool` puts the operation under the OpenAPI tag `tools`, which includes the monitoring
+                // endpoints.
+                OperationSpec::new_tooling_endpoint("health", "Check that the process is running", "")
                     .json_response::<Health>("The process is running."),
             ),
             Endpoint(
                 "/readyz",
                 Get,
-                OperationSpec::tool(
+                OperationSpec::new_tooling_endpoint(
                     "ready",
                     "Check that the node serves reads and writes",
                     ready_description,
@@ -298,7 +302,7 @@ pub(crate) mod spec {
     }
 
     fn isolate() -> OperationSpec {
-        let body = strict_object().property("isolate", params::duration()).required("isolate");
+        let body = strict_object().property("isolate", params::duration_schema()).required("isolate");
         let description = "Disconnects this node from its peers while it continues to serve clients. The \
                            node must have been started with `--allow-drills`.";
         OperationSpec::new("drill", "Simulate a network partition", description)

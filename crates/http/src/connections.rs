@@ -112,18 +112,19 @@ pub(crate) struct Connections {
     address_limits: AddressLimits,
     total_max: usize,
     /// How long a connection must be idle before it may be evicted.
-    eviction_idle_time: Duration,
+    min_idle_before_eviction: Duration,
 }
 
 impl Connections {
-    /// Creates an empty table. It evicts a connection only after that has been idle for `eviction_idle_time`.
-    pub fn new(total_max: usize, per_address_max: usize, eviction_idle_time: Duration) -> Self {
+    /// Creates an empty table. A connection must be idle for `min_idle_before_eviction` before the table can
+    /// evict it.
+    pub fn new(total_max: usize, per_address_max: usize, min_idle_before_eviction: Duration) -> Self {
         Self {
             tasks: JoinSet::new(),
             admitted: HashMap::new(),
             address_limits: AddressLimits::new(per_address_max),
             total_max: total_max.max(1),
-            eviction_idle_time,
+            min_idle_before_eviction,
         }
     }
 
@@ -206,7 +207,7 @@ impl Connections {
             .filter(|entry| only_network.is_none_or(|only_network| only_network == entry.network));
         let idle = candidates.filter_map(|entry| Some((entry.activity.lock().idle_since?, entry)));
         let Some((since, entry)) = idle.min_by_key(|(since, _)| *since) else { return false };
-        if since.elapsed() < self.eviction_idle_time || !entry.activity.try_evict(since) {
+        if since.elapsed() < self.min_idle_before_eviction || !entry.activity.try_evict(since) {
             return false;
         }
         tracing::debug!(from = %entry.network, idle = ?since.elapsed(), "closing an idle connection to admit a new one");

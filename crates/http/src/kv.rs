@@ -86,18 +86,18 @@ pub(crate) async fn put<S: Service>(
 ) -> Result<Response, Problem> {
     let request_headers = request.headers();
     // With `add`, the value becomes an additional sibling and replaces nothing.
-    let (ttl, add) = (parse_ttl_param(query.take("ttl"))?, query.take_bool("add")?);
+    let (ttl, add_as_sibling) = (parse_ttl_param(query.take("ttl"))?, query.take_bool("add")?);
     let options = options::parse_write_options(&mut query, request_headers)?;
     options::reject_partial_or_encoded(request_headers)?;
     let content_type = options::parse_content_type(request_headers)?;
     let context = options::parse_context(request_headers)?;
-    if add && context.is_some() {
+    if add_as_sibling && context.is_some() {
         let detail =
             "'add' replaces nothing, so it cannot be combined with a context token. Send only one of them.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
-    let (value, _reservation) = app.read_value(&mut body).await?;
-    let request = PutRequest { key, value, content_type, context, add_as_sibling: add, ttl, options };
+    let (value, _memory_reservation) = app.read_value(&mut body).await?;
+    let request = PutRequest { key, value, content_type, context, add_as_sibling, ttl, options };
     let put_response = app.service.put(&access, request).await?;
     let status = if put_response.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
     let mut response = empty_response(status);
@@ -139,7 +139,7 @@ pub(crate) async fn get<S: Service>(
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
     let options = options::parse_read_options(&mut query, &parts.method, &parts.headers)?;
-    match watch::parse_wait_timeout(query.take("wait"))? {
+    match watch::parse_long_poll_timeout(query.take("wait"))? {
         None => get_immediately(&app, &access, key, options, &parts.headers).await,
         Some(wait_timeout) if options.siblings == SiblingSelection::Winner => {
             long_poll(&app, access, key, wait_timeout, options, &parts).await
@@ -155,9 +155,9 @@ async fn get_immediately<S: Service>(
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
-    // The `Mangrove-As-Of` header promises that the response reflects every write that a majority had at that
-    // time. So the time must be sampled before the read. A later sample could cover a write that the read has
-    // missed.
+    // The `Mangrove-As-Of` header contains a time, and promises that the response reflects every write that a
+    // majority had by then. So the time must be sampled before the read. A later sample could cover a write
+    // that the read has missed.
     let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
     match (read_key(app, access, key, options, headers).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
@@ -187,8 +187,8 @@ async fn read_key<S: Service>(
     let Some(winner) = entry.winner() else {
         return tombstone_response(&key, entry.context);
     };
-    // `If-Match` must list the ETag of every returned sibling. `names` tests for that, and `false` rejects
-    // weak tags.
+    // `If-Match` must list the ETag of every returned sibling. `Tags::names(etag, allow_weak)` returns
+    // whether the header matches an ETag.
     if !if_match.is_none_or(|tags| entry.siblings.iter().all(|sibling| tags.names(&sibling.etag, false))) {
         return Err(read_precondition_failed(&winner.etag, entry.sibling_count));
     }
@@ -253,8 +253,9 @@ fn value_response(winner: &SiblingData, request_headers: &HeaderMap) -> Result<R
     Ok(response)
 }
 
-/// Returns the 404 for a deleted or expired key. The response may include the context token. The key has no
-/// siblings, so the token cannot cover a value that the client has not seen.
+/// Returns the 404 for a deleted or expired key. The response may include the context token. That is safe
+/// because the key has no siblings, so a write with this token cannot replace a value that the client has not
+/// seen.
 fn tombstone_response(key: &Key, context: Option<String>) -> Result<Response, Problem> {
     let mut problem =
         key_not_found(key, "No value remains under").with_header(SIBLINGS, HeaderValue::from(0_u64));

@@ -48,7 +48,7 @@ pub use options::{TtlError, parse_ttl};
 pub use problem::ProblemKind;
 pub use server::{ServeOptions, serve};
 pub use transfer::{EXPORT_MEDIA_TYPE, IMPORT_BYTES_MAX};
-pub use watch::WAIT_TIMEOUT_MAX;
+pub use watch::LONG_POLL_TIMEOUT_MAX;
 
 /// The maximum size of a batch request. It is large enough for one base64-encoded value of the maximum size.
 pub const BATCH_BYTES_MAX: usize = 32 * 1024 * 1024;

@@ -61,7 +61,7 @@ async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) ->
     let range = parse_range(&mut query)?;
     access.check_prefix(Permission::Read, &range.prefix)?;
     if query.take_bool("count")? {
-        if let Some(other) = query.first_remaining() {
+        if let Some(other) = query.first_unused_name() {
             let detail = format!(
                 "'count' counts all keys in a range, so it cannot be combined with the listing option \
                  '{other}'. Omit one of them."
@@ -114,7 +114,7 @@ fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, 
     let reverse = query.take_bool("reverse")?;
     let delimiter = check_key_length("delimiter", query.take("delimiter"))?.unwrap_or_default();
     let keys_only = query.take_bool("keys")?;
-    let (values, as_text) = match query.take("values").as_deref() {
+    let (with_values, as_text) = match query.take("values").as_deref() {
         None | Some(b"false") => (false, false),
         Some(b"true") => (true, false),
         Some(b"text") => (true, true),
@@ -123,8 +123,8 @@ fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, 
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
     };
-    let show = match (keys_only, values) {
-        // The default is each key with its metadata, but without its value.
+    let show = match (keys_only, with_values) {
+        // The default, `Heads`, returns each key with its metadata but without its value.
         (false, false) => Show::Heads,
         (true, false) => Show::Keys,
         (false, true) => Show::Values,
@@ -189,8 +189,8 @@ pub(crate) async fn delete<S: Service>(
     let range = parse_range(&mut query)?;
     access.check_prefix(Permission::Write, &range.prefix)?;
     let limit = parse_limit(query.take("limit"), u64::MAX)?;
-    let (dry_run, all) = (query.take_bool("dry_run")?, query.take_bool("all")?);
-    if range.prefix.is_empty() && !all {
+    let (dry_run, allow_empty_prefix) = (query.take_bool("dry_run")?, query.take_bool("all")?);
+    if range.prefix.is_empty() && !allow_empty_prefix {
         let detail = "Without a 'prefix', this request could delete any key. Nothing was deleted; specify a \
                       prefix, or confirm with all=true.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
@@ -205,8 +205,8 @@ pub(crate) async fn delete<S: Service>(
     json_response(&DeletedView { keys, dry_run, next })
 }
 
-/// Rejects the context token header (the writes to a key that the client has seen) and preconditions. They
-/// describe a single key, so they cannot apply to a range.
+/// Rejects the headers that describe a single key and so cannot apply to a range. These are the preconditions
+/// and the context token, which records the writes to a key that the client has seen.
 fn reject_single_key_headers(headers: &HeaderMap) -> Result<(), Problem> {
     let mut single_key_headers =
         [CONTEXT, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE].into_iter();
@@ -384,7 +384,7 @@ fn to_row_view(row: ListRow, as_text: bool) -> RowView {
     }
 }
 
-/// Converts a key and its details to their JSON representation.
+/// Converts a key and its metadata to `Listed`, the JSON type that describes one key.
 pub(crate) fn to_listed(key: Key, item: ListItem) -> Listed {
     let ListItem { size, value, etag, content_type, dot, sibling_count: siblings, expires_ms } = item;
     let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
@@ -407,7 +407,7 @@ pub(crate) mod spec {
                            complete. With `?key=`, this is a GET of that key.";
         OperationSpec::new("list", "List keys", description)
             .tag(tag::BULK)
-            .parameters(params::range())
+            .parameters(params::range_params())
             .parameters(params::list_params())
             .response(
                 StatusCode::OK,
@@ -424,7 +424,7 @@ pub(crate) mod spec {
                            this is a DELETE of that key.";
         OperationSpec::new("deleteRange", "Delete a range of keys", description)
             .tag(tag::BULK)
-            .parameters(params::range())
+            .parameters(params::range_params())
             .parameters(params::range_delete_params())
             .json_response::<DeletedView>("The number of keys that were deleted, or would be in a dry run.")
             .problems(&[COMMON_PROBLEMS, &[BadLimit, BadHeader, KeyMissing, WritesStopped]])

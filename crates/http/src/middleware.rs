@@ -24,7 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::access::{self, AuditGuard, AuthRequirement};
 use crate::app::App;
 use crate::body::SharedBody;
-use crate::budget::charge_response;
+use crate::budget::reserve_response_memory;
 use crate::metrics::RequestKind;
 use crate::options::{self, TRACE_PARENT, single_header};
 use crate::problem::{Problem, ProblemKind, overloaded};
@@ -66,16 +66,16 @@ pub(crate) async fn handle_request<S: Service>(
     let result = AssertUnwindSafe(admit(&app, route, parts, &mut body, handler)).catch_unwind().await;
     let result = result.unwrap_or_else(|panic| Err(Problem::internal(panic_message(panic.as_ref()))));
     let mut response = result.unwrap_or_else(|problem| {
-        // The client loses the error response if the connection closes with unread bytes, so the rest of the
-        // body is read and discarded. A client whose body has already timed out does not get this extra time.
+        // If the connection closes with unread request bytes, the client may never receive the error
+        // response. So read and discard the rest of the body, unless reading the body has already timed out.
         if let Some(body) = body.filter(|_| problem.kind != ProblemKind::RequestTimeout) {
             body.drain(expects_continue);
         }
         app.metrics.record_problem(problem.kind);
         log_server_error(&problem, &request_info);
         app.auth_failure_log.log(&problem, &request_info);
-        // A browser's `EventSource` stops reconnecting after an error status, so it gets a temporary error as
-        // an event.
+        // A browser's `EventSource` stops reconnecting after an error status. A temporary error is therefore
+        // sent as an event instead, so that the browser retries.
         let retry_event = if client_is_event_source { watch::retry_event_response(&problem) } else { None };
         retry_event.unwrap_or_else(|| problem.into_http_response(&request_info.uri))
     });
@@ -163,7 +163,9 @@ async fn admit<S: Service>(
     match problem {
         Some(problem) => Err(access::redact_problem(problem, is_admin)),
         // A large response counts against a memory budget until it has been sent.
-        None if is_get => charge_response(response, client_addr.map(|addr| addr.ip()), &app.response_budget),
+        None if is_get => {
+            reserve_response_memory(response, client_addr.map(|addr| addr.ip()), &app.response_budget)
+        }
         None => Ok(response),
     }
 }
@@ -351,7 +353,7 @@ impl<'a, S: Service> SpanGuard<'a, S> {
         route: &'static str,
         parts: &mut Parts,
     ) -> Option<Self> {
-        // Probes arrive every few seconds and would only add noise.
+        // Health probes arrive every few seconds and would only add noise.
         if kind == RequestKind::Probe {
             return None;
         }

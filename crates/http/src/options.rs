@@ -23,7 +23,7 @@ use crate::target::Query;
 pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
 
 pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Result<WriteOptions, Problem> {
-    reject_date_condition(headers)?;
+    reject_if_unmodified_since(headers)?;
     let conditions = Preconditions {
         if_match: parse_etags(headers, &header::IF_MATCH)?,
         if_none_match: parse_etags(headers, &header::IF_NONE_MATCH)?,
@@ -56,10 +56,10 @@ pub(crate) fn parse_read_options(
 /// Parses `w` or `r`, which says how many members must take part in the request: a number, `quorum` or `all`.
 pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMany, Problem> {
     let Some(bytes) = query.take(name) else { return Ok(HowMany::default()) };
-    let count = std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok());
-    let count =
-        count.filter(|count| !matches!(count, HowMany::Members(number) if number.get() > REPLICA_COUNT_MAX));
-    count.ok_or_else(|| {
+    let replica_count = std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok());
+    let replica_count =
+        replica_count.filter(|replica_count| !matches!(replica_count, HowMany::Members(number) if number.get() > REPLICA_COUNT_MAX));
+    replica_count.ok_or_else(|| {
         let detail = format!(
             "'{name}' must be a number of members from 1 to {REPLICA_COUNT_MAX}, 'quorum' or 'all'. Use \
              {name}=quorum, for example, or omit it to involve only this node."
@@ -98,7 +98,7 @@ pub(crate) fn parse_etags(headers: &HeaderMap, name: &HeaderName) -> Result<Opti
 /// because the write would silently become unconditional. The other date conditions need no error: RFC 9110
 /// says to ignore `If-Unmodified-Since` if `If-Match` is present (13.1.4), and to ignore `If-Modified-Since`
 /// on writes (13.1.3).
-fn reject_date_condition(headers: &HeaderMap) -> Result<(), Problem> {
+fn reject_if_unmodified_since(headers: &HeaderMap) -> Result<(), Problem> {
     if !headers.contains_key(header::IF_UNMODIFIED_SINCE) || headers.contains_key(header::IF_MATCH) {
         return Ok(());
     }
@@ -158,8 +158,8 @@ pub(crate) const CONTEXT: HeaderName = HeaderName::from_static("mangrove-context
 /// `Mangrove-Siblings`: the key's number of siblings.
 pub(crate) const SIBLINGS: HeaderName = HeaderName::from_static("mangrove-siblings");
 
-/// `Mangrove-Copies`: if fewer than `w` members confirmed a write in time, the number that are known to have
-/// stored it.
+/// `Mangrove-Copies`: the number of members that are known to have stored a write. It is sent if fewer than
+/// `w` members confirmed the write in time.
 pub(crate) const COPIES: HeaderName = HeaderName::from_static("mangrove-copies");
 
 /// `Mangrove-Expires`: the expiry time of the returned value, if it has one.

@@ -109,14 +109,14 @@ impl From<ServiceError> for Problem {
                     to_sentence(&reason)
                 ),
             ),
-            ServiceError::Stopped { reason } => Problem::new(
+            ServiceError::WritesStopped { reason } => Problem::new(
                 Kind::WritesStopped,
                 format!(
                     "{} Use another node until this one is repaired and started again.",
                     to_sentence(&reason)
                 ),
             ),
-            ServiceError::Stalled { reason } => Problem::new(
+            ServiceError::DiskStalled { reason } => Problem::new(
                 Kind::WritesStopped,
                 format!(
                     "{} The write may still take effect. Use another node for now.",
@@ -358,8 +358,8 @@ fn member_problem(error: &ServiceError) -> Problem {
     }
 }
 
-/// Returns the 404 problem for a key without a value. `message_start` is the text before "the key", such as
-/// "Nothing is stored under".
+/// Returns the 404 problem for a key without a value. The message starts with `message_start`, such as
+/// "Nothing is stored under", and continues with "the key ...".
 pub(crate) fn key_not_found(key: &Key, message_start: &str) -> Problem {
     let mut key_excerpt = key.to_percent();
     if key_excerpt.len() > 256 {

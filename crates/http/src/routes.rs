@@ -167,10 +167,10 @@ pub(crate) fn build_routes<S: Service>(app: &Arc<App<S>>) -> Router<Arc<App<S>>>
 
 /// Wraps a handler in the middleware.
 ///
-/// The middleware is a single layer of plain functions, for speed. With two of axum's `from_fn_with_state`
-/// layers instead, each request would box and clone both, and the router would spend 25% more on a GET. This
-/// layer boxes only the handler's future. That erases the handler's type, so the middleware is compiled once
-/// rather than once per handler.
+/// For speed, the middleware is a single layer of plain functions. Two of axum's `from_fn_with_state` layers
+/// would be boxed and cloned for each request, and would make routing a GET 25% more expensive. This layer
+/// boxes only the handler's future. That erases the handler's type, so the middleware is compiled once rather
+/// than once per handler.
 fn with_middleware<S, H, T>(app: &Arc<App<S>>, route: Route, handler: H) -> impl Handler<T, Arc<App<S>>>
 where
     S: Service,

@@ -44,8 +44,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum time to spend sending an error response on a rejected connection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum number of rejected connections to which the server sends an error response at the same time.
-/// It closes further rejected connections without a response.
+/// The maximum number of concurrent error responses on rejected connections. Beyond this limit, the server
+/// closes a rejected connection without a response.
 const CONCURRENT_REJECTIONS_MAX: usize = 64;
 
 /// The minimum time between two log lines about rejected connections.
@@ -74,8 +74,8 @@ pub struct ServeOptions {
     /// lose a request just after connecting, or in the short pause between two requests.
     pub idle_time_before_eviction: Duration,
     /// How long the server waits for a complete request head before it closes the connection. The idle time
-    /// between requests counts too. This must exceed the minute or more for which proxies keep idle
-    /// connections. Otherwise the server could close a connection that a proxy is about to reuse.
+    /// between requests counts too. Proxies keep idle connections for a minute or more, and this timeout must
+    /// be longer. Otherwise the server could close a connection that a proxy is about to reuse.
     pub header_timeout: Duration,
     /// How long a client may stop reading its response before the connection is closed.
     pub write_timeout: Duration,
@@ -150,7 +150,7 @@ pub async fn serve(
     let options = Arc::new(options);
     // Dropping the sender aborts unfinished TLS handshakes, so that shutdown does not wait for them.
     let (closing_tx, closing_rx) = watch::channel(());
-    let mut last_logged: Option<Instant> = None;
+    let mut rejection_logged_at: Option<Instant> = None;
     let mut shutdown = pin!(shutdown);
     loop {
         let accepted = tokio::select! {
@@ -174,16 +174,16 @@ pub async fn serve(
         let client = ClientInfo { address, over_connection_limit: address_permit.is_none() };
         let context = ConnectionContext { client, router: router.clone(), activity: Arc::clone(&activity) };
         let Some(address_permit) = address_permit else {
-            if last_logged.is_none_or(|logged_at| logged_at.elapsed() >= REJECTION_LOG_INTERVAL) {
-                last_logged = Some(Instant::now());
+            if rejection_logged_at.is_none_or(|logged_at| logged_at.elapsed() >= REJECTION_LOG_INTERVAL) {
+                rejection_logged_at = Some(Instant::now());
                 tracing::warn!(from = %address.ip(), "an address has reached its connection limit; rejecting further connections");
             }
             // A TLS client could not read a plain-text response, so its connection is just closed.
             if let Some(permit) =
                 Arc::clone(&rejection_permits).try_acquire_owned().ok().filter(|_| options.tls.is_none())
             {
-                let rejection = timeout(REJECTION_TIMEOUT, serve_http(socket, context, &options));
-                connections.spawn_rejected(async move { drop((rejection.await, permit)) });
+                let send_rejection = timeout(REJECTION_TIMEOUT, serve_http(socket, context, &options));
+                connections.spawn_rejected(async move { drop((send_rejection.await, permit)) });
             }
             continue;
         };

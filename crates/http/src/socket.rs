@@ -20,7 +20,8 @@ pub(crate) struct ClientSocket {
     activity: Arc<Activity>,
     write_timeout: Duration,
     slow_reader_timeout: Duration,
-    /// Whether `slow_reader_timeout` currently applies instead of `write_timeout`.
+    /// Whether `slow_reader_timeout` currently applies instead of `write_timeout`. It applies to exports,
+    /// whose clients may pause for a long time.
     tolerates_slow_reader: bool,
 }
 
@@ -81,9 +82,11 @@ fn limit_unsent_bytes(stream: &TcpStream) {
 /// Makes the kernel close the connection if data stays unacknowledged for longer than `limit`, or if the
 /// client's receive window stays closed for that long.
 ///
-/// A watch writes so little that the send buffer does not fill, so the write timeout cannot detect that its
-/// client has vanished. With `None`, the kernel's default applies, which closes a connection only if the
-/// client does not respond at all.
+/// A watch request streams so little data that the send buffer does not fill. Its writes do not block, so the
+/// write timeout cannot detect that the client has vanished.
+///
+/// With `None`, the kernel's default applies: it closes a connection only if the client does not respond at
+/// all.
 #[cfg(target_os = "linux")]
 fn limit_unacknowledged_time(stream: &TcpStream, limit: Option<Duration>) {
     let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX));

@@ -109,7 +109,7 @@ impl Query {
     }
 
     /// Returns the name of a parameter that has not been taken yet, if there is one.
-    pub fn first_remaining(&self) -> Option<&'static str> {
+    pub fn first_unused_name(&self) -> Option<&'static str> {
         self.0.first().map(|(name, _)| *name)
     }
 

@@ -139,7 +139,7 @@ pub(crate) mod spec {
                            checksums. `mangrove export` writes this stream to a file.";
         OperationSpec::new("export", "Export entries", description)
             .tag(tag::BULK)
-            .parameters([params::prefix()])
+            .parameters([params::prefix_param()])
             .response(StatusCode::OK, "The entries.", &[], [bytes(EXPORT_MEDIA_TYPE)])
             .problems(&[COMMON_PROBLEMS])
     }

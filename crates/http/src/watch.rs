@@ -29,7 +29,7 @@ use crate::problem::{Problem, ProblemKind};
 use crate::target::Query;
 
 /// The maximum `wait` of a long poll.
-pub const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+pub const LONG_POLL_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// The maximum `timeout` of a watch.
 const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -124,10 +124,10 @@ fn parse_watch_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Probl
 }
 
 /// Parses the `wait` parameter of a GET.
-pub(crate) fn parse_wait_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
+pub(crate) fn parse_long_poll_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = param else { return Ok(None) };
     let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
-    let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=WAIT_TIMEOUT_MAX).contains(timeout));
+    let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=LONG_POLL_TIMEOUT_MAX).contains(timeout));
     timeout.map(Some).ok_or_else(|| {
         let detail =
             "'wait' must be a duration with a unit, from 1ms to 10m. Use wait=30s, for example, and repeat \
@@ -168,8 +168,8 @@ impl LongPoll {
     pub fn should_respond(&self, result: &Result<Response, Problem>) -> bool {
         match result {
             Ok(response) => response.status() != StatusCode::NOT_MODIFIED,
-            // A missing key is a change only for a client that has a value. Other clients wait for the key to
-            // be created.
+            // If the client has a value, a missing key means that the value is gone, which is a change. A
+            // client without a value waits for the key to be created.
             Err(problem) => problem.kind != ProblemKind::KeyNotFound || self.client_has_value,
         }
     }
@@ -259,7 +259,7 @@ pub(crate) mod spec {
                            repair.";
         OperationSpec::new("watch", "Watch for changes", description)
             .tag(tag::BULK)
-            .parameters([params::prefix()])
+            .parameters([params::prefix_param()])
             .parameters(params::watch_params())
             .response(StatusCode::OK, "Events, as they happen.", &[], [event_stream_body()])
             .problems(&[COMMON_PROBLEMS, &[BadHeader]])
@@ -267,9 +267,9 @@ pub(crate) mod spec {
 
     /// Describes a single event of the stream.
     fn event_stream_body() -> BodySpec {
-        let names = params::string().enum_values(Some(["put", "delete", "reset", "cut"]));
+        let event_names = params::string().enum_values(Some(["put", "delete", "reset", "cut"]));
         let event = strict_object()
-            .property("event", names)
+            .property("event", event_names)
             .property("id", params::string())
             .property("data", params::string());
         BodySpec::new("text/event-stream", event)
@@ -285,7 +285,7 @@ mod tests {
 
     const ID: EventId = EventId { incarnation: WriterId(0xab), sequence: 17 };
 
-    fn version(value: &'static str) -> SiblingData {
+    fn sibling(value: &'static str) -> SiblingData {
         let dot = Dot { hlc: Hlc::new(1_700_000_000_123, 0), writer: WriterId(1) };
         let content_type = Some("text/plain".to_owned());
         SiblingData { value: value.into(), content_type, etag: "e1".into(), dot, expires_ms: None }
@@ -296,12 +296,12 @@ mod tests {
         let key = Key::new("a b\n").unwrap();
         let text = |event: WatchEvent<'_>| String::from_utf8(encode_watch_event(&event).to_vec()).unwrap();
         assert_eq!(
-            text(WatchEvent::from_change(ID, &key, &[version("x\ny"), version("z")], true)),
+            text(WatchEvent::from_change(ID, &key, &[sibling("x\ny"), sibling("z")], true)),
             "event: put\nid: 00000000000000ab-17\ndata: {\"key\":\"a%20b%0A\",\"size\":3,\"etag\":\"e1\",\
              \"content_type\":\"text/plain\",\"dot\":\"1700000000123.0@0000000000000001\",\
              \"time\":\"2023-11-14T22:13:20.123Z\",\"siblings\":2,\"expires\":null,\"value\":\"eAp5\"}\n\n"
         );
-        assert!(!text(WatchEvent::from_change(ID, &key, &[version("x")], false)).contains("value"));
+        assert!(!text(WatchEvent::from_change(ID, &key, &[sibling("x")], false)).contains("value"));
         assert_eq!(
             text(WatchEvent::from_change(ID, &key, &[], true)),
             "event: delete\nid: 00000000000000ab-17\ndata: {\"key\":\"a%20b%0A\"}\n\n"

@@ -6,19 +6,19 @@ use serde::{Deserialize, Serialize};
 /// The number of counters. With 16, the average error is about a third. More counters would improve the
 /// estimate, but each group of four adds seven bytes to the tree summary that starts every session.
 pub(crate) const ESTIMATOR_COUNTERS: usize = 16;
-/// The width of a counter. If the stores differ so much that the differences between their counters overflow,
-/// those differences are effectively random, and the estimate is about 45 million. That is good enough for
-/// such a large difference: the tree method starts at the leaves, and the sketch method falls back to the
-/// tree after its first cells.
+/// The width of a counter. If the stores differ in very many keys, the counter differences overflow and
+/// become effectively random. The estimate is then about 45 million. That is good enough, because any large
+/// estimate has the same effect: the tree method starts at the leaves, and the sketch method falls back to
+/// the tree after its first cells.
 const COUNTER_BITS: u32 = 14;
 /// The number of counters that are packed into a whole number of bytes.
 const COUNTERS_PER_GROUP: usize = 4;
 const GROUP_BYTES: usize = COUNTERS_PER_GROUP * COUNTER_BITS as usize / 8;
 const ENCODED_BYTES: usize = ESTIMATOR_COUNTERS * COUNTER_BITS as usize / 8;
 
-/// Counters that summarize a store. Each entry adds bit j of its digest's top 16 bits to counter j, or
-/// subtracts it. Bit j of the entry's token (its key's hash position) decides the sign. The counters wrap
-/// modulo 2^14.
+/// Counters that summarize a store. Counter j uses bit j of the top 16 bits of each entry's digest. The bit
+/// is added or subtracted, depending on bit j of the entry's token (its key's hash position). The counters
+/// wrap modulo 2^14.
 ///
 /// The mean squared difference between two stores' counters is half the number of differing keys, for any mix
 /// of changed and missing keys. The estimate affects only how a diff starts, so wrong or malicious counters
@@ -51,8 +51,8 @@ impl DiffEstimator {
     }
 }
 
-/// Returns the top 16 bits of a digest. The counters use these bits to be independent of the truncated
-/// digests that the diff compares, which use lower bits.
+/// Returns the top 16 bits of a digest. The diff compares lower bits, so the counters are independent of the
+/// truncated digests in the diff.
 fn top_bits(digest: Option<u128>) -> u16 {
     digest.map_or(0, |digest| (digest >> 112) as u16)
 }
@@ -122,7 +122,7 @@ mod tests {
     fn estimate_is_close_to_number_of_differing_keys() {
         for diff_count in [10_u64, 1_000, 20_000] {
             let mut rng = StdRng::seed_from_u64(diff_count);
-            let mut close_count = 0;
+            let mut good_estimate_count = 0;
             for _ in 0..20 {
                 let (mut a, mut b) = (DiffEstimator::default(), DiffEstimator::default());
                 for _ in 0..diff_count {
@@ -133,9 +133,9 @@ mod tests {
                     }
                 }
                 let estimate = a.estimate_diff(&b);
-                close_count += u32::from(estimate >= diff_count / 3 && estimate <= diff_count * 3);
+                good_estimate_count += u32::from(estimate >= diff_count / 3 && estimate <= diff_count * 3);
             }
-            assert!(close_count >= 18, "{close_count} of 20 near {diff_count}");
+            assert!(good_estimate_count >= 18, "{good_estimate_count} of 20 near {diff_count}");
         }
     }
 }

@@ -106,7 +106,7 @@ impl SketchCells {
 /// What one unit adds to each of its cells, with a cursor over the indices of those cells.
 struct Contribution<const P: u64> {
     indices: IndexSequence,
-    /// The triple (v, kv, k²v) for unit k with value v.
+    /// The triple (v, kv, k²v) for unit k with value v: the zeroth, first and second moment of k.
     moments: [u32; 3],
 }
 
@@ -158,8 +158,8 @@ impl Sketch {
         self.field
     }
 
-    /// Records a changed digest. During a resize of the tree, `new_chunk` is the chunk that is being filled.
-    /// The caller passes it only if it also needs this change.
+    /// Records a changed digest. While the tree is being resized, `new_chunk` is the chunk that is being
+    /// filled. The caller passes that chunk only if the change must be applied to it too.
     pub(crate) fn update(
         &mut self,
         token: u64,
@@ -252,8 +252,8 @@ impl Sketch {
     }
 }
 
-/// A copy of live cells, with the changes that roll them back to a snapshot. Rolling back costs about half a
-/// microsecond per change, so it is done after releasing the store's lock.
+/// A copy of the sketch's current (*live*) cells, with the changes that roll them back to a snapshot. Rolling
+/// back costs about half a microsecond per change, so the caller does it after releasing the store's lock.
 #[derive(Clone, Debug)]
 pub struct SnapshotCells {
     live: SketchCells,

@@ -1,7 +1,8 @@
 //! Point-in-time snapshots of the Merkle tree, and the interface through which a diff reads them.
 //!
 //! A snapshot does not copy the tree. It records later changes and undoes them when it is read. A *token* is
-//! a key's hash position, and the *sketch* is a rateless IBLT of all entries.
+//! a key's hash position, and the *sketch* is a rateless IBLT of all entries. The sketch's cells hold sums
+//! modulo a prime (a *prime field*), and a larger store uses a larger prime.
 
 use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
@@ -30,11 +31,11 @@ pub enum SnapshotError {
     Released,
     /// The requested range is smaller than a leaf, or the requested cells are beyond the end of the sketch.
     #[error("the requested range is below the leaves of the tree, or the requested cells do not exist")]
-    TooDeep,
+    OutOfRange,
     /// The store has grown, and its sketch now uses a different prime field. Everything except the cells is
     /// still readable.
     #[error("the sketch has switched to another field since the snapshot was taken")]
-    FieldChanged,
+    SketchFieldChanged,
     /// The store could not read an entry.
     #[error("the store cannot be read: {0}")]
     Unreadable(String),
@@ -136,8 +137,8 @@ pub trait SnapshotReader {
     fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError>;
 }
 
-/// A snapshot limits the total size of the keys that it tracks to this many bytes times `changes_max`, plus
-/// `KEY_BYTES_SLACK`.
+/// The average key length that a snapshot allows for. The tracked keys can take up to
+/// `changes_max * KEY_BYTES_PER_CHANGE + KEY_BYTES_SLACK` bytes in total.
 const KEY_BYTES_PER_CHANGE: usize = 64;
 /// Leaves space for one key of the maximum length, even if `changes_max` is small.
 const KEY_BYTES_SLACK: usize = 1024;
@@ -280,10 +281,10 @@ impl TreeSnapshot {
     pub fn cells(&self, tree: &Tree, from: usize, to: usize) -> Result<SnapshotCells, SnapshotError> {
         let summary = self.tree_summary()?;
         if from > to || to > sketch_cell_count(summary.leaf_bits) {
-            return Err(SnapshotError::TooDeep);
+            return Err(SnapshotError::OutOfRange);
         }
         if tree.sketch.field() != SketchField::for_leaf_bits(summary.leaf_bits) {
-            return Err(SnapshotError::FieldChanged);
+            return Err(SnapshotError::SketchFieldChanged);
         }
         let mut cells = SnapshotCells::new(tree.cells(from, to));
         for (token, changes) in &self.changes {

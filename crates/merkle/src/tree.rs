@@ -19,7 +19,7 @@ pub const LEAF_BITS_MAX: u8 = 32;
 pub const KEYS_PER_LEAF_MAX: u64 = 12;
 
 /// The upper limit for the key count in `Tree::set_expected_keys`. That count comes from other nodes, so it
-/// must not cause an unbounded allocation. The preallocated memory is touched only when it is used.
+/// must not cause an unbounded allocation. Preallocated pages take no physical memory until they are written.
 const EXPECTED_KEYS_MAX: u64 = 1 << 24;
 
 /// The difference in prefix length between stored levels, which gives a fanout of 16.
@@ -31,8 +31,9 @@ fn leaf_bits_for(key_count: u64) -> u8 {
     (LEAF_BITS_MIN..LEAF_BITS_MAX).find(fits).unwrap_or(LEAF_BITS_MAX)
 }
 
-/// A Merkle tree and a sketch (a rateless IBLT) of the same entries. The tree stores one level for each
-/// prefix length of 4, 8, 12, ... bits, and one for the leaves.
+/// A Merkle tree and a sketch of the same entries. The *sketch* is a rateless IBLT (invertible Bloom lookup
+/// table): an array of *cells* from which a peer can decode the differing entries. The tree stores one level
+/// for each prefix length of 4, 8, 12, ... bits, and one for the leaves.
 ///
 /// Code that changes an entry must call [`Tree::update`] in the same critical section. The tree uses about 30
 /// bytes per leaf and the sketch another 36, which is 5.5 to 11 bytes per key at 6 to 12 keys per leaf. The
@@ -62,8 +63,8 @@ pub struct Tree {
     inner_levels: Vec<Level>,
     pub(crate) leaves: Level,
     resize: Option<Resize>,
-    /// The `leaf_bits` that the expected number of keys needs. The tree should not shrink below this size.
-    expected_leaf_bits: u8,
+    /// The tree should not shrink below this prefix length, which the expected number of keys needs.
+    min_leaf_bits: u8,
 }
 
 impl Default for Tree {
@@ -91,7 +92,7 @@ impl Tree {
         if self.root.is_zero() && self.resize.is_none() && self.leaf_bits() < leaf_bits {
             *self = Tree::with_leaf_bits(leaf_bits);
         }
-        self.expected_leaf_bits = leaf_bits;
+        self.min_leaf_bits = leaf_bits;
     }
 
     fn with_leaf_bits(leaf_bits: u8) -> Tree {
@@ -103,7 +104,7 @@ impl Tree {
             inner_levels,
             leaves: Level::new(leaf_bits),
             resize: None,
-            expected_leaf_bits: LEAF_BITS_MIN,
+            min_leaf_bits: LEAF_BITS_MIN,
         }
     }
 
@@ -140,10 +141,10 @@ impl Tree {
         TreeSummary { root: self.root, leaf_bits: self.leaf_bits(), estimator: self.estimator }
     }
 
-    /// Returns the digest of a range, by summing at most eight slots of one level.
+    /// Returns the digest of a range. This adds up at most eight digests of one stored level.
     ///
     /// # Errors
-    /// Returns [`SnapshotError::TooDeep`] if the prefix is longer than those of the leaves.
+    /// Returns [`SnapshotError::OutOfRange`] if the prefix is longer than those of the leaves.
     pub fn range(&self, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError> {
         if prefix.bits() == 0 {
             return Ok(self.root);
@@ -154,7 +155,7 @@ impl Tree {
             .iter()
             .chain([&self.leaves])
             .find(is_deep_enough)
-            .ok_or(SnapshotError::TooDeep)?;
+            .ok_or(SnapshotError::OutOfRange)?;
         let extra_bits = level.bits() - prefix.bits();
         Ok(level.sum_ranges((prefix.value() << extra_bits) as usize, 1 << extra_bits))
     }
@@ -265,7 +266,7 @@ impl Tree {
     /// Returns whether half as many leaves would be enough and no resize is in progress.
     pub fn should_shrink(&self) -> bool {
         self.resize.is_none()
-            && self.leaf_bits() > self.expected_leaf_bits
+            && self.leaf_bits() > self.min_leaf_bits
             && self.root.count < KEYS_PER_LEAF_MIN << self.leaf_bits()
     }
 
@@ -362,8 +363,8 @@ pub(crate) struct Level {
 }
 
 impl Level {
-    /// Creates a level of empty ranges. `bits` must be in `1..=32`. The zeroed memory is touched only when it
-    /// is used.
+    /// Creates a level of empty ranges. `bits` must be in `1..=32`. The zeroed pages take no physical memory
+    /// until they are written.
     pub(crate) fn new(bits: u8) -> Level {
         let range_count = 1_usize << bits;
         Level { bits, sums: vec![0; range_count], counts: vec![0; range_count] }
@@ -655,7 +656,10 @@ mod tests {
                 assert_eq!(tree.range(prefix).unwrap().count, tokens_in_range.count() as u64);
             }
         }
-        assert_eq!(tree.range(TokenPrefix::containing(0, tree.leaf_bits() + 1)), Err(SnapshotError::TooDeep));
+        assert_eq!(
+            tree.range(TokenPrefix::containing(0, tree.leaf_bits() + 1)),
+            Err(SnapshotError::OutOfRange)
+        );
     }
 
     #[test]

@@ -2,10 +2,10 @@
 //! change in a serialization library cannot change the root hash of the Merkle tree.
 //!
 //! Integers are big-endian. Variable-length fields are length-prefixed, so distinct values have distinct
-//! encodings. Numbers in parentheses below are sizes in bytes.
+//! encodings. Numbers in parentheses below are sizes in bytes. A *dot* is the unique ID of a write.
 //!
-//! Any change requires a new version. A cluster may use that version only once every member supports it.
-//! Otherwise, identical entries would have different digests on different members.
+//! Any change to the encoding requires a new `VERSION`. A cluster may use that version only once every member
+//! supports it. Otherwise, identical entries would have different digests on different members.
 
 use crate::{Context, DigestKey, Dot, Entry, Expiry, Hash, Key};
 
@@ -18,8 +18,8 @@ fn write_dot(out: &mut Vec<u8>, dot: Dot) {
 }
 
 /// Appends the encoding of a causal context: its floor (8), the length of its version vector (4), and each
-/// writer (8) with its timestamp (8), sorted by writer. The floor is a timestamp up to which the writes of
-/// all writers count as seen.
+/// writer (8) with its timestamp (8), sorted by writer. The floor is a timestamp: the context includes every
+/// write up to that time, from any writer.
 pub fn write_context(out: &mut Vec<u8>, context: &Context) {
     out.extend_from_slice(&context.floor().as_u64().to_be_bytes());
     out.extend_from_slice(&(context.writer_count() as u32).to_be_bytes());

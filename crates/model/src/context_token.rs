@@ -3,6 +3,9 @@
 //! A token is opaque to the client. A MAC binds it to one key of one cluster, so a node rejects forged tokens
 //! and tokens that were issued for another key or cluster.
 //!
+//! A *dot* is the unique ID of a write: a writer ID and a timestamp. An entry's *causal context* is the set
+//! of dots that the entry has seen. Its *siblings* are its concurrent values.
+//!
 //! A token is the unpadded base64url encoding of the following fields (sizes in bytes):
 //!
 //! * The version (1).
@@ -25,9 +28,9 @@ use crate::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling
 /// comes from the GC *watermark*, the time up to which every member knows every write.
 ///
 /// That guarantee holds only for one membership. A node that is unaware of its own removal may accept writes
-/// below the floor that no member has seen. A client context therefore records the hash of the membership for
-/// which its floor is valid. It also lists the dots (write IDs) of the returned siblings at or below the
-/// floor, so that a write can replace them without relying on the floor.
+/// below the floor, and no member has seen those writes. A client context therefore records the hash of the
+/// membership for which its floor is valid. It also lists the dots of the returned siblings at or below the
+/// floor. A write can then replace those siblings without relying on the floor.
 ///
 /// Finally, it records the entry's maximum expiry. A fully expired entry is removed from all disks. A node
 /// that lacks the entry needs this expiry to tell whether the entry has expired or has not arrived yet.
@@ -86,10 +89,10 @@ impl ClientContext {
     /// or below `watermark`. All writes count as seen if the client's entry had fully expired by `horizon`,
     /// the time up to which expired values may be removed.
     ///
-    /// Returns `false` if the node would still return, at `now_ms`, a sibling that the client knows to be
-    /// replaced. That is a sibling that the client's floor covers but that the client did not receive.
-    /// Checking the dots alone is not enough: a write with the client's token can add dots to the node's
-    /// context without removing such a sibling. See [`ClientContext::to_write_context`].
+    /// Returns `false` if the node would still return a replaced sibling at `now_ms`. A sibling is known to
+    /// be replaced if the client's floor covers it but the client did not receive it. Checking the dots alone
+    /// is not enough: a write with the client's token can add dots to the node's context without removing
+    /// such a sibling. See [`ClientContext::to_write_context`].
     pub fn is_satisfied_by(
         &self,
         stored_entry: Option<&Entry>,
@@ -105,9 +108,9 @@ impl ClientContext {
             let is_visible = !sibling.expiry().is_expired_at(now);
             is_visible && dot.hlc <= self.context.floor() && !self.dots_below_floor.contains(&dot)
         };
-        // Once the watermark has passed all of the client's dots, no replacing write can still be on its way.
-        // If a replaced sibling remains, that write was lost with the only disk that stored it, so the node
-        // does not count as stale.
+        // // Once the watermark has passed all of the client's dots, the write that replaced a sibling cannot
+        // still be in flight. If the sibling remains, that write was lost with the only disk that stored it.
+        // Waiting would not help, so the node does not count as stale.
         let has_dots_above_watermark = self.context.max_timestamp() > watermark;
         let is_stale = has_dots_above_watermark
             && stored_entry.is_some_and(|entry| entry.siblings().iter().any(is_visible_but_replaced));
@@ -190,8 +193,8 @@ pub fn mint(
     client_context: &ClientContext,
 ) -> String {
     let dot_count = client_context.context().writer_count() + client_context.dots_below_floor().len();
-    // The summands are the sizes of the version, the membership hash, the expiry, the floor with the writer
-    // count, the dots and the MAC.
+    // // The capacity covers the version (1), the membership hash (8), the expiry (8), the floor and the
+    // writer count (12), the dots (16 each) and the MAC.
     let mut bytes = Vec::with_capacity(1 + 8 + 8 + 12 + 16 * dot_count + MAC_BYTES);
     bytes.push(VERSION);
     bytes.extend_from_slice(&client_context.membership_hash().to_be_bytes());

@@ -13,7 +13,8 @@ use thiserror::Error;
 
 use crate::{Context, DigestKey, Dot, Expiry, Hash, Hlc, Key, canonical};
 
-/// One of a key's concurrent values. A sibling is immutable, and its hash covers all of its other fields.
+/// One of a key's concurrent values. A sibling is immutable, and its hash is computed from all of its other
+/// fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "SiblingRepr")]
 pub struct Sibling {
@@ -170,8 +171,9 @@ impl TryFrom<EntryRepr> for Entry {
 pub struct MergeOutcome {
     /// Whether the merge changed the entry.
     pub changed: bool,
-    /// The number of dots that identify different contents in the two entries. In each case, the sibling with
-    /// the greater hash was kept. A collision means that a dot was reused, so the caller should report it.
+    /// The number of dot collisions, in which both entries have a sibling with the same dot but different
+    /// contents. The merge keeps the sibling with the greater hash. A collision means that a dot was reused,
+    /// so the caller should report it.
     pub dot_collisions: usize,
 }
 
@@ -273,9 +275,9 @@ impl Entry {
     /// `dot` identifies the write and must be greater than all earlier dots of its writer. The write has the
     /// expiry of `new_sibling`; a delete never expires.
     ///
-    /// `write_context` may cover writes that the entry has not seen, and their expiry is unknown. In that
-    /// case the entry never expires. If it expired before those writes, nothing would record that they were
-    /// replaced, and their values could reappear.
+    /// `write_context` may cover writes that the entry has not seen, whose expiry is therefore unknown. In
+    /// that case the entry never expires. Otherwise it could expire before those writes do. Nothing would
+    /// then record that they were replaced, and their values could reappear.
     pub fn write(&mut self, write_context: &Context, dot: Dot, new_sibling: Option<Sibling>) {
         if !self.context.includes(write_context) {
             self.max_expiry = Expiry::NEVER;
@@ -297,9 +299,9 @@ impl Entry {
 
     /// Merges another replica's entry for the same key into this entry.
     ///
-    /// A sibling that both entries contain survives. A sibling that only one entry contains survives unless
-    /// the other entry's context covers it, which means that it was replaced. The result has the union of
-    /// both contexts and the greater `max_expiry`.
+    /// A sibling survives if both entries contain it. If only one entry contains it, the other entry's
+    /// context decides: a covered sibling was replaced and is dropped, and an uncovered sibling survives. The
+    /// result has the union of both contexts and the greater `max_expiry`.
     ///
     /// If two siblings have the same dot but different contents, the one with the greater hash wins. The
     /// merge is commutative, associative and idempotent.
@@ -359,8 +361,8 @@ pub struct EntrySummary {
     pub context: Context,
     /// The maximum expiry of all writes that the entry has seen.
     pub max_expiry: Expiry,
-    /// The dot of each sibling, in ascending order, with the first 4 bytes of its hash. The hash prefix only
-    /// serves to detect dot collisions, which do not occur as long as dots are unique.
+    /// The dot of each sibling, in ascending order, with the first 4 bytes of the sibling's hash. The hash
+    /// prefix only serves to detect a reused dot, which should never occur.
     pub siblings: Vec<(Dot, u32)>,
 }
 
@@ -382,8 +384,8 @@ impl EntrySummary {
     }
 }
 
-/// An entry as it is sent to a replica, based on that replica's [`EntrySummary`]. It omits the values that
-/// the replica has already seen.
+/// An entry in the form that is sent to another replica. It omits the values that the receiver has already
+/// seen, according to the receiver's [`EntrySummary`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
     /// The entry's context.
@@ -421,8 +423,8 @@ impl DeltaSibling {
     }
 }
 
-/// The error returned when a delta references a sibling that is neither stored in the receiver's entry nor
-/// covered by that entry's context.
+/// The error returned when a delta references a sibling that the receiver has never seen. The receiver's
+/// entry does not store the sibling, and its context does not cover it.
 ///
 /// The sender computed such a delta from a summary that does not match the receiver's entry. The anti-entropy
 /// session skips the key.

@@ -26,9 +26,9 @@ use crate::{ClusterId, Entry, KEY_BYTES_MAX, Key, stored};
 const MAGIC: &[u8; 8] = b"MGVEXPT1";
 const HASH_BYTES: usize = 16;
 /// The size of the header's fixed fields: magic, cluster ID, start time and prefix length.
-const HEADER_BYTES: usize = 8 + 16 + 8 + 2;
+const HEADER_FIXED_BYTES: usize = 8 + 16 + 8 + 2;
 /// The size of a frame's length and length checksum.
-const LENGTH_BYTES: usize = 8;
+const FRAME_PREFIX_BYTES: usize = 8;
 /// The size of the largest body: kind, keyed hash, key length, longest key and largest entry.
 const BODY_BYTES_MAX: usize = 1 + HASH_BYTES + 2 + KEY_BYTES_MAX + stored::BYTES_MAX;
 /// The number of range hashes in a full export, one for each value of a token's first byte.
@@ -37,9 +37,11 @@ pub const EXPORT_RANGE_COUNT: usize = 256;
 const KIND_ENTRY: u8 = 0;
 const KIND_TRAILER: u8 = 1;
 
-/// The keyed hash of an entry or a range of entries. Users and tools are shown this hash instead of the
-/// Merkle tree's raw digest, which must not leave the cluster. This module also uses the type for its unkeyed
-/// 16-byte checksums.
+/// A 16-byte hash that is safe to show outside the cluster.
+///
+/// For an entry or a range of entries, this is a keyed hash. It stands in for the Merkle tree's raw digest,
+/// which must not leave the cluster. The header hash and the frame hashes also have this type, but are plain
+/// checksums.
 pub type ShownHash = [u8; HASH_BYTES];
 
 /// The header of an export.
@@ -152,7 +154,7 @@ impl ExportWriter {
         out.extend_from_slice(&length_checksum(&self.header_hash, self.offset, length));
         out.extend_from_slice(body);
         out.extend_from_slice(&frame_hash(&self.header_hash, self.offset, body));
-        self.offset += (LENGTH_BYTES + body.len() + HASH_BYTES) as u64;
+        self.offset += (FRAME_PREFIX_BYTES + body.len() + HASH_BYTES) as u64;
     }
 }
 
@@ -216,8 +218,8 @@ impl ExportReader {
         {
             return Err(self.error("the frame length is invalid"));
         }
-        let frame_len = LENGTH_BYTES + body_len + HASH_BYTES;
-        let Some(frame) = self.buffer.get(LENGTH_BYTES..frame_len) else {
+        let frame_len = FRAME_PREFIX_BYTES + body_len + HASH_BYTES;
+        let Some(frame) = self.buffer.get(FRAME_PREFIX_BYTES..frame_len) else {
             self.buffer.reserve(frame_len - self.buffer.len());
             return Ok(None);
         };
@@ -261,12 +263,14 @@ impl ExportReader {
         if !has_magic {
             return Err(self.error("it is not an export in a supported format"));
         }
-        let Some(prefix_len) = self.buffer.get(HEADER_BYTES - 2..HEADER_BYTES) else { return Ok(None) };
+        let Some(prefix_len) = self.buffer.get(HEADER_FIXED_BYTES - 2..HEADER_FIXED_BYTES) else {
+            return Ok(None);
+        };
         let prefix_len = prefix_len.iter().fold(0, |acc, byte| (acc << 8) | usize::from(*byte));
         if prefix_len > KEY_BYTES_MAX {
             return Err(self.error("its header is damaged"));
         }
-        let header_len = HEADER_BYTES + prefix_len + HASH_BYTES;
+        let header_len = HEADER_FIXED_BYTES + prefix_len + HASH_BYTES;
         let Some((header_bytes, header_hash)) =
             self.buffer.get(..header_len).and_then(|header| header.split_last_chunk::<HASH_BYTES>())
         else {

@@ -107,8 +107,8 @@ fn export_format_is_unchanged() {
         let (mut bytes, range_hashes) = (Vec::new(), vec![[3; 16]; range_count]);
         let mut writer = ExportWriter::start(&header, &mut bytes);
         let mut items = vec![ExportItem::Header(header)];
-        for (key, entry) in sample_entries().into_iter().take(3) {
-            let (key, hash) = (Key::new(key.as_bytes()).unwrap(), [5; 16]);
+        for (sample_name, entry) in sample_entries().into_iter().take(3) {
+            let (key, hash) = (Key::new(sample_name.as_bytes()).unwrap(), [5; 16]);
             writer.write_entry(&key, &entry, &hash, &mut bytes);
             items.push(ExportItem::Entry(ExportEntry { key, entry, hash }));
         }

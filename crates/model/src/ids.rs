@@ -56,8 +56,8 @@ id64! {
     /// Identifies the writer in a version vector, which is one incarnation of a node. A node generates a new
     /// random ID at each start, and whenever it detects that it has lost a record.
     ///
-    /// In a version vector, a write implies all earlier writes with the same ID. With a new ID, a node's
-    /// writes do not imply earlier writes that the node may have lost.
+    /// A version vector that contains a write also covers all earlier writes with the same ID. A node that
+    /// may have lost writes needs a new ID, so that its new writes do not claim to have seen the lost ones.
     WriterId
 }
 

@@ -28,8 +28,8 @@ pub enum SiblingSelection {
     /// All unexpired siblings.
     All,
     /// All unexpired siblings, for a response without a body, such as the response to a HEAD request. A
-    /// client gets a context token only if it has seen every sibling. This client does not see the list, so
-    /// it gets a token only in the same cases as with `Winner`.
+    /// client gets a context token only if it has seen every sibling. Without a body, the client does not see
+    /// the list of siblings, so it gets a context token only if `Winner` would issue one.
     AllWithoutBody,
 }
 
@@ -101,8 +101,8 @@ impl Tags {
         Self::These(vec![tag.into()])
     }
 
-    /// Returns whether these tags match the strong tag `etag`, that is, whether they are `*` or include
-    /// (*name*) that tag. Weak tags can match only if `allow_weak` is set.
+    /// Returns whether these tags match the strong tag `etag`. They match if they are `*` or if the list
+    /// contains `etag`. A weak tag in the list matches only if `allow_weak` is set.
     pub fn names(&self, etag: &str, allow_weak: bool) -> bool {
         let Self::These(tags) = self else { return true };
         tags.iter().any(|tag| tag == etag || (allow_weak && tag.strip_prefix("W/") == Some(etag)))

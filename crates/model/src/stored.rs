@@ -19,8 +19,8 @@ use crate::{Context, Dot, Entry, Expiry, Hash, Hlc, Sibling, WriterId};
 pub const VERSION: u8 = 1;
 
 /// The maximum size of an encoded entry accepted from a file or a peer, in bytes. It guards against corrupt
-/// lengths. A coordinator allows at most 64 siblings of 16 MiB, but merging concurrent writes can produce a
-/// larger entry, so this limit is well above that size.
+/// lengths. A coordinator allows at most 64 siblings of 16 MiB, or 1 GiB in total. The limit is twice that,
+/// because merging concurrent writes can produce a larger entry.
 pub const BYTES_MAX: usize = 2 << 30;
 
 /// The error returned when bytes are not a valid encoded entry.

@@ -73,7 +73,7 @@ impl fmt::Debug for Hlc {
 pub struct Dot {
     /// The timestamp that the coordinator assigned to the write.
     pub hlc: Hlc,
-    /// The ID of the coordinator's incarnation. A node gets a new writer ID each time it starts.
+    /// The ID of the process that coordinated the write. A node gets a new writer ID each time it starts.
     pub writer: WriterId,
 }
 
@@ -96,7 +96,7 @@ pub struct Expiry(Hlc);
 impl Expiry {
     /// The expiry of a value that never expires.
     pub const NEVER: Self = Self(Hlc::MAX);
-    /// The smallest expiry, used for an entry that has not seen any write.
+    /// The smallest expiry. It is the initial value for an entry that contains no write yet.
     pub const UNSET: Self = Self(Hlc::ZERO);
 
     /// Creates an expiry at `time`.

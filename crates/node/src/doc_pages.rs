@@ -138,7 +138,7 @@ fn errors_page_is_up_to_date() {
 /// The client calls `stored_nothing` to decide whether it can safely resend a write. That method must
 /// therefore never return `true` for a write that may have been stored.
 #[test]
-fn client_reports_nothing_stored_only_if_errors_page_agrees() {
+fn client_stored_nothing_never_contradicts_errors_page() {
     for kind in ProblemKind::ALL {
         let problem = client::Problem {
             kind: format!("{PROBLEM_TYPE_PREFIX}{}", kind.slug()),
@@ -359,8 +359,8 @@ impl FieldTable<'_> {
     }
 }
 
-/// Builds the description of a field. It starts with the override or, if there is none, the schema's
-/// description. The extra note and the enum values follow.
+/// Builds the description of a field. The text starts with the entry in `DESCRIPTION_OVERRIDES`, or with the
+/// schema's description if there is no entry. The entry in `EXTRA_NOTES` and the enum values follow.
 fn describe_field(qualified_name: &str, description: &str, resolved: &Value) -> String {
     let field_name = qualified_name.rsplit('.').next().unwrap();
     let find_note = |notes: &'static [(&'static str, &'static str)]| {

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn drops_unread_lines_and_reports_their_count() {
+    fn drops_lines_when_full_and_reports_the_count() {
         let ((pipe, reader), (dropped_tx, dropped_rx)) = (mpsc::sync_channel(0), mpsc::channel());
         let queue =
             LogQueue::spawn(BlockingPipe(pipe), move |count| dropped_tx.send(count).unwrap()).unwrap();

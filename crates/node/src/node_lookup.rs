@@ -1,4 +1,4 @@
-//! Resolves a name or ID that a user typed to a node. The command line and the server share this function, so
+//! Finds a node by the name or ID that a user typed. The command line and the server share this function, so
 //! that both always choose the same node.
 
 use model::NodeId;

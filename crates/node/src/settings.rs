@@ -37,16 +37,16 @@ pub const DEFAULT_GOSSIP_PORT: u16 = 7711;
 /// The upper bound of the `value_bytes_max` setting.
 pub const VALUE_BYTES_LIMIT: u64 = 16 * 1024 * 1024;
 
-/// Controls when a node that has seeds may found (create) a new cluster instead of joining one. This is the
-/// value of the `found` setting.
+/// Controls when a node that has seeds may create a new cluster instead of joining one. This is the value of
+/// the `found` setting (as in "to found a cluster").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FoundingPolicy {
-    /// The node never founds a cluster, and waits until a member admits it. This is the default.
+    /// The node never creates a cluster, and waits until a member admits it. This is the default.
     Off,
-    /// The node founds a cluster unless a seed appears to belong to one. It does so even if no seed is
+    /// The node creates a cluster unless a seed appears to belong to one. It does so even if no seed is
     /// reachable.
     On,
-    /// The node founds a cluster once all seeds have responded that they have no cluster either.
+    /// The node creates a cluster once all seeds have responded that they have no cluster either.
     Together,
 }
 
@@ -84,8 +84,9 @@ impl Settings {
         self.advertise.clone().unwrap_or_else(|| bound.to_string())
     }
 
-    /// Returns the host names that clients may use. If none are configured and HTTP listens on a non-loopback
-    /// address, any name is allowed, because other machines typically connect by name.
+    /// Returns the host names that clients may use, which the `http_names` setting lists. If that list is
+    /// empty and HTTP listens on a non-loopback address, any name is allowed, because other machines
+    /// typically connect by name.
     #[must_use]
     pub fn allowed_hosts(&self) -> AllowedHosts {
         let allows_any = if self.http_names.is_empty() {

@@ -64,10 +64,10 @@ pub enum AccessError {
     AccessTokensDisabled,
 }
 
-/// The identity and permissions of a client, as established by a [`crate::ServiceHandle`].
+/// The identity and permissions of a client, as determined by a [`crate::ServiceHandle`].
 ///
-/// The handle runs the `check_*` methods itself. A front end may also call them, to reject a request before
-/// reading its whole body.
+/// The `ServiceHandle` runs the `check_*` methods itself. A front end, such as the HTTP server, may also call
+/// them to reject a request before reading its whole body.
 ///
 /// An `Access` stays valid even if its access token is revoked later. A front end with long-lived connections
 /// must therefore authenticate each request, or close the connection when
@@ -169,7 +169,7 @@ impl Access {
             Permission::Read => "read",
             Permission::Write => "write",
         };
-        let scope = match allowed {
+        let allowed_description = match allowed {
             [] => format!("It may not {verb} any keys"),
             prefixes => {
                 let quoted: Vec<String> =
@@ -177,7 +177,8 @@ impl Access {
                 format!("It may {verb} only keys that start with {}", quoted.join(" or "))
             }
         };
-        Err(self.forbidden(&format!("{scope}, as set by --{verb} of `mangrove token new`"), verb))
+        Err(self
+            .forbidden(&format!("{allowed_description}, as set by --{verb} of `mangrove token new`"), verb))
     }
 
     /// Checks that the client may read or write at least some keys.
@@ -219,8 +220,8 @@ impl Access {
 
     pub(crate) fn redact_error(&self, mut error: ServiceError) -> ServiceError {
         if let ServiceError::NotReady { reason }
-        | ServiceError::Stopped { reason }
-        | ServiceError::Stalled { reason } = &mut error
+        | ServiceError::WritesStopped { reason }
+        | ServiceError::DiskStalled { reason } = &mut error
         {
             self.redact(reason);
         }
@@ -241,6 +242,7 @@ impl Access {
         }
         self.redact_warnings(&mut view.node.warnings);
         if let Some(damage) = view.damage.as_mut().filter(|_| !self.is_admin()) {
+            // `what` is the description of the damage.
             damage.what = "records were damaged".to_owned();
         }
         view

@@ -30,7 +30,7 @@ pub trait AdminService {
     ///
     /// # Errors
     /// Returns [`ServiceError::BadAccessToken`] if the token is invalid, and [`ServiceError::NotReady`],
-    /// [`ServiceError::Stopped`] or [`ServiceError::Internal`] if it cannot be checked.
+    /// [`ServiceError::WritesStopped`] or [`ServiceError::Internal`] if it cannot be checked.
     fn authenticate(&self, access_token: &str)
     -> impl Future<Output = Result<Identity, ServiceError>> + Send;
 
@@ -68,7 +68,7 @@ pub trait AdminService {
     /// existing values only if `restore` is set.
     ///
     /// # Errors
-    /// May return any [`ServiceError`]. After [`ServiceError::Timeout`], [`ServiceError::Stopped`] or
+    /// May return any [`ServiceError`]. After [`ServiceError::Timeout`], [`ServiceError::WritesStopped`] or
     /// [`ServiceError::Internal`], part of the import may be stored.
     fn import(&self, request: ImportRequest) -> impl Future<Output = Result<Imported, ServiceError>> + Send;
 
@@ -95,11 +95,11 @@ pub trait AdminService {
     ///
     /// # Errors
     /// Returns [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`], [`ServiceError::MemberDown`],
-    /// [`ServiceError::NotReady`], [`ServiceError::Stopped`] or [`ServiceError::Internal`].
+    /// [`ServiceError::NotReady`], [`ServiceError::WritesStopped`] or [`ServiceError::Internal`].
     fn start_repair(&self, peer: String) -> impl Future<Output = Result<RepairBegun, ServiceError>> + Send;
 
-    /// Returns the progress of this node's leave. If the node is not leaving, returns what a leave would
-    /// involve. The result reports the data that no other member is known to have.
+    /// Returns the progress of this node's leave. If the node is not leaving, returns a preview of a leave.
+    /// The result reports how much data may exist only on this node.
     ///
     /// # Errors
     /// Returns [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or

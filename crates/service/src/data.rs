@@ -23,8 +23,8 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 
 /// Reads, writes and watches of clients' keys.
 ///
-/// Reserved keys hold the cluster's internal data, and [`crate::ServiceHandle`] rejects requests that name
-/// one. A range or prefix may still span reserved keys, so implementations must skip them in listings,
+/// Reserved keys hold the cluster's internal data, and [`crate::ServiceHandle`] rejects requests for such a
+/// key. A range or prefix may still span reserved keys, so implementations must skip them in listings,
 /// counts, range deletes and watches.
 pub trait DataService {
     /// Stores a value, and returns once it is durable on the number of members that the options require.
@@ -36,7 +36,7 @@ pub trait DataService {
     /// Reads the selected siblings of a key. Returns `None` if the key has no entry, not even a tombstone.
     ///
     /// # Errors
-    /// Returns [`ServiceError::NotReady`], [`ServiceError::Stopped`], [`ServiceError::Timeout`] or
+    /// Returns [`ServiceError::NotReady`], [`ServiceError::WritesStopped`], [`ServiceError::Timeout`] or
     /// [`ServiceError::Internal`]. Depending on the options, it may also return [`ServiceError::BadContext`],
     /// [`ServiceError::ClusterTooSmall`], [`ServiceError::TooFewMembers`], [`ServiceError::TooFewResponses`]
     /// or [`ServiceError::ContextNotReplicated`].
@@ -71,8 +71,8 @@ pub trait DataService {
     /// Deletes the keys in a range. Each key loses all of its siblings, as in [`Self::delete`] without a
     /// context token.
     ///
-    /// The call stops after `limit` keys (at least 1) or a few seconds, and returns once the deletes are
-    /// durable. If the future is dropped, it stops between two keys.
+    /// The call stops after `limit` keys (at least 1) or after a few seconds, and returns once the deletes
+    /// are durable. If the future is dropped, the deletion stops between two keys.
     ///
     /// # Errors
     /// Same as [`Self::delete`]. Some keys may have been deleted despite the error.
@@ -115,8 +115,8 @@ pub trait DataService {
     fn watch_key(&self, key: Key) -> impl Future<Output = Result<ChangeStream, ServiceError>> + Send;
 
     /// Returns how current this node's data is, as a time in Unix milliseconds. This node has all writes that
-    /// a majority of the members had at that time. Returns `None` if no such time is known. This must be
-    /// cheap.
+    /// a majority of the members had at that time. Returns `None` if no such time is known. Implementations
+    /// must keep this call cheap.
     fn majority_sync_time_ms(&self) -> Option<u64>;
 
     /// Returns the configured limits. They do not change while the node runs.
@@ -153,7 +153,7 @@ pub struct ReadOptions {
     pub trace: Option<SpanRef>,
 }
 
-/// The limits that a front end applies before it calls the service.
+/// The limits that a front end, such as the HTTP API, applies before it calls the service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// The maximum size of a value, at most 16 MiB. A front end should stop reading a larger value.
@@ -196,8 +196,8 @@ pub struct PutResponse {
     pub sibling_count: usize,
     /// The new sibling's entity tag, without quotes. It matches `[0-9A-Za-z_-]+`.
     pub etag: String,
-    /// A context token that covers the entry. It must be set only if the new sibling is the only one, because
-    /// a token must not cover values that its client has not seen.
+    /// A context token that covers the entry. Implementations must omit it if the key has other siblings,
+    /// because a token must not cover values that the client has not seen.
     pub context: Option<String>,
     /// The new sibling's expiry time in Unix milliseconds, if it has one.
     pub expires_ms: Option<u64>,
@@ -210,7 +210,7 @@ pub struct GetResponse {
     pub siblings: Vec<SiblingData>,
     /// The number of unexpired siblings, including those that were not selected.
     pub sibling_count: usize,
-    /// A context token that covers the whole entry. It is set only if the client sees every sibling.
+    /// A context token that covers the whole entry. It is set only if the response includes every sibling.
     pub context: Option<String>,
 }
 
@@ -253,7 +253,7 @@ pub struct DeleteRequest {
 pub struct DeleteResponse {
     /// The number of siblings that remain because the context token did not cover them, usually 0.
     pub remaining_sibling_count: usize,
-    /// A context token that covers the tombstone. It must be set only if no sibling remains.
+    /// A context token that covers the tombstone. Implementations must omit it if any sibling remains.
     pub context: Option<String>,
 }
 

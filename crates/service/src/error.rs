@@ -4,8 +4,8 @@ use crate::{AccessError, ValidationError};
 
 /// An error returned by a [`crate::Service`].
 ///
-/// "Nothing was stored" means that the call left the key unchanged. A context token is a signed record of the
-/// writes to a key that a client has seen.
+/// "Nothing was stored" means that the call left the key unchanged. A *context token* is a signed record of
+/// the writes to a key that a client has seen. *Siblings* are the concurrent values of one key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
     /// The client may not perform this operation. Nothing was read or stored.
@@ -14,8 +14,8 @@ pub enum ServiceError {
     /// A field of the request is invalid. Nothing was read or stored.
     #[error(transparent)]
     InvalidRequest(#[from] ValidationError),
-    /// The node has not joined yet, is behind (may lack data), or is stopping.
-    /// Nothing was stored.
+    /// The node has not joined yet, is catching up on data that it may lack, or is stopping. Nothing was
+    /// stored.
     #[error("not ready: {reason}")]
     NotReady {
         /// A one-sentence explanation for the client.
@@ -24,13 +24,13 @@ pub enum ServiceError {
     /// The node's disk or engine failed, and the node has permanently stopped writing. Acknowledged
     /// writes are not affected, but this write may or may not be on disk.
     #[error("stopped: {reason}")]
-    Stopped {
+    WritesStopped {
         /// A description of the failure for the client.
         reason: String,
     },
     /// The disk hung while this write was waiting for it. The write may still take effect.
     #[error("stalled: {reason}")]
-    Stalled {
+    DiskStalled {
         /// A description of the hung operation for the client.
         reason: String,
     },
@@ -46,13 +46,13 @@ pub enum ServiceError {
         /// An explanation for the client.
         reason: String,
     },
-    /// The value exceeds the coordinator's limit. Nothing was stored.
+    /// The value exceeds this node's size limit. Nothing was stored.
     #[error("value over {limit_bytes} bytes")]
     ValueTooLarge {
         /// The limit in bytes.
         limit_bytes: usize,
     },
-    /// Earlier gets in the same batch have used up the size limit of the response.
+    /// Earlier reads in the same batch have used up the size limit of the response.
     #[error("response of more than {limit_bytes} bytes")]
     ResponseTooLarge {
         /// The maximum total size of the values in one response.
@@ -117,7 +117,7 @@ pub enum ServiceError {
         etag: Option<String>,
         /// The key's number of live siblings.
         siblings: usize,
-        /// A context token. It is set only if the key has no live sibling.
+        /// A context token for the key. It is set only if the key has no live sibling.
         context: Option<String>,
     },
     /// The node has reached its limit of watches.

@@ -1,4 +1,4 @@
-//! The handle through which front ends call the node. It enforces all permissions.
+//! The handle through which front ends, such as the HTTP server, call the node. It enforces all permissions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,8 +78,10 @@ impl<S: Service> ServiceHandle<S> {
         }
     }
 
-    /// Checks that the client may list, create and revoke access tokens. A node that does not require tokens
-    /// always refuses. Otherwise any of its clients could create a token that is valid on the other members.
+    /// Checks that the client may list, create and revoke access tokens.
+    ///
+    /// The check always fails on a node that does not require tokens. Every client of such a node is an
+    /// admin, and could otherwise create a token that is valid on the other members.
     pub fn check_manage_access_tokens(&self, access: &Access) -> Result<(), AccessError> {
         access.check_admin()?;
         if self.requires_access_token() { Ok(()) } else { Err(AccessError::AccessTokensDisabled) }
@@ -177,6 +179,8 @@ impl<S: Service> ServiceHandle<S> {
         self.service.watch_key(key).await.map_err(|error| access.redact_error(error))
     }
 
+    /// Returns a time in Unix milliseconds. This node has all writes that a majority of members had at that
+    /// time.
     pub fn majority_sync_time_ms(&self) -> Option<u64> {
         self.service.majority_sync_time_ms()
     }
@@ -218,8 +222,8 @@ impl<S: Service> ServiceHandle<S> {
     }
 
     /// Skips reserved keys, which hold the cluster's internal data, such as access tokens. An export includes
-    /// them so that its root hash matches the cluster's. Importing them would restore revoked access tokens,
-    /// or make another cluster's tokens valid in this one.
+    /// these keys so that its root hash matches the cluster's Merkle root. Importing them would restore
+    /// revoked access tokens, or make another cluster's tokens valid in this cluster.
     pub async fn import(
         &self,
         access: &Access,

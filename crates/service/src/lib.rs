@@ -1,8 +1,9 @@
 //! The interface between a node and its front ends, such as the HTTP API.
 //!
-//! The node implements [`DataService`], [`AdminService`] and [`TelemetryService`], which check no
+//! The node implements [`DataService`], [`AdminService`] and [`TelemetryService`], which do not check
 //! permissions. A front end never sees that implementation. It receives a [`ServiceHandle`], whose methods
-//! check the client's [`Access`] before they call the node. Only the handle can create an `Access`.
+//! check the client's [`Access`] (its permissions) before they call the node. Only the handle can create an
+//! `Access`.
 //!
 //! A front end parses requests and maps errors to its protocol. The node assigns write IDs (dots), groups
 //! listed keys by delimiter, evaluates preconditions and enforces limits. A front end therefore needs to know

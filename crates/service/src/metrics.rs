@@ -103,14 +103,14 @@ impl MetricsEncoder {
         metric: &Metric,
         suffix: &str,
         labels: &[impl AsRef<str>],
-        bound: Option<&str>,
+        bucket_bound: Option<&str>,
         value: MetricValue,
     ) {
         debug_assert_eq!(metric.labels.len(), labels.len(), "{}", metric.name);
         self.write(format_args!("{}{suffix}", metric.name));
         let labels = metric.labels.iter().copied().zip(labels.iter().map(AsRef::as_ref));
         let mut separator = '{';
-        for (name, text) in labels.chain(bound.map(|bound| ("le", bound))) {
+        for (name, text) in labels.chain(bucket_bound.map(|bound| ("le", bound))) {
             self.write(format_args!("{separator}{name}=\""));
             for character in text.chars() {
                 match character {

@@ -36,7 +36,7 @@ pub fn check_prefix_count(field: &'static str, count: usize) -> Result<(), Valid
     if count <= ACCESS_TOKEN_PREFIXES_MAX { Ok(()) } else { Err(ValidationError::TooManyPrefixes { field }) }
 }
 
-/// Checks the time for which a read or write may wait for other members. `None` selects the default.
+/// Checks the timeout of a read or write that waits for other members. `None` selects the default.
 pub fn check_timeout(timeout: Option<Duration>) -> Result<(), ValidationError> {
     let is_valid = timeout.is_none_or(|timeout| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(&timeout));
     if is_valid { Ok(()) } else { Err(ValidationError::InvalidTimeout) }

@@ -60,10 +60,10 @@ impl<'a> WatchEvent<'a> {
     }
 }
 
-/// A front end's wire format for events.
+/// The wire format in which a front end, such as the HTTP server, sends events.
 ///
-/// The node calls the encoder itself, for two reasons. It can encode a change once for all watches with the
-/// same format, and it can limit each watch's queue by the actual number of bytes.
+/// The node encodes events, instead of the front end, for two reasons. It can encode a change once for all
+/// watches with the same format, and it can limit each watch's queue by the actual number of bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct EventEncoder {
     /// The name of the format. Encoders with the same name must produce the same bytes.

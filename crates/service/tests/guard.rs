@@ -242,7 +242,7 @@ async fn failed_authentication_does_not_reveal_why_the_node_is_unavailable() {
     let (_, handle) = setup();
     for (access_token, expected) in [
         ("node-starting", ServiceError::NotReady { reason: REDACTED_DETAIL.into() }),
-        ("store-stopped", ServiceError::Stopped { reason: REDACTED_DETAIL.into() }),
+        ("store-stopped", ServiceError::WritesStopped { reason: REDACTED_DETAIL.into() }),
         ("unknown", ServiceError::BadAccessToken { reason: "the access token is unknown".into() }),
     ] {
         assert_eq!(handle.authenticate(access_token).await.err(), Some(expected));

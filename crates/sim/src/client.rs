@@ -3,6 +3,10 @@
 //!
 //! A client can write at any node, with or without a context token (a signed record of the writes to a key
 //! that the client has seen).
+//!
+//! A *dot* is the unique ID of a write. *Siblings* are the concurrent values of a key. The *plan* is the list
+//! of requests and faults for a simulation run. The *ledger* is the simulator's own record of all writes,
+//! against which it checks the nodes.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -36,12 +40,12 @@ pub struct Op {
     /// The host that receives the request.
     pub host: HostId,
     /// The `n` in the key `k{n}`. A request with a context token uses the token's key instead.
-    pub key: u16,
+    pub key_number: u16,
     /// The operation to perform.
     pub kind: OpKind,
     /// Selects one of the retained context tokens, where 0 is the most recent. A read without options does
     /// not send the token.
-    pub token_index: Option<u8>,
+    pub context_token_index: Option<u8>,
     /// The quorum, timeout and condition. With `None`, the node responds without waiting for other members.
     pub options: Option<RequestOptions>,
 }
@@ -63,7 +67,7 @@ pub enum OpKind {
     GetAll,
 }
 
-/// A context token that a client has received, together with a record of the response that carried it.
+/// A context token that a client has received, together with details of the response that contained it.
 #[derive(Clone, Debug)]
 pub struct ClientToken {
     pub(crate) key: Key,
@@ -136,20 +140,22 @@ impl World {
     pub(crate) fn execute_op(&mut self, op: Op) {
         let token_count = self.context_tokens.len();
         let token = op
-            .token_index
+            .context_token_index
             .filter(|_| token_count > 0)
             .map(|age| token_count - 1 - usize::from(age) % token_count);
         let token = token.and_then(|index| self.context_tokens.get(index).cloned());
-        let key = token.as_ref().map_or_else(|| key(op.key), |token| token.key.clone());
+        let key = token.as_ref().map_or_else(|| key(op.key_number), |token| token.key.clone());
         let request = OpRequest { host: op.host, key: &key, token: token.as_ref(), options: op.options };
         let result = match op.kind {
-            OpKind::Put(number) => self.put_with_options(request, number.to_string().into(), None),
-            OpKind::PutWithTtl(number, ttl) => {
-                self.put_with_options(request, number.to_string().into(), Some(ttl))
+            OpKind::Put(value_number) => {
+                self.put_with_options(request, value_number.to_string().into(), None)
             }
-            OpKind::PutLarge(number, bytes) => {
-                let mut value = vec![b'0'; bytes as usize];
-                value.extend(number.to_string().bytes());
+            OpKind::PutWithTtl(value_number, ttl) => {
+                self.put_with_options(request, value_number.to_string().into(), Some(ttl))
+            }
+            OpKind::PutLarge(value_number, zero_count) => {
+                let mut value = vec![b'0'; zero_count as usize];
+                value.extend(value_number.to_string().bytes());
                 self.put_with_options(request, value.into(), None)
             }
             OpKind::Delete => self.delete_with_options(request),
@@ -161,11 +167,11 @@ impl World {
         };
         self.trace.log(self.now, || format!("client {op:?} {key}: {result}"));
         if let OpResult::Read(_, Some(token)) = result {
-            self.remember_token(token);
+            self.remember_context_token(token);
         }
     }
 
-    pub(crate) fn remember_token(&mut self, token: ClientToken) {
+    pub(crate) fn remember_context_token(&mut self, token: ClientToken) {
         self.context_tokens.push(token);
         if self.context_tokens.len() > CONTEXT_TOKENS_MAX {
             self.context_tokens.remove(0);
@@ -214,7 +220,7 @@ impl World {
         value: Bytes,
         ttl: Option<Duration>,
     ) -> OpResult {
-        let write_op = WriteOp::Put { value: value.clone(), content_type: None, ttl, add: false };
+        let write_op = WriteOp::Put { value: value.clone(), content_type: None, ttl, add_as_sibling: false };
         let result = self.coordinate_write(request, &write_op);
         if let OpResult::RequirementUnmet(_) = result {
             self.record_rejected_value(request, value);
@@ -267,6 +273,7 @@ impl World {
             // `record_write` below assigns this write id.
             self.pending_write_tokens.extend(token.map(|token| (self.last_write_id + 1, token)));
         }
+        // A write without a token replaces all siblings that the node had stored.
         let client_seen_dots = token.map_or(previous_dots, |token| token.returned_dots.clone());
         let mut replaced_dots = client_seen_dots.clone();
         replaced_dots.extend(self.covered_deleted_or_expired_dots(cluster, key, client_context.as_ref()));
@@ -286,7 +293,7 @@ impl World {
         }
         let UpdateOutcome { seq, changed, entry } = updated;
         let needs_replication = required_members > 1 && !entry.is_blank();
-        let quorum = options.map(|options| options.members).unwrap_or_default();
+        let quorum = options.map(|options| options.quorum).unwrap_or_default();
         let (deadline, data_loss_count) = (self.now + request_timeout(options), self.ledger.data_loss_count);
         let replication = needs_replication
             .then(|| Box::new(ReplicationTarget { quorum, deadline, entry, data_loss_count }));
@@ -336,8 +343,8 @@ impl World {
                 }
                 // The clock has reached its persisted upper bound (its reservation). Raise the bound and
                 // retry.
-                Err(UpdateError::Rejected(WriteRejection::NeedsReservation(needed))) => {
-                    if !clock.reserve(needed.at_least, now.wall_ms) {
+                Err(UpdateError::Rejected(WriteRejection::NeedsReservation(reservation))) => {
+                    if !clock.reserve(reservation.min_reservation, now.wall_ms) {
                         return refuse("cannot write the clock reservation".into());
                     }
                 }
@@ -373,12 +380,13 @@ impl World {
     ) {
         self.last_write_id += 1;
         let Some((dot, entry)) = new_version else { return };
-        self.trace.hash_number(self.now, host, "wrote", dot.hlc.as_u64() ^ dot.writer.0);
+        self.trace.hash_event(self.now, host, "wrote", dot.hlc.as_u64() ^ dot.writer.0);
         self.check_new_dot(host, dot);
         let Some(node) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.node) else {
             return;
         };
-        let lost = self.is_below_unknown_watermark(host, dot);
+        // Peers discard a write below their GC watermark, so such a write is expected to be lost.
+        let lost = self.is_below_watermark_unknown_to_node(host, dot);
         let new_sibling = entry.sibling(dot);
         let (hash, expiry) =
             (new_sibling.map(|sibling| *sibling.hash()), new_sibling.map_or(Expiry::NEVER, Sibling::expiry));
@@ -406,13 +414,13 @@ impl World {
 
     /// Acknowledges a durable write to its client.
     pub(crate) fn acknowledge(&mut self, host: HostId, write_id: u64, dot: Option<Dot>) {
-        self.trace.hash_number(self.now, host, "acknowledged", write_id);
-        self.stats.acknowledged += 1;
+        self.trace.hash_event(self.now, host, "acknowledged", write_id);
+        self.stats.acknowledged_writes += 1;
         if let Some(ledger_write) = dot.and_then(|dot| self.ledger.writes.get_mut(&dot)) {
             ledger_write.acknowledged = true;
         }
         if let Some(token) = self.pending_write_tokens.remove(&write_id) {
-            self.remember_token(token);
+            self.remember_context_token(token);
         }
         if let Some(delete) = self.ledger.pending_deletes.remove(&write_id) {
             self.check_acked_delete(&delete);
@@ -429,7 +437,7 @@ pub(crate) fn no_member_running() -> OpResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestOptions {
     /// The quorum: `w` for a write, `r` for a read.
-    pub members: HowMany,
+    pub quorum: HowMany,
     /// The maximum time to wait for the quorum.
     pub timeout: Duration,
     /// The precondition of a write.
@@ -439,7 +447,7 @@ pub struct RequestOptions {
 impl RequestOptions {
     /// Creates options with the given quorum, the API's default timeout and no precondition.
     pub fn new(members: HowMany) -> Self {
-        Self { members, timeout: Duration::from_secs(5), condition: None }
+        Self { quorum: members, timeout: Duration::from_secs(5), condition: None }
     }
 }
 
@@ -452,7 +460,7 @@ pub enum Condition {
     /// exactly the siblings that the client read. Without a token, the client sends `If-Match: *`.
     IfMatch {
         /// Whether the client also sends the context token.
-        with_token: bool,
+        with_context_token: bool,
     },
 }
 
@@ -478,6 +486,6 @@ impl<'a> OpRequest<'a> {
     /// Returns the context token that the client sends with a write.
     pub(crate) fn sent_token(&self) -> Option<&'a ClientToken> {
         let condition = self.options.and_then(|options| options.condition);
-        self.token.filter(|_| condition != Some(Condition::IfMatch { with_token: false }))
+        self.token.filter(|_| condition != Some(Condition::IfMatch { with_context_token: false }))
     }
 }

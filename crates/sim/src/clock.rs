@@ -1,7 +1,7 @@
 //! Simulated clocks: a host's wall clock, and a node's hybrid logical clock.
 //!
-//! The hybrid logical clock issues timestamps only up to a bound that it has persisted, its reservation. A
-//! restarted node starts above that bound, so it never reuses a timestamp.
+//! The hybrid logical clock persists an upper bound, called its *reservation*, and issues timestamps only up
+//! to that bound. A restarted node starts above the reservation, so it never reuses a timestamp.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -67,7 +67,7 @@ impl NodeClock {
         Self { clock: RefCell::new(Clock::new(reservation)), expiry_clock: RefCell::default(), files }
     }
 
-    /// Persists a new reservation that covers `at_least`. Returns `false` if the disk is full.
+    /// Persists a new reservation that covers `min_reservation`. Returns `false` if the disk is full.
     pub(crate) fn reserve(&self, at_least: Hlc, wall_ms: u64) -> bool {
         let mut clock = self.clock.borrow_mut();
         let reserved_until = clock.next_reservation(wall_ms).unwrap_or(at_least).max(at_least);
@@ -83,6 +83,7 @@ impl NodeClock {
     /// Returns the next timestamp without advancing the clock.
     pub(crate) fn peek_next(&self, wall_ms: u64) -> Option<Hlc> {
         let mut clock = self.clock.borrow().clone();
+        // Lift the bound on this copy, so that the tick cannot fail for lack of a reservation.
         clock.confirm_reservation(Hlc::MAX);
         clock.tick(wall_ms).ok()
     }
@@ -91,14 +92,14 @@ impl NodeClock {
 impl TimeSource for NodeClock {
     fn tick(&self, wall_ms: u64) -> Option<Hlc> {
         loop {
-            match self.stamp(Hlc::ZERO, wall_ms) {
+            match self.tick_after(Hlc::ZERO, wall_ms) {
                 Ok(stamp) => return Some(stamp),
-                Err(needed) => self.reserve(needed.at_least, wall_ms).then_some(())?,
+                Err(needed) => self.reserve(needed.min_reservation, wall_ms).then_some(())?,
             }
         }
     }
 
-    fn stamp(&self, observed: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired> {
+    fn tick_after(&self, observed: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired> {
         let mut clock = self.clock.borrow_mut();
         clock.observe(observed, wall_ms);
         clock.tick(wall_ms)
@@ -109,7 +110,7 @@ impl TimeSource for NodeClock {
     }
 
     fn start_above(&self, at: Hlc) {
-        self.clock.borrow_mut().start_above(at);
+        self.clock.borrow_mut().advance_past(at);
     }
 
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {

@@ -18,13 +18,13 @@ use storage::{Engine, EngineError, MemoryEngine, Space, ValuePart, read_all};
 /// written.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StateFiles {
-    pub(crate) node: Option<NodeId>,
+    pub(crate) node_id: Option<NodeId>,
     /// The member metadata.
     pub(crate) meta: Option<MetaFile>,
     /// The persisted upper bound of the hybrid logical clock.
     pub(crate) clock_reservation: Hlc,
-    /// The last writer id, which the next incarnation reuses if `Rule::NoDotReuse` is disabled. A real node
-    /// has no such file.
+    /// The writer ID of the previous incarnation. The next incarnation reuses it if `Rule::NoDotReuse` is
+    /// disabled. A real node has no such file.
     pub(crate) last_writer: Option<WriterId>,
     /// Whether the disk is full, so that writes fail.
     pub(crate) is_full: bool,
@@ -66,9 +66,9 @@ pub(crate) struct Disk {
     /// The storage keys and the bytes of all records that were corrupted. They are retained because restoring
     /// a backup can bring a corrupted record back.
     corrupted_records: BTreeSet<(Box<[u8]>, Bytes)>,
-    /// The records that the checks have decoded, by storage key. A cached record is current if it has the
-    /// same memory address as the stored record. The cache keeps the bytes allocated, so no other record can
-    /// reuse that address.
+    /// The records that the invariant checks have decoded, by storage key. A cached record is current if it
+    /// has the same memory address as the stored record. The cache keeps the bytes allocated, so no other
+    /// record can reuse that address.
     decode_cache: RefCell<BTreeMap<Box<[u8]>, DecodedRecord>>,
     backup: Option<Backup>,
 }
@@ -176,7 +176,7 @@ impl Disk {
         present.map(|(raw_key, _)| raw_key.clone()).collect()
     }
 
-    /// Decodes a record for a check. The result is cached until the record changes.
+    /// Decodes a record for an invariant check. The result is cached until the record changes.
     pub(crate) fn decode_record(
         &self,
         raw_key: &[u8],
@@ -188,7 +188,8 @@ impl Disk {
         {
             return Ok(entry.clone());
         }
-        // `read_all` decodes only from an engine, so the raw bytes are placed in an empty one with `corrupt`.
+        // `read_all` decodes only from an engine, so store the record in an empty one. `corrupt` is used only
+        // because it writes raw bytes.
         let scratch_engine = MemoryEngine::new();
         scratch_engine.corrupt(Space::Entries, raw_key, Some(record.clone()));
         let rows = read_all(&scratch_engine, digest_key).map_err(|error| error.to_string())?;

@@ -1,5 +1,9 @@
 //! Drives a host's protocol core in virtual time: delivers events, executes the resulting actions, and
 //! simulates timers, merges and flushes.
+//!
+//! A *merge* stores entries that were received from a peer. A host's *epoch* increases whenever its node
+//! starts or stops. Each queued event carries the epoch, so that events from before a restart are dropped.
+//! `op` is the ID with which the core matches an action to its completion event.
 
 use std::io;
 use std::rc::Rc;
@@ -62,7 +66,7 @@ impl Runtime for HostRuntime<'_> {
     }
 
     fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
-        self.world.run_store_step(self.id, step);
+        self.world.step(self.id, step);
     }
 
     fn await_durable(&mut self, op: u64, seq: Seq) {
@@ -118,9 +122,9 @@ impl Runtime for HostRuntime<'_> {
         }
     }
 
-    /// Reports immediately that the node accepts no more client writes and that none is in progress. There is
-    /// nothing to wait for: simulated writes are applied instantly, and the status that rejects new ones is
-    /// part of the same batch of actions.
+    /// Reports immediately that client writes are closed and that none is in progress. There is nothing to
+    /// wait for, because simulated writes are applied instantly. The same batch of actions also sets the
+    /// status that rejects new writes.
     fn close_writes(&mut self) {
         let (host, epoch) = (self.id, self.world.epoch_of(self.id));
         self.world
@@ -145,13 +149,13 @@ impl World {
         let wall_clock = host.wall_clock;
         let HostState::Member(member) = &mut host.state else { return };
         let kind = event_kind(&event);
-        self.trace.hash_number(now, id, kind, 0);
+        self.trace.hash_event(now, id, kind, 0);
         self.trace.log(now, || format!("{id} {}", describe_event(&event)));
         let env = Env { now: member.now(now, &wall_clock), store: &member.store, clock: &member.clock };
         let actions = member.core.handle(event, env);
         self.check_core_resource_usage(id);
         self.execute_actions(id, actions);
-        self.reset_timer(id);
+        self.schedule_timer(id);
     }
 
     pub(crate) fn handle_timer(&mut self, id: HostId) {
@@ -175,7 +179,7 @@ impl World {
     }
 
     /// Schedules a timer event for the node's next deadline, unless an earlier one is already pending.
-    pub(crate) fn reset_timer(&mut self, id: HostId) {
+    pub(crate) fn schedule_timer(&mut self, id: HostId) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let epoch = host.epoch;
@@ -220,11 +224,11 @@ impl World {
         }
     }
 
-    /// Counts one action towards a scheduled crash. Returns `true` if the process crashed and must not
-    /// execute the action.
+    /// Counts down to a scheduled crash, which happens after a set number of actions. Returns `true` if the
+    /// process has now crashed and must not execute the next action.
     fn crash_if_scheduled(&mut self, id: HostId) -> bool {
         let Some(host) = self.hosts.get_mut(&id) else { return false };
-        let Some(ScheduledCrash { surviving, downtime, .. }) =
+        let Some(ScheduledCrash { surviving_writes: surviving, downtime, .. }) =
             host.scheduled_crash.take_if(|scheduled| scheduled.actions_remaining == 0)
         else {
             if let Some(scheduled) = &mut host.scheduled_crash {
@@ -265,7 +269,8 @@ impl World {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         member.pending_merges.insert(rng.random_range(0..=member.pending_merges.len()), (op, entries));
         let duration = Duration::from_micros(rng.random_range(MERGE_MICROS));
-        self.event_queue.push(self.now + duration, SimEvent::MergeCompleted { host: id, epoch, op });
+        self.event_queue
+            .push(self.now + duration, SimEvent::MergeCompleted { host: id, epoch, merge_id: op });
     }
 
     /// Completes a concurrent merge, unless `finish_all_merges` has already done so.
@@ -298,17 +303,18 @@ impl World {
     }
 
     /// Runs one step of garbage collection or store maintenance, and checks its effects.
-    fn run_store_step(&mut self, id: HostId, run_store_step: impl FnOnce(&Store) -> Option<Event>) {
+    fn step(&mut self, id: HostId, step: impl FnOnce(&Store) -> Option<Event>) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get(&id).and_then(|h| h.member()) else { return };
-        let event = run_store_step(&member.store).unwrap_or(Event::Wake);
+        let event = step(&member.store).unwrap_or(Event::Wake);
         self.check_gc_step(id);
         self.schedule_background_flush(id);
         self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event: Box::new(event) });
     }
 
-    /// Removes quarantined siblings from the store. These are old values that only this node has, and that it
-    /// saves to a quarantine file instead of replicating them. The file is assumed to be durable already.
+    /// Removes quarantined siblings from the store. These are old values that only this node has. The node
+    /// saves them to a quarantine file instead of replicating them. The simulator assumes that the file is
+    /// already durable.
     fn quarantine(&mut self, id: HostId, op: u64, entries: &[(Key, Entry)]) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
@@ -347,9 +353,9 @@ impl World {
                 self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event });
             }
             Waiter::Client { write_id, dot, key, replication: Some(replication), .. } => {
-                let token = self.pending_write_tokens.remove(&write_id);
+                let context_token = self.pending_write_tokens.remove(&write_id);
                 self.acknowledge(id, write_id, dot);
-                self.start_replication(id, key, dot, *replication, token);
+                self.start_replication(id, key, dot, *replication, context_token);
             }
             Waiter::Client { write_id, dot, key, changed, .. } => {
                 self.acknowledge(id, write_id, dot);
@@ -436,7 +442,7 @@ impl World {
         member.flusher.durable_seq = flushed_seq;
         let (ready, requested_seq) =
             (member.flusher.waiters.release(Some(flushed_seq)), member.flusher.requested_seq);
-        self.trace.hash_number(self.now, id, "flushed", flushed_seq.0);
+        self.trace.hash_event(self.now, id, "flushed", flushed_seq.0);
         ready.for_each(|waiter| self.wake_waiter(id, waiter));
         self.drain_all_queues(id);
         self.request_flush(id, requested_seq);
@@ -448,9 +454,9 @@ impl World {
         self.trace.log(self.now, || format!("{id} store stopped: {reason}"));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         drop(member.flusher.waiters.release(None));
-        let durable = member.flusher.durable_seq;
+        let durable_seq = member.flusher.durable_seq;
         let is_stuck = |outbound: &OutboundPeer| {
-            outbound.queue.max_required_seq().is_some_and(|required_seq| required_seq > durable)
+            outbound.queue.max_required_seq().is_some_and(|required_seq| required_seq > durable_seq)
         };
         let peers: Vec<_> = member
             .outbound
@@ -463,8 +469,8 @@ impl World {
     }
 }
 
-/// Returns the event's label in the trace hash. Changing a label changes the hash of every run that has the
-/// event.
+/// Returns the event's label for the trace hash, which is a fingerprint of a simulation run. Changing a label
+/// changes the hash of every run that contains the event.
 fn event_kind(event: &Event) -> &'static str {
     match event {
         Event::Wake => "wake",

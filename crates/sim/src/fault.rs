@@ -32,8 +32,8 @@ pub enum Fault {
         /// Whether the node restarts at a new address.
         new_address: bool,
     },
-    /// A process is killed between two of the core's actions. For example, it has saved its metadata but has
-    /// not sent the frames that follow.
+    /// A process is killed between two actions that the protocol core has requested. For example, it has
+    /// saved its metadata but has not yet sent the frames that follow.
     CrashMidStep {
         /// The affected host.
         host: HostId,
@@ -60,7 +60,8 @@ pub enum Fault {
         /// The time until the restart.
         downtime: Duration,
     },
-    /// The engine's directory is lost, but the member metadata survives.
+    /// The storage engine's directory is lost, but the node's metadata (its identity and the membership)
+    /// survives.
     LoseEngine {
         /// The affected host.
         host: HostId,
@@ -146,7 +147,7 @@ pub enum Fault {
         /// The duration of the fault.
         duration: Duration,
     },
-    /// The disk is nearly full, so the node accepts only deletes from other members, and no values.
+    /// The disk is nearly full. The node still accepts deletes from other members, but rejects their values.
     NoSpaceForPeers {
         /// The affected host.
         host: HostId,
@@ -185,11 +186,11 @@ pub enum Fault {
     BitRot {
         /// The affected host.
         host: HostId,
-        /// Selects the record by its position in storage order, in thousandths of all records.
+        /// The position of the record in storage order, from 0 (first) to 1,000 (last).
         record_permille: u16,
         /// The index of the bit, modulo the size of the record.
         bit: u32,
-        /// The delay until a scrub runs.
+        /// The delay until a scrub, which reads all records to find damage.
         detected_after: Duration,
     },
     /// A process shuts down gracefully and restarts with a different version of the binary.
@@ -240,7 +241,7 @@ pub enum Fault {
         /// The drift in parts per million.
         ppm: i64,
     },
-    /// A host that has been powered off so far is started.
+    /// A host is started for the first time.
     Join {
         /// The host to start.
         host: HostId,
@@ -258,7 +259,7 @@ pub enum Fault {
         host: HostId,
         /// The host whose node is evicted.
         target: HostId,
-        /// Whether to skip the vote, in which a majority of the members must promise to support the eviction.
+        /// Whether to evict without the consent of a majority of the members.
         force: bool,
     },
 }
@@ -273,7 +274,7 @@ impl World {
     /// Injects a fault at the current simulated time.
     pub fn inject(&mut self, fault: &Fault) {
         self.stats.faults += 1;
-        self.trace.hash_number(self.now, HostId(0), "fault", self.stats.faults);
+        self.trace.hash_event(self.now, HostId(0), "fault", self.stats.faults);
         self.trace.log(self.now, || format!("FAULT {fault}"));
         match fault {
             Fault::Crash { host, surviving, power_loss, downtime, new_address } => {
@@ -284,7 +285,7 @@ impl World {
                 if let Some(host) = self.hosts.get_mut(host) {
                     host.scheduled_crash = Some(ScheduledCrash {
                         actions_remaining: *after_actions,
-                        surviving: *surviving,
+                        surviving_writes: *surviving,
                         downtime: *downtime,
                     });
                 }
@@ -293,9 +294,11 @@ impl World {
                 self.stop(*host);
                 self.schedule_restart(*host, *downtime, *new_address);
             }
-            Fault::WipeDisk { host, downtime } => self.lose_disk(*host, *downtime, |disk| disk.wipe()),
+            Fault::WipeDisk { host, downtime } => {
+                self.crash_and_damage_disk(*host, *downtime, |disk| disk.wipe())
+            }
             Fault::LoseEngine { host, downtime } => {
-                self.lose_disk(*host, *downtime, |disk| disk.engine = None)
+                self.crash_and_damage_disk(*host, *downtime, |disk| disk.engine = None)
             }
             Fault::BackUp { host } => {
                 if let Some(host) = self.hosts.get_mut(host) {
@@ -303,7 +306,7 @@ impl World {
                 }
             }
             Fault::Restore { host, downtime } => {
-                self.lose_disk(*host, *downtime, |disk| disk.restore());
+                self.crash_and_damage_disk(*host, *downtime, |disk| disk.restore());
                 self.record_restore(*host);
             }
             Fault::BitRot { host, record_permille, bit, detected_after } => {
@@ -383,7 +386,9 @@ impl World {
                 self.schedule_fault_end(*duration, fault);
             }
             Fault::StallConnections { a, b, max_frame_bytes, duration } => {
-                self.net.stalls.extend([((*a, *b), *max_frame_bytes), ((*b, *a), *max_frame_bytes)]);
+                self.net
+                    .frame_size_limits
+                    .extend([((*a, *b), *max_frame_bytes), ((*b, *a), *max_frame_bytes)]);
                 self.schedule_fault_end(*duration, fault);
             }
             Fault::LossyNetwork { loss_permille, duplicate_permille, duration } => {
@@ -401,6 +406,7 @@ impl World {
                 let connections =
                     self.connections.iter().filter(|(_, conn)| connects_pair(conn.dialer, conn.acceptor));
                 let connections: Vec<ConnectionId> = connections.map(|(id, _)| *id).collect();
+                // Neither host closed the connection, and it did not time out.
                 connections.into_iter().for_each(|id| self.break_connection(id, None, false));
             }
             _ => {}
@@ -450,7 +456,7 @@ impl World {
                 self.remove_throttles(|path| path == (*a, *b) || path == (*b, *a))
             }
             Fault::StallConnections { a, b, .. } => {
-                self.net.stalls.retain(|path, _| *path != (*a, *b) && *path != (*b, *a));
+                self.net.frame_size_limits.retain(|path, _| *path != (*a, *b) && *path != (*b, *a));
                 self.resume_stalled_connections();
             }
             Fault::DropDatagrams { .. } => self.apply_datagram_filter(fault, false),
@@ -464,7 +470,7 @@ impl World {
             }
             Fault::FlushFailure { host, .. } | Fault::DiskFull { host, .. } => self.fix_disk(*host),
             Fault::NoSpaceForPeers { host, .. } => self.set_peer_budget(*host, u64::MAX),
-            // The timer of this fault is its `detected_after` delay.
+            // This fault "ends" after `detected_after`, when the scrub is due.
             Fault::BitRot { host, .. } => self.scrub(*host),
             _ => {}
         }

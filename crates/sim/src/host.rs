@@ -44,8 +44,8 @@ pub struct HostSettings {
     pub name: String,
     /// The seeds through which the node joins: addresses, or host names that are resolved on every attempt.
     pub seeds: Vec<String>,
-    /// Whether a node that has seeds may found a new cluster. A node without seeds always founds one.
-    pub can_found_despite_seeds: bool,
+    /// Whether a node that has seeds may create a new cluster. A node without seeds always creates one.
+    pub can_create_cluster_despite_seeds: bool,
 }
 
 /// A crash that will interrupt the node while it executes the core's actions.
@@ -53,7 +53,7 @@ pub struct HostSettings {
 pub(crate) struct ScheduledCrash {
     /// The number of actions that the node executes before the crash.
     pub(crate) actions_remaining: u16,
-    pub(crate) surviving: SurvivingWrites,
+    pub(crate) surviving_writes: SurvivingWrites,
     /// The time between the crash and the restart.
     pub(crate) downtime: Duration,
 }
@@ -66,14 +66,14 @@ pub(crate) struct Host {
     pub(crate) disk: Disk,
     pub(crate) wall_clock: WallClock,
     pub(crate) state: HostState,
-    /// Incremented whenever a process or an incarnation (one run of a member under one writer id) starts or
-    /// ends. Events that carry an older epoch are dropped.
+    /// Incremented whenever a process or an incarnation starts or ends. An incarnation is one run of a member
+    /// under one writer ID. Events that carry an older epoch are dropped.
     pub(crate) epoch: u64,
     /// The host's events are deferred until this time.
     pub(crate) paused_until: Duration,
     pub(crate) scheduled_crash: Option<ScheduledCrash>,
-    /// Why the node exited, if only an operator could bring it back. The simulator does not restart such a
-    /// node.
+    /// The reason for the node's exit, if the exit requires an operator's intervention. The simulator does
+    /// not restart such a node.
     pub(crate) permanent_exit_reason: Option<String>,
     /// Whether the node has left its cluster after handing over all of its data.
     pub(crate) has_handed_over: bool,
@@ -83,9 +83,9 @@ pub(crate) struct Host {
     /// The writer id of the incarnation that has just ended because it found a corrupted record. The next
     /// incarnation clears this field.
     pub(crate) writer_before_data_loss: Option<WriterId>,
-    /// Whether an experiment wrote the node's membership directly to its disk, and the node has not started
+    /// Whether the test setup wrote the node's membership directly to its disk, and the node has not started
     /// yet. On its first start, such a node can trust that its disk is not a restored backup.
-    pub(crate) is_preformed: bool,
+    pub(crate) has_prepopulated_disk: bool,
 }
 
 /// The lifecycle state of the node on a host.
@@ -95,7 +95,7 @@ pub(crate) enum HostState {
     Member(Box<Member>),
 }
 
-/// A node that has not joined or founded a cluster yet.
+/// A node that has not joined or created a cluster yet.
 pub(crate) struct BootstrappingNode {
     pub(crate) bootstrap: Bootstrap,
     pub(crate) started_at: Duration,
@@ -104,6 +104,7 @@ pub(crate) struct BootstrappingNode {
 
 /// A running cluster member.
 pub(crate) struct Member {
+    /// The protocol state machine, which is the same as in production.
     pub(crate) core: Core,
     pub(crate) store: Store,
     pub(crate) engine: Arc<MemoryEngine>,
@@ -129,9 +130,9 @@ pub(crate) struct Member {
     /// id.
     pub(crate) pending_join_requests: BTreeMap<ReplyId, u64>,
     pub(crate) last_reply_id: u64,
-    /// Whether this incarnation is the first of a process that started with existing member metadata. Only
-    /// then does the node exit if its seeds belong to another cluster.
-    pub(crate) is_restart_from_disk: bool,
+    /// Whether this is the first incarnation after the process restarted with member metadata on its disk.
+    /// Only then does the node exit if its seeds belong to another cluster.
+    pub(crate) is_first_incarnation_after_restart: bool,
     /// The seeds' responses in the current polling round.
     pub(crate) seed_results: Vec<(String, SeedResult)>,
     pub(crate) observed: ObservedState,
@@ -157,9 +158,9 @@ pub(crate) struct Flusher {
 pub(crate) enum Waiter {
     /// The core, with the id of its operation.
     Core(u64),
-    /// A client write. `dot` is `None` if the write created no dot, and `changed` is whether it changed the
-    /// entry. `replication` is set if other members must also store the write before the client gets its
-    /// response.
+    /// A client write. `dot` (the ID of the write) is `None` if the write created no dot. `changed` is true
+    /// if the write changed the entry. `replication` is set if other members must also store the write before
+    /// the client gets its response.
     Client {
         write_id: u64,
         dot: Option<Dot>,
@@ -184,8 +185,8 @@ pub(crate) struct OutboundPeer {
     pub(crate) backoff_until: Duration,
     /// The time of the next dial attempt. `None` if no attempt is scheduled, or if one is in progress.
     pub(crate) next_dial_at: Option<Duration>,
-    /// Whether the next dial attempt starts without backoff. Set if the peer changes its address or connects
-    /// to this host while an attempt is in progress or a connection is open.
+    /// Whether the next dial attempt starts without backoff. This is set when the peer changes its address or
+    /// connects to this host, but this host cannot redial yet because it is already dialing or connected.
     pub(crate) skip_backoff: bool,
 }
 
@@ -215,8 +216,8 @@ pub(crate) struct ObservedState {
     pub(crate) entries: BTreeMap<Key, Entry>,
     pub(crate) root: merkle::RangeDigest,
     pub(crate) tombstone_count: u64,
-    /// If this node started without its data, the dots that every other member had at that time. The node
-    /// must have these dots before it serves clients.
+    /// The writes that this node must have before it serves clients, if it started without its data. These
+    /// are the writes that every other member had at that start.
     pub(crate) required_dots: BTreeMap<Key, BTreeSet<Dot>>,
     /// The contexts of the tombstones that this incarnation has purged from its disk.
     pub(crate) purged_contexts: BTreeMap<Key, Context>,

@@ -33,22 +33,21 @@ pub(crate) struct LedgerWrite {
     /// Whether the write is expected to be lost: faults destroyed every copy, or a restored node gave it a
     /// timestamp that the cluster's watermark may already have passed.
     pub(crate) lost: bool,
-    /// Whether the write was moved to a quarantine file.
+    /// Whether a node moved the write from its store to a quarantine file, which operators can inspect.
     pub(crate) quarantined: bool,
     /// Whether the write was removed by a delete that created no dot.
     pub(crate) deleted_without_dot: bool,
     /// Whether the write is allowed to reappear after it was replaced or lost. See
     /// `Ledger::allow_resurrection`.
     pub(crate) may_resurrect: bool,
-    /// The set of members at the time when the write was acknowledged as stored by a majority. Empty if it
-    /// never got that acknowledgement.
+    /// The membership under which a majority acknowledged the write. Empty if no majority acknowledged it.
     pub(crate) acked_by_majority_of: BTreeSet<NodeId>,
 }
 
 impl LedgerWrite {
     /// Returns whether the write is exempt from the checks, because it may be missing from the nodes even
     /// though no later write replaced it.
-    pub(crate) fn is_exempt(&self) -> bool {
+    pub(crate) fn is_exempt_from_checks(&self) -> bool {
         self.lost || self.quarantined || self.deleted_without_dot
     }
 }
@@ -73,9 +72,9 @@ pub(crate) struct Ledger {
     pub(crate) acked_deletes: Vec<AckedDelete>,
     /// The deletes that are not acknowledged yet, by write id.
     pub(crate) pending_deletes: BTreeMap<u64, AckedDelete>,
-    /// Every promise to support an eviction that was ever persisted, as `(promiser, target, evictor)`.
+    /// Every *promise* (a persisted vote for an eviction), as `(voter, target, evictor)`.
     pub(crate) promises: BTreeSet<(NodeId, NodeId, NodeId)>,
-    /// For each member, the latest time at which it has published its summary vector.
+    /// For each member, the latest time at which it *published* (gossiped) its replication progress.
     pub(crate) published_times: BTreeMap<(ClusterId, NodeId), Hlc>,
     /// The expiry horizon that the members of each cluster have agreed on.
     pub(crate) agreed_horizons: BTreeMap<ClusterId, AgreedHorizon>,
@@ -109,7 +108,7 @@ pub(crate) struct Ledger {
     /// The values of writes whose clients were told that nothing was stored.
     pub(crate) rejected_values: BTreeSet<(Key, Bytes)>,
     /// The successful `If-Match` writes. Maps a host and a matched dot to the dot of the write.
-    pub(crate) if_match_winners: BTreeMap<(HostId, Dot), Dot>,
+    pub(crate) successful_if_match_writes: BTreeMap<(HostId, Dot), Dot>,
     /// The removals that an operator forced, as `(remover, target)`. For a forced leave, the remover is the
     /// target.
     pub(crate) forced_removals: BTreeSet<(NodeId, NodeId)>,
@@ -175,21 +174,26 @@ impl Ledger {
         false
     }
 
-    /// Returns whether a write is *settled*, which means that a node may legitimately have no trace of it.
-    /// The successors of a write are the writes that replaced it, directly or transitively. A write is
-    /// settled if one of these holds:
+    /// Returns whether a node may legitimately have no trace of a write. The *successors* of a write are the
+    /// writes that replaced it, directly or transitively. The result is true if one of these holds:
     ///
     /// - Its value has expired.
     /// - It is a delete at or below `watermark`.
-    /// - A successor at or below `watermark` is a delete, has expired, or is exempt (see `is_exempt`).
+    /// - A successor at or below `watermark` is a delete, has expired, or is exempt (see
+    ///   `is_exempt_from_checks`).
     /// - `is_covered` returns `true` for a successor.
-    pub(crate) fn is_settled(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
+    pub(crate) fn may_have_left_no_trace(
+        &self,
+        dot: Dot,
+        watermark: Hlc,
+        is_covered: &dyn Fn(Dot) -> bool,
+    ) -> bool {
         let mut stack = vec![dot];
         let mut visited = BTreeSet::new();
         while let Some(dot) = stack.pop() {
             let Some(write) = self.writes.get(&dot).filter(|_| visited.insert(dot)) else { continue };
             // The first visited write is the original one, and all later ones are its successors.
-            let is_exempt_successor = visited.len() > 1 && write.is_exempt();
+            let is_exempt_successor = visited.len() > 1 && write.is_exempt_from_checks();
             let has_no_live_value =
                 write.value_hash.is_none() || self.is_expired(write) || is_exempt_successor;
             if (has_no_live_value && dot.hlc <= watermark) || (visited.len() > 1 && is_covered(dot)) {

@@ -11,7 +11,7 @@
 //! | `host`, `disk`, `clock` | a simulated machine with its node, disk and clocks |
 //! | `lifecycle`, `seeds`, `driver` | starting and stopping nodes, joining a cluster, and executing the core's actions |
 //! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
-//! | `client`, `reads`, `quorum`, `ledger` | client writes and reads, and a record of the fate of every write |
+//! | `client`, `reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
 //! | `checks` | the invariant checks |
 //! | `fault` | fault injection |
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |

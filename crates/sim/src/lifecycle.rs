@@ -1,7 +1,8 @@
 //! The lifecycle of a simulated node: starting, stopping and crashing.
 //!
 //! An incarnation is one run of a member under one writer id. It ends when the process exits or finds a
-//! corrupted record.
+//! corrupted record. A host's `epoch` increases at every start and end, so that the simulator drops the
+//! events that were scheduled earlier.
 
 use std::io;
 use std::rc::Rc;
@@ -33,18 +34,20 @@ impl World {
         }
         host.epoch += 1;
         host.paused_until = Duration::ZERO;
-        if host.disk.files.borrow().node.is_none() {
-            host.disk.files.borrow_mut().node = Some(NodeId(host.rng.random()));
+        if host.disk.files.borrow().node_id.is_none() {
+            host.disk.files.borrow_mut().node_id = Some(NodeId(host.rng.random()));
         }
-        self.trace.hash_number(self.now, id, "start", 0);
+        self.trace.hash_event(self.now, id, "start", 0);
         self.trace.log(self.now, || format!("{id} starts"));
         let meta_file = self.hosts.get(&id).and_then(|host| host.disk.files.borrow().meta.clone());
-        let is_preformed = self.hosts.get_mut(&id).is_some_and(|host| std::mem::take(&mut host.is_preformed));
+        let has_prepopulated_disk =
+            self.hosts.get_mut(&id).is_some_and(|host| std::mem::take(&mut host.has_prepopulated_disk));
         match meta_file.and_then(|meta_file| meta_file.decode()) {
             Some(mut meta) => {
-                // A preformed node, whose disk an experiment prepared, trusts its disk as a founder does. The
-                // flag is never persisted, so it must be set after decoding.
-                meta.stability.just_founded = is_preformed;
+                // If the test setup wrote this disk, it cannot be an old backup. The node may therefore trust
+                // it, like a node that has just created a cluster. `just_founded` is never persisted, so it
+                // must be set after decoding.
+                meta.stability.just_founded = has_prepopulated_disk;
                 self.start_incarnation(id, meta, true);
             }
             None => self.start_bootstrap(id),
@@ -52,7 +55,13 @@ impl World {
     }
 
     /// Starts a new incarnation of a member from the contents of its disk.
-    pub(crate) fn start_incarnation(&mut self, id: HostId, mut meta: Meta, is_restart_from_disk: bool) {
+    /// `is_first_incarnation_after_restart` is true if a new process has just found existing member metadata.
+    pub(crate) fn start_incarnation(
+        &mut self,
+        id: HostId,
+        mut meta: Meta,
+        is_first_incarnation_after_restart: bool,
+    ) {
         let (now, rules) = (self.now, self.core_config.rules);
         let Some(host) = self.hosts.get_mut(&id) else { return };
         // A missing engine directory means that the data was lost. The node must persist that fact before it
@@ -65,11 +74,17 @@ impl World {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         // A cluster can mix storage engines. Hosts with an even id therefore get an engine that can lose some
         // writes while it retains later ones, as fjall can.
-        let new_engine = if id.0.is_multiple_of(2) { MemoryEngine::with_gaps } else { MemoryEngine::new };
+        let new_engine = if id.0.is_multiple_of(2) {
+            MemoryEngine::with_out_of_order_write_loss
+        } else {
+            MemoryEngine::new
+        };
         let engine = Arc::clone(host.disk.engine.get_or_insert_with(|| Arc::new(new_engine())));
         let (files, wall_clock, address) = (host.disk.files.clone(), host.wall_clock, host.address.clone());
         let Some(store) = self.open_store(id, &mut meta, engine.clone()) else { return };
         let clock = NodeClock::start(files);
+        // Taking the first timestamp persists an upper bound for the clock (its *reservation*), which can
+        // fail.
         let Some(stamp) = first_timestamp(&meta, &clock, wall_clock.unix_ms(now), rules) else {
             return self.exit_with_error(id, "cannot write the clock reservation");
         };
@@ -106,7 +121,7 @@ impl World {
             pending_merges: Vec::new(),
             pending_join_requests: Default::default(),
             last_reply_id: 0,
-            is_restart_from_disk,
+            is_first_incarnation_after_restart,
             seed_results: Vec::new(),
             observed: ObservedState::default(),
         };
@@ -127,8 +142,8 @@ impl World {
         let mut record_data_loss = |updated: &mut Meta| {
             persist_data_loss(updated, rules, |updated| self.save_meta(id, updated)).map_err(io::Error::other)
         };
-        let mut quarantine = |loss: DataLoss<'_>| {
-            if let DataLoss::Damaged(records) = loss {
+        let mut quarantine = |data_loss: DataLoss<'_>| {
+            if let DataLoss::Damaged(records) = data_loss {
                 corrupt_count += records.len();
             }
             if is_disk_full {
@@ -166,8 +181,8 @@ impl World {
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.writer_before_data_loss = incarnation;
             if let Some(meta) = host.stored_meta() {
-                // Pass `false` because the process keeps running. It already checked at its start that its
-                // seeds belong to its cluster.
+                // Pass `false` because the process keeps running. Only a new process checks that its seeds
+                // belong to its cluster.
                 self.start_incarnation(id, Rc::unwrap_or_clone(meta), false);
             }
         }
@@ -192,9 +207,11 @@ impl World {
         if let Some(reason) = stop_reason {
             self.notify_store_stopped(id, &reason);
         }
-        self.event_queue
-            .push(now + Duration::from_millis(1), SimEvent::SeedPoll { host: id, epoch, is_first: true });
-        self.reset_timer(id);
+        self.event_queue.push(
+            now + Duration::from_millis(1),
+            SimEvent::SeedPoll { host: id, epoch, is_first_poll: true },
+        );
+        self.schedule_timer(id);
     }
 
     fn next_writer_id(&mut self, id: HostId) -> WriterId {
@@ -229,6 +246,7 @@ impl World {
     pub(crate) fn decommission(&mut self, id: HostId) {
         let node = self.hosts.get(&id).and_then(|host| host.member()).map(|member| member.node);
         self.stop(id);
+        // A forced leave is recorded as a forced removal of the node by itself.
         if node.is_some_and(|node| self.ledger.forced_removals.contains(&(node, node))) {
             self.record_disk_loss(id);
         } else {
@@ -237,7 +255,7 @@ impl World {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.disk.wipe();
         host.permanent_exit_reason = Some("it has left its cluster".into());
-        self.check_acknowledged();
+        self.check_acknowledged_writes_survive();
     }
 
     /// Flushes all writes without any delay.
@@ -261,13 +279,14 @@ impl World {
         }
         self.record_unflushed_loss(id);
         self.terminate_process(id, power_loss);
-        self.check_acknowledged();
+        self.check_acknowledged_writes_survive();
     }
 
     /// Exits the process with an error. The node stays down until the simulator restarts it.
     pub(crate) fn exit_with_error(&mut self, id: HostId, reason: &str) {
         self.trace.log(self.now, || format!("{id} exits: {reason}"));
         if let Some(host) = self.hosts.get_mut(&id) {
+            // All unflushed writes survive (1,000 thousandths of them).
             host.disk.crash(SurvivingWrites::Prefix(1_000));
         }
         self.record_unflushed_loss(id);
@@ -281,7 +300,7 @@ impl World {
         host.state = HostState::Down;
         host.paused_until = Duration::ZERO;
         host.scheduled_crash = None;
-        self.trace.hash_number(self.now, id, "end", u64::from(power_loss));
+        self.trace.hash_event(self.now, id, "end", u64::from(power_loss));
     }
 
     /// Moves the host to a new address.

@@ -57,7 +57,7 @@ impl Default for NetworkConfig {
 /// The retransmission delay of a frame stops growing once it has reached this limit.
 const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(20);
 
-/// The capabilities of every connection. All simulated nodes support all capabilities.
+/// The optional protocol features of every connection. All simulated nodes support all of them.
 const CAPABILITIES: Capabilities = Capabilities::ALL;
 
 /// The delay before a host handles an event that it caused itself.
@@ -85,8 +85,9 @@ pub(crate) struct Network {
     slowdowns: BTreeMap<NetworkPath, u32>,
     /// The paths with low bandwidth.
     pub(crate) throttles: BTreeMap<NetworkPath, ThrottledLink>,
-    /// The paths on which connections stall, each with the size of the largest frame that gets through.
-    pub(crate) stalls: BTreeMap<NetworkPath, usize>,
+    /// The paths that drop large frames, each with the size of the largest frame that gets through. A larger
+    /// frame stalls its connection.
+    pub(crate) frame_size_limits: BTreeMap<NetworkPath, usize>,
     /// The host that listens on each address.
     listeners: BTreeMap<String, HostId>,
     /// The host that each DNS name resolves to. A name stays valid when the host's address changes.
@@ -104,7 +105,7 @@ impl Network {
             datagram_filters: BTreeMap::new(),
             slowdowns: BTreeMap::new(),
             throttles: BTreeMap::new(),
-            stalls: BTreeMap::new(),
+            frame_size_limits: BTreeMap::new(),
             listeners: BTreeMap::new(),
             dns_names: BTreeMap::new(),
             rng_source,
@@ -203,7 +204,7 @@ impl Network {
     pub(crate) fn clear_faults(&mut self) {
         self.block_counts.clear();
         self.slowdowns.clear();
-        self.stalls.clear();
+        self.frame_size_limits.clear();
         (self.config.loss_permille, self.config.duplicate_permille) = (0, 0);
     }
 
@@ -223,9 +224,9 @@ impl Network {
         let (min, max) = if is_tail { (delay_typical, delay_tail) } else { (delay_min, delay_typical) };
         let base_micros = rng.random_range(min.as_micros() as u64..=max.max(min).as_micros() as u64);
         let transfer_micros = bytes as u64 * 1_000 / u64::from(bytes_per_ms.max(1));
-        let latency =
+        let throttle_latency =
             self.throttles.get(&(from, to)).map_or(Duration::ZERO, |throttle| throttle.round_trip / 2);
-        Duration::from_micros(base_micros + transfer_micros) * self.slowdown(from, to) + latency
+        Duration::from_micros(base_micros + transfer_micros) * self.slowdown(from, to) + throttle_latency
     }
 
     /// Returns the random extra delay that loss and retransmission add to a frame. The timeout doubles after
@@ -250,7 +251,8 @@ impl Network {
     pub(crate) fn datagram_delays(&mut self, from: HostId, to: HostId, bytes: usize) -> Vec<Duration> {
         let NetworkConfig { loss_permille, duplicate_permille, .. } = self.config;
         let rng = self.rng(from, to);
-        // All values are drawn even if they go unused, so that a fault does not shift later random numbers.
+        // Draw all random numbers even if some go unused, so that a fault does not change the numbers that
+        // later messages get.
         let (loss_roll, duplicate_roll) = (rng.random_range(0..1_000), rng.random_range(0..1_000));
         let delays = [self.sample_delay(from, to, bytes), self.sample_delay(from, to, bytes) * 3];
         let is_lost =

@@ -1,7 +1,7 @@
 //! Generates the plan of a random run from a seed: its hosts, requests and faults, each with a time.
 //!
-//! The whole plan is fixed before the run starts, so that shrinking can remove one fault without changing
-//! anything else.
+//! The whole plan is fixed before the run starts. When a failing run is shrunk to a minimal case, one fault
+//! can therefore be removed without changing anything else.
 
 mod options;
 
@@ -32,8 +32,8 @@ pub struct PlanOptions {
     /// The safety rules that are enabled.
     pub rules: Rules,
     /// Whether tombstones are garbage-collected, as they are by default. The plan restores disks from backups
-    /// only if this is set. A node detects an old backup by comparing it with the cluster's garbage
-    /// collection progress, so it cannot do that otherwise.
+    /// only if this is set, because a node needs the cluster's garbage collection progress to detect an old
+    /// backup.
     pub gc_enabled: bool,
     /// Whether some requests use quorums, preconditions, or reads with context tokens. This flag does not
     /// change the hosts, the faults or the base workload that a seed generates.
@@ -76,6 +76,7 @@ impl Plan {
         });
         let network = random_network(&mut rng);
         let core = random_core_config(options, &mut rng);
+        // Whether clients keep the context tokens from write responses, in addition to those from reads.
         let keep_write_tokens = rng_source.derive("tokens", [0, 0]).random_ratio(1, 4);
         let limits = WriteLimits { value_bytes_max: VALUE_BYTES_HARD_MAX, ..WriteLimits::default() };
         let config = SimConfig { seed, rules: options.rules, network, core, limits, keep_write_tokens };
@@ -154,14 +155,14 @@ fn random_hosts(host_count: u16, rng: &mut StdRng) -> Vec<(HostId, HostSettings,
     let seeds = |own_id: u16| {
         (1..=host_count).filter(move |id| *id != own_id).map(|id| crate::world::seed_name(HostId(id)))
     };
-    let two_founders = rng.random_ratio(1, 8);
+    let has_two_founders = rng.random_ratio(1, 8);
     let mut hosts: Vec<_> = (1..=host_count)
         .map(|id| {
-            let can_found = id == 1 || (id == 2 && two_founders);
+            let can_create_cluster = id == 1 || (id == 2 && has_two_founders);
             let settings = HostSettings {
                 name: format!("n{id}"),
                 seeds: seeds(id).collect(),
-                can_found_despite_seeds: can_found,
+                can_create_cluster_despite_seeds: can_create_cluster,
             };
             let at = Duration::from_millis(if id == 1 { 0 } else { rng.random_range(0..6_000) });
             (HostId(id), settings, at)
@@ -172,7 +173,8 @@ fn random_hosts(host_count: u16, rng: &mut StdRng) -> Vec<(HostId, HostSettings,
         let reuses_name = rng.random_ratio(1, 3);
         let name =
             if reuses_name { format!("n{}", rng.random_range(1..=host_count)) } else { format!("n{id}") };
-        let settings = HostSettings { name, seeds: seeds(id).collect(), can_found_despite_seeds: false };
+        let settings =
+            HostSettings { name, seeds: seeds(id).collect(), can_create_cluster_despite_seeds: false };
         hosts.push((HostId(id), settings, Duration::from_millis(rng.random_range(5_000..25_000))));
     }
     hosts
@@ -195,12 +197,13 @@ fn random_workload(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
             6..8 => OpKind::Get,
             _ => OpKind::GetAll,
         };
+        // Some requests use one of the client's recent context tokens. Index 0 is the most recent one.
         let token_index = rng.random_ratio(2, 5).then(|| rng.random_range(0..12));
         let op = Op {
             host: HostId(rng.random_range(1..=host_count)),
-            key: rng.random_range(0..key_count),
+            key_number: rng.random_range(0..key_count),
             kind,
-            token_index,
+            context_token_index: token_index,
             options: None,
         };
         ops.push((at, op));
@@ -220,13 +223,19 @@ fn sibling_burst(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Durat
     hosts.shuffle(rng);
     let read = Op {
         host: *hosts.first().unwrap_or(&HostId(1)),
-        key: 0,
+        key_number: 0,
         kind: OpKind::GetAll,
-        token_index: None,
+        context_token_index: None,
         options: None,
     };
     let write = |(value, host): (u64, &HostId)| {
-        let op = Op { host: *host, key: 0, kind: OpKind::Put(value), token_index: Some(0), options: None };
+        let op = Op {
+            host: *host,
+            key_number: 0,
+            kind: OpKind::Put(value),
+            context_token_index: Some(0),
+            options: None,
+        };
         (start + Duration::from_micros(1 + value), op)
     };
     let writes = (1_000..1_080).zip(hosts.iter().take(2).cycle()).map(write);
@@ -252,7 +261,7 @@ fn bulk_key_writes(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
             _ => (OpKind::Put(10_000 + u64::from(key_number)), key_number),
         };
         let host = HostId(fixed_host.unwrap_or_else(|| rng.random_range(1..=host_count)));
-        (at, Op { host, key: BULK_KEYS_START + key, kind, token_index: None, options: None })
+        (at, Op { host, key_number: BULK_KEYS_START + key, kind, context_token_index: None, options: None })
     };
     (0..key_count).map(&mut build_op).collect()
 }
@@ -277,7 +286,13 @@ fn large_value_writes(
             remaining_bytes -= bytes;
             ops.push((
                 at,
-                Op { host, key, kind: OpKind::PutLarge(20_000 + index, bytes), token_index, options: None },
+                Op {
+                    host,
+                    key_number: key,
+                    kind: OpKind::PutLarge(20_000 + index, bytes),
+                    context_token_index: token_index,
+                    options: None,
+                },
             ));
         }
     }
@@ -401,7 +416,7 @@ fn site_wide_restore(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(D
 }
 
 /// In one run out of eight, gives some hosts a wrong clock from the start. This can include the host that
-/// founds the cluster.
+/// creates the cluster.
 fn initial_clock_skews(host_count: u16, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
     if !rng.random_ratio(1, 8) {
         return Vec::new();
@@ -418,7 +433,8 @@ fn initial_clock_skews(host_count: u16, rng: &mut StdRng) -> Vec<(Duration, Faul
 fn request_flood(host: HostId, start: Duration, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let build_op = |index: u64| {
         let kind = if index.is_multiple_of(5) { OpKind::Put(2_000 + index) } else { OpKind::Get };
-        let op = Op { host, key: rng.random_range(0..8), kind, token_index: None, options: None };
+        let op =
+            Op { host, key_number: rng.random_range(0..8), kind, context_token_index: None, options: None };
         (start + Duration::from_millis(4 * index), op)
     };
     (0..200).map(build_op).take_while(|(at, _)| *at < end).collect()
@@ -440,7 +456,7 @@ fn random_fault(
 ) -> Fault {
     let host = HostId(rng.random_range(1..=host_count));
     let other = HostId(rng.random_range(1..=host_count));
-    let surviving = match rng.random_range(0..3) {
+    let surviving_writes = match rng.random_range(0..3) {
         0 => SurvivingWrites::Nothing,
         1 => SurvivingWrites::Prefix(rng.random_range(0..=1_000)),
         _ => SurvivingWrites::Torn(rng.random()),
@@ -450,7 +466,7 @@ fn random_fault(
             let (power_loss, new_address) = (rng.random(), rng.random_ratio(1, 8));
             Fault::Crash {
                 host,
-                surviving,
+                surviving: surviving_writes,
                 power_loss,
                 downtime: random_duration(rng, 10, 20_000),
                 new_address,
@@ -513,6 +529,7 @@ fn random_fault(
                 (rng.random_range(0..1_000), rng.random(), random_duration(rng, 1, 20_000));
             Fault::BitRot { host, record_permille, bit, detected_after }
         }
+        // Restart the host with a release that supports the wire protocol versions from `oldest` to `newest`.
         104..106 => {
             let newest = WIRE_VERSION + u8::from(rng.random_ratio(2, 3));
             let oldest = if rng.random() { newest } else { WIRE_VERSION };
@@ -522,7 +539,7 @@ fn random_fault(
         _ => Fault::CrashMidStep {
             host,
             after_actions: rng.random_range(0..300),
-            surviving,
+            surviving: surviving_writes,
             downtime: random_duration(rng, 10, 8_000),
         },
     }

@@ -21,7 +21,7 @@ pub(crate) struct ReplicationTarget {
     pub(crate) quorum: HowMany,
     pub(crate) deadline: Duration,
     pub(crate) entry: Entry,
-    /// The value of `Ledger::data_loss_count` at the time of the write.
+    /// How many data losses the simulator had recorded at the time of the write (`Ledger::data_loss_count`).
     pub(crate) data_loss_count: u64,
 }
 
@@ -29,9 +29,10 @@ pub(crate) struct ReplicationTarget {
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     key: Key,
+    /// The data for checking the write's reported replica count against the disks.
     expectation: Option<ReplicationExpectation>,
     /// The context token that the client receives if the write succeeds.
-    token: Option<ClientToken>,
+    context_token: Option<ClientToken>,
 }
 
 /// A client request that is waiting for other members.
@@ -49,7 +50,7 @@ impl World {
         host: HostId,
         options: Option<RequestOptions>,
     ) -> Result<usize, TooFewMembers> {
-        let quorum = options.map(|options| options.members).unwrap_or_default();
+        let quorum = options.map(|options| options.quorum).unwrap_or_default();
         let status = self.hosts.get(&host).and_then(|h| h.member()).and_then(|member| member.status.as_ref());
         status.map_or(Ok(1), |status| required_members(status, quorum))
     }
@@ -62,8 +63,8 @@ impl World {
         reply
     }
 
-    /// Queues an event for the host's core. It is delivered after the current event, at the same simulated
-    /// time.
+    /// Queues an event for the host's core (its protocol state machine). The event is delivered after the
+    /// current one, at the same simulated time.
     pub(crate) fn schedule_core_event(&mut self, host: HostId, event: Event) {
         let (now, epoch) = (self.now, self.epoch_of(host));
         self.event_queue.push(now, SimEvent::CoreEvent { host, epoch, event: Box::new(event) });
@@ -77,7 +78,7 @@ impl World {
         key: Key,
         dot: Option<Dot>,
         replication: ReplicationTarget,
-        token: Option<ClientToken>,
+        context_token: Option<ClientToken>,
     ) {
         let ReplicationTarget { quorum, deadline, entry, data_loss_count } = replication;
         let expectation =
@@ -85,7 +86,7 @@ impl World {
         let reply = self.register_pending_op(PendingOp::Write(Box::new(PendingWrite {
             key: key.clone(),
             expectation,
-            token,
+            context_token,
         })));
         let remaining = deadline.saturating_sub(self.now);
         let request = QuorumWrite { reply, key, entry, quorum, timeout: remaining, trace: None };
@@ -96,15 +97,18 @@ impl World {
     pub(crate) fn handle_core_response(&mut self, host: HostId, reply: ReplyId, response: CoreResponse) {
         match (self.pending_ops.remove(&reply), response) {
             (Some(PendingOp::Write(pending)), CoreResponse::Write(result)) => {
-                let PendingWrite { key, expectation, token } = *pending;
+                let PendingWrite { key, expectation, context_token } = *pending;
                 match result {
-                    Ok(()) => token.into_iter().for_each(|token| self.remember_token(token)),
+                    Ok(()) => context_token
+                        .into_iter()
+                        .for_each(|context_token| self.remember_context_token(context_token)),
+                    // The write has already been sent to the other members.
                     Err(QuorumError::TooFewResponses(_)) => {}
                     // The write may not have been sent to any member, so it must be spread as a rumor.
                     Err(_) => self.queue_write_notification(host, key.clone()),
                 }
                 if let Some(expectation) = expectation {
-                    self.check_copies(host, &key, &expectation, result);
+                    self.check_reported_replica_count(host, &key, &expectation, result);
                 }
             }
             (Some(PendingOp::Read(pending)), CoreResponse::Read(Ok(stored_entry))) => {

@@ -1,5 +1,5 @@
 //! Simulated client reads: local reads, quorum reads, and reads with a context token (a signed record of the
-//! writes that the client has seen). A read with a token must not return older data than the token covers.
+//! writes that the client has seen). A read with a token must reflect all writes in that token.
 
 use std::collections::BTreeSet;
 
@@ -65,14 +65,16 @@ impl World {
             Ok(stored_entry) => stored_entry,
             Err(error) => return OpResult::Refused(error.to_string()),
         };
+        // The watermark is the time up to which every member has every write.
         let watermark = member.status.as_ref().map(|status| status.gc.watermark).unwrap_or_default();
         let coordinator = self.read_coordinator(host, member);
         // For `ReadPlan::Quorum`, a real node first compares digests with other members. The simulator omits
-        // that shortcut, so both `Quorum` and `CatchUp` run the full quorum read.
+        // that shortcut. `Quorum` therefore runs the full quorum read, as does `CatchUp` (the node lacks a
+        // write in the token).
         if coordinator.plan(stored_entry.as_ref(), client_context.as_ref(), watermark, required_members)
             == ReadPlan::Local
         {
-            return self.check_and_respond(
+            return self.check_freshness_and_respond(
                 host,
                 key,
                 client_context.as_ref(),
@@ -88,7 +90,7 @@ impl World {
             expectation,
         };
         let reply = self.register_pending_op(PendingOp::Read(Box::new(pending)));
-        let quorum = options.map(|options| options.members).unwrap_or_default();
+        let quorum = options.map(|options| options.quorum).unwrap_or_default();
         let (key, read_timeout) = (key.clone(), request_timeout(options));
         self.schedule_core_event(
             host,
@@ -113,15 +115,16 @@ impl World {
     ) {
         let PendingRead { key, all_siblings, client_context, expectation } = pending;
         self.check_quorum_read(host, &key, &expectation, stored_entry);
-        let result = self.check_and_respond(host, &key, client_context.as_ref(), stored_entry, all_siblings);
+        let result =
+            self.check_freshness_and_respond(host, &key, client_context.as_ref(), stored_entry, all_siblings);
         self.trace.log(self.now, || format!("client read of {key} at {host}: {result}"));
         if let OpResult::Read(_, Some(token)) = result {
-            self.remember_token(token);
+            self.remember_context_token(token);
         }
     }
 
     /// Checks that `stored_entry` is recent enough for the client, and builds the response.
-    fn check_and_respond(
+    fn check_freshness_and_respond(
         &mut self,
         host: HostId,
         key: &Key,
@@ -136,7 +139,8 @@ impl World {
         self.build_read_result(host, key, stored_entry, all_siblings)
     }
 
-    /// Returns the time that the host's node uses to decide whether a value has expired.
+    /// Returns the time that the host's node uses to decide whether a value has expired. It depends on the
+    /// node's clock and on the *horizon*, the time up to which expired values may be garbage-collected.
     pub(crate) fn expiry_now_ms(&self, host: HostId) -> u64 {
         let Some(host) = self.hosts.get(&host) else { return 0 };
         let Some(member) = host.member() else { return host.wall_clock.unix_ms(self.now) };
@@ -169,16 +173,17 @@ impl World {
     }
 }
 
-/// Creates the context token for a client that received the siblings `returned_dots` of `entry`.
+/// Creates the context token for a client that read `entry`. `returned_dots` holds the dots (write IDs) of
+/// the siblings that the client received.
 pub(crate) fn mint_token(
     member: &Member,
     key: &Key,
     entry: &Entry,
     returned_dots: BTreeSet<Dot>,
 ) -> ClientToken {
-    let membership =
+    let membership_hash =
         member.status.as_ref().map(|status| status.membership_version.short_hash()).unwrap_or_default();
-    let client_context = ClientContext::from_entry(entry, membership);
+    let client_context = ClientContext::from_entry(entry, membership_hash);
     let encoded = context_token::mint(&member.context_token_key, &member.cluster, key, &client_context);
     let etags = entry.siblings().iter().filter(|sibling| returned_dots.contains(&sibling.dot()));
     let etags = etags.map(|sibling| sibling.etag()).collect();

@@ -31,11 +31,11 @@ const CONNECTION_REFUSED_DELAY: Duration = Duration::from_millis(1);
 pub(crate) struct SeedRequest {
     /// The host that sent the request.
     host: HostId,
-    /// The sender's epoch when it sent the request. The epoch changes on every restart, and the result is
-    /// then dropped.
+    /// The sender's epoch (restart counter) when it sent the request. If the sender restarts before the
+    /// result arrives, the epochs differ and the result is dropped.
     epoch: u64,
     /// The seed's host, or `None` if its address did not resolve.
-    to: Option<HostId>,
+    seed_host: Option<HostId>,
     request: Bytes,
     purpose: SeedRequestPurpose,
 }
@@ -74,7 +74,7 @@ impl World {
 
     fn build_join_request(&self, id: HostId, cluster: Option<ClusterId>) -> Option<JoinRequest> {
         let host = self.hosts.get(&id)?;
-        let node = host.disk.files.borrow().node?;
+        let node = host.disk.files.borrow().node_id?;
         let name = host.stored_meta().map_or_else(|| host.settings.name.clone(), |meta| meta.name.clone());
         Some(JoinRequest {
             node,
@@ -82,7 +82,7 @@ impl World {
             gossip: host.address.clone(),
             http: http_address(&host.address),
             wire_versions: host.wire_versions,
-            can_found: host.settings.can_found_despite_seeds,
+            can_found: host.settings.can_create_cluster_despite_seeds,
             cluster,
         })
     }
@@ -114,17 +114,17 @@ impl World {
                     );
                 }
                 BootstrapStep::Founded { cluster, digest_key } => {
-                    return self.found_cluster(id, &request, cluster, digest_key);
+                    return self.create_cluster(id, &request, cluster, digest_key);
                 }
                 BootstrapStep::Joined { cluster, digest_key, membership } => {
                     return self.handle_joined(id, Meta::joined(&request, cluster, digest_key, *membership));
                 }
             }
         }
-        self.reset_timer(id);
+        self.schedule_timer(id);
     }
 
-    fn found_cluster(
+    fn create_cluster(
         &mut self,
         id: HostId,
         request: &JoinRequest,
@@ -163,7 +163,7 @@ impl World {
         self.last_seed_request_id += 1;
         let (request_id, now, epoch) = (self.last_seed_request_id, self.now, self.epoch_of(host));
         let to = self.net.resolve(seed);
-        self.seed_requests.insert(request_id, SeedRequest { host, epoch, to, request, purpose });
+        self.seed_requests.insert(request_id, SeedRequest { host, epoch, seed_host: to, request, purpose });
         self.event_queue.push(now + SEED_REQUEST_TIMEOUT, SimEvent::SeedTimeout { request_id });
         let Some(to) = to.filter(|to| !self.net.is_partitioned(host, *to)) else { return };
         let delay = self.net.sample_delay(host, to, 300) + self.net.sample_delay(to, host, 0);
@@ -175,7 +175,7 @@ impl World {
         let Some(SeedRequest { request, .. }) = self.seed_requests.get(&request_id) else { return };
         let request = request.clone();
         let now = self.now;
-        self.trace.hash_bytes(now, to, "ask", &request);
+        self.trace.hash_message(now, to, "ask", &request);
         let Some(host) = self.hosts.get_mut(&to) else { return };
         let wall_ms = host.wall_clock.unix_ms(now);
         match &mut host.state {
@@ -217,7 +217,9 @@ impl World {
 
     /// Delivers a seed's response to the requester, unless a partition drops it.
     pub(crate) fn handle_seed_response(&mut self, request_id: u64, response: &Bytes) {
-        let Some(SeedRequest { host, to, .. }) = self.seed_requests.get(&request_id) else { return };
+        let Some(SeedRequest { host, seed_host: to, .. }) = self.seed_requests.get(&request_id) else {
+            return;
+        };
         let is_partitioned = to.is_some_and(|to| self.net.is_partitioned(*host, to));
         if is_partitioned {
             return;
@@ -248,12 +250,12 @@ impl World {
     }
 
     /// Polls a member's seeds, if necessary, to check that they belong to the member's cluster. `is_first` is
-    /// set for the first poll of an incarnation.
+    /// set for the first poll of an incarnation (one run of the node as a member).
     pub(crate) fn poll_seeds(&mut self, id: HostId, is_first: bool) {
         let Some(host) = self.hosts.get(&id) else { return };
         let Some(member) = host.member() else { return };
         let (seeds, cluster) = (host.settings.seeds.clone(), member.cluster);
-        let started_with_data = is_first && member.is_restart_from_disk;
+        let started_with_data = is_first && member.is_first_incarnation_after_restart;
         let should_poll =
             member.status.as_ref().is_some_and(|status| started_with_data || should_poll_seeds(status));
         let request = self.build_join_request(id, Some(cluster)).filter(|_| should_poll && !seeds.is_empty());
@@ -271,7 +273,7 @@ impl World {
 
     fn schedule_seed_poll(&mut self, id: HostId) {
         let (at, epoch) = (self.now + SEED_POLL_INTERVAL, self.epoch_of(id));
-        self.event_queue.push(at, SimEvent::SeedPoll { host: id, epoch, is_first: false });
+        self.event_queue.push(at, SimEvent::SeedPoll { host: id, epoch, is_first_poll: false });
     }
 
     /// Records one seed's response or failure. Once every seed has a result, decides what the member does
@@ -308,7 +310,8 @@ impl World {
         }
     }
 
-    /// Dissolves an empty single-node cluster so that the node can join the cluster of its seeds.
+    /// Discards this node's cluster, which has no data and no other member, so that the node can join the
+    /// cluster of its seeds.
     fn dissolve_cluster(&mut self, id: HostId) {
         self.record_disk_loss(id);
         let Some(host) = self.hosts.get_mut(&id) else { return };

@@ -48,8 +48,8 @@ impl Network {
 }
 
 impl World {
-    /// Returns how long a datagram waits for the frames queued ahead of it, or `None` if the datagram is
-    /// dropped.
+    /// Returns how long a datagram waits behind the frames in the router's queue, or `None` if the datagram
+    /// is dropped.
     pub(crate) fn datagram_queue_delay(&mut self, from: HostId, to: HostId) -> Option<Duration> {
         let Some(throttle) = self.net.throttles.get(&(from, to)).copied() else {
             return Some(Duration::ZERO);
@@ -72,7 +72,8 @@ impl World {
         let has_throttled_backlog =
             self.net.throttles.contains_key(&(conn.dialer, conn.acceptor)) && !conn.in_flight.is_empty();
         if has_throttled_backlog && !std::mem::replace(&mut conn.progress_report_scheduled, true) {
-            self.event_queue.push(self.now + PARTIAL_FRAME_INTERVAL, SimEvent::ProgressReport { conn: id });
+            self.event_queue
+                .push(self.now + PARTIAL_FRAME_INTERVAL, SimEvent::PartialFrameProgress { conn: id });
         }
     }
 
@@ -86,7 +87,8 @@ impl World {
             .in_flight
             .front()
             .is_some_and(|(_, frame)| throttle.serialization_delay(frame.len()) > PARTIAL_FRAME_INTERVAL);
-        let is_blocked = self.net.is_partitioned(path.0, path.1) || self.net.stalls.contains_key(&path);
+        let is_blocked =
+            self.net.is_partitioned(path.0, path.1) || self.net.frame_size_limits.contains_key(&path);
         if is_slow_frame
             && conn.acceptor_open
             && !conn.is_broken

@@ -1,5 +1,5 @@
-//! Records the events of a run as a hash, which shows whether two runs were identical, and optionally as a
-//! readable log.
+//! Records the events of a simulation run in a hash, and optionally in a readable log. Equal hashes show that
+//! two runs were identical.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -41,15 +41,15 @@ impl Trace {
     }
 
     /// Hashes a message that `host` received.
-    pub(crate) fn hash_bytes(&mut self, now: Duration, host: HostId, label: &str, bytes: &[u8]) {
-        self.hash_number(now, host, label, bytes.len() as u64);
+    pub(crate) fn hash_message(&mut self, now: Duration, host: HostId, label: &str, bytes: &[u8]) {
+        self.hash_event(now, host, label, bytes.len() as u64);
         if let Some(hasher) = &mut self.hasher {
             hasher.update(bytes);
         }
     }
 
     /// Hashes an event at `host`. A label and a number identify the event.
-    pub(crate) fn hash_number(&mut self, now: Duration, host: HostId, label: &str, number: u64) {
+    pub(crate) fn hash_event(&mut self, now: Duration, host: HostId, label: &str, number: u64) {
         let Some(hasher) = &mut self.hasher else { return };
         // The fields are buffered because each call to `update` has a high fixed cost.
         let buffer = &mut self.buffer;

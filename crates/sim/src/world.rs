@@ -58,17 +58,17 @@ pub struct RunStats {
     /// Client requests issued.
     pub requests: u64,
     /// Writes acknowledged.
-    pub acknowledged: u64,
+    pub acknowledged_writes: u64,
     /// Frames delivered.
     pub frames: u64,
     /// Invariant checks performed.
     pub checks: u64,
     /// Acknowledged writes whose loss is not a violation. Either faults destroyed every copy, or the
     /// documented guarantees do not cover the way in which the write was lost.
-    pub lost: u64,
+    pub lost_writes: u64,
     /// Acknowledged writes that a node moved to its quarantine file because they may have been deleted.
     /// Writes that a later write replaced do not count.
-    pub quarantined: u64,
+    pub quarantined_writes: u64,
 }
 
 impl RunStats {
@@ -79,11 +79,11 @@ impl RunStats {
             steps: self.steps + other.steps,
             faults: self.faults + other.faults,
             requests: self.requests + other.requests,
-            acknowledged: self.acknowledged + other.acknowledged,
+            acknowledged_writes: self.acknowledged_writes + other.acknowledged_writes,
             frames: self.frames + other.frames,
             checks: self.checks + other.checks,
-            lost: self.lost + other.lost,
-            quarantined: self.quarantined + other.quarantined,
+            lost_writes: self.lost_writes + other.lost_writes,
+            quarantined_writes: self.quarantined_writes + other.quarantined_writes,
         }
     }
 }
@@ -93,8 +93,8 @@ impl RunStats {
 /// A host's *epoch* increases whenever its process or incarnation starts or ends. An event with an `epoch` is
 /// dropped if the host's epoch has changed by the time the event is due.
 ///
-/// `Hello` and `Welcome` are the two messages of a connection's handshake. `WriteNotification` tells the
-/// protocol core which keys were written. `Op` is a client request.
+/// `Hello` and `Welcome` are the two messages of a connection's handshake. `Delivery` is the arrival of a
+/// frame. `WriteNotification` tells the protocol core which keys were written. `Op` is a client request.
 #[derive(Debug)]
 pub(crate) enum SimEvent {
     Start { host: HostId },
@@ -103,20 +103,20 @@ pub(crate) enum SimEvent {
     Datagram { to: HostId, bytes: Bytes },
     FlushCompleted { host: HostId, epoch: u64 },
     BackgroundFlush { host: HostId, epoch: u64 },
-    MergeCompleted { host: HostId, epoch: u64, op: u64 },
+    MergeCompleted { host: HostId, epoch: u64, merge_id: u64 },
     WriteNotification { host: HostId, epoch: u64 },
     Dial { host: HostId, epoch: u64, peer: NodeId },
     DialFailed { host: HostId, epoch: u64, peer: NodeId, refused: bool },
     Hello { conn: ConnectionId },
     Welcome { conn: ConnectionId },
     Delivery { conn: ConnectionId },
-    ProgressReport { conn: ConnectionId },
+    PartialFrameProgress { conn: ConnectionId },
     SilenceTimeout { conn: ConnectionId, since: Duration },
     ConnectionLost { conn: ConnectionId, side: Side },
     SeedRequest { request_id: u64, to: HostId },
     SeedResponse { request_id: u64, response: Bytes },
     SeedTimeout { request_id: u64 },
-    SeedPoll { host: HostId, epoch: u64, is_first: bool },
+    SeedPoll { host: HostId, epoch: u64, is_first_poll: bool },
     Op(Op),
     Fault(Fault),
     FaultEnd(Fault),
@@ -133,6 +133,7 @@ pub struct World {
     pub(crate) last_connection_id: u64,
     pub(crate) seed_requests: BTreeMap<u64, SeedRequest>,
     pub(crate) last_seed_request_id: u64,
+    /// The record of all client writes, against which the checks compare the nodes' data.
     pub(crate) ledger: Ledger,
     pub(crate) rng_source: RngSource,
     pub(crate) core_config: CoreConfig,
@@ -191,7 +192,7 @@ impl World {
         self.trace.enable_log();
     }
 
-    /// Disables [`World::trace_hash`], which accounts for much of a run's time.
+    /// Stops computing [`World::trace_hash`], because the hashing takes much of a run's time.
     pub(crate) fn disable_trace_hash(&mut self) {
         self.trace.disable_hash();
     }
@@ -216,7 +217,7 @@ impl World {
             rng: self.rng_source.derive("host", [u64::from(id.0), 0]),
             wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
             writer_before_data_loss: None,
-            is_preformed: false,
+            has_prepopulated_disk: false,
         };
         self.hosts.insert(id, host);
     }
@@ -232,8 +233,8 @@ impl World {
         let lost = acknowledged_writes().filter(|write| write.lost).count() as u64;
         let is_only_in_quarantine = |write: &&LedgerWrite| write.quarantined && write.replaced_by.is_empty();
         RunStats {
-            lost,
-            quarantined: acknowledged_writes().filter(is_only_in_quarantine).count() as u64,
+            lost_writes: lost,
+            quarantined_writes: acknowledged_writes().filter(is_only_in_quarantine).count() as u64,
             ..self.stats
         }
     }
@@ -305,7 +306,7 @@ impl World {
             | SimEvent::SeedRequest { to: host, .. } => *host,
             SimEvent::Hello { conn }
             | SimEvent::Delivery { conn }
-            | SimEvent::ProgressReport { conn }
+            | SimEvent::PartialFrameProgress { conn }
             | SimEvent::ConnectionLost { conn, side: Side::Acceptor } => self.connections.get(conn)?.acceptor,
             SimEvent::Welcome { conn } | SimEvent::ConnectionLost { conn, side: Side::Dialer } => {
                 self.connections.get(conn)?.dialer
@@ -323,7 +324,7 @@ impl World {
                 self.handle_core_event(host, *core_event)
             }
             SimEvent::Datagram { to, bytes } => {
-                self.trace.hash_bytes(self.now, to, "datagram", &bytes);
+                self.trace.hash_message(self.now, to, "datagram", &bytes);
                 self.handle_core_event(to, Event::Heartbeat { bytes });
             }
             SimEvent::FlushCompleted { host, epoch } if epoch == self.epoch_of(host) => {
@@ -332,7 +333,7 @@ impl World {
             SimEvent::BackgroundFlush { host, epoch } if epoch == self.epoch_of(host) => {
                 self.handle_background_flush(host)
             }
-            SimEvent::MergeCompleted { host, epoch, op } if epoch == self.epoch_of(host) => {
+            SimEvent::MergeCompleted { host, epoch, merge_id: op } if epoch == self.epoch_of(host) => {
                 self.finish_merge(host, op)
             }
             SimEvent::WriteNotification { host, epoch } if epoch == self.epoch_of(host) => {
@@ -345,7 +346,7 @@ impl World {
             SimEvent::Hello { conn } => self.handle_hello(conn),
             SimEvent::Welcome { conn } => self.handle_welcome(conn),
             SimEvent::Delivery { conn } => self.deliver(conn),
-            SimEvent::ProgressReport { conn } => self.report_progress(conn),
+            SimEvent::PartialFrameProgress { conn } => self.report_progress(conn),
             SimEvent::SilenceTimeout { conn, since } => self.handle_silence_timeout(conn, since),
             SimEvent::ConnectionLost { conn, side } => self.handle_connection_lost(conn, side),
             SimEvent::SeedRequest { request_id, to } => self.handle_seed_request(request_id, to),
@@ -353,7 +354,7 @@ impl World {
                 self.handle_seed_response(request_id, &response)
             }
             SimEvent::SeedTimeout { request_id } => self.handle_seed_timeout(request_id),
-            SimEvent::SeedPoll { host, epoch, is_first } if epoch == self.epoch_of(host) => {
+            SimEvent::SeedPoll { host, epoch, is_first_poll: is_first } if epoch == self.epoch_of(host) => {
                 self.poll_seeds(host, is_first)
             }
             SimEvent::Op(op) => self.execute_op(op),
@@ -372,10 +373,10 @@ pub(crate) fn seed_name(host: HostId) -> String {
 }
 
 /// Returns a host's gossip address after `address_change_count` address changes.
-pub(crate) fn address(host: HostId, move_count: u32) -> String {
-    match move_count {
+pub(crate) fn address(host: HostId, address_change_count: u32) -> String {
+    match address_change_count {
         0 => format!("{host}:7711"),
-        move_count => format!("{host}-{move_count}:7711"),
+        address_change_count => format!("{host}-{address_change_count}:7711"),
     }
 }
 
@@ -423,8 +424,9 @@ impl<T> EventQueue<T> {
 
 /// Derives all random number generators of a run from one seed.
 ///
-/// Each purpose has its own generator. A failing run is shrunk by removing faults from it. With a single
-/// generator, each removal would change every later random value, and the failure would not reproduce.
+/// Each purpose has its own generator, so that a failing run can be minimized by removing faults from it.
+/// With a single generator, each removal would change every later random value, and the failure would not
+/// reproduce.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RngSource {
     seed: u64,

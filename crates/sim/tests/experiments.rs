@@ -78,17 +78,24 @@ fn detects_crashes_without_false_positives() {
     for nodes in [3, 8] {
         let duration = Duration::from_secs(600);
         let liveness = LivenessConfig::default();
-        let config = DetectionConfig { nodes, loss_permille: 10, duration, crashes: 5, liveness, seed: 1 };
+        let config = DetectionConfig {
+            node_count: nodes,
+            loss_permille: 10,
+            duration,
+            crash_count: 5,
+            liveness,
+            seed: 1,
+        };
         let report = measure_detection(&config, &mut |_| {});
-        assert_eq!((report.false_positives, report.undetected_crashes), (0, 0), "{report:?}");
+        assert_eq!((report.false_positive_periods, report.undetected_crashes), (0, 0), "{report:?}");
         assert!(
             report.mean_first_detection <= report.mean_full_detection
                 && report.max_full_detection <= Duration::from_secs(5),
             "{report:?}"
         );
         // With 90% loss there must be false positives, which shows that the counter works.
-        let lossy = DetectionConfig { loss_permille: 900, crashes: 0, ..config };
-        assert!(measure_detection(&lossy, &mut |_| {}).false_positives > 0);
+        let lossy = DetectionConfig { loss_permille: 900, crash_count: 0, ..config };
+        assert!(measure_detection(&lossy, &mut |_| {}).false_positive_periods > 0);
     }
 }
 

@@ -14,7 +14,8 @@ const MEMBERS: u16 = 66;
 
 fn host(number: u16) -> (HostId, HostSettings, Duration) {
     let seeds = if number == 1 { Vec::new() } else { vec!["h1.example:7711".to_owned()] };
-    let settings = HostSettings { name: format!("n{number}"), seeds, can_found_despite_seeds: false };
+    let settings =
+        HostSettings { name: format!("n{number}"), seeds, can_create_cluster_despite_seeds: false };
     (HostId(number), settings, Duration::ZERO)
 }
 
@@ -23,7 +24,13 @@ fn host(number: u16) -> (HostId, HostSettings, Duration) {
 fn plan() -> Plan {
     let (mut ops, secs) = (Vec::new(), Duration::from_secs);
     for key in 0..12 {
-        let op = |kind, host: u16| Op { host: HostId(host), key, kind, token_index: None, options: None };
+        let op = |kind, host: u16| Op {
+            host: HostId(host),
+            key_number: key,
+            kind,
+            context_token_index: None,
+            options: None,
+        };
         ops.push((secs(20), op(OpKind::Put(1), 1 + key * 5)));
         ops.push((secs(26), op(OpKind::Delete, 60 - key * 5)));
     }
@@ -51,7 +58,7 @@ fn plan() -> Plan {
 fn collects_tombstones_with_more_than_64_members() {
     let outcome = run(&plan(), false);
     assert_eq!(outcome.violation, None);
-    assert_eq!(outcome.stats.acknowledged, 24);
+    assert_eq!(outcome.stats.acknowledged_writes, 24);
     assert!(outcome.stats.checks > 1_000, "{:?}", outcome.stats);
     println!("{:?}", outcome.stats);
 }

@@ -20,13 +20,13 @@ fn host(number: u16) -> (HostId, HostSettings, Duration) {
     let seeds = if number == 1 { Vec::new() } else { vec!["h1.example:7711".to_owned()] };
     (
         h(number),
-        HostSettings { name: format!("n{number}"), seeds, can_found_despite_seeds: false },
+        HostSettings { name: format!("n{number}"), seeds, can_create_cluster_despite_seeds: false },
         Duration::ZERO,
     )
 }
 
 fn op(at: Duration, host: u16, key: u16, kind: OpKind) -> (Duration, Op) {
-    (at, Op { host: h(host), key, kind, token_index: None, options: None })
+    (at, Op { host: h(host), key_number: key, kind, context_token_index: None, options: None })
 }
 
 /// Writes eight keys and then takes host 3 down for `downtime`. During the outage, some of the keys are
@@ -72,7 +72,7 @@ fn month_long_outage_by_clock_jump_resurrects_nothing() {
     plan.faults.extend((1..=3).map(|host| (jump_at, Fault::ClockJump { host: h(host), delta_ms })));
     let outcome = run(&plan, false);
     assert_eq!(outcome.violation, None);
-    assert_eq!(outcome.stats.acknowledged, plan.ops.len() as u64);
+    assert_eq!(outcome.stats.acknowledged_writes, plan.ops.len() as u64);
 }
 
 /// Simulates every second of the month, which takes several minutes in a release build.
@@ -82,6 +82,6 @@ fn month_long_outage_resurrects_nothing() {
     let plan = plan(MONTH);
     let outcome = run(&plan, false);
     assert_eq!(outcome.violation, None);
-    assert_eq!(outcome.stats.acknowledged, plan.ops.len() as u64);
+    assert_eq!(outcome.stats.acknowledged_writes, plan.ops.len() as u64);
     println!("{:?}", outcome.stats);
 }

@@ -24,7 +24,7 @@ fn host(number: u16, seed_host: Option<u16>, start_ms: u64) -> (HostId, HostSett
     let seeds = seed_host.map(|seed| format!("h{seed}.example:7711")).into_iter().collect();
     (
         h(number),
-        HostSettings { name: format!("n{number}"), seeds, can_found_despite_seeds: false },
+        HostSettings { name: format!("n{number}"), seeds, can_create_cluster_despite_seeds: false },
         ms(start_ms),
     )
 }
@@ -32,7 +32,7 @@ fn host(number: u16, seed_host: Option<u16>, start_ms: u64) -> (HostId, HostSett
 fn put(host: u16, key: u16, micros: u64) -> (Duration, Op) {
     (
         Duration::from_micros(micros),
-        Op { host: h(host), key, kind: OpKind::Put(1), token_index: None, options: None },
+        Op { host: h(host), key_number: key, kind: OpKind::Put(1), context_token_index: None, options: None },
     )
 }
 
@@ -75,7 +75,7 @@ fn removed_member_may_write_below_watermark() {
     };
     let outcome = run(&plan, false);
     assert_eq!(outcome.violation, None);
-    assert!(outcome.stats.acknowledged > 0, "no write was acknowledged");
+    assert!(outcome.stats.acknowledged_writes > 0, "no write was acknowledged");
 }
 
 /// Found by seed 1081. A member that is behind does not know the only member from which it could catch up,
@@ -150,7 +150,7 @@ fn behind_members_find_each_other_at_new_addresses() {
 #[test]
 fn record_lost_before_response_counts_as_stored() {
     let options = Some(RequestOptions::new(HowMany::All));
-    let write = Op { host: h(3), key: 1, kind: OpKind::Put(1), token_index: None, options };
+    let write = Op { host: h(3), key_number: 1, kind: OpKind::Put(1), context_token_index: None, options };
     let plan = Plan {
         config: SimConfig { seed: 1, ..SimConfig::default() },
         hosts: vec![host(1, None, 0), host(2, Some(1), 10), host(3, Some(1), 20)],
@@ -221,5 +221,5 @@ fn orphan_keeps_deleted_value_until_partition_ends() {
 fn orphan_quarantines_write_of_evicted_member() {
     let outcome = run(&join_during_partition(54_000, vec![put(3, 1, 16_000_000)]), false);
     assert_eq!(outcome.violation, None);
-    assert_eq!(outcome.stats.quarantined, 1);
+    assert_eq!(outcome.stats.quarantined_writes, 1);
 }

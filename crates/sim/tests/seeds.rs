@@ -11,7 +11,7 @@ fn seed_range_has_no_violations() {
     for seed in 0..60 {
         let outcome = run(&Plan::random(seed, PlanOptions::default()), false);
         assert_eq!(outcome.violation, None, "seed {seed}");
-        acknowledged += outcome.stats.acknowledged;
+        acknowledged += outcome.stats.acknowledged_writes;
     }
     assert!(acknowledged > 1_000, "too few writes were acknowledged: {acknowledged}");
 }

@@ -1,10 +1,10 @@
 //! A write buffer in front of a disk engine, so that the store's lock is not held while the engine writes.
 //!
-//! A large batch, such as one from a merge, is *sealed* immediately: it is queued for a background thread
-//! while the caller continues. Small batches, such as client writes, first accumulate as *active* batches,
-//! because waking the thread would take longer than writing one of them. Once enough have accumulated, they
-//! are joined into one sealed batch. A flush also seals them, and applies the sealed batch on the flushing
-//! thread.
+//! A large batch, such as the entries received during a repair, is *sealed* immediately: it is queued for a
+//! background thread while the caller continues. Small batches, such as client writes, first accumulate as
+//! *active* batches, because waking the thread would take longer than writing a small batch. Once enough
+//! active batches have accumulated, they are joined into one sealed batch. A flush also seals the active
+//! batches, and applies the result on the flushing thread.
 //!
 //! Reads check the buffered batches first and then the engine. A batch leaves the buffer only after it has
 //! been applied to the engine, so no read misses it.
@@ -29,7 +29,7 @@ const SEAL_WRITES_MIN: usize = 64;
 const SEAL_BYTES_MIN: usize = 64 << 10;
 /// The backpressure limits on the backlog of sealed batches: the number of batches, of writes and of value
 /// bytes. Once a limit is reached, writers block until the backlog is below half of every limit. Without this
-/// hysteresis, a merge would take all freed capacity before other writers got any. The limits also bound how
+/// hysteresis, a repair would take all freed capacity before other writers got any. The limits also bound how
 /// long a flush waits for earlier writes, typically to a few milliseconds.
 const SEALED_BATCHES_MAX: usize = 64;
 const SEALED_WRITES_MAX: usize = 1024;
@@ -127,7 +127,7 @@ impl BufferState {
     }
 
     /// Returns whether the backlog has reached `1 / divisor` of any backpressure limit.
-    fn is_backlog_at_fraction(&self, divisor: usize) -> bool {
+    fn backlog_reaches_limit_divided_by(&self, divisor: usize) -> bool {
         let writes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.batch.writes().len()).sum();
         let bytes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.bytes).sum();
         self.sealed.len() * divisor >= SEALED_BATCHES_MAX
@@ -178,14 +178,15 @@ impl<E: Engine> Shared<E> {
         }
     }
 
-    /// Blocks until the first `count` batches that were ever sealed have been applied. The calling thread
-    /// applies them itself whenever no other thread is doing so.
+    /// Blocks until `count` sealed batches have been applied in total, counted from the creation of the
+    /// buffer. The calling thread applies batches itself whenever no other thread is doing so.
     fn apply_up_to(&self, count: u64) -> Result<(), EngineError> {
         while self.apply_oldest(count)? {}
         Ok(())
     }
 
-    /// Applies the oldest sealed batch if it is among the first `count`, and returns whether it did.
+    /// Applies the oldest sealed batch, unless `count` batches have already been applied in total. Returns
+    /// whether it applied a batch.
     fn apply_oldest(&self, count: u64) -> Result<bool, EngineError> {
         let another_thread_is_applying =
             |state: &mut BufferState| state.is_applying && state.applied_count() < count;
@@ -209,7 +210,7 @@ impl<E: Engine> Shared<E> {
                 state.sealed.pop_front();
                 self.pending_spaces.store(state.pending_spaces(), Ordering::Release);
                 // Blocked writers resume once the backlog is below half of every limit.
-                self.full.fetch_and(state.is_backlog_at_fraction(2), Ordering::Relaxed);
+                self.full.fetch_and(state.backlog_reaches_limit_divided_by(2), Ordering::Relaxed);
                 drop(state);
                 self.batch_applied.notify_all();
             }
@@ -308,8 +309,10 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         self.shared.get_pending(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok)
     }
 
-    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.shared.get_pending(space, key).map_or_else(|| self.shared.engine.get_small(space, key), Ok)
+    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.shared
+            .get_pending(space, key)
+            .map_or_else(|| self.shared.engine.get_inline_or_prefix(space, key), Ok)
     }
 
     fn range(
@@ -352,7 +355,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         }
         state.seal_active();
         sealed_batch.into_iter().for_each(|sealed_batch| state.push(sealed_batch));
-        self.shared.full.store(state.is_backlog_at_fraction(1), Ordering::Relaxed);
+        self.shared.full.store(state.backlog_reaches_limit_divided_by(1), Ordering::Relaxed);
         drop(state);
         self.shared.work_available.notify_one();
         Ok(())
@@ -379,8 +382,8 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         self.shared.engine.wait_for_write_capacity();
     }
 
-    fn may_leave_gaps(&self) -> bool {
-        self.shared.engine.may_leave_gaps()
+    fn may_lose_writes_out_of_order(&self) -> bool {
+        self.shared.engine.may_lose_writes_out_of_order()
     }
 
     fn seek_cost_in_rows(&self) -> u64 {
@@ -422,8 +425,8 @@ fn is_large_enough_to_seal(writes: usize, bytes: usize) -> bool {
 #[derive(Default)]
 struct ActiveBatches {
     batches: Vec<Batch>,
-    /// The [`key_prefix`] of each write. Most reads are for other keys, and this list rules them out without
-    /// following a pointer for each write.
+    /// The [`key_prefix`] of each write. Most reads are for keys that are not buffered. This compact list
+    /// detects such reads without following a pointer for each write.
     key_prefixes: Vec<u64>,
     bytes: usize,
 }
@@ -514,8 +517,8 @@ impl SealedBatch {
 
     fn get(&self, space: Space, key: &[u8]) -> Option<PendingValue<'_>> {
         let positions = self.positions(space);
-        // A merge of entries from a peer reads keys in ascending order, so the requested key is usually
-        // greater than all buffered keys.
+        // A repair reads keys in ascending order as it stores a peer's entries, so the requested key is
+        // usually greater than all buffered keys.
         let (last_key, _) = self.get_write(*positions.last()?)?;
         if last_key < key {
             return None;
@@ -693,7 +696,7 @@ mod tests {
         fn buffered_writes_are_visible_to_reads(
             batches in prop::collection::vec(
                 prop::collection::vec((0..2_usize, key(), prop::option::of(any::<u8>())), 1..SEAL_WRITES_MIN * 5 / 4), 1..6),
-            written_count in 0..6_u64,
+            applied_count in 0..6_u64,
             ranges in prop::collection::vec((bound(), bound(), 1..20_usize), 8),
         ) {
             let (buffer, reference) = (WriteBuffer::new(MemoryEngine::new()), MemoryEngine::new());
@@ -710,7 +713,7 @@ mod tests {
             }
             std::thread::scope(|scope| {
                 // Another thread applies some of the batches concurrently with the reads.
-                scope.spawn(|| buffer.shared.apply_up_to(written_count).unwrap());
+                scope.spawn(|| buffer.shared.apply_up_to(applied_count).unwrap());
                 for (from, to, limit) in &ranges {
                     let range = (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]));
                     for space in [Space::Entries, Space::KeyIndex] {
@@ -764,11 +767,11 @@ mod tests {
     }
 
     #[test]
-    fn crash_in_middle_of_joined_batch_leaves_no_gap() {
+    fn crash_within_joined_batch_loses_only_trailing_writes() {
         let open =
             |engine| Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
         for surviving_writes in 0.. {
-            let buffer = Arc::new(WriteBuffer::new(MemoryEngine::with_gaps()));
+            let buffer = Arc::new(WriteBuffer::new(MemoryEngine::with_out_of_order_write_loss()));
             let (store, engine) = (open(buffer.clone()), &buffer.shared.engine);
             // These writes create, replace and delete keys.
             for timestamp in 1..12 {

@@ -1,5 +1,5 @@
 //! A checksum over the digests of all records, for engines that can silently lose writes
-//! ([`Engine::may_leave_gaps`]).
+//! ([`Engine::may_lose_writes_out_of_order`]).
 //!
 //! A record's digest verifies that record, but cannot reveal that a record is missing or has reverted to an
 //! earlier value. The sum of all digests reveals both.
@@ -10,8 +10,8 @@
 //! that a crash cannot explain. Batches that are written together share one checkpoint (see
 //! [`join_batches`]).
 //!
-//! A clean stop deletes the checkpoint and writes the clean stop marker instead. Older Mangrove releases do
-//! not update the checkpoint, so it would become stale if such a release opened the store next.
+//! A clean stop deletes the checkpoint and writes the clean stop marker instead. Otherwise an older Mangrove
+//! release could open the store next and leave a stale checkpoint, because older releases do not update it.
 
 use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
 
@@ -20,7 +20,7 @@ use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
 const CHECKSUM_KEY: &[u8] = b"checksum";
 
 /// Returns a record's contribution to the sum. `None` represents an absent record.
-pub(crate) fn digest_term(digest: Option<u128>) -> u64 {
+pub(crate) fn checksum_term(digest: Option<u128>) -> u64 {
     digest.map_or(0, |digest| digest as u64)
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Checksum {
 impl Checksum {
     /// Creates a checksum that starts at `sum`, or returns `None` if the engine does not need one.
     pub(crate) fn for_engine(engine: &dyn Engine, sum: u64) -> Option<Checksum> {
-        engine.may_leave_gaps().then_some(Checksum { sum, batch_count: 0 })
+        engine.may_lose_writes_out_of_order().then_some(Checksum { sum, batch_count: 0 })
     }
 
     /// Appends a checkpoint to `batch`. Call this before adding the batch's records. `deltas` lists how each
@@ -57,9 +57,9 @@ impl Checksum {
 /// record.
 pub(crate) fn join_batches(batches: impl ExactSizeIterator<Item = Batch>) -> Batch {
     let mut writes = Vec::with_capacity(2 * batches.len());
-    // Consecutive checkpoints are merged into the first of them. A clean stop deletes the checkpoint key and
-    // so starts a new group. `checkpoints` holds the position and the merged contents of each group's
-    // checkpoint.
+    // Consecutive checkpoints form a group, and are merged into the group's first checkpoint. A clean stop
+    // deletes the checkpoint key, which ends the group. For each group, `checkpoints` holds the first
+    // checkpoint's index in `writes`, and the merged contents.
     let (mut checkpoints, mut can_merge): (Vec<(usize, Vec<u8>)>, _) = (Vec::new(), false);
     for write in batches.flat_map(Batch::into_writes) {
         if let (Space::Metadata, CHECKSUM_KEY, checkpoint) = write.as_parts() {
@@ -89,7 +89,7 @@ pub(crate) fn join_batches(batches: impl ExactSizeIterator<Item = Batch>) -> Bat
 
 /// Returns whether `sum` is one of the sums that a crash could have left. Any sum is valid if there is no
 /// checkpoint.
-pub(crate) fn is_valid_sum(engine: &dyn Engine, sum: u64) -> Result<bool, EngineError> {
+pub(crate) fn matches_checkpoint(engine: &dyn Engine, sum: u64) -> Result<bool, EngineError> {
     let Some(checkpoint) = engine.get(Space::Metadata, CHECKSUM_KEY)? else { return Ok(true) };
     let (sums, _) = checkpoint.get(4..).unwrap_or_default().as_chunks::<8>();
     Ok(sums.contains(&sum.to_be_bytes()))
@@ -117,7 +117,7 @@ mod tests {
             batches in prop::collection::vec(prop::option::weighted(0.8, prop::collection::vec(1..=u64::MAX, 0..4)), 1..8),
         ) {
             let (mut checksum, mut keys) = (Checksum { sum: 0, batch_count: 0 }, 0_u32..);
-            let built = batches.iter().map(|terms| {
+            let checkpointed_batches = batches.iter().map(|terms| {
                 let mut batch = Batch::new();
                 let Some(terms) = terms else { return batch.remove(Space::Metadata, CHECKSUM_KEY).clone() };
                 checksum.write_checkpoint(&mut batch, terms.iter().copied());
@@ -126,7 +126,7 @@ mod tests {
                 }
                 batch
             });
-            let joined = join_batches(built);
+            let joined = join_batches(checkpointed_batches);
             let (engine, mut sum, mut checkpoint_count) = (MemoryEngine::new(), 0_u64, 0);
             for write in joined.writes() {
                 engine.apply(&vec![write.clone()].into()).unwrap();
@@ -134,11 +134,11 @@ mod tests {
                     (Space::Entries, _, Some(term)) => sum = sum.wrapping_add(u64::from_be_bytes(term[..].try_into().unwrap())),
                     (_, _, checkpoint) => checkpoint_count += usize::from(checkpoint.is_some()),
                 }
-                prop_assert!(is_valid_sum(&engine, sum).unwrap());
+                prop_assert!(matches_checkpoint(&engine, sum).unwrap());
             }
             prop_assert_eq!(sum, checksum.sum);
             prop_assert_eq!(checkpoint_count, batches.split(Option::is_none).filter(|group| !group.is_empty()).count());
-            prop_assert_eq!(is_valid_sum(&engine, sum ^ 1).unwrap(), batches.last() == Some(&None));
+            prop_assert_eq!(matches_checkpoint(&engine, sum ^ 1).unwrap(), batches.last() == Some(&None));
         }
     }
 }

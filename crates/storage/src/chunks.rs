@@ -20,7 +20,7 @@ pub(crate) const CHUNK_BYTES: usize = 16 << 10;
 pub(crate) const VALUE_BYTES_MAX: u64 = 4 << 30;
 
 const TAG_INLINE: u8 = 0;
-const TAG_CHUNKED: u8 = 1;
+const TAG_LARGE: u8 = 1;
 
 /// The ID that prefixes the keys of a large value's chunks. IDs are not reused while an engine is open.
 pub(crate) type LargeValueId = NonZeroU64;
@@ -30,8 +30,8 @@ pub(crate) type LargeValueId = NonZeroU64;
 pub(crate) enum EncodedValue<'a> {
     /// A small value.
     Inline(&'a [u8]),
-    /// A reference to the chunks of a large value.
-    Chunked(LargeValueHeader<'a>),
+    /// The header of a large value, whose bytes are stored elsewhere.
+    Large(LargeValueHeader<'a>),
 }
 
 /// The header that is stored under the key of a large value.
@@ -58,7 +58,7 @@ pub(crate) const INLINE_TAG_BYTES: usize = 1;
 pub(crate) fn encode_header(id: LargeValueId, value: &[u8]) -> Vec<u8> {
     let prefix = value.get(..INLINE_PREFIX_BYTES).unwrap_or(value);
     let mut out = Vec::with_capacity(17 + prefix.len());
-    out.push(TAG_CHUNKED);
+    out.push(TAG_LARGE);
     out.extend_from_slice(&id.get().to_be_bytes());
     out.extend_from_slice(&(value.len() as u64).to_be_bytes());
     out.extend_from_slice(prefix);
@@ -70,22 +70,22 @@ pub(crate) fn decode_value(encoded: &[u8]) -> Option<EncodedValue<'_>> {
     let (tag, rest) = encoded.split_first()?;
     match *tag {
         TAG_INLINE => Some(EncodedValue::Inline(rest)),
-        TAG_CHUNKED => {
+        TAG_LARGE => {
             let (id, rest) = rest.split_first_chunk::<8>()?;
             let (len, prefix) = rest.split_first_chunk::<8>()?;
             let len = u64::from_be_bytes(*len);
             let valid_lengths = INLINE_BYTES_MAX as u64 + 1..=VALUE_BYTES_MAX;
             let id = LargeValueId::new(u64::from_be_bytes(*id))?;
             (valid_lengths.contains(&len) && prefix.len() == INLINE_PREFIX_BYTES)
-                .then_some(EncodedValue::Chunked(LargeValueHeader { id, len, prefix }))
+                .then_some(EncodedValue::Large(LargeValueHeader { id, len, prefix }))
         }
         _ => None,
     }
 }
 
-/// Returns a small value in full, or the prefix of a large value (see [`crate::ValuePart::Small`]).
-pub(crate) fn decode_small(encoded: &Bytes) -> Result<Bytes, EngineError> {
-    let (EncodedValue::Inline(bytes) | EncodedValue::Chunked(LargeValueHeader { prefix: bytes, .. })) =
+/// Returns a small value in full, or the prefix of a large value (see [`crate::ValuePart::InlineOrPrefix`]).
+pub(crate) fn decode_inline_or_prefix(encoded: &Bytes) -> Result<Bytes, EngineError> {
+    let (EncodedValue::Inline(bytes) | EncodedValue::Large(LargeValueHeader { prefix: bytes, .. })) =
         decode_value(encoded).ok_or_else(|| damaged_error("read a value", "invalid value encoding"))?;
     Ok(encoded.slice_ref(bytes))
 }
@@ -140,7 +140,7 @@ mod tests {
         let id = LargeValueId::new(9).unwrap();
         let expected =
             LargeValueHeader { id, len: value.len() as u64, prefix: &value[..INLINE_PREFIX_BYTES] };
-        assert_eq!(decode_value(&encode_header(id, &value)), Some(EncodedValue::Chunked(expected)));
+        assert_eq!(decode_value(&encode_header(id, &value)), Some(EncodedValue::Large(expected)));
         assert_eq!(decode_chunk_key(&chunk_key(5, 6)), Some((5, 6)));
         assert_eq!(decode_owner(&encode_owner(Space::KeyIndex, b"k")), Some((Space::KeyIndex, &b"k"[..])));
     }

@@ -28,7 +28,7 @@ pub struct ConversionProgress {
     /// The number of engine rows copied so far. Each key has one row for its record and one or two index
     /// rows.
     pub rows: u64,
-    /// The fraction of the keys copied so far, where 2^32 means all keys.
+    /// The fraction of the keys copied so far, as a fixed-point number in which 2^32 means all keys.
     pub copied_fraction: u64,
 }
 
@@ -47,10 +47,10 @@ pub fn convert(
     let to_error = |error: io::Error| EngineError::io(OPERATION, &error);
     let source_kind = EngineKind::detect(dir).ok_or_else(|| to_error(io::ErrorKind::NotFound.into()))?;
     finish_replacement(dir).map_err(to_error)?;
-    if let Some(obstacle) = find_link_or_mount(dir).map_err(to_error)? {
-        return Err(to_error(io::Error::new(io::ErrorKind::Unsupported, obstacle)));
+    if let Some(link_or_mount) = find_link_or_mount(dir).map_err(to_error)? {
+        return Err(to_error(io::Error::new(io::ErrorKind::Unsupported, link_or_mount)));
     }
-    // A conversion must never replace an unreadable source with an empty engine.
+    // Opening an unreadable source must fail. Otherwise the source would be replaced by an empty engine.
     let options = EngineOptions { allow_empty_replacement: false, cache_bytes: options.cache_bytes };
     let source = source_kind.open(dir, &options)?.engine;
     let staging = prepare_staging_dir(dir).map_err(to_error)?;

@@ -44,6 +44,7 @@ fn sync_sled_log(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
+    // The file `mark` holds the flag that records a failed write across restarts.
     sync_log_after_crash(&log, &WriteFailureFlag::open(&dir.join("mark"))?)
 }
 

@@ -46,6 +46,7 @@ fn encode_record(timestamp: &str, record: &DamagedRecord, file_len: u64) -> Vec<
     match &record.key {
         Some(key) => _ = write!(line, "key {key}"),
         None => {
+            // The key cannot be decoded, so print the engine's raw key in hexadecimal.
             line.push_str("of no key, at ");
             record.engine_key.iter().for_each(|byte| _ = write!(line, "{byte:02x}"));
         }
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn full_file_gets_only_header_lines_then_nothing() {
+    fn saves_only_header_lines_once_file_is_full_and_stops_at_hard_limit() {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("damaged");
         fs::File::create(&path).unwrap().set_len(DAMAGED_FILE_BYTES_MAX).unwrap();

@@ -82,8 +82,9 @@ impl DataDir {
     /// A full disk is not an error if the directory contains a store, because opening the store may free
     /// space. Call [`DataDir::check_writable`] after opening the store.
     ///
-    /// The root user is refused if the data belongs to another user. Other users are limited only by file
-    /// permissions, because container platforms may change the user and grant access through a group.
+    /// If the data belongs to another user, root is refused, because the owner could not use files that root
+    /// creates. Other users are limited only by file permissions, because container platforms may change the
+    /// user and grant access through a group.
     pub fn lock(path: &Path) -> Result<DataDir, DataDirError> {
         Self::lock_with_owner_check(path, |uid| uid == ROOT_UID)
     }
@@ -234,8 +235,8 @@ fn read_pid(lock: &mut File) -> Option<u32> {
     text.trim().parse().ok()
 }
 
-/// Writes, syncs and removes a small file. This detects a full or read-only disk, which opening an existing
-/// lock file may not.
+/// Writes, syncs and removes a small file, in order to detect a full or read-only disk. Opening the existing
+/// lock file is not enough, because it may succeed on such a disk.
 fn check_writable(dir: &Path) -> io::Result<()> {
     let path = dir.join("lock.probe");
     let mut file = File::create(&path)?;
@@ -297,8 +298,9 @@ fn is_mount_marker(marker: &Path) -> bool {
     same_length && fs::read(marker).is_ok_and(|text| text == MOUNT_MARKER_TEXT)
 }
 
-/// Looks for a marker which shows that the node's data exists elsewhere: its volume is not mounted or, if
-/// `detect_move` is set, the directory was moved. Returns `None` if `dir` contains `file_name`.
+/// Returns the path of a marker that shows that the node's data is missing from `dir` but exists elsewhere.
+/// Either the volume is not mounted, or the directory was moved. A move is reported only if `detect_move` is
+/// set. Returns `None` if `dir` contains `file_name`.
 pub fn find_missing_data_marker(dir: &Path, file_name: &str, detect_move: bool) -> Option<PathBuf> {
     let markers = MarkerPaths::for_dir(dir).filter(|_| !dir.join(file_name).exists())?;
     let grandparent_marker = markers

@@ -64,7 +64,7 @@ pub struct OpenedEngine<E> {
     /// A description of any data loss that was detected now or on an earlier open. Every open reports it
     /// until [`crate::clear_losses`] is called. If it is set, the node may lack data, and must reject clients
     /// until it has caught up with its peers.
-    pub losses: Option<String>,
+    pub loss_description: Option<String>,
     /// Whether the directory had to be created. If the node has run before, a new directory means that the
     /// node has lost all of its records.
     pub created: bool,
@@ -86,8 +86,8 @@ pub(crate) trait DiskEngine: Engine + Sized + 'static {
     fn try_open(dir: &Path, options: &EngineOptions) -> Result<(Self, Option<String>), OpenError>;
 }
 
-/// Returns a description of the data loss if the engine contains fewer flushes after opening than it had
-/// completed before.
+/// Returns a description of the data loss if the engine has rolled back, that is, if it recovered fewer
+/// flushes than it had completed earlier.
 pub(crate) fn describe_rollback(flushes_recovered: u64, flushes_completed: u64) -> Option<String> {
     let lost_flushes =
         flushes_completed.checked_sub(flushes_recovered).filter(|lost_flushes| *lost_flushes > 0)?;
@@ -118,7 +118,11 @@ pub(crate) fn open<E: DiskEngine>(
     if let Some(description) = new_loss {
         record_loss(dir, &description).map_err(|e| loss_marker_error(&e))?;
     }
-    Ok(OpenedEngine { engine, losses: read_losses(dir).map_err(|e| loss_marker_error(&e))?, created })
+    Ok(OpenedEngine {
+        engine,
+        loss_description: read_losses(dir).map_err(|e| loss_marker_error(&e))?,
+        created,
+    })
 }
 
 pub(crate) fn open_with_retry<E: DiskEngine>(
@@ -179,8 +183,8 @@ impl EngineKind {
         }
     }
 
-    /// Returns whether `dir` contains an engine's data. Also returns true if a finished conversion is still
-    /// waiting to be renamed to `dir`.
+    /// Returns whether `dir` contains an engine's data. Also returns true if a conversion to another engine
+    /// has finished, but its output has not yet been renamed to `dir`.
     #[must_use]
     pub fn has_data(dir: &Path) -> bool {
         let dir = if dir.exists() { Some(dir.to_path_buf()) } else { pending_conversion_dir(dir) };
@@ -205,8 +209,8 @@ impl EngineKind {
         fn wrap_in_buffer<E: DiskEngine>(
             opened: OpenedEngine<E>,
         ) -> Result<OpenedEngine<Arc<dyn Engine>>, EngineError> {
-            let OpenedEngine { engine, losses, created } = opened;
-            Ok(OpenedEngine { engine: Arc::new(WriteBuffer::start(engine)?), losses, created })
+            let OpenedEngine { engine, loss_description, created } = opened;
+            Ok(OpenedEngine { engine: Arc::new(WriteBuffer::start(engine)?), loss_description, created })
         }
         match self {
             EngineKind::Sled => open::<SledEngine>(dir, options).and_then(wrap_in_buffer),

@@ -57,7 +57,7 @@ pub enum ValuePart {
     Prefix(usize),
     /// As much as is cheap to read. This is the whole value if it is small or still in memory. For a large
     /// value that the engine stores separately, it is exactly the first [`INLINE_PREFIX_BYTES`] bytes.
-    Small,
+    InlineOrPrefix,
 }
 
 /// The longest prefix that [`ValuePart::Prefix`] can return without reading a large value.
@@ -177,7 +177,7 @@ pub struct DiskUsage {
 
 /// The inputs to an engine's background maintenance.
 pub struct MaintenanceContext<'a> {
-    /// Whether the node is rejecting new values because the disk is nearly full.
+    /// Whether the disk is nearly full, so that the node rejects new values.
     pub disk_is_low: bool,
     /// Whether maintenance that rewrites data may run now. Such work is postponed while deletes are in
     /// progress, but only for a limited time.
@@ -198,11 +198,11 @@ pub trait Engine: Send + Sync {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Like `get`, but returns only the prefix of a large value, which is cheap to read (see
-    /// [`ValuePart::Small`]).
+    /// [`ValuePart::InlineOrPrefix`]).
     ///
     /// # Errors
     /// See [`Engine::get`].
-    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get(space, key)
     }
 
@@ -256,17 +256,17 @@ pub trait Engine: Send + Sync {
 
     /// Returns whether damaged files can make the engine silently lose some writes while it retains later
     /// ones. With such an engine, the store maintains its own checksum to detect these gaps.
-    fn may_leave_gaps(&self) -> bool {
+    fn may_lose_writes_out_of_order(&self) -> bool {
         false
     }
 
-    /// Returns the approximate cost of starting a range read. The unit is the time that a scan takes to read
-    /// one row.
+    /// Returns the approximate cost of starting a range read, as the number of rows that a scan reads in the
+    /// same time.
     fn seek_cost_in_rows(&self) -> u64 {
         8
     }
 
-    /// Returns the maximum number of threads that speed up a full scan.
+    /// Returns how many threads a full scan can usefully run on.
     fn max_reader_threads(&self) -> usize {
         usize::MAX
     }
@@ -295,8 +295,8 @@ pub trait Engine: Send + Sync {
         Ok(true)
     }
 
-    /// Sets the reserve: preallocated disk space that writes may release when the disk is full. Only the
-    /// first call has an effect.
+    /// Sets the reserve: a preallocated file whose space the engine may release when the disk is full. Only
+    /// the first call has an effect.
     fn set_reserve(&self, _reserve: Arc<Reserve>) {}
 }
 

@@ -1,8 +1,10 @@
 //! The disk engine that is based on fjall 3.1.13, an LSM-tree store. No other module uses fjall directly.
 //!
 //! Here a *tree* is an LSM tree, a *table* is an SSTable, a *merge* is an LSM compaction, and the *journal*
-//! is fjall's write-ahead log. The *flush count* is the number of completed `Engine::flush` calls; memtable
-//! flushes do not count. The design works around these properties of fjall:
+//! is fjall's write-ahead log. A *space* is one of the store's key namespaces, such as the entries or an
+//! index. The *flush count* is the number of completed `Engine::flush` calls; memtable flushes do not count.
+//!
+//! The design works around these properties of fjall:
 //!
 //! - fjall blocks all writes while it syncs. This module therefore only asks fjall to write the journal to
 //!   the OS, and calls `sync_data` on a separate file handle (see `Journal`).
@@ -47,7 +49,7 @@ use self::pacer::{Journal, WritePacer};
 pub use self::reopen::FjallEngine;
 use self::scan_start::ScanStart;
 use crate::chunks::{
-    EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueId, VALUE_BYTES_MAX, decode_small,
+    EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueId, VALUE_BYTES_MAX, decode_inline_or_prefix,
     decode_value, encode_header, encode_inline,
 };
 use crate::disk_engine::{EngineOptions, OpenError, describe_rollback};
@@ -72,7 +74,7 @@ struct OpenDatabase {
     flush_state: Mutex<FlushState>,
     /// Held while a batch is committed to the trees.
     apply_lock: Mutex<()>,
-    failure_flag: WriteFailureFlag,
+    write_failure_flag: WriteFailureFlag,
     /// Whether the database may contain a large value. While this is false, writes skip the lookup in the
     /// `large_values` tree.
     has_large_values: AtomicBool,
@@ -83,7 +85,7 @@ struct OpenDatabase {
     dir: PathBuf,
     journal: Journal,
     /// Pauses merges while the disk is full.
-    gate: MergeGate,
+    merge_gate: MergeGate,
     /// The number of keys removed from the key index since the last full merge (major compaction).
     removed_index_keys: AtomicU64,
 }
@@ -144,7 +146,7 @@ impl OpenDatabase {
         match decode_value(&encoded) {
             None => Err(damaged_error(OPERATION, "invalid value encoding")),
             Some(EncodedValue::Inline(_)) => Ok(Some(Bytes::from(encoded).slice(INLINE_TAG_BYTES..))),
-            Some(EncodedValue::Chunked(header)) => {
+            Some(EncodedValue::Large(header)) => {
                 let value = self.trees.large_values.get(key).map_err(|e| to_engine_error(OPERATION, e))?;
                 let matches_header =
                     |value: &UserValue| value.len() as u64 == header.len && value.starts_with(header.prefix);
@@ -165,13 +167,13 @@ impl OpenDatabase {
         match (decode_value(&encoded), part) {
             (None, _) => Err(damaged_error("read a range", "invalid value encoding")),
             (Some(EncodedValue::Inline(value)), _) => Ok(visit(user_key, value)),
-            (Some(EncodedValue::Chunked(header)), ValuePart::Small) => Ok(visit(user_key, header.prefix)),
-            (Some(EncodedValue::Chunked(header)), ValuePart::Prefix(bytes))
-                if bytes <= header.prefix.len() =>
-            {
+            (Some(EncodedValue::Large(header)), ValuePart::InlineOrPrefix) => {
                 Ok(visit(user_key, header.prefix))
             }
-            (Some(EncodedValue::Chunked(_)), _) => Ok(self
+            (Some(EncodedValue::Large(header)), ValuePart::Prefix(bytes)) if bytes <= header.prefix.len() => {
+                Ok(visit(user_key, header.prefix))
+            }
+            (Some(EncodedValue::Large(_)), _) => Ok(self
                 .read_full_value(tree, key, encoded)?
                 .map_or(ControlFlow::Continue(()), |value| visit(user_key, &value))),
         }
@@ -208,7 +210,7 @@ impl OpenDatabase {
     /// Records that a write or a sync failed, and converts the error. The next open then drops the journals'
     /// page cache and verifies the tables.
     fn record_failure(&self, operation: &'static str, error: fjall::Error) -> EngineError {
-        let _ = self.failure_flag.set();
+        let _ = self.write_failure_flag.set();
         salvage::request_verification(&self.dir);
         let is_poisoned = match &error {
             fjall::Error::Poisoned => true,
@@ -271,8 +273,8 @@ impl OpenDatabase {
 }
 
 impl Drop for OpenDatabase {
-    /// Writes out the journal buffer. fjall's threads may close the journal only after the directory lock has
-    /// been released, and must not write to it then.
+    /// Writes out the journal buffer now. Otherwise fjall's threads would write it when they close the
+    /// journal, which can happen after the directory lock has been released.
     fn drop(&mut self) {
         if catch_panic("close", || {
             self.db.persist(PersistMode::Buffer).map_err(|e| to_engine_error("close", e))
@@ -281,7 +283,7 @@ impl Drop for OpenDatabase {
         {
             salvage::request_verification(&self.dir);
         }
-        self.gate.close();
+        self.merge_gate.disable();
     }
 }
 
@@ -305,41 +307,43 @@ impl OpenDatabase {
             catch_panic(OPERATION, || directory::create(dir).map_err(|e| to_engine_error(OPERATION, e)))
                 .map_err(OpenError::from_engine_error)?;
         }
-        let failure_flag =
+        let write_failure_flag =
             directory::prepare_for_open(dir).map_err(to_open_error)?.map_err(OpenError::Damaged)?;
         let gate = MergeGate::new(dir);
         let opened = catch_panic(OPERATION, || Ok(directory::open(dir, options, &gate, threads)));
         let (db, trees) = opened.map_err(OpenError::from_engine_error)?.map_err(to_open_error)?;
-        // Dropping the database waits for its merges, so every error path below closes the gate first.
+        // // Dropping the database waits for its merges, and a paused merge would never finish. Every error
+        // path below therefore disables the gate first.
         let recovered = catch_panic(OPERATION, || {
             read_recovered_state(&trees).map_err(|e| to_engine_error(OPERATION, e))
         });
-        let (flushes_recovered, has_large_values) =
-            recovered.inspect_err(|_| gate.close()).map_err(OpenError::from_engine_error)?;
-        let marker = FlushMarker::open(&dir.join("mark")).inspect_err(|_| gate.close());
-        let (marker, flushes_completed) = marker.map_err(to_error)?;
+        let (recovered_flush_count, has_large_values) =
+            recovered.inspect_err(|_| gate.disable()).map_err(OpenError::from_engine_error)?;
+        let marker = FlushMarker::open(&dir.join("mark")).inspect_err(|_| gate.disable());
+        let (marker, marker_flush_count) = marker.map_err(to_error)?;
         let journal = Journal::new(&db, dir);
-        // The count continues from the recovered value, even if later flushes were lost. The counts in the
-        // journals thus stay contiguous, and a gap proves that a journal is missing.
-        let flush_state = FlushState { marker, flush_count: flushes_recovered };
+        // // Continue from `recovered_flush_count`, not from the marker's count, which is higher if flushes
+        // were lost. The counts in the journals thus stay contiguous, and a gap proves that a journal is
+        // missing.
+        let flush_state = FlushState { marker, flush_count: recovered_flush_count };
         let database = OpenDatabase {
             pacer: WritePacer::start(journal.clone(), trees.clone(), gate.clone(), options.cache_bytes)
-                .inspect_err(|_| gate.close())
+                .inspect_err(|_| gate.disable())
                 .map_err(to_error)?,
             removed_index_keys: compaction::count_lsm_tombstones(&trees.indexes).into(),
             trees,
             db,
             flush_state: Mutex::new(flush_state),
             apply_lock: Mutex::new(()),
-            failure_flag,
+            write_failure_flag,
             has_large_values: AtomicBool::new(has_large_values),
             scan_starts: Default::default(),
             panic_guard: PanicGuard::default(),
             dir: dir.into(),
             journal,
-            gate,
+            merge_gate: gate,
         };
-        Ok((database, describe_rollback(flushes_recovered, flushes_completed)))
+        Ok((database, describe_rollback(recovered_flush_count, marker_flush_count)))
     }
 }
 
@@ -368,7 +372,7 @@ impl Engine for OpenDatabase {
         })
     }
 
-    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         const OPERATION: &str = "read a value";
         catch_panic(OPERATION, || {
             let encoded = self
@@ -376,7 +380,7 @@ impl Engine for OpenDatabase {
                 .for_space(space)
                 .get(self::prefixed_key(space, key))
                 .map_err(|e| to_engine_error(OPERATION, e))?;
-            encoded.map(|encoded| decode_small(&encoded.into())).transpose()
+            encoded.map(|encoded| decode_inline_or_prefix(&encoded.into())).transpose()
         })
     }
 
@@ -394,8 +398,8 @@ impl Engine for OpenDatabase {
         }
         catch_panic(OPERATION, || {
             let (mut start, end) = prefixed_bounds(space, from, to);
-            // An unbounded scan of the expiry or tombstone index skips the deleted rows at the front. It then
-            // reports the first key that it found, where the next scan can start.
+            // // An unbounded scan of the expiry or tombstone index skips the deleted rows at the front. The
+            // scan records the first key that it finds, so that the next scan can start there.
             let mut tracked_scan =
                 self.scan_start(space).filter(|_| from == Bound::Unbounded).map(|scan_start| {
                     let (lower_bound, scan_id) = scan_start.start_scan();

@@ -12,8 +12,9 @@ use tokio::sync::oneshot;
 
 use crate::store::{Seq, Store, StoreError};
 
-/// How long a write may stay unflushed, approximately, if no caller waits for it. A bulk load defers the
-/// updates of the key index, so its delay starts only once those are written (see [`Store::maintain`]).
+/// The approximate maximum time that a write stays unflushed if no caller waits for it. A large merge defers
+/// its updates of the key index. For such a merge, the delay starts only after [`Store::maintain`] has
+/// written those updates.
 pub const FLUSH_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A callback that runs when a write is durable, or when its durability can no longer be confirmed.
@@ -168,13 +169,14 @@ impl Shared {
     /// requested. Returns true on shutdown.
     fn wait_for_work(&self) -> bool {
         let mut state = self.lock();
+        // `try_enter_idle` returns true if there is nothing to flush. The next write then notifies `condvar`.
         while state.waiters.is_empty() && !state.shutdown && self.store.try_enter_idle() {
             state = self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         // Give further writes time to accumulate. A waiter or shutdown ends this delay early, but another
         // write does not.
-        let is_idle = |state: &mut State| state.waiters.is_empty() && !state.shutdown;
-        let wait_result = self.condvar.wait_timeout_while(state, FLUSH_DELAY_MAX, is_idle);
+        let should_keep_waiting = |state: &mut State| state.waiters.is_empty() && !state.shutdown;
+        let wait_result = self.condvar.wait_timeout_while(state, FLUSH_DELAY_MAX, should_keep_waiting);
         wait_result.unwrap_or_else(PoisonError::into_inner).0.shutdown
     }
 

@@ -85,10 +85,12 @@ fn small_file_formats_are_stable() {
     golden.check_encoding("a file of damaged records", &read("damaged"));
 
     let (value, id) = (vec![3; chunks::INLINE_BYTES_MAX + 1], LargeValueId::new(300).unwrap());
-    let mut small = Vec::new();
-    chunks::encode_inline(b"small", &mut small);
-    golden.check_encoding("a small value", &small);
+    let mut inline_value = Vec::new();
+    chunks::encode_inline(b"small", &mut inline_value);
+    golden.check_encoding("a small value", &inline_value);
     golden.check_encoding("the head of a large value", &chunks::encode_header(id, &value));
+    // A large value is stored in chunks, which these labels call "parts". The owner of the chunks is the
+    // value's space and key.
     golden.check_encoding("whose the parts are", &chunks::encode_owner(Space::KeyIndex, b"a"));
     golden.check_encoding("the key of a part", &chunks::chunk_key(300, 2));
     golden.finish();
@@ -115,8 +117,8 @@ fn store_row_formats_are_stable() {
         // These are the golden file's labels for the spaces. "names" is the key index, and "notes" is the
         // metadata.
         let name = ["entries", "names", "expiry", "notes", "tombstones"][space.index()];
-        // The identity row identifies the digest key. It is checked separately below and left out of the
-        // second store, because earlier releases do not write it.
+        // // The identity row identifies the digest key (the secret for hashing entries). Earlier releases do
+        // not write this row, so it is checked separately below and left out of the second store.
         for (index, (key, value)) in
             read_rows(&*engine, space).into_iter().filter(|row| row.0 != IDENTITY_KEY).enumerate()
         {
@@ -133,7 +135,7 @@ fn store_row_formats_are_stable() {
     golden_engine.apply(&batch).unwrap();
     let reopened = open(golden_engine.clone(), gc_bounds);
     // A store verifies all records on open unless it finds a valid clean stop marker.
-    assert!(!reopened.open_report().verified, "the clean stop marker was not accepted");
+    assert!(!reopened.open_report().fully_verified, "the clean stop marker was not accepted");
     assert_eq!(
         (reopened.root(), reopened.counts(), reopened.load_scrub_progress()),
         (store.root(), store.counts(), scrub_progress)
@@ -144,7 +146,7 @@ fn store_row_formats_are_stable() {
 #[test]
 fn checksum_format_is_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/checksum.txt"));
-    let engine = Arc::new(MemoryEngine::with_gaps());
+    let engine = Arc::new(MemoryEngine::with_out_of_order_write_loss());
     let store = Store::open(engine.clone(), DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
     store.merge(&entries()).unwrap();
     let mut metadata = read_rows(&*engine, Space::Metadata);

@@ -8,9 +8,9 @@
 //!   damaged record, the store permanently stops writing and reports the reason instead of hiding the
 //!   failure. [`Store::open_with_recovery`] reopens the same engine without the damaged records.
 //! * [`Flusher`] implements group commit.
-//! * [`ChangedKeys`] lists recently changed keys for consumers of the change log.
-//! * [`QuarantineWriter`] saves values that a node still has although the rest of the cluster may have
-//!   deleted them.
+//! * [`ChangedKeys`] lists recently changed keys, which watch requests read from the change log.
+//! * [`QuarantineWriter`] saves values to a separate file if this node still has them although the rest of
+//!   the cluster may have deleted them.
 //! * [`save_damaged_records`] saves the bytes of damaged records for operators to inspect.
 //! * [`small_file`] and [`DataDir`] manage the node's other files.
 //!
@@ -82,12 +82,12 @@ pub use reserve::Reserve;
 pub use scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
 pub use sled::SledEngine;
 pub use store::{
-    BatchMergeOutcome, CompactionScheduler, DAMAGED_LISTED_MAX, DAMAGED_REMOVED_MAX,
-    DEFERRED_INDEX_BYTES_MAX, DamagedRecord, DamagedRecordInfo, DataLoss, DiskState, EntryCounts,
-    FlushCallback, FlushEvent, GapStatus, GcBounds, GcProgress, LIST_BYTES_MAX, ListingPage, ListingQuery,
-    ListingRow, LossHandler, LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure,
-    SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq, SnapshotId, SnapshotRow, Store, StoreError,
-    StoreSnapshot, StoredEntry, TombstoneStats, UpdateError, UpdateOutcome, read_all,
+    BatchMergeOutcome, CompactionScheduler, DAMAGED_REMOVED_MAX, DEFERRED_INDEX_BYTES_MAX, DamagedRecord,
+    DamagedRecordInfo, DataLoss, DiskState, EntryCounts, FlushCallback, FlushEvent, GapStatus, GcBounds,
+    GcProgress, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow,
+    LossHandler, LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure, SNAPSHOT_CHANGES_MAX,
+    SNAPSHOTS_MAX, ScrubBatch, Seq, SnapshotId, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry,
+    TombstoneStats, UpdateError, UpdateOutcome, read_all,
 };
 
 pub use crate::damaged_file::{DAMAGED_FILE_BYTES_MAX, save_damaged_records};

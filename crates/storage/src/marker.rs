@@ -16,9 +16,10 @@ const WRITE_FAILURE_FLAG: &[u8] = b"!";
 
 /// The number of completed flushes, stored outside the engine.
 ///
-/// The count is written here only after it is durable in the engine, so a marker that is ahead of the engine
-/// proves that data was lost. The marker itself is not synced on each flush. After a power failure it may be
-/// stale, which can hide a loss but never reports a false one.
+/// The engine also stores this count, and the marker is updated only after the engine's count is durable. A
+/// marker with a higher count than the engine therefore proves that data was lost. The marker itself is not
+/// synced on each flush. After a power failure it may be stale, which can hide a loss but never reports a
+/// false one.
 #[derive(Debug)]
 pub(crate) struct FlushMarker {
     file: File,

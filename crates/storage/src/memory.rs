@@ -15,19 +15,19 @@ use crate::engine::{
 };
 
 /// An in-memory engine. Reads see all applied writes, and [`MemoryEngine::crash`] reverts to the durable
-/// state. That state is represented as the current data plus an undo log, so that a large store is not held
-/// in memory twice.
+/// state. The engine derives the durable state from the current data and an undo log, so that it does not
+/// hold a large store in memory twice.
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
     state: Mutex<MemoryState>,
-    may_leave_gaps: bool,
+    may_lose_writes_out_of_order: bool,
 }
 
 #[derive(Debug, Default)]
 struct MemoryState {
     tables: [MemoryTable; 5],
     /// The undo log, which holds the previous value for each write since the last flush.
-    unflushed: Vec<UndoRecord>,
+    undo_log: Vec<UndoRecord>,
     fail_apply_after: Option<usize>,
     fail_flush: bool,
     fail_reads: bool,
@@ -50,11 +50,11 @@ impl MemoryEngine {
         MemoryEngine::default()
     }
 
-    /// Creates an empty engine whose [`may_leave_gaps`](Engine::may_leave_gaps) returns true. Use
-    /// [`MemoryEngine::crash_torn`] to simulate such gaps.
+    /// Creates an empty engine that declares that it can lose a write while later writes survive. Use
+    /// [`MemoryEngine::crash_torn`] to simulate such a loss.
     #[must_use]
-    pub fn with_gaps() -> MemoryEngine {
-        MemoryEngine { may_leave_gaps: true, ..MemoryEngine::default() }
+    pub fn with_out_of_order_write_loss() -> MemoryEngine {
+        MemoryEngine { may_lose_writes_out_of_order: true, ..MemoryEngine::default() }
     }
 
     /// Simulates a power failure by discarding every write since the last flush. Also clears all injected
@@ -63,13 +63,13 @@ impl MemoryEngine {
         self.crash_keeping(0);
     }
 
-    /// Like [`MemoryEngine::crash`], but keeps the first `surviving_writes` unflushed writes. The count is in
-    /// individual writes, so it can split a batch. If it exceeds [`MemoryEngine::unflushed_count`], all
-    /// writes survive.
+    /// Like [`MemoryEngine::crash`], but keeps the first `surviving_writes` unflushed writes. It counts
+    /// individual writes, so part of a batch can survive. If the number exceeds
+    /// [`MemoryEngine::unflushed_count`], all writes survive.
     pub fn crash_keeping(&self, surviving_writes: usize) {
         let mut state = self.lock();
-        while state.unflushed.len() > surviving_writes {
-            let Some(UndoRecord { space, key, previous }) = state.unflushed.pop() else { break };
+        while state.undo_log.len() > surviving_writes {
+            let Some(UndoRecord { space, key, previous }) = state.undo_log.pop() else { break };
             let table = state.table(space);
             match previous {
                 Some(value) => table.insert(&key, value),
@@ -77,7 +77,7 @@ impl MemoryEngine {
             };
         }
         // The surviving writes are now durable.
-        state.unflushed.clear();
+        state.undo_log.clear();
         state.fail_apply_after = None;
         state.fail_flush = false;
         state.fail_reads = false;
@@ -88,8 +88,8 @@ impl MemoryEngine {
     /// the engine contract, which says that a prefix of the writes survives.
     pub fn crash_torn(&self, survives: &mut dyn FnMut() -> bool) {
         let mut state = self.lock();
-        let mut writes = Vec::with_capacity(state.unflushed.len());
-        while let Some(UndoRecord { space, key, previous }) = state.unflushed.pop() {
+        let mut writes = Vec::with_capacity(state.undo_log.len());
+        while let Some(UndoRecord { space, key, previous }) = state.undo_log.pop() {
             let table = state.table(space);
             let new_value = match previous {
                 Some(value) => table.insert(&key, value),
@@ -115,8 +115,8 @@ impl MemoryEngine {
     pub fn flush_oldest_writes(&self, count: usize) {
         let mut state = self.lock();
         state.flush_count += 1;
-        let count = count.min(state.unflushed.len());
-        state.unflushed.drain(..count);
+        let count = count.min(state.undo_log.len());
+        state.undo_log.drain(..count);
     }
 
     /// Returns a new engine that contains only the data that would survive a crash now.
@@ -124,21 +124,24 @@ impl MemoryEngine {
     pub fn durable_copy(&self) -> MemoryEngine {
         let state = self.lock();
         let mut copy = MemoryState { tables: state.tables.clone(), ..MemoryState::default() };
-        for UndoRecord { space, key, previous } in state.unflushed.iter().rev() {
+        for UndoRecord { space, key, previous } in state.undo_log.iter().rev() {
             let table = copy.table(*space);
             match previous {
                 Some(value) => table.insert(key, value.clone()),
                 None => table.remove(key),
             };
         }
-        MemoryEngine { state: Mutex::new(copy), may_leave_gaps: self.may_leave_gaps }
+        MemoryEngine {
+            state: Mutex::new(copy),
+            may_lose_writes_out_of_order: self.may_lose_writes_out_of_order,
+        }
     }
 
     /// Returns the value that a key would have in [`MemoryEngine::durable_copy`].
     #[must_use]
     pub fn durable_value(&self, space: Space, key: &[u8]) -> Option<Bytes> {
         let mut state = self.lock();
-        match state.unflushed.iter().find(|undo| undo.space == space && *undo.key == *key) {
+        match state.undo_log.iter().find(|undo| undo.space == space && *undo.key == *key) {
             Some(first) => first.previous.clone(),
             None => state.table(space).get(key).cloned(),
         }
@@ -147,7 +150,7 @@ impl MemoryEngine {
     /// Returns the number of individual writes since the last flush.
     #[must_use]
     pub fn unflushed_count(&self) -> usize {
-        self.lock().unflushed.len()
+        self.lock().undo_log.len()
     }
 
     /// Makes the next `apply` fail after it has applied the first `applied_writes` writes of its batch.
@@ -218,7 +221,7 @@ impl MemoryState {
             }
             WriteOp::Remove { space, key } => (*space, key, self.table(*space).remove(key)),
         };
-        self.unflushed.push(UndoRecord { space, key: key.clone(), previous });
+        self.undo_log.push(UndoRecord { space, key: key.clone(), previous });
     }
 
     fn check_readable(&self) -> Result<(), EngineError> {
@@ -266,8 +269,8 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn may_leave_gaps(&self) -> bool {
-        self.may_leave_gaps
+    fn may_lose_writes_out_of_order(&self) -> bool {
+        self.may_lose_writes_out_of_order
     }
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
@@ -289,7 +292,7 @@ impl Engine for MemoryEngine {
         if std::mem::take(&mut state.fail_flush) {
             return Err(EngineError::Injected("flush"));
         }
-        state.unflushed.clear();
+        state.undo_log.clear();
         Ok(())
     }
 
@@ -302,7 +305,7 @@ impl Engine for MemoryEngine {
 /// Keys up to this length are stored inline in the map's nodes.
 const INLINE_KEY_BYTES: usize = 31;
 /// The number of leading bytes of each value that are copied into the map's nodes.
-const PREFIX_BYTES: usize = 24;
+const CACHED_PREFIX_BYTES: usize = 24;
 
 #[derive(Clone, Debug)]
 enum CompactKey {
@@ -311,8 +314,8 @@ enum CompactKey {
 }
 
 #[derive(Clone, Debug)]
-struct CachedValue {
-    prefix: [u8; PREFIX_BYTES],
+struct ValueWithPrefix {
+    prefix: [u8; CACHED_PREFIX_BYTES],
     value: Bytes,
 }
 
@@ -320,19 +323,21 @@ struct CachedValue {
 /// which saves a pointer dereference in scans that need nothing else.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemoryTable {
-    rows: BTreeMap<CompactKey, CachedValue>,
+    rows: BTreeMap<CompactKey, ValueWithPrefix>,
 }
 
 impl MemoryTable {
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Bytes> {
-        self.rows.get(key).map(|cached| &cached.value)
+        self.rows.get(key).map(|row| &row.value)
     }
 
     /// Inserts a value and returns the previous one.
     pub(crate) fn insert(&mut self, key: &[u8], value: Bytes) -> Option<Bytes> {
-        let mut prefix = [0; PREFIX_BYTES];
+        let mut prefix = [0; CACHED_PREFIX_BYTES];
         prefix.iter_mut().zip(value.iter()).for_each(|(to, from)| *to = *from);
-        self.rows.insert(CompactKey::new(key), CachedValue { prefix, value }).map(|previous| previous.value)
+        self.rows
+            .insert(CompactKey::new(key), ValueWithPrefix { prefix, value })
+            .map(|previous| previous.value)
     }
 
     /// Removes a key and returns its value.
@@ -343,15 +348,17 @@ impl MemoryTable {
     /// Visits the rows between two bounds until `visit` breaks, passing at least the requested `part` of each
     /// value. The bounds must not be inverted.
     pub(crate) fn visit(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, part: ValuePart, visit: Visitor<'_>) {
-        for (key, cached) in self.rows.range::<[u8], _>((from, to)) {
+        for (key, row) in self.rows.range::<[u8], _>((from, to)) {
             let value = match part {
-                ValuePart::Prefix(bytes) if bytes <= PREFIX_BYTES && cached.value.len() >= PREFIX_BYTES => {
-                    cached.prefix.get(..bytes).unwrap_or(&cached.value)
+                ValuePart::Prefix(bytes)
+                    if bytes <= CACHED_PREFIX_BYTES && row.value.len() >= CACHED_PREFIX_BYTES =>
+                {
+                    row.prefix.get(..bytes).unwrap_or(&row.value)
                 }
-                ValuePart::Small if cached.value.len() > INLINE_BYTES_MAX => {
-                    cached.value.get(..INLINE_PREFIX_BYTES).unwrap_or_default()
+                ValuePart::InlineOrPrefix if row.value.len() > INLINE_BYTES_MAX => {
+                    row.value.get(..INLINE_PREFIX_BYTES).unwrap_or_default()
                 }
-                _ => &cached.value,
+                _ => &row.value,
             };
             if visit(key.as_slice(), value).is_break() {
                 break;

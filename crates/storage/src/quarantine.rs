@@ -1,8 +1,8 @@
 //! Reads and writes the quarantine file.
 //!
-//! A node that has missed writes or deletes, for example after a restore, may have values that its peers no
-//! longer have. Those values may have been deleted in the meantime. The node saves them in this file for an
-//! operator to inspect, and never merges them back automatically.
+//! A node can miss writes or deletes, for example if it is restored from a backup. It may then have values
+//! that its peers no longer have, and that a client may have deleted. The node saves such values in this file
+//! for an operator to inspect. It never merges them back automatically.
 //!
 //! The file has the following format, with sizes in bytes:
 //!
@@ -50,7 +50,7 @@ pub enum QuarantineError {
     },
     /// The file is truncated, corrupt or not a quarantine file. The data before `offset` is valid.
     #[error(
-        "the quarantine file {} is damaged at byte {offset}: {reason}; the {values} preceding values are intact, but nothing \
+        "the quarantine file {} is damaged at byte {offset}: {reason}; the {intact_value_count} preceding values are intact, but nothing \
          after them can be used",
         display_path(path).display()
     )]
@@ -62,11 +62,11 @@ pub enum QuarantineError {
         /// A description of the damage.
         reason: &'static str,
         /// The number of intact values before `offset`.
-        values: u64,
+        intact_value_count: u64,
     },
 }
 
-/// The quarantined siblings of one key.
+/// The quarantined siblings (concurrent values) of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuarantinedEntry {
     /// The time at which the entry was quarantined, in milliseconds since the Unix epoch.
@@ -117,7 +117,7 @@ impl QuarantineWriter {
 
     /// Returns whether the path still refers to the open file. If an operator has moved or deleted the file,
     /// the caller must not append to it.
-    pub fn is_in_place(&self) -> bool {
+    pub fn is_file_still_at_path(&self) -> bool {
         let metadata = (std::fs::metadata(&self.path), self.file.metadata());
         let (Ok(at_path), Ok(opened)) = metadata else { return false };
         #[cfg(unix)]
@@ -126,7 +126,7 @@ impl QuarantineWriter {
             (at_path.dev(), at_path.ino()) == (opened.dev(), opened.ino())
         };
         #[cfg(not(unix))]
-        let same = at_path.len() == opened.len();
+        let is_same_file = at_path.len() == opened.len();
         is_same_file
     }
 
@@ -197,7 +197,8 @@ impl QuarantineReader {
     pub fn open(path: &Path) -> Result<Self, QuarantineError> {
         let to_error = |source| QuarantineError::Io { path: path.into(), source };
         let mut reader = BufReader::new(File::open(path).map_err(to_error)?);
-        let damaged = |reason| QuarantineError::Damaged { path: path.into(), offset: 0, reason, values: 0 };
+        let damaged =
+            |reason| QuarantineError::Damaged { path: path.into(), offset: 0, reason, intact_value_count: 0 };
         let mut header = [0; HEADER_BYTES];
         let is_complete = read_up_to(&mut reader, &mut header).map_err(to_error)? == HEADER_BYTES;
         let cluster = header.get(MAGIC.len()..MAGIC.len() + CLUSTER_BYTES).and_then(|id| id.try_into().ok());
@@ -222,7 +223,7 @@ impl QuarantineReader {
             path: self.path.clone(),
             offset: self.offset,
             reason,
-            values: self.values_read,
+            intact_value_count: self.values_read,
         }
     }
 
@@ -406,21 +407,27 @@ mod tests {
             QuarantineWriter::open(&path, CLUSTER).unwrap().append(7, rows).unwrap();
             commit_offsets.push(fs::read(&path).unwrap().len());
         }
-        let valid = fs::read(&path).unwrap();
+        let intact_bytes = fs::read(&path).unwrap();
         // `frames` holds the start offset of each frame and the number of entries before it.
         let (mut frames, mut position) = (vec![(HEADER_BYTES, 0)], HEADER_BYTES);
-        while position < valid.len() {
-            let length = u32::from_be_bytes(valid[position..position + 4].try_into().unwrap()) as usize;
-            let values = frames.last().unwrap().1 + usize::from(valid[position + 4] == KIND_ENTRY);
+        while position < intact_bytes.len() {
+            let length =
+                u32::from_be_bytes(intact_bytes[position..position + 4].try_into().unwrap()) as usize;
+            let entry_count =
+                frames.last().unwrap().1 + usize::from(intact_bytes[position + 4] == KIND_ENTRY);
             position += 4 + length + HASH_BYTES;
-            frames.push((position, values));
+            frames.push((position, entry_count));
         }
-        for position in 0..valid.len() {
-            let (frame_offset, intact_count) =
-                frames.iter().copied().rev().find(|(end, _)| *end <= position).unwrap_or_default();
-            let mut corrupted = valid.clone();
+        for position in 0..intact_bytes.len() {
+            let (frame_offset, intact_count) = frames
+                .iter()
+                .copied()
+                .rev()
+                .find(|(frame_start, _)| *frame_start <= position)
+                .unwrap_or_default();
+            let mut corrupted = intact_bytes.clone();
             corrupted[position] ^= 1 << (position % 8);
-            for (case, bytes) in [("altered", &corrupted[..]), ("cut", &valid[..position])] {
+            for (case, bytes) in [("altered", &corrupted[..]), ("cut", &intact_bytes[..position])] {
                 fs::write(&path, bytes).unwrap();
                 let (entries, result) = read_file(&path);
                 assert_eq!(entries, rows[..intact_count], "{case} at {position}");
@@ -428,7 +435,7 @@ mod tests {
                     result.unwrap();
                     continue;
                 }
-                let Err(QuarantineError::Damaged { offset, values, .. }) = result else {
+                let Err(QuarantineError::Damaged { offset, intact_value_count: values, .. }) = result else {
                     panic!("{case} at {position}: {result:?}")
                 };
                 assert_eq!(

@@ -24,8 +24,8 @@ use crate::small_file::{self, SmallFileError, create_dir_durably, ignore_not_fou
 const STAGING_SUFFIX: &str = ".mending";
 /// The suffix of a replacement directory that is complete.
 const READY_SUFFIX: &str = ".mended";
-/// The suffix that the original directory gets after a conversion to another engine. Any directory with this
-/// suffix is deleted, so the suffix must be one that an operator would not choose.
+/// The suffix that the original directory gets after a conversion to another engine. The node deletes a
+/// directory with this suffix, so the suffix must be unlikely to appear in a name that an operator chose.
 const PRE_CONVERSION_SUFFIX: &str = ".before-convert";
 /// The free space that recovery needs in addition to the copy of the damaged files. The engine writes a
 /// snapshot and new segments when it opens the copy.
@@ -80,8 +80,8 @@ pub(crate) fn pending_replacement_dir(dir: &Path) -> Option<PathBuf> {
     path_with_suffix(dir, READY_SUFFIX).ok().filter(|ready| ready.is_dir())
 }
 
-/// Like `pending_replacement_dir`, but only if the replacement comes from a conversion to another engine,
-/// which loses no data.
+/// Like `pending_replacement_dir`, but only if the replacement comes from a conversion to another engine.
+/// Unlike a recovery, a conversion loses no data.
 pub(crate) fn pending_conversion_dir(dir: &Path) -> Option<PathBuf> {
     pending_replacement_dir(dir)
         .filter(|_| path_with_suffix(dir, PRE_CONVERSION_SUFFIX).is_ok_and(|old| old.is_dir()))
@@ -259,6 +259,7 @@ fn read_damaged_dir(path: PathBuf) -> DamagedDir {
 }
 
 fn unused_damaged_path(dir: &Path) -> io::Result<PathBuf> {
+    // Fail if `dir` does not exist.
     dir.symlink_metadata()?;
     let candidates = (1_u32..).map(|number| path_with_suffix(dir, &format!("{DAMAGED_INFIX}{number}")));
     candidates
@@ -277,7 +278,8 @@ pub(crate) fn record_loss(dir: &Path, description: &str) -> Result<(), SmallFile
     small_file::save(&marker_path, LOSS_MARKER_VERSION, format!("{recorded}{description}").as_bytes())
 }
 
-/// Returns the recorded losses. A damaged loss marker also counts as a loss.
+/// Returns the description of the recorded data losses, or `None` if there are none. A damaged loss marker
+/// also counts as data loss.
 pub(crate) fn read_losses(dir: &Path) -> Result<Option<String>, SmallFileError> {
     match small_file::load(&loss_marker_path(dir)?) {
         Ok(marker) => Ok(marker.map(|marker| String::from_utf8_lossy(&marker.bytes).into_owned())),
@@ -319,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moves_each_damaged_dir_to_unique_name_and_records_loss() {
+    fn moves_each_damaged_dir_to_unique_name_and_records_data_loss() {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("engine");
         for number in 1..=3 {
@@ -366,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_loss_marker_counts_as_loss() {
+    fn corrupt_loss_marker_counts_as_data_loss() {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("engine");
         record_loss(&dir, "something").unwrap();

@@ -1,8 +1,9 @@
 //! Manages the reserve file: preallocated disk space that the node releases if another process fills the
 //! disk.
 //!
-//! A running node releases half of the reserve, which keeps deletes working. It saves the other half for its
-//! next start, because a process that is still filling the disk would immediately consume that space too.
+//! A running node releases only half of the reserve, which keeps deletes working. It saves the other half for
+//! its next start. If it released everything, a process that is still filling the disk would leave no space
+//! for a restart.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -45,8 +46,7 @@ impl Reserve {
     /// startup can use the space.
     #[must_use]
     pub fn open(dir: &Path) -> Reserve {
-        let disk_size =
-            statvfs(dir).map_or(0, |disk_size| disk_size.f_blocks.saturating_mul(disk_size.f_frsize));
+        let disk_size = statvfs(dir).map_or(0, |stats| stats.f_blocks.saturating_mul(stats.f_frsize));
         let size = (disk_size / DISK_SIZE_DIVISOR).clamp(*SIZE_BYTES_RANGE.start(), *SIZE_BYTES_RANGE.end());
         let reserve =
             Reserve { dir: dir.into(), size, allocated: 0.into(), preallocation_unsupported: false.into() };
@@ -59,11 +59,12 @@ impl Reserve {
 
     /// Releases half of the reserve if the disk is full, or refills the reserve once there is enough free
     /// space. Call this periodically.
-    pub fn adjust(&self) {
+    pub fn release_or_refill(&self) {
         let missing_bytes = self.size.saturating_sub(self.refresh_allocated());
+        // With zero bytes, this releases half of the reserve only if the disk is already full.
         self.make_space_for(0);
         // A refill must leave a margin of free space. Otherwise it would immediately trigger the next
-        // release.
+        // release. Above `CREATE_THRESHOLD_BYTES`, the disk needs no reserve.
         let free_bytes_allowing_refill =
             missing_bytes + self.size + RELEASE_THRESHOLD_BYTES..CREATE_THRESHOLD_BYTES;
         if missing_bytes == 0
@@ -72,7 +73,7 @@ impl Reserve {
         {
             return;
         }
-        if let Err(error) = self.fill()
+        if let Err(error) = self.preallocate()
             && error.kind() == io::ErrorKind::Unsupported
         {
             self.preallocation_unsupported.store(true, Ordering::Relaxed);
@@ -85,8 +86,9 @@ impl Reserve {
     /// Releases half of the reserve if a write of this many bytes might not fit.
     pub(crate) fn make_space_for(&self, bytes: u64) {
         let half = self.size / 2;
-        // Only a full reserve is halved. The check uses three quarters of the size because file systems round
-        // allocations up, so slightly more than half may remain allocated after a release.
+        // Do not release twice. File systems round allocations up, so slightly more than half may remain
+        // allocated after a release. The reserve therefore counts as released if at most three quarters of it
+        // are allocated.
         if self.allocated.load(Ordering::Relaxed) <= half + half / 2
             || free_bytes(&self.dir) >= RELEASE_THRESHOLD_BYTES.saturating_add(bytes)
         {
@@ -98,7 +100,7 @@ impl Reserve {
         self.refresh_allocated();
     }
 
-    fn fill(&self) -> io::Result<()> {
+    fn preallocate(&self) -> io::Result<()> {
         let file = File::options().write(true).create(true).truncate(false).open(self.path())?;
         Ok(fallocate(&file, FallocateFlags::empty(), 0, self.size)?)
     }

@@ -12,8 +12,8 @@ use crate::store::ScrubBatch;
 
 /// How often a pass starts. If a pass takes longer than this, the next pass starts immediately afterwards.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// The number of bytes per step. A step occupies a CPU for a few milliseconds, which may delay a client
-/// request.
+/// The number of bytes to verify in one step. A step occupies a CPU for a few milliseconds, which may delay a
+/// client request.
 const BYTES_PER_STEP: u64 = 128 << 10;
 /// How often progress is saved during a pass.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -67,16 +67,16 @@ pub struct ScrubScheduler {
 
 impl ScrubScheduler {
     /// Creates a scheduler that resumes from `saved`. If the store verified every entry at startup, set
-    /// `verified_at_ms` to the time when that verification started. The verification then counts as a
-    /// completed pass.
+    /// `startup_verification_ms` to the time when that verification started. The verification then counts as
+    /// a completed pass.
     #[must_use]
     pub fn new(
         bytes_per_second: NonZeroU64,
         saved: ScrubProgress,
-        verified_at_ms: Option<u64>,
+        startup_verification_ms: Option<u64>,
     ) -> ScrubScheduler {
-        let progress = match verified_at_ms {
-            Some(_) => ScrubProgress { verified_since_ms: verified_at_ms, current_pass: None },
+        let progress = match startup_verification_ms {
+            Some(_) => ScrubProgress { verified_since_ms: startup_verification_ms, current_pass: None },
             None => saved,
         };
         ScrubScheduler {
@@ -216,8 +216,8 @@ mod tests {
     const START: u64 = 1_700_000_000_000;
     const DAY: u64 = 24 * 60 * 60 * 1_000;
 
-    fn new_scheduler(rate: u64, verified_at_ms: Option<u64>) -> ScrubScheduler {
-        ScrubScheduler::new(NonZeroU64::new(rate).unwrap(), ScrubProgress::default(), verified_at_ms)
+    fn new_scheduler(rate: u64, startup_verification_ms: Option<u64>) -> ScrubScheduler {
+        ScrubScheduler::new(NonZeroU64::new(rate).unwrap(), ScrubProgress::default(), startup_verification_ms)
     }
 
     fn key(n: u64) -> Key {

@@ -4,18 +4,21 @@
 //!
 //! - sled's flush writes to the page cache and starts writeback, but never syncs. A durable commit therefore
 //!   also calls `sync_data` on a separate handle to sled's log file, `db`.
-//! - sled moves a page that exceeds a quarter of a log segment to a file under `blobs/`, and does not sync or
-//!   safely replace that file. To keep pages below that size, segments are 2 MiB and large values are split
-//!   into chunks. (A leaf page has at most about 20 values, and an inner page about 320 keys.) If a blob
-//!   appears anyway, a flush syncs it (see `FlushState`).
-//! - sled assumes that written data is synced, and overwrites the older copies (see `SledLog`).
+//! - If a page exceeds a quarter of a log segment, sled moves it to a *blob* file under `blobs/`. sled
+//!   neither syncs that file nor replaces it safely. To keep pages below that size, segments are 2 MiB and
+//!   large values are split into chunks. (A leaf page has at most about 20 values, and an inner page about
+//!   320 keys.) If a blob appears anyway, a flush syncs it (see `FlushState`).
+//! - sled assumes that data is durable as soon as it is written. It may therefore overwrite the previous copy
+//!   before the new copy is synced (see `SledLog`).
 //! - sled's cache accounting lags behind its memory use (see `CacheAccounting`).
 //! - sled writes the files `conf` and `snap.*` only while it opens the database, so this module syncs them
-//!   and their directory right afterwards. If that step was interrupted, sled would read the partial files at
-//!   the next start (see `crash_cleanup`).
-//! - sled recovers a prefix of its log, so ordered writes need no transaction.
-//! - sled treats corruption in an older segment as the end of that segment, and continues with the next one
-//!   (see [`Engine::may_leave_gaps`]).
+//!   and their directory right afterwards. A crash before that sync can leave partial files, which sled would
+//!   read at the next start (see `crash_cleanup`).
+//! - After a crash, sled recovers a prefix of its log. A write therefore survives only if all earlier writes
+//!   do, so no transaction is needed to keep writes in order.
+//! - sled treats corruption in an older segment as the end of that segment, and continues with the next
+//!   segment. Corruption can therefore lose old writes but keep newer ones (see
+//!   [`Engine::may_lose_writes_out_of_order`]).
 //! - sled returns space to the file system only as a side effect of writes (see `compaction`).
 //! - sled panics on some corrupt data, so every call catches panics.
 
@@ -39,8 +42,8 @@ use self::compaction::LiveDataEstimate;
 use self::log::{FlushState, SledLog};
 use crate::chunks::{
     CHUNK_BYTES, EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueHeader, LargeValueId,
-    VALUE_BYTES_MAX, chunk_count, chunk_key, decode_chunk_key, decode_owner, decode_small, decode_value,
-    encode_header, encode_inline, encode_owner,
+    VALUE_BYTES_MAX, chunk_count, chunk_key, decode_chunk_key, decode_inline_or_prefix, decode_owner,
+    decode_value, encode_header, encode_inline, encode_owner,
 };
 use crate::crash_cleanup;
 use crate::disk_engine::{
@@ -57,7 +60,8 @@ use crate::small_file::{create_dir_durably, ignore_not_found};
 const SEGMENT_BYTES: usize = 2 << 20;
 /// The maximum number of attempts to read a large value while concurrent writes keep replacing it.
 const READ_ATTEMPTS_MAX: u32 = 64;
-/// The key in the `meta` tree that stores the flush count.
+/// The key in the `meta` tree that stores the number of flushes. If the recovered number is lower than the
+/// number of completed flushes, the database has lost data.
 const FLUSH_COUNT_KEY: &[u8] = b"flushes";
 
 /// A disk engine that is backed by a sled database.
@@ -77,7 +81,7 @@ pub struct SledEngine {
     cache_accounting: CacheAccounting,
     panic_guard: PanicGuard,
     dir: PathBuf,
-    live_estimate: Mutex<Option<LiveDataEstimate>>,
+    live_data_estimate: Mutex<Option<LiveDataEstimate>>,
     /// The net growth of the live data in bytes, since the last compaction pass started.
     live_growth_bytes: AtomicI64,
     /// The end offset of the log when maintenance last ran. Maintenance works in proportion to the bytes that
@@ -111,7 +115,8 @@ impl SledEngine {
         }
     }
 
-    /// Removes chunks that no header refers to. A crash while a large value is written can leave such chunks.
+    /// Removes orphaned chunks, which belong to no stored value. A crash during the write of a large value
+    /// can leave such chunks.
     fn remove_orphaned_chunks(&self) -> Result<(), EngineError> {
         const OPERATION: &str = "remove orphaned chunks";
         catch_panic(OPERATION, || {
@@ -134,7 +139,7 @@ impl SledEngine {
                     return Err(damaged_error(OPERATION, "a large value has no valid first chunk"));
                 };
                 let encoded = self.tree_for(space).get(key).map_err(|e| to_engine_error(OPERATION, e))?;
-                let is_referenced = matches!(encoded.as_deref().and_then(decode_value), Some(EncodedValue::Chunked(header)) if header.id.get() == id);
+                let is_referenced = matches!(encoded.as_deref().and_then(decode_value), Some(EncodedValue::Large(header)) if header.id.get() == id);
                 if !is_referenced {
                     self.remove_chunks(id).map_err(|e| to_engine_error(OPERATION, e))?;
                 }
@@ -144,8 +149,8 @@ impl SledEngine {
         })
     }
 
-    /// Removes the chunks of a large value in reverse order. Chunk 0 names the key that owns the value, and
-    /// the cleanup after a crash needs it, so it is removed last.
+    /// Removes the chunks of a large value in reverse order. Chunk 0 is removed last, because it stores the
+    /// value's key, which `remove_orphaned_chunks` needs after a crash.
     fn remove_chunks(&self, id: u64) -> ::sled::Result<()> {
         for key in self.chunks.range(chunk_key(id, 0)..=chunk_key(id, u32::MAX)).keys().rev() {
             self.chunks.remove(key?)?;
@@ -156,7 +161,7 @@ impl SledEngine {
 
     /// Converts the error of a failed write or sync, and sets the failure flag. The page cache may now
     /// contain log data that is not on disk, so the flag makes the next open drop that cache.
-    fn record_failure(&self, operation: &'static str, error: ::sled::Error) -> EngineError {
+    fn flag_write_failure(&self, operation: &'static str, error: ::sled::Error) -> EngineError {
         let _ = self.failure_flag.set();
         to_engine_error(operation, error)
     }
@@ -171,11 +176,11 @@ impl SledEngine {
         } else {
             let id = self.next_large_value_id.fetch_add(1, Ordering::Relaxed);
             self.chunks.insert(chunk_key(id, 0), encode_owner(space, key))?;
-            let mut tracker = self.cache_accounting.start_scan();
+            let mut cache_tracker = self.cache_accounting.start_scan();
             for (chunk, index) in value.chunks(CHUNK_BYTES).zip(1..) {
                 let key = chunk_key(id, index);
                 self.chunks.insert(key, chunk)?;
-                tracker.add(&self.chunks, &key, chunk.len())?;
+                cache_tracker.record_load(&self.chunks, &key, chunk.len())?;
                 self.log.record_write()?;
             }
             let Some(id) = LargeValueId::new(id) else { return Ok(()) };
@@ -187,7 +192,7 @@ impl SledEngine {
 
     fn remove_replaced_chunks(&self, previous: Option<IVec>) -> ::sled::Result<()> {
         match previous.as_deref().and_then(decode_value) {
-            Some(EncodedValue::Chunked(header)) => self.remove_chunks(header.id.get()),
+            Some(EncodedValue::Large(header)) => self.remove_chunks(header.id.get()),
             _ => Ok(()),
         }
     }
@@ -238,7 +243,7 @@ impl SledEngine {
                 Some(EncodedValue::Inline(_)) => {
                     return Ok(Some(Bytes::from_owner(encoded).slice(INLINE_TAG_BYTES..)));
                 }
-                Some(EncodedValue::Chunked(header)) => header,
+                Some(EncodedValue::Large(header)) => header,
             };
             if let Some(value) = self.read_chunks(header)? {
                 return Ok(Some(value));
@@ -261,10 +266,12 @@ impl SledEngine {
         // The preallocation is capped because the length may be corrupt.
         let mut value = Vec::with_capacity(len.min(32 << 20));
         let id = header.id.get();
-        let (mut expected_index, mut tracker) = (1, self.cache_accounting.start_scan());
+        let (mut expected_index, mut cache_tracker) = (1, self.cache_accounting.start_scan());
         for chunk in self.chunks.range(chunk_key(id, 1)..=chunk_key(id, u32::MAX)) {
             let (key, chunk) = chunk.map_err(|e| to_engine_error("read a chunk", e))?;
-            tracker.add(&self.chunks, &key, chunk.len()).map_err(|e| to_engine_error("read a chunk", e))?;
+            cache_tracker
+                .record_load(&self.chunks, &key, chunk.len())
+                .map_err(|e| to_engine_error("read a chunk", e))?;
             if decode_chunk_key(&key) != Some((id, expected_index)) || value.len() + chunk.len() > len {
                 return Ok(None);
             }
@@ -288,13 +295,11 @@ impl SledEngine {
         match (decode_value(&encoded), part) {
             (None, _) => Err(damaged_error("read a range", "invalid value encoding")),
             (Some(EncodedValue::Inline(value)), _) => Ok(visit(key, value)),
-            (Some(EncodedValue::Chunked(header)), ValuePart::Small) => Ok(visit(key, header.prefix)),
-            (Some(EncodedValue::Chunked(header)), ValuePart::Prefix(bytes))
-                if bytes <= header.prefix.len() =>
-            {
+            (Some(EncodedValue::Large(header)), ValuePart::InlineOrPrefix) => Ok(visit(key, header.prefix)),
+            (Some(EncodedValue::Large(header)), ValuePart::Prefix(bytes)) if bytes <= header.prefix.len() => {
                 Ok(visit(key, header.prefix))
             }
-            (Some(EncodedValue::Chunked(_)), _) => Ok(match self.read_full_value(space, key, encoded)? {
+            (Some(EncodedValue::Large(_)), _) => Ok(match self.read_full_value(space, key, encoded)? {
                 Some(value) => visit(key, &value),
                 None => ControlFlow::Continue(()),
             }),
@@ -305,12 +310,13 @@ impl SledEngine {
 impl DiskEngine for SledEngine {
     const KIND: EngineKind = EngineKind::Sled;
 
-    /// Only the log counts, because sled can rebuild all other files from it.
+    /// Counts only the log file, because sled can rebuild all other files from the log.
     fn recoverable_bytes(dir: &Path) -> Option<u64> {
         dir.join("db").metadata().ok().filter(Metadata::is_file).map(|log| log.len())
     }
 
     fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()> {
+        // `db` is sled's log, and `mark` is this engine's marker file.
         for name in ["db", "mark"] {
             ignore_not_found(
                 File::open(dir.join(name))
@@ -332,6 +338,7 @@ impl DiskEngine for SledEngine {
             .flush_every_ms(None);
         let open = || {
             let db = config.open()?;
+            // These tree names are part of the disk format, so some differ from the variables below.
             let names = ["entries", "names", "expiry", "notes", "tombstones", "parts", "meta"];
             let [entries, key_index, expiry, metadata, tombstones, chunks, meta] =
                 names.map(|name| db.open_tree(name));
@@ -365,7 +372,7 @@ impl DiskEngine for SledEngine {
             cache_accounting: CacheAccounting::for_cache(cache_bytes),
             panic_guard: PanicGuard::default(),
             dir: dir.into(),
-            live_estimate: Mutex::default(),
+            live_data_estimate: Mutex::default(),
             live_growth_bytes: 0.into(),
             last_maintenance_offset: 0.into(),
         };
@@ -379,8 +386,10 @@ impl Engine for SledEngine {
         self.with_encoded(space, key, |encoded| self.read_full_value(space, key, encoded))
     }
 
-    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_encoded(space, key, |encoded| decode_small(&Bytes::from_owner(encoded)).map(Some))
+    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.with_encoded(space, key, |encoded| {
+            decode_inline_or_prefix(&Bytes::from_owner(encoded)).map(Some)
+        })
     }
 
     fn range(
@@ -396,10 +405,12 @@ impl Engine for SledEngine {
             return Ok(());
         }
         catch_panic(OPERATION, || {
-            let (tree, mut tracker) = (self.tree_for(space), self.cache_accounting.start_scan());
+            let (tree, mut cache_tracker) = (self.tree_for(space), self.cache_accounting.start_scan());
             for item in tree.range::<&[u8], _>((from, to)) {
                 let (key, encoded) = item.map_err(|e| to_engine_error(OPERATION, e))?;
-                tracker.add(tree, &key, encoded.len()).map_err(|e| to_engine_error(OPERATION, e))?;
+                cache_tracker
+                    .record_load(tree, &key, encoded.len())
+                    .map_err(|e| to_engine_error(OPERATION, e))?;
                 if self.visit_encoded(space, &key, encoded, part, visit)?.is_break() {
                     break;
                 }
@@ -440,7 +451,7 @@ impl Engine for SledEngine {
             let mut writes = batch.writes().iter();
             let result = writes
                 .try_for_each(|write| self.write(write, &mut buf).and_then(|()| self.log.record_write()));
-            result.map_err(|e| self.record_failure(OPERATION, e))
+            result.map_err(|e| self.flag_write_failure(OPERATION, e))
         })
     }
 
@@ -452,7 +463,7 @@ impl Engine for SledEngine {
         self.log.wait_for_write_capacity();
     }
 
-    fn may_leave_gaps(&self) -> bool {
+    fn may_lose_writes_out_of_order(&self) -> bool {
         true
     }
 
@@ -463,14 +474,16 @@ impl Engine for SledEngine {
     fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
         const OPERATION: &str = "drain sparse segments";
         self.panic_guard.run(OPERATION, || {
-            self.drain_on_low_disk(maintenance).map_err(|e| self.record_failure(OPERATION, e))
+            self.reclaim_segments_if_disk_is_low(maintenance)
+                .map_err(|e| self.flag_write_failure(OPERATION, e))
         })
     }
 
     fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
         const OPERATION: &str = "compact";
-        self.panic_guard
-            .run(OPERATION, || self.compact_file(maintenance).map_err(|e| self.record_failure(OPERATION, e)))
+        self.panic_guard.run(OPERATION, || {
+            self.compact_file(maintenance).map_err(|e| self.flag_write_failure(OPERATION, e))
+        })
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -481,7 +494,7 @@ impl Engine for SledEngine {
             let inserted = self.meta.insert(FLUSH_COUNT_KEY, &flush_count.to_be_bytes());
             inserted
                 .and_then(|_| self.log.sync(&mut flush_state))
-                .map_err(|e| self.record_failure(OPERATION, e))
+                .map_err(|e| self.flag_write_failure(OPERATION, e))
         })?;
         flush_state.record_flush(flush_count).map_err(|e| EngineError::io(OPERATION, &e))
     }
@@ -534,7 +547,7 @@ mod tests {
 
     fn open(dir: &Path) -> SledEngine {
         let opened = SledEngine::open(dir, &EngineOptions::default()).unwrap();
-        assert_eq!(opened.losses, None);
+        assert_eq!(opened.loss_description, None);
         opened.engine
     }
 
@@ -544,8 +557,8 @@ mod tests {
         engine.apply(&batch).unwrap();
     }
 
-    /// A crash can interrupt the write of a large value between its chunks, before its header, or while the
-    /// chunks of the previous value are being removed.
+    /// A crash can interrupt the write of a large value at three points: between two chunks, before the
+    /// header is written, or while the chunks of the previous value are being removed.
     #[test]
     fn removes_orphaned_chunks_on_open() {
         let (_temp_dir, dir) = temp_engine_dir();
@@ -619,7 +632,7 @@ mod tests {
         // The loss is reported until it is cleared, even after further flushes.
         for _ in 0..2 {
             let opened = SledEngine::open(&dir, &EngineOptions::default()).unwrap();
-            assert!(opened.losses.unwrap().contains("2 of 5 flushes"));
+            assert!(opened.loss_description.unwrap().contains("2 of 5 flushes"));
             opened.engine.flush().unwrap();
         }
         crate::clear_losses(&dir).unwrap();
@@ -640,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn second_open_fails_without_moving_data() {
+    fn second_open_fails_and_leaves_data_in_place() {
         let (_temp_dir, dir) = temp_engine_dir();
         let engine = open(&dir);
         put(&engine, b"k", b"v");

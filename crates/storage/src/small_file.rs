@@ -1,7 +1,7 @@
 //! Reads and writes small files that are versioned, checksummed and replaced atomically.
 //!
-//! A file consists of a magic number (8 bytes), the format version (4, big endian), the length of the
-//! contents (8, big endian), the contents, and a BLAKE3 hash of everything before it (32).
+//! A file consists of a magic number (8 bytes), the format version (4 bytes), the length of the contents (8
+//! bytes), the contents, and a BLAKE3 hash of all preceding bytes (32 bytes). Integers are big endian.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions};

@@ -42,10 +42,11 @@ impl SyncThread {
     /// offset that it is given.
     pub(crate) fn start(
         window_bytes: i64,
-        end: i64,
+        end_offset: i64,
         mut sync: impl FnMut(i64) -> io::Result<()> + Send + 'static,
     ) -> io::Result<SyncThread> {
-        let synced_offset = (end - end % window_bytes - window_bytes).max(0);
+        // If the log ends in window N, all windows up to N - 2 count as synced.
+        let synced_offset = (end_offset - end_offset % window_bytes - window_bytes).max(0);
         let state = State { requested_offset: synced_offset, synced_offset, failure: None, shutdown: false };
         let shared = Arc::new(Shared { state: Mutex::new(state), condvar: Condvar::new() });
         let thread_shared = Arc::clone(&shared);

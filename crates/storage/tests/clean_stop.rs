@@ -30,8 +30,8 @@ fn to_map(entries: &[(Key, Entry)]) -> EntryMap {
 
 fn check_opened(store: &Store, expected: &EntryMap, verified: bool) {
     let report = store.open_report();
-    assert_eq!((report.verified, report.entries), (verified, expected.len() as u64));
-    assert_eq!((report.damaged_count, report.index_keys_added, store.stop_reason()), (0, 0, None));
+    assert_eq!((report.fully_verified, report.intact_record_count), (verified, expected.len() as u64));
+    assert_eq!((report.damaged_count, report.key_index_rows_added, store.stop_reason()), (0, 0, None));
     assert_eq!((store.root(), store.counts()), (root_of(expected), counts_of(expected)));
     // Growing the tree to its final size compares every leaf with the entries.
     while store.maintain().unwrap() {}
@@ -138,7 +138,7 @@ fn ignores_corrupt_clean_stop_marker() {
     // A marker is also invalid under the digest key of another cluster.
     engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(valid));
     let store = Store::open(engine, model::DigestKey([8; 32]), GcBounds::default(), &mut |_| {}).unwrap();
-    assert!(store.open_report().verified && store.stop_reason().is_some());
+    assert!(store.open_report().fully_verified && store.stop_reason().is_some());
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn verifies_records_that_do_not_match_marker() {
         let (engine, mut expected) = cleanly_stopped_engine();
         corrupt_engine(&engine);
         let store = open_store(engine);
-        assert!(store.open_report().verified && store.stop_reason().is_some());
+        assert!(store.open_report().fully_verified && store.stop_reason().is_some());
         assert_eq!(
             (store.open_report().damaged_count, store.open_report().gap.is_some()),
             (corrupt_count, corrupt_count == 0)
@@ -238,7 +238,10 @@ fn open_scan_covers_edges_of_token_space() {
         engine.corrupt(Space::Entries, &raw_key, Some(Bytes::from_static(b"x")));
     }
     let store = open_store(engine);
-    assert_eq!((store.open_report().damaged_count, store.open_report().entries), (5, expected.len() as u64));
+    assert_eq!(
+        (store.open_report().damaged_count, store.open_report().intact_record_count),
+        (5, expected.len() as u64)
+    );
     let locations: Vec<&str> =
         store.open_report().damaged_records.iter().map(|corrupt| &*corrupt.location).collect();
     assert_eq!(locations, ["", "00", "7fff", "80", "ffffffffffffffffff"]);

@@ -67,7 +67,7 @@ fn conversion_preserves_all_entries(kind: EngineKind) {
     // Convert back to the original engine.
     convert_to(kind, &dir).unwrap();
     let store = open_store(open_engine(kind, &dir));
-    assert_eq!((store.open_report().index_keys_added, store.open_report().time_index_rows_added), (0, 0));
+    assert_eq!((store.open_report().key_index_rows_added, store.open_report().time_index_rows_added), (0, 0));
     assert_contents(&store, &expected);
 }
 

@@ -76,7 +76,7 @@ fn check_damaged_dir(
     case: &str,
     outcomes: &mut OutcomeCounts,
 ) {
-    let OpenedEngine { engine, losses, .. } = match kind.open(dir, &OPTIONS) {
+    let OpenedEngine { engine, loss_description: losses, .. } = match kind.open(dir, &OPTIONS) {
         Ok(opened) => opened,
         Err(error) => {
             assert!(matches!(error, EngineError::Io { .. }), "{case}: {error}");
@@ -93,7 +93,7 @@ fn check_damaged_dir(
         assert_eq!(store.stop_reason(), None, "{case}");
         put(&store, &key("new"), dot(1, 1), b"works");
         store.flush().unwrap();
-        if store.open_report().entries > 0 {
+        if store.open_report().intact_record_count > 0 {
             outcomes.recovered += 1
         } else {
             outcomes.replaced_with_empty += 1
@@ -234,7 +234,7 @@ fn unreadable_dir_is_untouched_unless_empty_replacement_is_allowed(kind: EngineK
     assert!(matches!(kind.open(&dir, &options), Err(EngineError::Damaged { .. })));
     assert!(list_files(&dir) == files_before);
     assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 1, "no other directory should be left");
-    assert!(kind.open(&dir, &OPTIONS).unwrap().losses.is_some());
+    assert!(kind.open(&dir, &OPTIONS).unwrap().loss_description.is_some());
 }
 
 fn missing_and_unexpected_files_are_detected_or_harmless(kind: EngineKind) {

@@ -8,7 +8,7 @@ use storage::{DataLoss, Engine, GcBounds, MemoryEngine, Space, Store};
 use crate::common::*;
 
 fn filled_store(key_count: u64) -> (Arc<MemoryEngine>, Store, EntryMap) {
-    let engine = Arc::new(MemoryEngine::with_gaps());
+    let engine = Arc::new(MemoryEngine::with_out_of_order_write_loss());
     let store = open_store(engine.clone());
     let keys = (0..key_count).map(|n| key(format!("k{n}")));
     let expected = keys.map(|key| (key.clone(), put(&store, &key, dot(1, 1), b"v").entry)).collect();
@@ -57,7 +57,7 @@ fn removes_damaged_digests_unless_nearly_all_mismatch() {
         let store = open_store_with_recovery(engine);
         let removed = if is_wrong_key { 0 } else { damaged_count as u64 };
         assert_eq!(
-            (store.open_report().wrong_digest_key, store.open_report().damaged_removed_count),
+            (store.open_report().wrong_digest_key, store.open_report().removed_damaged_count),
             (is_wrong_key, removed)
         );
     }

@@ -168,7 +168,7 @@ fn acknowledged_writes_survive_process_kill(kind: EngineKind) {
 
         let locked = DataDir::lock(&dir).unwrap();
         let store = open_store(open_engine(kind, &locked.engine_path()));
-        assert_eq!((store.open_report().damaged_count, store.open_report().index_keys_added), (0, 0));
+        assert_eq!((store.open_report().damaged_count, store.open_report().key_index_rows_added), (0, 0));
         for (key, n) in &acknowledged {
             let entry =
                 store.get(key).unwrap().unwrap_or_else(|| panic!("{key}, acknowledged as {n}, is lost"));

@@ -94,7 +94,7 @@ fn corrupt_record_returns_error_and_stops_store() {
         let reopened = open_store(engine);
         let report = reopened.open_report();
         assert_eq!(
-            (report.entries, report.damaged_count, report.damaged_records[0].location.as_str()),
+            (report.intact_record_count, report.damaged_count, report.damaged_records[0].location.as_str()),
             (49, 1, "k07")
         );
         assert_stopped(&reopened, "k07");
@@ -132,7 +132,7 @@ fn read_failure_returns_error_and_stops_store() {
     assert_stopped(&store, "cannot be read");
     // Opening an unreadable engine yields an empty store that reports the damage and rejects writes.
     let store = open_store(engine);
-    assert_eq!((store.open_report().entries, store.open_report().damaged_count), (0, 1));
+    assert_eq!((store.open_report().intact_record_count, store.open_report().damaged_count), (0, 1));
     assert_stopped(&store, "damaged");
 }
 

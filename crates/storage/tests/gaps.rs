@@ -14,7 +14,7 @@ use crate::common::*;
 /// Returns an engine whose unflushed writes create, replace and remove records, both individually and in
 /// batches.
 fn engine_with_history() -> Arc<MemoryEngine> {
-    let engine = Arc::new(MemoryEngine::with_gaps());
+    let engine = Arc::new(MemoryEngine::with_out_of_order_write_loss());
     let store = open_store(engine.clone());
     let entries: Vec<_> = (1..8).map(|n| (key(format!("k{n}")), single_value(dot(n, 1), b"v"))).collect();
     store.merge(&entries).unwrap();
@@ -156,7 +156,7 @@ fn detects_damage_in_older_sled_segment() {
         std::fs::write(dir.join("db"), log).unwrap();
         let opened = EngineKind::Sled.open(&dir, &EngineOptions::default()).unwrap();
         let store = open_store(opened.engine);
-        assert!(opened.losses.is_some() || store.stop_reason().is_some());
+        assert!(opened.loss_description.is_some() || store.stop_reason().is_some());
     }
 }
 
@@ -170,10 +170,10 @@ fn clean_stop_hides_neither_missing_index_key_nor_lost_record() {
         engine
     };
     let engine = stop_cleanly(GcBounds::default());
-    assert!(!open_store(Arc::new(engine.durable_copy())).open_report().verified);
+    assert!(!open_store(Arc::new(engine.durable_copy())).open_report().fully_verified);
     engine.corrupt(Space::KeyIndex, b"k5", None);
     let store = open_store(engine.clone());
-    assert_eq!((store.open_report().gap, store.open_report().index_keys_added), (None, 1));
+    assert_eq!((store.open_report().gap, store.open_report().key_index_rows_added), (None, 1));
 
     let engine = stop_cleanly(GcBounds { watermark: Hlc::new(12, 0), horizon: Hlc::ZERO });
     assert_eq!(open_store(Arc::new(engine.durable_copy())).open_report().gap, None);

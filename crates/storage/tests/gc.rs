@@ -329,7 +329,7 @@ fn gc_resumes_after_restart() {
         let store = open_with_bounds(&engine, reopen_bounds);
         // A watermark below the one in the clean stop marker, as an outdated node state would contain, forces
         // a full verification.
-        assert_eq!(store.open_report().verified, !clean_stop || reopen_bounds.watermark < hlc(12));
+        assert_eq!(store.open_report().fully_verified, !clean_stop || reopen_bounds.watermark < hlc(12));
         assert_eq!((store.gc_bounds(), store.stop_reason()), (reopen_bounds, None));
         let live_keys = if reopen_bounds.horizon == hlc(0) { 40 } else { 0 };
         let tombstones = 40 - reopen_bounds.watermark.millis();

@@ -26,7 +26,7 @@ fn reports_loss(dir: &Path) -> bool {
     drop(opened.engine);
     clear_losses(dir).unwrap();
     assert!(open_engine(EngineKind::Fjall, dir).get(Space::Metadata, b"after").unwrap().is_some());
-    opened.losses.is_some()
+    opened.loss_description.is_some()
 }
 
 #[test]
@@ -57,13 +57,13 @@ fn flipped_sequence_number_is_reported_or_harmless() {
         let opened = EngineKind::Fjall
             .open(&dir, &EngineOptions { allow_empty_replacement: true, ..OPTIONS })
             .unwrap();
-        if opened.losses.is_some() {
+        if opened.loss_description.is_some() {
             reported += 1;
         } else {
             let stored_entries = read_all(&*opened.engine, &DIGEST_KEY).unwrap();
             assert_eq!(stored_entries, [(key("k"), tombstone.clone())], "bit {bit} of the batch at {start}");
         }
-        let has_loss = opened.losses.is_some();
+        let has_loss = opened.loss_description.is_some();
         drop(opened);
         assert_eq!(reports_loss(&dir), has_loss);
     }
@@ -105,7 +105,7 @@ fn reports_loss_of_older_journal() {
             // Only large values without their headers remain, so the directory has to be replaced with an
             // empty one.
             let options = EngineOptions { allow_empty_replacement: true, ..OPTIONS };
-            assert!(EngineKind::Fjall.open(&dir, &options).unwrap().losses.is_some());
+            assert!(EngineKind::Fjall.open(&dir, &options).unwrap().loss_description.is_some());
         }
         assert_eq!(reports_loss(&dir), name != "undamaged", "{name}");
         fs::remove_dir_all(temp_dir.path().join("case")).unwrap();

@@ -63,7 +63,7 @@ fn crash_between_index_and_entry_write_is_harmless() {
         let store = open_store(engine.clone());
         let stale = indexed_before.len() - live_before.len();
         assert_eq!(
-            (store.open_report().index_keys_removed, store.open_report().index_keys_added),
+            (store.open_report().key_index_rows_removed, store.open_report().key_index_rows_added),
             (stale as u64, 0)
         );
         let listed: Vec<Vec<u8>> =
@@ -100,10 +100,16 @@ fn open_repairs_missing_and_invalid_index_keys() {
     engine.corrupt(Space::KeyIndex, b"", Some(Default::default()));
     engine.corrupt(Space::KeyIndex, &[b'x'; 2000], Some(Default::default()));
     let store = open_store(engine.clone());
-    assert_eq!((store.open_report().index_keys_removed, store.open_report().index_keys_added), (2, 2));
+    assert_eq!(
+        (store.open_report().key_index_rows_removed, store.open_report().key_index_rows_added),
+        (2, 2)
+    );
     assert_eq!(list_all(&store, b"k", 400).len(), 1500);
     let reopened = open_store(engine);
-    assert_eq!((reopened.open_report().index_keys_removed, reopened.open_report().index_keys_added), (0, 0));
+    assert_eq!(
+        (reopened.open_report().key_index_rows_removed, reopened.open_report().key_index_rows_added),
+        (0, 0)
+    );
 }
 
 fn sample_entries(numbers: std::ops::Range<u64>, width: usize) -> Vec<(Key, Entry)> {
@@ -134,7 +140,8 @@ fn list_keys(store: &Store, reverse: bool) -> Vec<Key> {
 fn deferred_index_keys_stay_consistent_across_deletes_and_restarts() {
     let (mut deferred_steps, mut rebuilt_keys) = (0, 0);
     for seed in 0..12 {
-        let (mut rng, engine) = (StdRng::seed_from_u64(seed), Arc::new(MemoryEngine::with_gaps()));
+        let (mut rng, engine) =
+            (StdRng::seed_from_u64(seed), Arc::new(MemoryEngine::with_out_of_order_write_loss()));
         let mut store = open_store(engine.clone());
         for step in 0..25 {
             let first = rng.random_range(0..2_000);
@@ -150,7 +157,7 @@ fn deferred_index_keys_stay_consistent_across_deletes_and_restarts() {
                     }
                     engine.crash_keeping(rng.random_range(0..=engine.unflushed_count()));
                     store = open_store(engine.clone());
-                    rebuilt_keys += store.open_report().index_keys_added;
+                    rebuilt_keys += store.open_report().key_index_rows_added;
                 }
             }
             deferred_steps += u32::from(store.has_deferred_index_keys());
@@ -162,7 +169,7 @@ fn deferred_index_keys_stay_consistent_across_deletes_and_restarts() {
         while store.maintain().unwrap() {}
         store.flush().unwrap();
         engine.crash();
-        assert_eq!(open_store(engine).open_report().index_keys_added, 0, "seed {seed}");
+        assert_eq!(open_store(engine).open_report().key_index_rows_added, 0, "seed {seed}");
     }
     assert!(deferred_steps > 50 && rebuilt_keys > 500, "{deferred_steps}, {rebuilt_keys}");
 }

@@ -91,7 +91,7 @@ prop_compose! {
         now in prop::sample::select(vec![0_u64, 10, 50, 99]),
     ) -> ListingQuery {
         let (delimiter, now) = (delimiter.to_vec(), Hlc::new(now, 0));
-        ListingQuery { prefix, start, end, reverse, delimiter, include_entries: entries, now, reserved: false }
+        ListingQuery { prefix, start, end, reverse, delimiter, include_entries: entries, now, list_reserved_keys: false }
     }
 }
 
@@ -161,7 +161,7 @@ fn reserved_keys_are_listed_only_on_request() {
                 rows,
                 [&b"\0"[..], b"\0mangrove", b"\0z", b"a"].map(|key_bytes| (key_bytes.to_vec(), false))
             );
-            let reserved = ListingQuery { reserved: true, ..query };
+            let reserved = ListingQuery { list_reserved_keys: true, ..query };
             assert_eq!(list_paged(&store, &reserved, rows_max), [(reserved_key.clone(), false)]);
         }
     }

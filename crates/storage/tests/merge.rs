@@ -154,7 +154,7 @@ fn crash_leaves_prefix_of_batch_with_all_live_keys_indexed() {
         engine.crash_keeping(surviving_writes);
         let store = open_store(engine);
         assert_eq!(
-            store.open_report().index_keys_added,
+            store.open_report().key_index_rows_added,
             0,
             "{surviving_writes} of {write_count} writes survived"
         );

@@ -79,7 +79,7 @@ fn recovery_removes_damaged_record_and_keeps_the_rest() {
         assert!(!record.reason.is_empty());
         let report = recovered.open_report();
         assert_eq!(
-            (report.damaged_count, report.damaged_removed_count, report.damaged_records.len()),
+            (report.damaged_count, report.removed_damaged_count, report.damaged_records.len()),
             (1, 1, 1)
         );
         assert_eq!(recovered.stop_reason(), None);
@@ -103,7 +103,10 @@ fn recovery_removes_damaged_record_and_keeps_the_rest() {
             (reopened.root(), reopened.counts(), reopened.stop_reason()),
             (reference.root(), reference.counts(), None)
         );
-        assert_eq!(reopened.open_report().time_index_rows_added + reopened.open_report().index_keys_added, 0);
+        assert_eq!(
+            reopened.open_report().time_index_rows_added + reopened.open_report().key_index_rows_added,
+            0
+        );
     }
 }
 

@@ -121,7 +121,7 @@ fn progress_survives_restart() {
     drop(store);
     let store = open_store(engine);
     assert_eq!(
-        (store.open_report().verified, store.root()),
+        (store.open_report().fully_verified, store.root()),
         (false, root),
         "saving the progress should not affect the root or the clean stop marker"
     );
@@ -158,7 +158,7 @@ fn detects_bit_flips_in_engine_files(kind: EngineKind) {
         fs::write(dir.join(&file), bytes).unwrap();
         let opened = kind.open(&dir, &EngineOptions::default()).unwrap();
         let store = open_store(opened.engine);
-        if opened.losses.is_some() || store.stop_reason().is_some() {
+        if opened.loss_description.is_some() || store.stop_reason().is_some() {
             found_at_open += 1;
         } else if run_pass(&store, 50_000).is_err() {
             assert!(store.stop_reason().is_some(), "{run_len} bytes at {offset}");

@@ -12,7 +12,8 @@ use storage::{Batch, Engine, EngineOptions, OpenedEngine, SledEngine, Space, Sto
 use crate::common::*;
 
 fn open_sled(dir: &Path) -> Arc<SledEngine> {
-    let OpenedEngine { engine, losses, .. } = SledEngine::open(dir, &EngineOptions::default()).unwrap();
+    let OpenedEngine { engine, loss_description: losses, .. } =
+        SledEngine::open(dir, &EngineOptions::default()).unwrap();
     assert_eq!(losses, None);
     Arc::new(engine)
 }

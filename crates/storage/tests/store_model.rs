@@ -165,7 +165,7 @@ impl World {
         self.snapshots.clear();
         let report = self.store.open_report();
         assert_eq!(
-            (report.entries, report.damaged_count, report.index_keys_added),
+            (report.intact_record_count, report.damaged_count, report.key_index_rows_added),
             (self.expected.len() as u64, 0, 0)
         );
         self.states_since_flush = vec![self.expected.clone()];
@@ -181,7 +181,7 @@ impl World {
         let state_index = self.states_since_flush.iter().rposition(|state| root_of(state) == root);
         self.expected = self.states_since_flush[state_index.expect("unexpected state after crash")].clone();
         self.states_since_flush = vec![self.expected.clone()];
-        assert_eq!(self.store.open_report().index_keys_added, 0);
+        assert_eq!(self.store.open_report().key_index_rows_added, 0);
     }
 
     fn take_snapshot(&mut self) {

@@ -28,7 +28,7 @@ impl TestAuthority {
         pem("CERTIFICATE", self.0.der())
     }
 
-    /// Issues a certificate for `host` that expires on January 1 of `until_year`.
+    /// Issues a certificate for `host` that expires on January 1 of `expiry_year`.
     pub fn issue(&self, host: &str, expiry_year: i32) -> IssuedCertificate {
         self.issue_with(host, |params| params.not_after = date_time_ymd(expiry_year, 1, 1))
     }

@@ -7,27 +7,27 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Compares the golden file `name` with `current`, the lines that the code produces now. Returns a report of
-/// the frozen lines that are missing, or an empty string if there are none. With `FREEZE=1`, new lines are
-/// also added to the file.
-pub fn check_frozen(name: &str, current: &BTreeSet<String>) -> String {
+/// Compares the golden file `name` with `current_lines`, which the code produces now. Returns a report of the
+/// frozen lines that are missing, or an empty string if there are none. With `FREEZE=1`, new lines are also
+/// added to the file.
+pub fn check_frozen(name: &str, current_lines: &BTreeSet<String>) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen").join(name);
     let file_text = std::fs::read_to_string(&path).unwrap();
     if std::env::var_os("FREEZE").is_some() {
-        std::fs::write(&path, with_added_lines(&file_text, current)).unwrap();
+        std::fs::write(&path, with_added_lines(&file_text, current_lines)).unwrap();
     }
-    report_missing(&file_text, current)
+    report_missing(&file_text, current_lines)
 }
 
 fn is_frozen_line(line: &&str) -> bool {
     !line.is_empty() && !line.starts_with('#')
 }
 
-fn report_missing(file_text: &str, current: &BTreeSet<String>) -> String {
+fn report_missing(file_text: &str, current_lines: &BTreeSet<String>) -> String {
     let missing_lines: Vec<String> = file_text
         .lines()
-        .filter(|line| is_frozen_line(line) && !current.contains(*line))
-        .map(|line| format!("missing: {line}\nclosest: {}\n", closest_line(line, current)))
+        .filter(|line| is_frozen_line(line) && !current_lines.contains(*line))
+        .map(|line| format!("missing: {line}\nclosest: {}\n", closest_line(line, current_lines)))
         .collect();
     if missing_lines.is_empty() {
         return String::new();
@@ -38,16 +38,16 @@ fn report_missing(file_text: &str, current: &BTreeSet<String>) -> String {
 
 /// Returns the current line that shares the longest prefix with `missing_line`. That line has probably
 /// replaced it.
-fn closest_line<'a>(missing_line: &str, current: &'a BTreeSet<String>) -> &'a str {
+fn closest_line<'a>(missing_line: &str, current_lines: &'a BTreeSet<String>) -> &'a str {
     let common_prefix_len =
         |line: &&String| line.bytes().zip(missing_line.bytes()).take_while(|(a, b)| a == b).count();
-    current.iter().max_by_key(common_prefix_len).map_or("nothing", String::as_str)
+    current_lines.iter().max_by_key(common_prefix_len).map_or("nothing", String::as_str)
 }
 
-fn with_added_lines(file_text: &str, current: &BTreeSet<String>) -> String {
+fn with_added_lines(file_text: &str, current_lines: &BTreeSet<String>) -> String {
     let header = file_text.lines().filter(|line| !is_frozen_line(line)).map(str::to_owned);
     let frozen: BTreeSet<String> = file_text.lines().filter(is_frozen_line).map(str::to_owned).collect();
-    header.chain(frozen.union(current).cloned()).map(|line| line + "\n").collect()
+    header.chain(frozen.union(current_lines).cloned()).map(|line| line + "\n").collect()
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::fmt::{Debug, Write};
 /// The number of bytes per line in a golden file.
 const LINE_BYTES: usize = 60;
 
-/// A parsed golden file. It tracks the unchecked cases and collects the failures.
+/// A parsed golden file. It tracks which cases have not been checked yet, and collects the failures.
 pub struct GoldenFile {
     header: String,
     expected: BTreeMap<String, Vec<u8>>,

@@ -8,9 +8,9 @@
 //! | `fake`, `router` | `http` | an in-memory service, and the HTTP router on top of it |
 //! | `fuzz` | `gossip`, `http`, `merkle` | the entry points of the fuzz targets |
 //!
-//! A helper that uses a crate's types works in that crate's integration tests, but not in its unit tests.
-//! Cargo compiles a second copy of the crate for the unit tests, and the types of the two copies are
-//! incompatible.
+//! Some helpers use the types of the crate under test. They work in that crate's integration tests, but not
+//! in its unit tests. Cargo compiles a second copy of the crate for the unit tests, and the types of the two
+//! copies are incompatible.
 
 #![allow(
     clippy::unwrap_used,

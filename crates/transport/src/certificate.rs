@@ -106,25 +106,25 @@ mod tests {
 
     #[test]
     fn reads_validity_period_and_host_names() {
-        let certificate = |from_year, until_year| {
+        let new_certificate = |from_year, until_year| {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
             let mut params = CertificateParams::new(vec!["a.example".to_owned()]).unwrap();
             (params.not_before, params.not_after) =
                 (date_time_ymd(from_year, 1, 1), date_time_ymd(until_year, 1, 1));
             params.self_signed(&key).unwrap().der().clone()
         };
-        let (expired, not_yet_valid) = (certificate(1999, 2000), certificate(2998, 2999));
+        let (expired, not_yet_valid) = (new_certificate(1999, 2000), new_certificate(2998, 2999));
         assert_eq!(
             (expires_at(&expired), validity_error(&expired)),
             (Some(946_684_800), Some("has expired"))
         );
         assert_eq!(validity_error(&not_yet_valid), Some("is not valid yet"));
-        assert_eq!(validity_error(&certificate(1999, 2999)), None);
+        assert_eq!(validity_error(&new_certificate(1999, 2999)), None);
         let nearest = |chain: &[CertificateDer<'static>]| nearest_valid_time(chain, 1_800_000_000);
-        assert_eq!(nearest(&[certificate(1999, 2999)]), 1_800_000_000);
-        assert_eq!(nearest(&[expired.clone(), certificate(1970, 2999)]), 946_684_800);
+        assert_eq!(nearest(&[new_certificate(1999, 2999)]), 1_800_000_000);
+        assert_eq!(nearest(&[expired.clone(), new_certificate(1970, 2999)]), 946_684_800);
         assert_eq!(
-            nearest(&[certificate(2100, 2999), certificate(2200, 2999)]),
+            nearest(&[new_certificate(2100, 2999), new_certificate(2200, 2999)]),
             7_258_118_400,
             "the later start time applies"
         );

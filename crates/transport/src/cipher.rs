@@ -114,7 +114,8 @@ pub(super) struct OpenedPacket {
     pub payload: Option<Bytes>,
     /// The packets to send in response, with their destinations.
     pub replies: Vec<(SocketAddr, Vec<u8>)>,
-    /// Whether the packet was too old, or was meant for an earlier process of this node or for another node.
+    /// Whether the packet was too old or had the wrong recipient. The recipient is wrong if it is another
+    /// node, or this node before a restart.
     pub stale: bool,
 }
 
@@ -218,9 +219,9 @@ impl DatagramCipher {
         if self.clock(now).abs_diff(receiver_clock) > micros(FRESHNESS_WINDOW) {
             // The packet is stale or is a clock request, so reply with this node's clock.
             //
-            // Send the reply to the peer's known addresses as well as to the source. The source may be an
-            // attacker whose copy overtook the original packet. The original is then rejected as a replay and
-            // gets no reply.
+            // Send the reply to the peer's known addresses as well as to the source. An attacker may have
+            // copied the packet and delivered the copy first, from another address. The original is then
+            // rejected as a replay, so this reply is the only one that the peer can get.
             let known_addresses =
                 self.peers.get(&from).map(|peer| peer.addresses.clone()).unwrap_or_default();
             let addresses = std::iter::once(source)

@@ -48,7 +48,7 @@ counters! {
     bytes_out,
     /// Frames rejected because a peer's send queue was full.
     queue_full,
-    /// Queued frames that were dropped. Either the connection closed, the peer was unreachable, or the peer
+    /// Queued frames that were dropped because the connection closed, the peer was unreachable, or the peer
     /// lacked a protocol feature that the frame requires.
     frames_dropped,
     /// Join requests received.
@@ -97,9 +97,9 @@ counters! {
     bad_seal,
     /// Datagrams rejected as replays.
     bad_replayed,
-    /// Authentic datagrams that were too old, or were meant for another node or for an earlier process of
-    /// this node. Either an attacker replayed them, or the sender had not yet learned of a restart or an
-    /// address change.
+    /// Authentic datagrams that were stale: too old, addressed to another node, or addressed to this node
+    /// before its last restart. Either an attacker replayed them, or the sender had not yet learned of a
+    /// restart or an address change.
     datagrams_stale,
 }
 

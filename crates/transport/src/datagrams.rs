@@ -61,7 +61,7 @@ pub(super) async fn receive(sockets: Arc<UdpSockets>, shared: Arc<Shared>) {
         increment(&shared.counters.datagrams_in);
         match buffer.get(..length) {
             Some(bytes) if length > 0 && length <= bytes_max => {
-                let Some(bytes) = open_datagram(&sockets, &shared, bytes, from).await else { continue };
+                let Some(bytes) = extract_payload(&sockets, &shared, bytes, from).await else { continue };
                 lock(&shared.dns_cache).record_source(from);
                 let delivered = tokio::select! {
                     delivered = shared.event_sender.send_datagram(bytes, from) => delivered,
@@ -82,13 +82,14 @@ pub(super) async fn receive(sockets: Arc<UdpSockets>, shared: Arc<Shared>) {
 
 /// Returns the payload of a received datagram, or `None` if there is nothing to deliver. If encryption is
 /// enabled, decrypts the datagram and sends any replies that the cipher requires.
-async fn open_datagram(
+async fn extract_payload(
     sockets: &UdpSockets,
     shared: &Shared,
     bytes: &[u8],
     from: SocketAddr,
 ) -> Option<Bytes> {
     let Some(cipher) = &shared.cipher else {
+        // Every encrypted datagram starts with `MAGIC`.
         if bytes.starts_with(&MAGIC) {
             let reason = "an encrypted heartbeat, but this node has no cluster secret: pass it the sender's secret with --secret-file";
             shared.report_bad_input(from, BadInputKind::UnexpectedlyEncrypted, reason);
@@ -99,6 +100,8 @@ async fn open_datagram(
     let opened = lock(cipher).open(bytes, from, std::time::Instant::now());
     match opened {
         Ok(OpenedPacket { payload, replies, stale }) => {
+            // A stale packet is too old, or was meant for another node or for an earlier process of this
+            // node.
             if stale {
                 increment(&shared.counters.datagrams_stale);
             }
@@ -130,7 +133,7 @@ pub(super) async fn send(
     let (resolution_sender, mut resolution_receiver) = mpsc::channel(RESOLUTIONS_QUEUED_MAX);
     // The delay line adds artificial latency in tests and benchmarks. It holds at most as many datagrams as
     // the send queue.
-    let (mut delay_line, delayed_max) =
+    let (mut delay_line, delay_line_capacity) =
         (DelayLine::new(shared.limits.send_delay), shared.limits.queue_datagrams_max);
     let sender = DatagramSender { sockets, shared: Arc::clone(&shared), resolution_sender };
     loop {
@@ -142,7 +145,7 @@ pub(super) async fn send(
                     sender.dispatch(host_port, datagram).await;
                 }
             }
-            Some(addressed) = queue.recv(), if delay_line.len() < delayed_max.max(1) => {
+            Some(addressed) = queue.recv(), if delay_line.len() < delay_line_capacity.max(1) => {
                 delay_line.push(Instant::now(), addressed);
                 // With a zero delay, the datagram is due immediately.
                 if let Some((host_port, datagram)) = delay_line.pop(Instant::now()) {

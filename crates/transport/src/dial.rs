@@ -60,7 +60,7 @@ pub(super) struct OutboundConnection {
 pub(super) struct HandshakeParams<'a> {
     pub limits: &'a Limits,
     /// The TLS credentials, or `None` for a plaintext connection.
-    pub keys: Option<&'a ClusterKeys>,
+    pub tls_keys: Option<&'a ClusterKeys>,
     /// The name that the remote node's certificate must contain.
     pub server_name: Option<ServerName<'static>>,
     pub first_frame: Bytes,
@@ -91,10 +91,10 @@ pub(super) async fn dial(
     purpose: ConnectionPurpose,
 ) -> Result<OutboundConnection, DialError> {
     let mut best_error = None;
-    let (limits, keys) = (&shared.limits, shared.keys());
-    let server_name = keys.as_ref().and_then(|keys| keys.server_name(Some(peer), address));
+    let (limits, tls_keys) = (&shared.limits, shared.keys());
+    let server_name = tls_keys.as_ref().and_then(|tls_keys| tls_keys.server_name(Some(peer), address));
     for remote in resolve(address, limits.resolve_timeout).await? {
-        match dial_address(limits, keys.as_deref(), server_name.clone(), identity, peer, remote, purpose)
+        match dial_address(limits, tls_keys.as_deref(), server_name.clone(), identity, peer, remote, purpose)
             .await
         {
             Ok(connection) => return Ok(connection),
@@ -123,7 +123,7 @@ pub(super) fn keep_most_informative(best_error: &mut Option<DialError>, error: D
 
 async fn dial_address(
     limits: &Limits,
-    keys: Option<&ClusterKeys>,
+    tls_keys: Option<&ClusterKeys>,
     server_name: Option<ServerName<'static>>,
     identity: &Identity,
     peer: NodeId,
@@ -144,7 +144,8 @@ async fn dial_address(
         .encode(purpose, limits.transport_version_min, limits.transport_version_max)
         .map_err(|e| bad_response(e.to_string()))?;
     let (response_bytes_max, time_limit) = (limits.handshake_bytes_max, limits.handshake_timeout);
-    let params = HandshakeParams { limits, keys, server_name, first_frame, response_bytes_max, time_limit };
+    let params =
+        HandshakeParams { limits, tls_keys, server_name, first_frame, response_bytes_max, time_limit };
     let (reader, writer, auth, response) = connect_and_handshake(params, remote).await?;
     match response {
         HandshakeResponse::Welcome { welcome, .. } if welcome.from != peer => {
@@ -165,13 +166,14 @@ async fn dial_address(
     }
 }
 
-/// Connects to one address, performs the TLS handshake if `params.keys` is set, sends the first frame and
+/// Connects to one address, performs the TLS handshake if `params.tls_keys` is set, sends the first frame and
 /// reads the response.
 pub(super) async fn connect_and_handshake(
     params: HandshakeParams<'_>,
     remote: SocketAddr,
 ) -> Result<(FrameReader, Writer, PeerAuth, HandshakeResponse), DialError> {
-    let HandshakeParams { limits, keys, server_name, first_frame, response_bytes_max, time_limit } = params;
+    let HandshakeParams { limits, tls_keys, server_name, first_frame, response_bytes_max, time_limit } =
+        params;
     let dial_error = |source: io::Error| match TlsError::from_io_error(&source) {
         Some(tls_error) => DialError::Untrusted { remote, tls_error },
         None => DialError::Io { remote, source },
@@ -181,7 +183,7 @@ pub(super) async fn connect_and_handshake(
     let stream = connected.map_err(timeout_error)?.map_err(dial_error)?;
     stream.set_nodelay(true).map_err(dial_error)?;
     let handshake = async {
-        let PeerStream { reader, mut writer, auth } = tls::connect(keys, server_name, stream).await?;
+        let PeerStream { reader, mut writer, auth } = tls::connect(tls_keys, server_name, stream).await?;
         let reader = ReadTimeout::new(reader, limits.idle_timeout);
         let mut reader = FramedRead::new(reader, codec(response_bytes_max));
         write_frames(&mut writer, &[first_frame], &mut BytesMut::new(), time_limit).await?;

@@ -2,8 +2,8 @@
 //! background.
 //!
 //! A host name may resolve to several addresses, and the peer may listen on only one of them. Datagrams
-//! therefore go to all addresses at first. Once a datagram arrives from one of them, that address becomes the
-//! *preferred* address and is used alone.
+//! therefore go to all addresses at first. Once a datagram arrives from one address, that address becomes the
+//! *preferred* address, and later datagrams go only there.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,13 +16,13 @@ use super::datagrams::Datagram;
 /// The minimum time between two lookups of one host name, which limits retries after a failure.
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of datagrams queued per host name while it has no known address.
-const PENDING_MAX: usize = 4;
+const PENDING_DATAGRAMS_MAX: usize = 4;
 /// The maximum number of concurrent lookups.
 const CONCURRENT_LOOKUPS_MAX: usize = 16;
 /// The maximum number of addresses cached per host name.
 const ADDRESSES_MAX: usize = 8;
-/// After this many datagrams without a response, the cache stops using the preferred address alone. A live
-/// member always responds sooner.
+/// The maximum number of datagrams sent to the preferred address without a response. After that, datagrams go
+/// to all addresses again. A live member always responds sooner.
 const UNANSWERED_DATAGRAMS_MAX: u32 = 16;
 
 /// The cached addresses by `host:port`. The cache performs no I/O: the caller runs the lookups and reports
@@ -87,7 +87,7 @@ impl DnsCache {
         }
         let mut dropped = false;
         if host.addresses.is_empty() {
-            dropped = !host.is_resolving || host.pending.len() >= PENDING_MAX;
+            dropped = !host.is_resolving || host.pending.len() >= PENDING_DATAGRAMS_MAX;
             if !dropped {
                 host.pending.push(datagram.clone());
             }
@@ -217,9 +217,9 @@ mod tests {
             "a failed lookup keeps the previous addresses"
         );
         assert!(cache.plan_send("a:1", &datagram, at(6_100)).should_resolve);
-        let moved = addresses(&["10.0.0.9:1"]);
-        cache.handle_resolved("a:1", &moved, at(6_200));
-        assert_eq!(cache.plan_send("a:1", &datagram, at(6_300)).targets, moved);
+        let new_addresses = addresses(&["10.0.0.9:1"]);
+        cache.handle_resolved("a:1", &new_addresses, at(6_200));
+        assert_eq!(cache.plan_send("a:1", &datagram, at(6_300)).targets, new_addresses);
         cache.invalidate("a:1");
         assert!(
             cache.plan_send("a:1", &datagram, at(7_300)).should_resolve,
@@ -266,7 +266,7 @@ mod tests {
                 cache.plan_send(&host_port, &datagram, at(n));
             }
             assert!(cache.hosts.len() <= 4);
-            assert!(cache.hosts.values().all(|host| host.pending.len() <= PENDING_MAX));
+            assert!(cache.hosts.values().all(|host| host.pending.len() <= PENDING_DATAGRAMS_MAX));
             cache.handle_resolved(&host_port, &[], at(n));
         }
         assert!(cache.hosts.contains_key("host-99:1"));

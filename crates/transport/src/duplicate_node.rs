@@ -2,15 +2,15 @@
 //! directory.
 //!
 //! Each process has its own incarnation ID. When a new incarnation of a peer connects, a member first probes
-//! the incarnation that it is already connected to. If that one still responds, the member refuses the new
-//! one. Without this check, two processes would write as one member, and the cluster would wrongly assume
-//! that each process stores all of that member's writes.
+//! the old incarnation. If the old incarnation still responds, the member refuses the new one. Without this
+//! check, two processes would write as one member, and the cluster would wrongly assume that each process
+//! stores all of that member's writes.
 //!
 //! If two duplicates start at the same time, some members may accept the first and some the second. The
-//! member with the lowest node ID breaks the tie: the process that it accepted continues, and the other
-//! process exits.
+//! member with the lowest node ID breaks the tie. Whichever process that member accepted continues, and the
+//! other process exits.
 //!
-//! Both processes may be refused at the same time, by different members, but only one may exit. A refused
+//! Different members can refuse both processes at the same time, but the two must not both exit. A refused
 //! process therefore *isolates* itself: it closes its connections and stops responding. It then asks the
 //! refusing member again, and exits only if the other process still responds to that member's probe. An
 //! isolated process does not respond, so the two processes cannot both be refused again.
@@ -38,7 +38,7 @@ const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const REMAINING_MEMBERS_TIMEOUT: Duration = Duration::from_millis(300);
 /// The maximum number of members that `check_for_duplicate` contacts.
 const MEMBERS_CHECKED_MAX: usize = 8;
-/// How long a refused process stays isolated at most while it repeats the check.
+/// The maximum time for which a refused process stays isolated while it repeats the check.
 const RECHECK_ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The isolation period for a process that must exit. The process exits long before the period ends.
 const EXIT_ISOLATION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -48,12 +48,12 @@ impl Shared {
     /// another incarnation with the same node ID, probes that incarnation. Returns its address if it
     /// responds.
     pub(super) async fn find_live_duplicate(&self, identity: &Identity, hello: &Hello) -> Option<String> {
-        let connected = self
+        let existing_connection = self
             .inbound_links
             .connected_incarnation(hello.from)
             .or_else(|| self.peer(hello.from)?.connected_incarnation());
         let (other_incarnation, address) =
-            connected.filter(|(incarnation, _)| *incarnation != hello.incarnation)?;
+            existing_connection.filter(|(incarnation, _)| *incarnation != hello.incarnation)?;
         let probe = dial(self, identity, hello.from, &address, ConnectionPurpose::Rpc);
         let result = timeout(LIVENESS_PROBE_TIMEOUT, probe).await;
         matches!(result, Ok(Ok(connection)) if connection.welcome.incarnation == other_incarnation)
@@ -90,8 +90,8 @@ impl Transport {
         None
     }
 
-    /// Returns whether this process may have to give way to a duplicate that the member `refused_by` has
-    /// reported. The lowest node ID breaks ties, so the result is false if a member with a lower ID has
+    /// Returns whether this process may have to exit because the member `refused_by` has reported a
+    /// duplicate. The lowest node ID breaks ties, so the result is false if a member with a lower ID has
     /// accepted this process.
     pub fn should_yield_to_duplicate(&self, refused_by: NodeId) -> bool {
         let peers = lock(&self.shared.peers);

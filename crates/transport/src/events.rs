@@ -28,7 +28,7 @@ pub enum TransportEvent {
     Accepted {
         /// The node ID that the peer sent in the handshake.
         peer: NodeId,
-        /// The peer's incarnation, which identifies its current run.
+        /// The peer's incarnation, an ID that changes whenever the peer restarts.
         incarnation: WriterId,
         /// The peer's node name.
         name: String,
@@ -49,7 +49,7 @@ pub enum TransportEvent {
         capabilities: Capabilities,
     },
     /// A frame has arrived. It counts against `Limits::inbox_bytes_max` until `bytes` and all slices of it
-    /// are dropped, so copy any data that is retained for long.
+    /// are dropped. To keep part of a frame for a long time, copy that part.
     Frame {
         /// The sender.
         peer: NodeId,
@@ -138,7 +138,8 @@ pub enum DisconnectReason {
     ClosedLocally,
     /// The peer could not be reached before its queued frames timed out.
     Unreachable,
-    /// A frame had to wait for a local write to become durable, but that write failed to become durable.
+    /// A frame could be sent only after a local write was durable, and the store failed to persist that
+    /// write.
     NotDurable,
     /// The peer's certificate is no longer accepted.
     CertificateRejected,
@@ -213,7 +214,7 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Returns an empty, closed inbox, for use as a placeholder when the real inbox is moved.
+    /// Returns an empty, closed inbox. It serves as a placeholder after the real inbox has been moved out.
     pub fn closed() -> Inbox {
         let ((_, events), (_, datagrams)) = (mpsc::channel(1), mpsc::channel(1));
         Inbox { events, datagrams, consecutive_datagrams: 0 }

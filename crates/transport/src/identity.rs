@@ -26,7 +26,7 @@ pub struct Identity {
     pub cluster: ClusterId,
     /// This node's ID.
     pub node: NodeId,
-    /// The ID of this node's current incarnation (run).
+    /// The ID of this node's current incarnation, which changes whenever the node restarts.
     pub incarnation: WriterId,
     /// The human-readable node name: 1 to 255 bytes without control characters.
     pub name: String,

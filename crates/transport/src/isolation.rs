@@ -1,5 +1,5 @@
-//! Cuts this node off from all other nodes for a limited time. Operators use this to rehearse a network
-//! partition (a *drill*). The duplicate-node check also uses it.
+//! Cuts this node off from all other nodes for a limited time. Operators use isolation to rehearse a network
+//! partition (a *drill*). The check for two processes with the same node ID also uses it.
 
 use std::time::Duration;
 

@@ -76,7 +76,7 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
     for remote in resolve(address, limits.resolve_timeout).await.map_err(join_error)? {
         let params = HandshakeParams {
             limits,
-            keys: keys.as_deref(),
+            tls_keys: keys.as_deref(),
             server_name: keys.as_ref().and_then(|keys| keys.server_name(None, address)),
             first_frame: first_frame.clone(),
             response_bytes_max: limits.frame_bytes_max.saturating_add(HEADER_BYTES),
@@ -101,8 +101,8 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
 }
 
 impl JoinError {
-    /// Returns whether a Mangrove node answered, but the request was refused or authentication failed. Unlike
-    /// an unreachable address, such a node is known to run, and it may be a cluster member.
+    /// Returns whether a Mangrove node responded, but refused the request or failed the TLS handshake. The
+    /// caller then knows that a node is running at that address, and that it may be a cluster member.
     pub fn is_rejection(&self) -> bool {
         matches!(self, JoinError::Refused { .. } | JoinError::Untrusted { .. })
     }

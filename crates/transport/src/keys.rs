@@ -34,9 +34,9 @@ use crate::tls::TlsError;
 const PKCS8_ED25519_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// A DNS name that appears in every certificate that is derived from a secret. A dialing node verifies this
-/// name if it does not know the remote node's ID, as when it joins through a seed.
-const ANY_MEMBER_NAME: &str = "member.mangrove.internal";
+/// Every certificate that is derived from a secret contains this DNS name. A dialing node verifies this name
+/// if it does not know the remote node's ID, as when it joins through a seed.
+const ANY_MEMBER_DNS_NAME: &str = "member.mangrove.internal";
 
 /// An error in building `ClusterKeys`.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub struct Certificates {
     /// The private key of this node's certificate.
     pub key: Vec<u8>,
     /// The CA certificates against which peers are verified.
-    pub authorities: Vec<u8>,
+    pub ca_certificates: Vec<u8>,
 }
 
 impl fmt::Debug for Certificates {
@@ -82,7 +82,7 @@ pub struct ClusterKeys {
     pub(super) acceptor: TlsAcceptor,
     /// The first key is used for encryption, and all are accepted for decryption.
     pub(super) heartbeat_keys: Vec<HeartbeatKey>,
-    /// The hashes of the operator tokens. An operator token is derived from each accepted secret and grants
+    /// The hashes of the operator access tokens. Each accepted secret yields one such token, which grants
     /// full HTTP access.
     operator_token_hashes: Vec<Hash>,
     client_verifier: Arc<dyn ClientCertVerifier>,
@@ -104,9 +104,10 @@ impl fmt::Debug for ClusterKeys {
 impl ClusterKeys {
     /// Derives a node's keys from the cluster secrets alone.
     ///
-    /// Each secret defines a certificate authority (CA). The node uses the primary secret's CA to issue its
-    /// own certificate. The certificate contains the node ID as a DNS name, so standard server name
-    /// verification confirms that a dialing node has reached the intended peer.
+    /// Each secret defines a certificate authority (CA). Several secrets can be accepted at once, and one of
+    /// them is the primary. The node issues its own certificate with the primary secret's CA. The certificate
+    /// contains the node ID as a DNS name, so standard server name verification confirms that a dialing node
+    /// has reached the intended peer.
     ///
     /// The certificate never expires, because expiry would make members depend on their clocks. To revoke the
     /// certificate, remove its secret from the accepted secrets.
@@ -125,7 +126,7 @@ impl ClusterKeys {
         }
         let authority = derive_authority(secrets.primary()).map_err(certificate_error)?;
         let key = KeyPair::generate_for(&PKCS_ED25519).map_err(certificate_error)?;
-        let alt_names = [node_dns_name(node), ANY_MEMBER_NAME.to_owned()];
+        let alt_names = [node_dns_name(node), ANY_MEMBER_DNS_NAME.to_owned()];
         let mut params = certificate_params(format!("mangrove node {node}"), alt_names.to_vec())
             .map_err(certificate_error)?;
         params.extended_key_usages =
@@ -168,7 +169,7 @@ impl ClusterKeys {
         let key = PrivateKeyDer::from_pem_slice(&files.key)
             .map_err(|error| KeysError(format!("tls_key has no private key: {error}")))?;
         let mut roots = RootCertStore::empty();
-        for authority in parse_certificates(&files.authorities, "tls_ca")? {
+        for authority in parse_certificates(&files.ca_certificates, "tls_ca")? {
             roots.add(authority).map_err(KeysError::with_context("tls_ca cannot be used"))?;
         }
         let keys = Self::new(node, secrets, chain.clone(), key, roots, false)?;
@@ -272,12 +273,13 @@ impl ClusterKeys {
 
     /// Returns the name that a dialed node's certificate must contain.
     ///
-    /// Certificates that are derived from a secret must contain the DNS name for `peer`, or `ANY_MEMBER_NAME`
-    /// if `peer` is `None`. Certificates from the operator must contain the host of `address` (`host:port`).
+    /// Certificates that are derived from a secret must contain the DNS name for `peer`, or
+    /// `ANY_MEMBER_DNS_NAME` if `peer` is `None`. Certificates from the operator must contain the host of
+    /// `address` (`host:port`).
     pub(super) fn server_name(&self, peer: Option<NodeId>, address: &str) -> Option<ServerName<'static>> {
         let name = match (self.identifies_by_node_id, peer) {
             (true, Some(peer)) => node_dns_name(peer),
-            (true, None) => ANY_MEMBER_NAME.to_owned(),
+            (true, None) => ANY_MEMBER_DNS_NAME.to_owned(),
             (false, _) => certificate::host_from_address(address)?.to_owned(),
         };
         ServerName::try_from(name).ok()
@@ -370,7 +372,7 @@ mod frozen {
             "the CA's subject name has changed"
         );
         golden.check_encoding("the name in the certificate of a member", node_dns_name(NodeId(1)).as_bytes());
-        golden.check_encoding("the name in the certificate of any member", ANY_MEMBER_NAME.as_bytes());
+        golden.check_encoding("the name in the certificate of any member", ANY_MEMBER_DNS_NAME.as_bytes());
         let access_token = AccessToken::operator(secret);
         let parse = |text: &[u8]| {
             AccessToken::parse(std::str::from_utf8(text).unwrap()).ok_or("invalid access token")

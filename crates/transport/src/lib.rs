@@ -6,8 +6,8 @@
 //!
 //! A *frame* is a length-prefixed protocol message. Each connection carries frames one way only: a node sends
 //! on the connections that it dials, and receives on the connections that peers dial. If two nodes dial each
-//! other at the same time, both connections stay open. No tie-break has to close one of them, which could
-//! reorder frames.
+//! other at the same time, both connections stay open. This avoids a tie-break that closes one connection and
+//! could reorder frames.
 //!
 //! A frame is sent at most once. When a connection closes, its queued frames are dropped and the driver
 //! receives [`TransportEvent::Disconnected`]. Frames queued after that use the next connection.
@@ -124,13 +124,13 @@ impl Transport {
     pub async fn start(
         address: SocketAddr,
         limits: Limits,
-        gate: DurabilityGate,
+        durability_gate: DurabilityGate,
         keys: Option<ClusterKeys>,
     ) -> Result<(Transport, Inbox), BindError> {
         let sockets = bind::bind(address).await?;
         let (event_sender, inbox) = EventSender::new(&limits);
         let (datagram_queue, datagram_receiver) = mpsc::channel(limits.queue_datagrams_max.max(1));
-        let (shared, tasks_done) = Shared::new(limits, gate, event_sender, keys);
+        let (shared, tasks_done) = Shared::new(limits, durability_gate, event_sender, keys);
         let udp = Arc::new(UdpSockets::new(sockets.udp));
         shared.spawn(inbound::run(sockets.tcp, Arc::clone(&shared)));
         shared.spawn(datagrams::receive(Arc::clone(&udp), Arc::clone(&shared)));
@@ -177,8 +177,8 @@ impl Transport {
 
     /// Replaces the keys that authenticate this node and verify its peers.
     ///
-    /// A connection is closed and redialed only if the new keys reject the peer's certificate. Has no effect
-    /// on a transport that was started without keys.
+    /// An open connection is closed and redialed only if the peer's certificate is not valid under the new
+    /// keys. Has no effect on a transport that was started without keys.
     pub fn set_keys(&self, keys: ClusterKeys) {
         self.shared.set_keys(keys);
     }

@@ -5,8 +5,9 @@ use std::time::Duration;
 use gossip::capabilities::Capabilities;
 use gossip::policy::outgoing;
 
-/// The transport version that introduced `Capabilities::MEMBER_GC`. A peer with this version supports that
-/// feature even if its handshake lists no capabilities. The bytes are otherwise the same as in version 1.
+/// The transport version that introduced `Capabilities::MEMBER_GC`, the garbage collection of removed members
+/// from the membership. A peer with this version supports that feature even if its handshake lists no
+/// capabilities. The wire format is otherwise the same as in version 1.
 const TRANSPORT_VERSION_MEMBER_GC: u16 = 2;
 
 /// Limits on sizes, counts and durations. The defaults are for production; tests lower them.
@@ -49,9 +50,11 @@ pub struct Limits {
     pub inbound_connections_max: usize,
     /// The maximum number of unfinished inbound handshakes per IP address.
     pub handshakes_per_address_max: usize,
-    /// The maximum number of events in the inbox of the driver (the code that runs the protocol).
+    /// The maximum number of events in the inbox, the queue from the transport to the *driver* (the code that
+    /// runs the protocol).
     pub inbox_events_max: usize,
-    /// The maximum total size in bytes of received frames that the driver has not yet dropped.
+    /// The maximum total size in bytes of received frames that are in the inbox or that the driver still
+    /// holds.
     pub inbox_bytes_max: usize,
     /// The maximum number of datagrams in the driver's inbox.
     pub inbox_datagrams_max: usize,

@@ -72,7 +72,8 @@ pub(crate) struct PeerState {
     keep_connected: bool,
     /// The error of the last dial attempt. Cleared when an attempt succeeds.
     last_dial_error: Option<String>,
-    /// The closer of the open outbound frame connection, and the incarnation of the peer at its other end.
+    /// The open outbound connection: a handle that closes it, and the peer's incarnation (the ID of its
+    /// current process).
     connection: Option<(Arc<Closer>, WriterId)>,
 }
 
@@ -207,7 +208,7 @@ pub(super) async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
 
 async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxClosed> {
     let mut retry = DialRetry::new(shared);
-    while let Some(Some(local)) =
+    while let Some(Some(local_incarnation)) =
         peer.removed.run_until_cancelled(wait_until_connection_needed(peer, shared)).await
     {
         let address = {
@@ -215,7 +216,7 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
             state.skip_backoff = false;
             state.address.clone()
         };
-        let dialing = dial(shared, &local.identity, peer.id, &address, ConnectionPurpose::Frames);
+        let dialing = dial(shared, &local_incarnation.identity, peer.id, &address, ConnectionPurpose::Frames);
         let attempt = tokio::select! {
             attempt = shared.isolation.run_unless_isolated(dialing) => attempt.unwrap_or(Err(DialError::Isolated)),
             () = peer.wait_until_connection_unneeded(shared) => break,
@@ -224,7 +225,7 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
             Ok(connection) => {
                 increment(&shared.counters.dialed);
                 let connected_at = Instant::now();
-                serve(peer, shared, &local, connection).await?;
+                send_until_closed(peer, shared, &local_incarnation, connection).await?;
                 retry.backoff.record_disconnect(connected_at.elapsed());
                 let mut state = lock(&peer.state);
                 // Wait for the backoff unless the address has changed. Without the wait, two nodes that keep
@@ -253,13 +254,13 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
 async fn wait_until_connection_needed(peer: &Peer, shared: &Shared) -> Option<Arc<LocalIncarnation>> {
     let mut incarnation_watch = shared.local_incarnation.subscribe();
     loop {
-        let local = incarnation_watch.borrow_and_update().clone();
+        let local_incarnation = incarnation_watch.borrow_and_update().clone();
         let needs_connection = peer.needs_connection();
         if shared.shutdown_started.is_cancelled() {
-            return local.filter(|_| peer.has_queued_frames());
+            return local_incarnation.filter(|_| peer.has_queued_frames());
         }
-        if let (Some(local), true) = (local, needs_connection) {
-            return Some(local);
+        if let (Some(local_incarnation), true) = (local_incarnation, needs_connection) {
+            return Some(local_incarnation);
         }
         tokio::select! {
             () = peer.wake.notified() => {}
@@ -320,14 +321,14 @@ async fn handle_dial_error(
 
 /// Sends frames on a connection until it closes. The driver receives a `Dialed` event at the start and a
 /// `Disconnected` event at the end.
-async fn serve(
+async fn send_until_closed(
     peer: &Peer,
     shared: &Shared,
-    local: &LocalIncarnation,
+    local_incarnation: &LocalIncarnation,
     connection: OutboundConnection,
 ) -> Result<(), InboxClosed> {
     let incarnation = connection.welcome.incarnation;
-    let closer = Arc::new(Closer::new(&local.cancellation));
+    let closer = Arc::new(Closer::new(&local_incarnation.cancellation));
     let queue_generation = {
         let mut state = lock(&peer.state);
         (state.connection, state.last_dial_error) = (Some((Arc::clone(&closer), incarnation)), None);

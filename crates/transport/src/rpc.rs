@@ -46,7 +46,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a request has waited this long, the caller receives `RpcReply::Pending`. One timer with this period
 /// checks all requests, because a timer per request would cost as much as the request itself.
 const SLOW_REQUEST_TIMEOUT: Duration = Duration::from_millis(15);
-/// How long after the start of an unfinished dial another dial may start.
+/// The minimum delay between two dials while the first one has not finished.
 const REDIAL_DELAY: Duration = Duration::from_secs(5);
 
 /// The first result of an RPC: either the response, or a notice that the response is late.
@@ -127,7 +127,7 @@ async fn dial_and_run_client(peer: Arc<Peer>, shared: Arc<Shared>) {
                 lock(&peer.state).rpc_client = RpcClient { sender: Some(sender), ..RpcClient::default() };
                 tokio::select! {
                     reason = run_client(&shared, reader, writer, requests) => reason,
-                    reason = shared.wait_until_untrusted(&auth) => reason,
+                    reason = shared.wait_until_certificate_rejected(&auth) => reason,
                 }
             }
             Err(error) => {
@@ -223,8 +223,8 @@ impl ReplySender {
     }
 }
 
-/// The maximum number of queued responses per connection. A response stays queued until the store writes that
-/// it reflects are durable.
+/// The maximum number of queued responses per connection. A response may depend on recent writes to the
+/// store, and stays queued until those writes are durable.
 const QUEUED_RESPONSES_MAX: usize = 256;
 
 pub(crate) type HandlerFn = dyn Fn(NodeId, &[u8]) -> Option<(Bytes, Seq)> + Send + Sync;

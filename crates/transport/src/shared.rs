@@ -41,6 +41,7 @@ pub(super) struct Shared {
     pub limits: Limits,
     pub counters: Counters,
     pub log_throttle: LogThrottle,
+    /// Delays an outgoing frame until the store writes that it depends on are durable.
     pub durability_gate: DurabilityGate,
     pub event_sender: EventSender,
     pub rpc_handler: OnceLock<RpcHandler>,
@@ -145,7 +146,7 @@ impl Shared {
         self.keys.borrow().clone()
     }
 
-    /// Replaces the cluster keys. A connection is closed if the new keys reject its peer's certificate.
+    /// Replaces the cluster keys. Any connection closes if the new keys reject the certificate of its peer.
     pub(super) fn set_keys(&self, keys: ClusterKeys) {
         let Some(cipher) = &self.cipher else { return };
         lock(cipher).set_keys(keys.heartbeat_keys.clone());
@@ -153,7 +154,7 @@ impl Shared {
     }
 
     /// Waits until the cluster keys no longer accept the certificates in `auth`.
-    pub(super) async fn wait_until_untrusted(&self, auth: &PeerAuth) -> DisconnectReason {
+    pub(super) async fn wait_until_certificate_rejected(&self, auth: &PeerAuth) -> DisconnectReason {
         let mut keys = self.keys.subscribe();
         if let PeerAuth::Certificates(chain) = auth {
             let is_rejected = |keys: &Option<Arc<ClusterKeys>>| {
@@ -174,7 +175,7 @@ impl Shared {
         }
     }
 
-    /// Counts a dial error as bad input if it was caused by TLS.
+    /// Increments a bad-input counter if TLS caused the dial error.
     pub(super) fn record_tls_failure(&self, error: &DialError) {
         if let DialError::Untrusted { tls_error, .. } = error {
             self.counters.record_bad_input(tls_error.kind);

@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiry_alert_also_mentions_not_yet_valid() {
+    fn expiry_alert_message_says_certificate_may_not_be_valid_yet() {
         let message =
             TlsError::from_rustls(&Error::AlertReceived(AlertDescription::CertificateExpired)).message;
         assert!(message.contains("or is not valid yet"), "{message}");

@@ -2,7 +2,7 @@
 //! writes that it depends on are durable.
 //!
 //! The send queue starts a new *generation* after each disconnect. A connection is bound to one generation,
-//! so it never takes frames that are meant for its successor.
+//! so it never takes frames that were queued for the next connection.
 
 use std::io;
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub(super) async fn serve(
             reason = sending => reason,
             reason = read_keepalives(&mut reader, shared) => reason,
             reason = closer.closed() => reason,
-            reason = shared.wait_until_untrusted(&auth) => reason,
+            reason = shared.wait_until_certificate_rejected(&auth) => reason,
         }
     };
     shared.isolation.run_unless_isolated(serving).await.unwrap_or(DisconnectReason::Isolated)
@@ -194,7 +194,7 @@ impl BatchSource<'_> {
             match first_required_seq {
                 Some(required_seq) => match self.wait_durable(required_seq).await {
                     Ok(durable_seq) => {
-                        let durable_seq = self.advance_durable_seq(durable_seq);
+                        let durable_seq = self.extend_durable_seq_to_batch(durable_seq);
                         let queue = &mut lock(&self.peer.state).queue;
                         let batch = queue.take_batch(
                             self.queue_generation,
@@ -235,10 +235,10 @@ impl BatchSource<'_> {
         }
     }
 
-    /// Returns the sequence number that the whole next batch requires, if that is already durable. Otherwise
-    /// returns `durable_seq` unchanged. This lets small frames that waited for the same disk flush go out
-    /// together.
-    fn advance_durable_seq(&mut self, durable_seq: Seq) -> Seq {
+    /// Checks, without waiting, whether the writes that the whole next batch requires are durable too. If so,
+    /// returns that higher sequence number, and otherwise `durable_seq`. This lets small frames that waited
+    /// for the same disk flush go out together.
+    fn extend_durable_seq_to_batch(&mut self, durable_seq: Seq) -> Seq {
         let batch_required_seq = lock(&self.peer.state).queue.batch_required_seq(self.queue_generation);
         match batch_required_seq {
             Some(required_seq) if required_seq > durable_seq => {

@@ -22,7 +22,7 @@ const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of headers in a response.
 const HEADERS_MAX: usize = 48;
 /// The minimum free space in the read buffer before each read.
-const READ_BUFFER_BYTES: usize = 16 * 1024;
+const READ_SPACE_BYTES_MIN: usize = 16 * 1024;
 
 /// A node's HTTP endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -217,7 +217,7 @@ async fn read_more(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<(), R
     if buffer.len() > RESPONSE_BYTES_MAX {
         return Err(RequestError::InvalidResponse);
     }
-    buffer.reserve(READ_BUFFER_BYTES);
+    buffer.reserve(READ_SPACE_BYTES_MIN);
     match stream.read_buf(buffer).await {
         Ok(0) | Err(_) => Err(RequestError::Closed),
         Ok(_) => Ok(()),
@@ -254,7 +254,7 @@ fn parse_head(buffer: &[u8]) -> Result<Option<ResponseHead>, RequestError> {
 // Streaming key listings. Only the last line is parsed, so that the client is not the bottleneck.
 
 const LISTING_BUFFER_BYTES: usize = 256 * 1024;
-/// How many bytes from the end of the response are kept for parsing the listing's last line.
+/// The number of trailing response bytes to keep, so that the listing's last line can be parsed.
 const TAIL_BYTES: usize = 512;
 /// The final newline of a listing, followed by the terminator of a chunked body.
 const CHUNKED_BODY_END: &[u8] = b"\n\r\n0\r\n\r\n";

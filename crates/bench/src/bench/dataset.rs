@@ -20,31 +20,31 @@ pub(crate) struct Dataset {
 
 impl Dataset {
     /// Returns the number of distinct keys that can be generated.
-    pub(crate) fn keys_max(&self) -> u64 {
-        match self.digit_count() {
+    pub(crate) fn distinct_key_count(&self) -> u64 {
+        match self.suffix_len() {
             16.. => u64::MAX,
-            digit_count => 1u64 << (4 * digit_count),
+            suffix_len => 1u64 << (4 * suffix_len),
         }
     }
 
     /// Returns the text that all keys start with. A key ends in at most 16 hex digits, so longer keys have
     /// padding after the prefix.
     pub(crate) fn padded_prefix(&self) -> String {
-        let padding = self.digit_count().saturating_sub(16);
+        let padding = self.suffix_len().saturating_sub(16);
         format!("{}{:k<padding$}", self.prefix, "")
     }
 
     /// Returns the number of characters after the prefix, including any padding.
-    fn digit_count(&self) -> usize {
+    fn suffix_len(&self) -> usize {
         self.key_bytes.saturating_sub(self.prefix.len())
     }
 
-    /// Returns the key with the given number. Every number below [`Dataset::keys_max`] yields a distinct key.
+    /// Returns the key with the given number. Every number below [`Dataset::distinct_key_count`] yields a distinct key.
     pub(crate) fn key(&self, key_number: u64) -> String {
-        let digit_count = self.digit_count();
-        let bits = 4 * digit_count.min(16) as u32;
+        let suffix_len = self.suffix_len();
+        let bits = 4 * suffix_len.min(16) as u32;
         let scrambled = permute(key_number ^ (mix64(self.seed) & low_mask(bits)), bits);
-        let width = digit_count.min(16);
+        let width = suffix_len.min(16);
         format!("{}{scrambled:0width$x}", self.padded_prefix())
     }
 
@@ -128,7 +128,7 @@ mod tests {
                 assert_eq!(parsed.to_percent(), key);
             }
         }
-        assert_eq!(DATASET.keys_max(), 1 << 32);
+        assert_eq!(DATASET.distinct_key_count(), 1 << 32);
         let permute_16_bits = |key_number| permute(key_number, 16);
         assert_eq!((0..1 << 16).map(permute_16_bits).collect::<BTreeSet<_>>().len(), 1 << 16);
     }

@@ -26,7 +26,7 @@ pub(crate) struct WriteSpec {
     /// The key's number in the `Dataset`.
     pub(crate) key_number: u64,
     /// Selects which value the `Dataset` generates for the key.
-    pub(crate) version: u64,
+    pub(crate) value_version: u64,
 }
 
 /// The operation to apply to each key.
@@ -71,7 +71,7 @@ pub(crate) async fn apply_to_keys(
                 return Ok(());
             }
             let spec = nth_write(write_number);
-            dataset.write_value(spec.key_number, spec.version, &mut value);
+            dataset.write_value(spec.key_number, spec.value_version, &mut value);
             let Some(connection) = connections.get_mut(spec.node_index) else {
                 return Err(CliError::Failed(format!("there is no node number {}", spec.node_index)));
             };

@@ -72,7 +72,7 @@ impl LoadArgs {
         let nth_write = |key_number: u64| WriteSpec {
             node_index: (key_number % host_count) as usize,
             key_number,
-            version: 0,
+            value_version: 0,
         };
         put_keys(hosts, self.dataset(), self.keys, &nth_write, usize::from(self.clients), &progress).await
     }

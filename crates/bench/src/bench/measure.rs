@@ -72,7 +72,7 @@ pub(crate) struct Measurement {
 impl Measurement {
     /// Returns the number of successful requests per second.
     pub(crate) fn requests_per_second(&self) -> f64 {
-        per_second(self.stats.succeeded(), self.elapsed)
+        per_second(self.stats.success_count(), self.elapsed)
     }
 }
 
@@ -176,7 +176,7 @@ async fn run_client(
     let Some(host) = spec.hosts.get(client_id % spec.hosts.len().max(1)) else { return };
     let mut connection = Connection::new(host.clone());
     let mut rng = SplitMix64::new(mix64(spec.dataset.seed) ^ client_id as u64);
-    let (mut target, mut value) = (String::new(), Vec::new());
+    let (mut request_target, mut value) = (String::new(), Vec::new());
     // If the mix includes deletes, a missing key is not an error.
     let allow_not_found = spec.mix.contains(Operation::Delete);
     while !should_stop(spec, started_at) {
@@ -189,15 +189,15 @@ async fn run_client(
         };
         let operation = spec.mix.pick(&mut rng);
         let key_number = rng.next_below(spec.key_count);
-        target.clear();
-        target.push_str("/v1/kv/");
-        target.push_str(&spec.dataset.key(key_number));
-        target.push_str(&spec.quorums.query_string(operation));
+        request_target.clear();
+        request_target.push_str("/v1/kv/");
+        request_target.push_str(&spec.dataset.key(key_number));
+        request_target.push_str(&spec.quorums.query_string(operation));
         value.clear();
         if operation == Operation::Put {
             spec.dataset.write_value(key_number, rng.next_u64(), &mut value);
         }
-        let outcome = match connection.request(operation.method(), &target, &value).await {
+        let outcome = match connection.request(operation.method(), &request_target, &value).await {
             Ok(response) if response.status < 300 => RequestOutcome::Succeeded,
             Ok(response) if response.status == 404 && allow_not_found => RequestOutcome::Succeeded,
             Ok(response) => RequestOutcome::Rejected(response.status),
@@ -277,10 +277,10 @@ impl OperationMix {
 
     /// Picks a random operation according to the weights.
     pub(crate) fn pick(&self, rng: &mut SplitMix64) -> Operation {
-        let mut remaining = rng.next_below(self.total_weight);
+        let mut remaining_weight = rng.next_below(self.total_weight);
         for (operation, weight) in &self.weights {
-            match remaining.checked_sub(*weight) {
-                Some(rest) => remaining = rest,
+            match remaining_weight.checked_sub(*weight) {
+                Some(rest) => remaining_weight = rest,
                 None => return *operation,
             }
         }
@@ -399,7 +399,7 @@ impl Pacer {
 
 // Request statistics.
 
-/// The upper bound of the latency histogram, which records three significant digits.
+/// The maximum latency that the histogram records. Its precision is three significant digits.
 const LATENCY_MICROS_MAX: u64 = 120_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -476,12 +476,12 @@ impl RequestStats {
     }
 
     /// Returns the number of successful requests.
-    pub(crate) fn succeeded(&self) -> u64 {
+    pub(crate) fn success_count(&self) -> u64 {
         self.by_operation.values().map(|operation_stats| operation_stats.latencies.len()).sum()
     }
 
     /// Returns the number of requests that failed or were rejected.
-    pub(crate) fn failed(&self) -> u64 {
+    pub(crate) fn error_count(&self) -> u64 {
         self.by_operation.values().flat_map(|operation_stats| operation_stats.errors.values()).sum()
     }
 }

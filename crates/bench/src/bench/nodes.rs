@@ -84,8 +84,8 @@ impl BenchCluster {
         Ok(self.cluster.start(index, NodeCommand::mangrove(&self.binary, &arguments))?)
     }
 
-    /// Waits until the node is ready. If any node exits meanwhile, returns an error with the reason from the
-    /// log of the node that exited.
+    /// Waits until the node is ready. If any node exits meanwhile, returns an error with the reason from that
+    /// node's log.
     pub(crate) async fn wait_ready(&mut self, index: usize) -> Result<(), CliError> {
         let mut connection = Connection::new(self.host(index)?);
         let is_ready = async || {

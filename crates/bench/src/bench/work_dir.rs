@@ -64,9 +64,9 @@ pub(crate) fn check_work_dir(parent: Option<&Path>, needed_bytes: u64) -> Result
             format_bytes(needed_bytes)
         )));
     }
-    let in_memory = rustix::fs::statfs(&parent)
+    let is_tmpfs = rustix::fs::statfs(&parent)
         .is_ok_and(|file_system| u64::try_from(file_system.f_type) == Ok(TMPFS_MAGIC));
-    Ok(in_memory.then(|| {
+    Ok(is_tmpfs.then(|| {
         format!("{path} is on tmpfs, where fsync costs nothing: choose a directory on a disk with --dir")
     }))
 }

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | Rumors only | How writes spread by gossip alone |
 //! | Full nodes | How writes spread between nodes that also run stores, anti-entropy and heartbeats |
-//! | Demers | How rumors compare with table 1 of Demers et al. (1987). An epidemic is the spread of one rumor |
+//! | Demers | How the spread of a rumor (an *epidemic*) compares with table 1 of Demers et al. (1987) |
 //! | Failure detection | The false positive rate, and the time to detect a crash |
 
 mod chart;
@@ -99,9 +99,9 @@ pub(super) struct ExperimentArgs {
 struct ClusterSizeResult {
     nodes: usize,
     /// The result of the experiment that simulates only rumors.
-    rumors: SpreadReport,
+    rumor_report: SpreadReport,
     /// The result of the experiment with full nodes, or `None` with `--rumors-only`.
-    full_nodes: Option<ClusterReport>,
+    full_node_report: Option<ClusterReport>,
 }
 
 struct ExperimentResults {
@@ -156,7 +156,7 @@ pub(super) fn run(
             .collect();
     }
     if let Some(path) = &arguments.plot {
-        std::fs::write(path, render_svg(&results)).map_err(|error| write_error(path, &error))?;
+        std::fs::write(path, render_svg(&results)).map_err(|error| chart_write_error(path, &error))?;
     }
     if json {
         return output::print_json(&to_json(&results));
@@ -164,15 +164,14 @@ pub(super) fn run(
     output::print(format_report(Screen::stdout(), &results))
 }
 
-fn write_error(path: &std::path::Path, error: &std::io::Error) -> CliError {
+fn chart_write_error(path: &std::path::Path, error: &std::io::Error) -> CliError {
     CliError::Refused(format!("{} cannot be written: {error}", path.display()))
 }
 
 fn validated_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
     let sizes = arguments.nodes.as_ref().map(NodeCounts::sizes).unwrap_or_default();
     let nodes_max = if arguments.rumors_only { RUMOR_NODES_MAX } else { FULL_NODES_MAX };
-    // The error names the largest size, because the user entered that number. The smaller sizes may be
-    // generated.
+    // Report the largest size, because the user typed that number. `--nodes N` generates the smaller sizes.
     match sizes.iter().max().filter(|nodes| **nodes > nodes_max) {
         Some(nodes) if arguments.rumors_only => {
             Err(CliError::Refused(format!("{nodes} nodes exceed the limit of {RUMOR_NODES_MAX}")))
@@ -200,7 +199,7 @@ fn run_spread_experiments(
         seed,
     });
     if arguments.rumors_only {
-        return Ok(ClusterSizeResult { nodes, rumors, full_nodes: None });
+        return Ok(ClusterSizeResult { nodes, rumor_report: rumors, full_node_report: None });
     }
     let config = ClusterConfig {
         nodes: u16::try_from(nodes).unwrap_or(u16::MAX),
@@ -221,7 +220,7 @@ fn run_spread_experiments(
             commit_line()
         ))
     })?;
-    Ok(ClusterSizeResult { nodes, rumors, full_nodes: Some(report) })
+    Ok(ClusterSizeResult { nodes, rumor_report: rumors, full_node_report: Some(report) })
 }
 
 fn to_progress_steps(fraction: f64) -> u64 {
@@ -231,6 +230,8 @@ fn to_progress_steps(fraction: f64) -> u64 {
 fn run_demers_table(epidemics_per_row: u32, seed: u64) -> Vec<EpidemicStats> {
     let progress = Progress::new("Demers et al., table 1", demers::TABLE_1987.len() as u64);
     let run_row = |paper_row: &EpidemicStats| {
+        // `k` is the paper's stop rule: a node drops a rumor after pushing it to `k` nodes that already had
+        // it. The fanout is 1.
         let row = demers::measure_epidemics(paper_row.k, 1, epidemics_per_row, seed);
         progress.add(1);
         row
@@ -244,10 +245,10 @@ fn run_detection(arguments: &ExperimentArgs, nodes: usize, seed: u64) -> Detecti
     let duration = Duration::from_secs(3_600) * arguments.node_hours / u32::try_from(nodes).unwrap_or(1);
     let liveness = CoreConfig::default().liveness;
     let config = DetectionConfig {
-        nodes,
+        node_count: nodes,
         loss_permille: arguments.loss_permille,
         duration,
-        crashes: CRASHES_PER_RUN,
+        crash_count: CRASHES_PER_RUN,
         liveness,
         seed,
     };

@@ -1,5 +1,7 @@
-//! The text and JSON reports of single runs, seed searches and scenarios. A scenario is a scripted run that
-//! tests one rule, which is the safeguard against one known hazard.
+//! The simulator's text and JSON reports for single runs, seed searches and scenarios.
+//!
+//! A *hazard* is a known way in which the protocol could fail, and a *rule* is the safeguard against one
+//! hazard. A *scenario* is a scripted run that tests one rule.
 
 use std::fmt::{self, Write};
 
@@ -63,7 +65,16 @@ impl fmt::Display for FailureReport<'_> {
 }
 
 fn format_stats(stats: RunStats) -> String {
-    let RunStats { steps, faults, requests, acknowledged, frames, checks, lost, quarantined } = stats;
+    let RunStats {
+        steps,
+        faults,
+        requests,
+        acknowledged_writes: acknowledged,
+        frames,
+        checks,
+        lost_writes: lost,
+        quarantined_writes: quarantined,
+    } = stats;
     format!(
         "{steps} steps, {faults} faults, {requests} requests, {acknowledged} writes acknowledged ({lost} lost with \
          all their disks or outside the guarantees, {quarantined} in quarantine files), {frames} frames, {checks} checks"
@@ -71,7 +82,16 @@ fn format_stats(stats: RunStats) -> String {
 }
 
 fn stats_json(stats: RunStats) -> Value {
-    let RunStats { steps, faults, requests, acknowledged, frames, checks, lost, quarantined } = stats;
+    let RunStats {
+        steps,
+        faults,
+        requests,
+        acknowledged_writes: acknowledged,
+        frames,
+        checks,
+        lost_writes: lost,
+        quarantined_writes: quarantined,
+    } = stats;
     json!({
         "steps": steps, "faults": faults, "requests": requests, "acknowledged": acknowledged, "frames": frames,
         "checks": checks, "lost": lost, "quarantined": quarantined,
@@ -105,7 +125,7 @@ pub(super) fn seed_report(seed: u64, outcome: &RunOutcome, as_json: bool) -> Res
 pub(super) fn scenario_report(
     scenario: &Scenario,
     outcome: &RunOutcome,
-    is_rule_off: bool,
+    is_rule_disabled: bool,
     as_json: bool,
 ) -> Result<String, CliError> {
     let violation = outcome.violation.as_ref().map(ToString::to_string);
@@ -122,7 +142,7 @@ pub(super) fn scenario_report(
     let verdict = violation.unwrap_or_else(|| "no violation".to_owned());
     let (rule, rule_description, scenario_description) =
         (scenario.rule, scenario.rule.description(), scenario.description);
-    let rule_label = if is_rule_off { "rule (disabled)" } else { "rule" };
+    let rule_label = if is_rule_disabled { "rule (disabled)" } else { "rule" };
     let _ = writeln!(
         text,
         "{rule}: {scenario_description}\n  {rule_label}: {rule_description}\n  {verdict}\n  {}",
@@ -134,12 +154,12 @@ pub(super) fn scenario_report(
 /// Formats the number of failed scenarios, followed by a replay command for each.
 pub(super) fn format_failed_scenarios(
     failed_rules: &[Rule],
-    expectation_note: &str,
+    heading_suffix: &str,
     seed: u64,
     replay_flags: &str,
 ) -> String {
     let noun = if failed_rules.len() == 1 { "scenario" } else { "scenarios" };
-    let mut text = format!("{} {noun} failed{expectation_note}\n{}", failed_rules.len(), commit_line());
+    let mut text = format!("{} {noun} failed{heading_suffix}\n{}", failed_rules.len(), commit_line());
     for rule in failed_rules {
         let _ = write!(text, "\nreplay: mangrove simulate --scenario {rule} --seed {seed}{replay_flags}");
     }

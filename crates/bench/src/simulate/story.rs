@@ -1,5 +1,4 @@
-//! `mangrove simulate --story`: prints a story, which is a tutorial that shows round by round how a write
-//! spreads.
+//! `mangrove simulate --story`: prints a tutorial (a *story*) that shows round by round how a write spreads.
 
 use std::fmt::Write;
 
@@ -25,10 +24,10 @@ pub(super) fn print_story(kind: StoryKind, seed: u64) -> Result<(), CliError> {
 }
 
 fn format_story(screen: Screen, story: &Story) -> String {
-    let ms = story.round_duration.as_millis();
+    let round_ms = story.round_duration.as_millis();
     let intro = format!(
         "Four servers store the same files. A client writes a new file of {FILE_BYTES} bytes to server 1. There is no leader. In each \
-         round of {ms} ms, every server that is still spreading the file sends it to one randomly chosen peer."
+         round of {round_ms} ms, every server that is still spreading the file sends it to one randomly chosen peer."
     );
     let mut text = screen.wrap(&intro, LINE_WIDTH) + "\n\n";
     text += &draw_diagram(screen, &[1], &[]);
@@ -83,8 +82,8 @@ fn format_conclusion(screen: Screen, story: &Story) -> String {
 /// The (column, row) position of each server in the diagram.
 const SERVER_POSITIONS: [(usize, usize); 4] = [(2, 0), (12, 0), (2, 4), (12, 4)];
 
-/// Draws the servers, with an arrow for each delivery. `holders` lists the servers that have the file, which
-/// are highlighted.
+/// Draws the servers, with an arrow for each delivery. Highlights the `holders`, which are the servers that
+/// have the file.
 fn draw_diagram(screen: Screen, holders: &[u16], deliveries: &[Delivery]) -> String {
     let mut canvas = [[' '; 15]; 5];
     for delivery in deliveries {

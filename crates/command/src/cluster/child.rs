@@ -34,8 +34,8 @@ impl NodeCommand {
     pub fn mangrove(program: &Path, arguments: &[OsString]) -> Self {
         let mut command = Command::new(program);
         command.args(arguments).arg("--stop-with-stdin").stdin(Stdio::piped());
-        // Do not wait for a busy port or data directory. The ports have just been checked and a user is
-        // waiting, so the node should fail immediately.
+        // By default, a node waits for a busy port or data directory to become free. Here the ports have just
+        // been checked and a user is waiting, so the node should fail immediately.
         command.env("MANGROVE_START_WAIT", "0s");
         Self { command, stop_method: StopMethod::CloseStdin }
     }
@@ -52,7 +52,7 @@ impl NodeCommand {
 
     /// Keeps the child from inheriting the environment variables in `names`. A variable that this command
     /// sets explicitly keeps its value.
-    pub(super) fn unset_inherited(&mut self, names: &[OsString]) {
+    pub(super) fn remove_inherited_env_vars(&mut self, names: &[OsString]) {
         for name in names {
             if !self.command.as_std().get_envs().any(|(explicit_name, _)| explicit_name == name) {
                 self.command.env_remove(name);

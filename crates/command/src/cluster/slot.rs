@@ -74,9 +74,9 @@ fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-/// Reserves four consecutive free ports for each of `count` nodes: a lock port, and the client, peer and
-/// monitoring ports. The returned listeners occupy the lock ports. This keeps other clusters from taking a
-/// node's ports, even while the node is down.
+/// Reserves four consecutive free ports for each of `count` nodes: the client, peer and monitoring ports, and
+/// one port that serves as a lock on those three. The returned listeners hold the lock ports. This keeps
+/// other clusters from taking a node's ports, even while the node is down.
 pub(super) fn reserve_slots(
     count: usize,
     dir: &Path,

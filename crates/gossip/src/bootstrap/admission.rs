@@ -15,8 +15,8 @@ use crate::membership::{
 pub enum JoinDecision {
     /// Call [`admit`], persist the membership, and then respond with it.
     Add,
-    /// The requester is already a member, but missed the response or changed its address. Update its
-    /// addresses and respond with the membership.
+    /// The requester is already a member. It missed the response to an earlier join request, or changed its
+    /// address. Update its addresses and respond with the membership.
     AlreadyMember,
     /// The requested name belongs to `owner`, a member that is down. The requester replaces that member
     /// (`Rule::JoinReplacesDownMember`). Evict the owner with the usual majority
@@ -33,15 +33,15 @@ pub fn decide_join(
     membership: &Membership,
     local_id: NodeId,
     liveness: impl Fn(NodeId) -> LivenessState,
-    wire_versions: WireVersions,
+    local_wire_versions: WireVersions,
     request: &JoinRequest,
 ) -> JoinDecision {
     let reject = JoinDecision::Reject;
     if let Err(error) = check_request(request) {
         return reject(JoinRejection::BadRequest(error.to_string()));
     }
-    if !wire_versions.overlaps(request.wire_versions) {
-        return reject(JoinRejection::IncompatibleWire(wire_versions));
+    if !local_wire_versions.overlaps(request.wire_versions) {
+        return reject(JoinRejection::IncompatibleWire(local_wire_versions));
     }
     if membership.removal(request.node).is_some() {
         return reject(JoinRejection::PermanentlyRemoved);
@@ -49,7 +49,8 @@ pub fn decide_join(
     if membership.contains(request.node) {
         return JoinDecision::AlreadyMember;
     }
-    // After a partition, several members may share the name. All of them must be down.
+    // Both sides of a partition may have admitted a node with this name. The requester can take the name only
+    // if all of these members are down.
     let name_owners = membership.all_by_name(&request.name);
     let is_reachable = |id: &&NodeId| **id == local_id || liveness(**id) != LivenessState::Down;
     if let Some(owner) = name_owners.iter().find(is_reachable) {
@@ -74,8 +75,8 @@ pub fn decide_join(
 /// caller must persist the membership before responding.
 ///
 /// # Errors
-/// Returns the errors of [`Membership::add`] and [`Membership::set_contact`]. If only the addresses are
-/// invalid, the node stays added despite the error. [`decide_join`] rejects such requests beforehand.
+/// Returns the errors of [`Membership::add`] and [`Membership::set_contact`]. If the addresses are invalid,
+/// the node has already been added when the error occurs. [`decide_join`] rejects such requests beforehand.
 pub fn admit(
     membership: &mut Membership,
     local_id: NodeId,
@@ -89,7 +90,8 @@ pub fn admit(
             Addition { added_at: timestamp, introducer: local_id, name: request.name.clone() },
         )?;
     }
-    change.contacts |= membership.set_contact(request.node, request.contact(timestamp))?.contacts;
+    change.contacts_changed |=
+        membership.set_contact(request.node, request.contact(timestamp))?.contacts_changed;
     Ok(change)
 }
 
@@ -104,7 +106,8 @@ fn check_request(request: &JoinRequest) -> Result<(), MembershipError> {
 /// Only an empty single-member cluster dissolves. If both clusters qualify, the one with the greater ID
 /// dissolves. All other clusters stay separate, so that their data never mixes (`Rule::RandomClusterId`).
 pub fn should_dissolve(local: ClusterSummary, remote: ClusterSummary) -> bool {
-    let is_empty_single_member = |summary: ClusterSummary| summary.members == 1 && summary.entries == 0;
+    let is_empty_single_member =
+        |summary: ClusterSummary| summary.member_count == 1 && summary.entry_count == 0;
     local.cluster != remote.cluster
         && is_empty_single_member(local)
         && (!is_empty_single_member(remote) || local.cluster > remote.cluster)

@@ -129,7 +129,8 @@ impl From<JoinDecodeError> for JoinRejection {
 }
 
 impl JoinRequest {
-    /// Returns the requester's addresses as a contact record, with `timestamp` as the time of the update.
+    /// Returns the requester's addresses as a contact record, which is how the membership stores a member's
+    /// addresses. `timestamp` is the time of the update.
     pub fn contact(&self, timestamp: Hlc) -> ContactRecord {
         ContactRecord { stamp: timestamp, gossip: self.gossip.clone(), http: self.http.clone() }
     }
@@ -189,21 +190,21 @@ fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(bytes: &[u8]) -> Result<T
     Ok(message)
 }
 
-/// The ID and size of a cluster. When two clusters meet, their summaries determine whether an empty
-/// single-member cluster dissolves and joins the other.
+/// The ID and size of a cluster. When nodes of two clusters connect, they compare summaries. A cluster with
+/// one member and no data may then dissolve, so that its member can join the other cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSummary {
     pub cluster: ClusterId,
     /// The number of members.
-    pub members: usize,
+    pub member_count: usize,
     /// The number of entries on the reporting node. Tombstones are included, because a delete is data too.
-    pub entries: u64,
+    pub entry_count: u64,
 }
 
 impl ClusterSummary {
     /// Creates a summary with the entry count of the local store.
     pub fn from_store(cluster: ClusterId, members: usize, store: &Store) -> Self {
         let counts = store.counts();
-        Self { cluster, members, entries: counts.keys + counts.tombstones }
+        Self { cluster, member_count: members, entry_count: counts.keys + counts.tombstones }
     }
 }

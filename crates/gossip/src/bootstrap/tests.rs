@@ -1,4 +1,7 @@
 //! Tests how a node founds (creates) or joins a cluster, and how a member decides on a join request.
+//!
+//! A node with `can_found` set may create a cluster if none of its seeds is a member. A *rival* is another
+//! such node. The node with the smaller ID creates the cluster.
 
 mod net;
 
@@ -13,7 +16,7 @@ use crate::membership::{Addition, ContactRecord, Removal};
 
 const WIRE_VERSIONS: WireVersions = WireVersions { oldest: 1, newest: 2 };
 
-fn request(node: u64, name: &str, can_found: bool) -> JoinRequest {
+fn join_request(node: u64, name: &str, can_found: bool) -> JoinRequest {
     JoinRequest {
         node: NodeId(node),
         name: name.to_owned(),
@@ -27,7 +30,7 @@ fn request(node: u64, name: &str, can_found: bool) -> JoinRequest {
 
 fn settings(node: u64, seeds: &[&str], can_found: bool) -> BootstrapSettings {
     BootstrapSettings {
-        request: request(node, &format!("n{node}"), can_found),
+        request: join_request(node, &format!("n{node}"), can_found),
         seeds: seeds.iter().map(|seed| (*seed).to_owned()).collect(),
         cluster: ClusterId([node as u8; 16]),
         digest_key: DigestKey([node as u8; 32]),
@@ -108,12 +111,13 @@ fn creates_cluster_after_grace_period() {
 fn does_not_create_cluster_while_a_seed_may_be_a_member() {
     let rejected = |_: &str| SeedResult::Response(JoinResponse::Rejected(JoinRejection::NotReady));
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
-    let one_is_member = |seed: &str| if seed == "b:7711" { rejected(seed) } else { unreachable() };
-    assert_eq!(run(&mut bootstrap, 60_000, one_is_member).1, None);
+    let b_is_member = |seed: &str| if seed == "b:7711" { rejected(seed) } else { unreachable() };
+    assert_eq!(run(&mut bootstrap, 60_000, b_is_member).1, None);
     let (_, step) = run(&mut bootstrap, 120_000, |_| unreachable());
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
     // A seed that declines the connection may be a member too. For example, this node may have lost its disk
-    // and have an outdated cluster secret. A second cluster would accept writes that never reach the first.
+    // and have an outdated cluster secret. If it created a second cluster, writes to that cluster would never
+    // reach the original one.
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
     let untrusted = |seed: &str| match seed {
         "b:7711" => SeedResult::Declined("b:7711 is not trusted".to_owned()),
@@ -132,19 +136,19 @@ fn require_all_seeds_waits_for_every_seed() {
     let not_joined =
         |node| SeedResult::Response(JoinResponse::NotJoinedYet { node: NodeId(node), can_found: false });
     let mut bootstrap = Bootstrap::new(at(0), require_all_seeds(), 1);
-    let one_unreachable = |seed: &str| match seed {
+    let c_unreachable = |seed: &str| match seed {
         "a:7711" => not_joined(1),
         "b:7711" => not_joined(2),
         _ => unreachable(),
     };
-    assert_eq!(run(&mut bootstrap, 600_000, one_unreachable).1, None);
+    assert_eq!(run(&mut bootstrap, 600_000, c_unreachable).1, None);
     let rejected = |_: &str| SeedResult::Response(JoinResponse::Rejected(JoinRejection::NotReady));
     assert_eq!(run(&mut bootstrap, 700_000, rejected).1, None);
     let (finished_ms, step) =
         run(&mut bootstrap, 800_000, |seed| not_joined(if seed == "a:7711" { 1 } else { 2 }));
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && finished_ms < 710_000, "{finished_ms}");
-    // A node that reaches only itself must not found a cluster. Otherwise, nodes that share one DNS name
-    // would each found their own.
+    // Here every seed address leads back to node 1 itself, so it must not create a cluster. Otherwise, nodes
+    // that share one DNS name would each create their own.
     assert_eq!(run(&mut Bootstrap::new(at(0), require_all_seeds(), 1), 60_000, |_| not_joined(1)).1, None);
     // The grace period is skipped when all seeds respond.
     let (finished_ms, step) =
@@ -153,7 +157,7 @@ fn require_all_seeds_waits_for_every_seed() {
 }
 
 #[test]
-fn round_with_missing_result_never_creates_cluster() {
+fn does_not_create_cluster_until_every_dial_has_a_result() {
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), 1);
     for seconds in 0..300 {
         let steps = bootstrap.poll(at(seconds * 1_000));
@@ -183,15 +187,15 @@ fn defers_to_recently_seen_founder_with_smaller_id() {
 }
 
 #[test]
-fn incoming_request_reveals_rival_founder() {
+fn defers_to_rival_founder_that_sends_join_request() {
     let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
     run(&mut bootstrap, 1_000, |_| unreachable());
     let expected = JoinResponse::NotJoinedYet { node: NodeId(5), can_found: true };
-    assert_eq!(bootstrap.handle_join_request(at(1_000), &request(3, "c", true)), expected);
+    assert_eq!(bootstrap.handle_join_request(at(1_000), &join_request(3, "c", true)), expected);
     let (finished_ms, _) = run(&mut bootstrap, 60_000, |_| unreachable());
     assert!(finished_ms > 7_000, "{finished_ms}");
     assert_eq!(
-        bootstrap.handle_join_request(at(finished_ms), &request(3, "c", true)),
+        bootstrap.handle_join_request(at(finished_ms), &join_request(3, "c", true)),
         JoinResponse::Rejected(JoinRejection::NotReady)
     );
 }
@@ -217,7 +221,8 @@ fn accepts_late_join_response() {
     assert!(bootstrap.report(at(1)).to_string().contains("this node is not in"));
     bootstrap.poll(bootstrap.next_deadline().map(|mono| Now { mono, wall_ms: 0 }).unwrap());
     admit(&mut membership, NodeId(9), Hlc::new(5, 0), bootstrap.request()).unwrap();
-    // Attempt 77 was never made, so its result is ignored. Attempt 1 is from an earlier round, but counts.
+    // Attempt 77 was never made, so its result is ignored. Attempt 1 is from an earlier round, but its result
+    // is still accepted.
     assert_eq!(bootstrap.handle_result(at(900), 77, joined_result(&membership)), []);
     let steps = bootstrap.handle_result(at(900), 1, joined_result(&membership));
     assert!(matches!(&steps[..], [BootstrapStep::Joined { cluster: ClusterId([9, ..]), .. }]));
@@ -258,60 +263,69 @@ fn decide_join_admits_rejects_or_evicts() {
     let decide =
         |request: &JoinRequest, state| decide_join(&membership, NodeId(1), |_| state, WIRE_VERSIONS, request);
     let (alive, suspect, down) = (LivenessState::Alive, LivenessState::Suspect, LivenessState::Down);
-    assert_eq!(decide(&request(4, "four", false), alive), Add);
-    assert_eq!(decide(&request(4, "three", false), alive), Add);
-    assert_eq!(decide(&request(2, "two", false), alive), AlreadyMember);
+    assert_eq!(decide(&join_request(4, "four", false), alive), Add);
+    assert_eq!(decide(&join_request(4, "three", false), alive), Add);
+    assert_eq!(decide(&join_request(2, "two", false), alive), AlreadyMember);
     for state in [alive, suspect] {
         assert_eq!(
-            decide(&request(4, "two", false), state),
+            decide(&join_request(4, "two", false), state),
             Reject(JoinRejection::NameInUse { owner: NodeId(2) })
         );
     }
-    assert_eq!(decide(&request(4, "two", false), down), EvictFirst { owner: NodeId(2) });
+    assert_eq!(decide(&join_request(4, "two", false), down), EvictFirst { owner: NodeId(2) });
     assert_eq!(
-        decide(&request(4, "one", false), down),
+        decide(&join_request(4, "one", false), down),
         Reject(JoinRejection::NameInUse { owner: NodeId(1) })
     );
-    assert_eq!(decide(&request(3, "three", false), down), Reject(JoinRejection::PermanentlyRemoved));
-    let newer =
-        JoinRequest { wire_versions: WireVersions { oldest: 3, newest: 4 }, ..request(4, "four", false) };
-    assert_eq!(decide(&newer, alive), Reject(JoinRejection::IncompatibleWire(WIRE_VERSIONS)));
-    for bad in [
-        request(4, "no good", false),
-        JoinRequest { gossip: "nowhere".to_owned(), ..request(4, "four", false) },
-        JoinRequest { http: String::new(), ..request(4, "four", false) },
+    assert_eq!(decide(&join_request(3, "three", false), down), Reject(JoinRejection::PermanentlyRemoved));
+    let newer_version_request = JoinRequest {
+        wire_versions: WireVersions { oldest: 3, newest: 4 },
+        ..join_request(4, "four", false)
+    };
+    assert_eq!(decide(&newer_version_request, alive), Reject(JoinRejection::IncompatibleWire(WIRE_VERSIONS)));
+    for invalid_request in [
+        join_request(4, "no good", false),
+        JoinRequest { gossip: "nowhere".to_owned(), ..join_request(4, "four", false) },
+        JoinRequest { http: String::new(), ..join_request(4, "four", false) },
     ] {
-        assert!(matches!(decide(&bad, alive), Reject(JoinRejection::BadRequest(_))), "{bad:?}");
+        assert!(
+            matches!(decide(&invalid_request, alive), Reject(JoinRejection::BadRequest(_))),
+            "{invalid_request:?}"
+        );
     }
 }
 
 #[test]
 fn admit_records_introducer_timestamp_and_updates_addresses() {
     let mut membership = membership_of_three();
-    let change = admit(&mut membership, NodeId(2), Hlc::new(40, 1), &request(4, "four", false)).unwrap();
-    assert!(change.members && change.contacts);
+    let change = admit(&mut membership, NodeId(2), Hlc::new(40, 1), &join_request(4, "four", false)).unwrap();
+    assert!(change.members_changed && change.contacts_changed);
     let addition = membership.addition(NodeId(4)).unwrap();
     assert_eq!(
         (addition.added_at, addition.introducer, addition.name.as_str()),
         (Hlc::new(40, 1), NodeId(2), "four")
     );
-    let moved = JoinRequest { gossip: "elsewhere:7711".to_owned(), ..request(4, "four", false) };
-    let change = admit(&mut membership, NodeId(1), Hlc::new(50, 0), &moved).unwrap();
-    assert!(!change.members && change.contacts);
+    let new_address_request =
+        JoinRequest { gossip: "elsewhere:7711".to_owned(), ..join_request(4, "four", false) };
+    let change = admit(&mut membership, NodeId(1), Hlc::new(50, 0), &new_address_request).unwrap();
+    assert!(!change.members_changed && change.contacts_changed);
     assert_eq!(membership.contact(NodeId(4)).unwrap().gossip, "elsewhere:7711");
     assert_eq!(membership.addition(NodeId(4)).unwrap().added_at, Hlc::new(40, 1));
 }
 
+/// A cluster *dissolves* when its only member abandons it to join another cluster. Two clusters that meet
+/// must never both dissolve.
 #[test]
-fn only_an_empty_single_member_cluster_dissolves_and_never_both() {
+fn cluster_dissolves_only_if_empty_with_one_member() {
     let cases = [(1, 0), (1, 5), (2, 0), (3, 9)];
     for (members, entries) in cases {
         for (remote_members, remote_entries) in cases {
-            let local = ClusterSummary { cluster: ClusterId([1; 16]), members, entries };
+            let local =
+                ClusterSummary { cluster: ClusterId([1; 16]), member_count: members, entry_count: entries };
             let remote = ClusterSummary {
                 cluster: ClusterId([2; 16]),
-                members: remote_members,
-                entries: remote_entries,
+                member_count: remote_members,
+                entry_count: remote_entries,
             };
             let (local_dissolves, remote_dissolves) =
                 (should_dissolve(local, remote), should_dissolve(remote, local));
@@ -328,7 +342,7 @@ fn only_an_empty_single_member_cluster_dissolves_and_never_both() {
 
 #[test]
 fn join_messages_round_trip_and_reject_corruption() {
-    let request = request(4, "four", true);
+    let request = join_request(4, "four", true);
     assert_eq!(JoinRequest::decode(&request.encode()), Ok(request.clone()));
     let joined = JoinResponse::Joined {
         cluster: ClusterId([3; 16]),

@@ -21,13 +21,13 @@ impl Core {
             tracing::debug!(%from, "rejected a frame from a previous incarnation");
             return;
         }
-        // A restarted node delays serving clients until a peer responds (the startup wait), because it may
-        // have been removed or restored from a backup. If sessions are enabled, a session ends that wait.
-        // Otherwise any frame ends it, except for a `NotMember` abort.
+        // A restarted node may have been removed or restored from a backup, so it delays serving clients
+        // until a peer responds (the startup wait). If anti-entropy sessions are enabled, a session ends that
+        // wait. Otherwise any frame ends the wait, except for a `NotMember` abort.
         //
         // That abort comes from a peer that knows of this node's removal. The peer sends its membership next,
-        // and this node must not serve before merging it. The membership frame itself may end the wait,
-        // because the serving status is updated only after the merge.
+        // and this node must merge that membership before it serves clients. It is safe for the membership
+        // frame to end the wait, because the serving status is updated only after the merge.
         let is_not_member_abort =
             matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
         if !is_not_member_abort && !self.node.config.sessions.enabled {
@@ -36,8 +36,14 @@ impl Core {
         if let Frame::Membership(membership) = frame {
             return self.handle_membership(from, &membership, env);
         }
-        if let Frame::MembershipVersions { members_version: members, contacts_version: contacts } = frame {
-            return self.peers.handle_membership_version(from, members, contacts, &mut self.node, env);
+        if let Frame::MembershipVersions { members_version, contacts_version } = frame {
+            return self.peers.handle_membership_version(
+                from,
+                members_version,
+                contacts_version,
+                &mut self.node,
+                env,
+            );
         }
         // Data may flow only between nodes that regard each other as members, so every frame is checked.
         // Tombstone garbage collection takes only members into account, and data from any other node could
@@ -78,14 +84,15 @@ impl Core {
         }
     }
 
-    /// Continues the operation `op` after the store has merged or quarantined its entries. `changed` tells
-    /// for each entry whether the stored entry changed.
+    /// Continues the operation `op` after the store has merged its entries, or has removed them because they
+    /// were quarantined (saved to a file for the operator). `changed` has one flag per entry, which is set if
+    /// the stored entry changed.
     pub(super) fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
         match self.node.take_op(op) {
             Some(PendingOp::Session(id)) => self.handle_session_entries_stored(id, env),
             Some(PendingOp::Rumor { from, batch, wants_response, informed_members: informed, keys }) => {
                 self.rumors.handle_stored(
-                    StoredRumor { from, batch, wants_response, informed, keys },
+                    StoredRumor { from, batch, wants_response, informed_members: informed, keys },
                     changed,
                     &mut self.node,
                     env,

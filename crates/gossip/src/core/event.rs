@@ -70,7 +70,7 @@ pub enum Event {
         /// The peer.
         peer: NodeId,
         /// Whether the connection was outbound.
-        dialed: bool,
+        is_outbound: bool,
     },
     /// This node has coordinated client writes. The writes may not be durable yet. A frame that contains them
     /// is sent only after they are durable.
@@ -169,8 +169,9 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns whether the core can skip checking its timers after this event. This is the case for
-    /// cancellations, and for requests and responses about a single key or range, where a client is waiting.
+    /// Returns whether the core can skip checking its timers after this event. It skips them after a
+    /// cancellation. It also skips them after a request or response about a single key or range, because a
+    /// client is waiting for the result.
     pub(super) fn can_skip_poll(&self) -> bool {
         match self {
             Self::QuorumRead(_) | Self::RangeQuery(_) | Self::Cancel { .. } => true,
@@ -234,15 +235,15 @@ pub enum Action {
         /// The datagram, at most 1,400 bytes.
         bytes: Bytes,
     },
-    /// Sends a frame once all writes up to `after` are durable. If the frame may have been lost, the driver
-    /// reports [`Event::Disconnected`].
+    /// Sends a frame once all writes up to `required_seq` are durable. If the frame may have been lost, the
+    /// driver reports [`Event::Disconnected`].
     Send {
         /// The recipient.
         to: NodeId,
         /// The frame to send.
         frame: Frame,
         /// The sequence number of the last write that the frame may depend on.
-        after: Seq,
+        required_seq: Seq,
     },
     /// Responds to a join request.
     RespondToJoin {
@@ -275,8 +276,8 @@ pub enum Action {
         concurrent: bool,
     },
     /// Moves siblings from the store to the quarantine file, from which an operator can recover them. Then
-    /// reports [`Event::Stored`]. The file is synced before the siblings are removed. The stored contexts
-    /// still cover the siblings' dots.
+    /// reports [`Event::Stored`]. The file is synced before the siblings are removed. Each stored entry keeps
+    /// the dots of the removed siblings in its context.
     Quarantine {
         /// The ID to return in the event.
         op: u64,
@@ -360,8 +361,8 @@ pub enum PendingOp {
     Session(SessionId),
     /// A flush that a session waits for.
     Flush(SessionId, Seq),
-    /// A flush that must complete before this node reports to its peers that it has its own writes up to this
-    /// timestamp.
+    /// A flush of this node's own writes up to this timestamp. Only after the flush may the node tell its
+    /// peers that it has those writes.
     Publish(Hlc),
     /// Advancing the store to new GC bounds.
     AdvanceGc,

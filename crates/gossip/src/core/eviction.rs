@@ -58,10 +58,10 @@ pub enum EvictError {
     #[error("the member is reachable, or this node has not probed it for long enough")]
     TargetNotDown,
     /// The live members are too few for a majority. The second field is the number of members.
-    #[error("too few members are reachable: {} of {} could promise the removal, {} are needed", .0.limiting_counts().0, .1, .0.limiting_counts().1)]
+    #[error("too few members are reachable: {} of {} could promise the removal, {} are needed", .0.blocking_majority_counts().0, .1, .0.blocking_majority_counts().1)]
     NoMajority(PromiseCounts, usize),
     /// Too few members promised before the timeout.
-    #[error("only {} of the {} required members promised the removal", .counts.limiting_counts().0, .counts.limiting_counts().1)]
+    #[error("only {} of the {} required members promised the removal", .counts.blocking_majority_counts().0, .counts.blocking_majority_counts().1)]
     TooFewPromises {
         /// The promises that were received and required.
         counts: PromiseCounts,
@@ -93,10 +93,11 @@ pub(super) struct ApprovedEviction {
 #[derive(Debug, Default)]
 pub(super) struct Evictions {
     pending: BTreeMap<NodeId, PendingEviction>,
-    /// Each attempt has a timestamp (its stamp), like a Paxos ballot number. New stamps must exceed this
-    /// value, which comes from earlier attempts and their rejections.
-    stamp_floor: Hlc,
-    /// The members as of the last time that all of them were verified to have the same membership.
+    /// The highest stamp among earlier attempts and their rejections. Each attempt has a *stamp*: a timestamp
+    /// that works like a Paxos ballot number. A new stamp must exceed this value.
+    latest_known_stamp: Hlc,
+    /// The established members. The list is updated whenever all members are verified to have the same
+    /// membership.
     established_members: Vec<NodeId>,
 }
 
@@ -126,12 +127,17 @@ impl Evictions {
         if self.pending.contains_key(&target) {
             return Ok(());
         }
-        let now = env.clock.tick(env.now.wall_ms).ok_or(EvictError::NotReady)?;
-        // This node may have promised to support an eviction that the target ran. The new stamp must exceed
-        // that eviction's stamp, which came from the target's clock and may be in the future.
-        let stamp_floor =
-            node.meta.promises.latest_stamp_promised_to(target).unwrap_or_default().max(self.stamp_floor);
-        let stamp = stamp_floor.next().map_or(now, |stamp_floor| stamp_floor.max(now));
+        let clock_timestamp = env.clock.tick(env.now.wall_ms).ok_or(EvictError::NotReady)?;
+        // This node may have promised to support an eviction that the target coordinated. The new stamp must
+        // exceed that eviction's stamp, which came from the target's clock and may be in the future.
+        let latest_known_stamp = node
+            .meta
+            .promises
+            .latest_stamp_promised_to(target)
+            .unwrap_or_default()
+            .max(self.latest_known_stamp);
+        let stamp =
+            latest_known_stamp.next().map_or(clock_timestamp, |next_stamp| next_stamp.max(clock_timestamp));
         let established_cutoff = established_cutoff_time(node);
         self.update_established_members(node, gc);
         let (local_id, membership, own_promises) =
@@ -166,20 +172,23 @@ impl Evictions {
     /// Marks all members as established if this node has been verified in sync with each of them since the
     /// last reconfiguration (a membership change or restart).
     ///
-    /// A session requires equal memberships, so every member then knows all others.
+    /// An anti-entropy session runs only between nodes with equal memberships, so every member then knows all
+    /// others.
     ///
-    /// Members also become established when the GC watermark passes their addition (see
-    /// `established_cutoff_time`). That alone is not enough, because the watermark stops while a member is
-    /// down. It would wait for the very member that must be evicted.
+    /// A member also becomes established when the GC watermark (the time up to which every member has every
+    /// write) passes the time of its addition. See `established_cutoff_time`. That alone is not enough,
+    /// because the watermark stops while a member is down. The watermark would wait for the very member that
+    /// must be evicted.
     pub(super) fn update_established_members(&mut self, node: &LocalNode, gc: &GarbageCollector) {
         let (local_id, reconfigured_ms) = (node.meta.node, node.meta.stability.reconfigured_at.millis());
-        let is_verified = |id: &NodeId| {
+        let is_verified_in_sync = |id: &NodeId| {
             *id == local_id
                 || node.meta.last_identical_ms.get(id).is_some_and(|in_sync_ms| *in_sync_ms > reconfigured_ms)
         };
-        let is_enabled = node.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority);
-        if let Some(members) =
-            gc.reconfigured_members().filter(|members| is_enabled && members.iter().all(is_verified))
+        let needs_established_majority = node.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority);
+        if let Some(members) = gc
+            .members_at_last_reconfiguration()
+            .filter(|members| needs_established_majority && members.iter().all(is_verified_in_sync))
         {
             members.clone_into(&mut self.established_members);
         }
@@ -233,7 +242,7 @@ impl Evictions {
     }
 
     /// Returns the counts that the eviction would reach if every live member promised. Members that have
-    /// already promised to evict this node are not counted.
+    /// already promised to evict this node are not counted, because they reject its requests.
     pub(super) fn best_case_promise_counts(
         &self,
         target: NodeId,
@@ -250,32 +259,31 @@ impl Evictions {
     }
 
     /// Resends promise requests, and retries or fails the attempts that have ended. Returns the evictions
-    /// that have enough promises. `is_joining_node_waiting_for` tells whether a joining node wants to replace
-    /// the member with the given name.
+    /// that have enough promises. `is_name_requested` tells whether a joining node wants to replace the
+    /// member with the given name.
     pub(super) fn poll(
         &mut self,
-        is_joining_node_waiting_for: impl Fn(&str) -> bool,
+        is_name_requested: impl Fn(&str) -> bool,
         node: &mut LocalNode,
         peers: &mut Peers,
         gc: &GarbageCollector,
         env: Env<'_>,
     ) -> Vec<ApprovedEviction> {
-        let (live_peers, cutoff) = (peers.live_peers(node), established_cutoff_time(node));
+        let (live_peers, established_cutoff) = (peers.live_peers(node), established_cutoff_time(node));
         let mut requests: Vec<(NodeId, PromiseRequest)> = Vec::new();
         let (mut approved, mut ended) = (Vec::new(), Vec::new());
         let membership = &node.meta.membership;
-        let (stamp_floor, established_members) = (&mut self.stamp_floor, &self.established_members);
+        let (latest_known_stamp, established_members) =
+            (&mut self.latest_known_stamp, &self.established_members);
         let skip_promises = !node.config.rules.is_enabled(Rule::EvictionNeedsMajority);
         // Remove the target only if an operator or a joining node is still waiting for the removal. The
         // joining node that triggered the eviction may be gone, and the target may come back.
         let is_still_wanted = |target: NodeId, pending: &PendingEviction| {
             !pending.replies.is_empty()
-                || membership
-                    .addition(target)
-                    .is_some_and(|addition| is_joining_node_waiting_for(&addition.name))
+                || membership.addition(target).is_some_and(|addition| is_name_requested(&addition.name))
         };
         self.pending.retain(|target, pending| {
-            pending.eviction.update_watermark(membership, cutoff);
+            pending.eviction.update_watermark(membership, established_cutoff);
             pending.eviction.add_established(established_members);
             let can_remove = pending.eviction.can_remove(membership) && is_still_wanted(*target, pending);
             if can_remove || skip_promises {
@@ -290,7 +298,7 @@ impl Evictions {
             let has_ended = env.now.mono >= pending.deadline
                 || pending.eviction.request().membership != membership.version();
             if has_ended {
-                *stamp_floor = pending.eviction.stamp_floor().max(*stamp_floor);
+                *latest_known_stamp = pending.eviction.next_stamp_lower_bound().max(*latest_known_stamp);
                 ended.push((pending.clone(), *target));
                 return false;
             }
@@ -335,8 +343,8 @@ impl Evictions {
         }
     }
 
-    /// When this node runs an eviction, it also promises to support it. This releases those promises for
-    /// evictions that are no longer in progress.
+    /// Releases the promises that this node made to its own evictions, if those evictions are no longer in
+    /// progress. A node always promises to support an eviction that it coordinates.
     pub(super) fn release_own_promises(&mut self, node: &mut LocalNode) {
         let pending = &self.pending;
         if node.meta.promises.release_abandoned(node.meta.node, |target| pending.contains_key(&target)) {
@@ -352,11 +360,12 @@ impl Evictions {
 }
 
 fn is_down(member: NodeId, node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
-    member != node.meta.node && peers.confirmed_liveness(member, env) == LivenessState::Down
+    member != node.meta.node && peers.conservative_liveness(member, env) == LivenessState::Down
 }
 
-/// Returns the time up to which added members count as established. This is the GC watermark: the time up to
-/// which every member has every write, and therefore knows every addition.
+/// Returns the cutoff for established members: a member is established if it was added at or before this
+/// time. The cutoff is the GC watermark. Every member has every write up to the watermark, and therefore
+/// knows every addition up to it.
 ///
 /// If new members counted immediately, one side of a partition could create a majority by adding members
 /// (`Rule::EvictionNeedsEstablishedMajority`).
@@ -422,7 +431,7 @@ fn fail_eviction(pending: &PendingEviction, target: NodeId, node: &mut LocalNode
     let counts = pending.eviction.counts();
     let is_removed = !node.meta.membership.contains(target);
     if !is_removed && !counts.is_sufficient() {
-        let (promised, needed) = counts.limiting_counts();
+        let (promised, needed) = counts.blocking_majority_counts();
         tracing::warn!(
             member = %node.meta.membership.display_name(target), promised, needed,
             rejections = ?pending.eviction.rejections(), "too few promises to evict the member"

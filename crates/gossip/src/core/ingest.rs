@@ -1,7 +1,8 @@
 //! Filters and merges the entries that peers send in rumors, quorum requests and sessions.
 //!
-//! The *watermark* is the time up to which every member has every write. If this node does not store a value
-//! from before the watermark, that value must have been replaced or deleted.
+//! The *watermark* is the time up to which every member has every write. This node has therefore received
+//! every value from before the watermark. If it no longer stores such a value, the value was replaced or
+//! deleted.
 
 use model::{Entry, Key, NodeId};
 
@@ -33,7 +34,7 @@ pub(super) fn filter_rumor_entry(key: Key, entry: Entry, node: &mut LocalNode, e
             node.status_dirty |= rejected_count > 0;
             (key, entry)
         }
-        // A failed store reports the error separately.
+        // The store could not be read, so the entry is rejected. The store reports its failure separately.
         Err(_) => (key, Entry::default()),
     }
 }
@@ -54,13 +55,14 @@ pub(super) fn merge_entries(
             *entry = Entry::default();
         }
     }
+    // Only a session's entries may be merged on another thread.
     let concurrent = matches!(op, PendingOp::Session(_));
     let op = node.register_op(op);
     node.emit(Action::Merge { op, entries, concurrent });
 }
 
-/// If `from` is leaving, records the current time as the last handover. The data that it sent may soon exist
-/// only on this node.
+/// If the sender `from` is leaving the cluster, records the current time as the time of the last *handover*
+/// (data received from a leaving member). That data may soon exist only on this node.
 fn record_handover_from(from: NodeId, node: &mut LocalNode, env: Env<'_>) {
     if node.meta.membership.is_leaving(from) && node.meta.stability.last_handover_ms < env.now.wall_ms {
         node.meta.stability.last_handover_ms = env.now.wall_ms;
@@ -68,7 +70,8 @@ fn record_handover_from(from: NodeId, node: &mut LocalNode, env: Env<'_>) {
     }
 }
 
-/// Returns whether to drop a received entry. This is always false unless the simulator has disabled a
+/// Returns whether to drop a received entry because it has too many siblings or its timestamp is too far
+/// ahead of the local clock. A real node never drops one. This happens only if the simulator has disabled a
 /// rule.
 fn should_drop_entry(entry: &Entry, too_far_ahead: bool, node: &LocalNode) -> bool {
     let rules = node.config.rules;
@@ -77,9 +80,9 @@ fn should_drop_entry(entry: &Entry, too_far_ahead: bool, node: &LocalNode) -> bo
         || (too_far_ahead && !rules.is_enabled(Rule::SkewNeverRejectsData))
 }
 
-/// Moves siblings from the store to the quarantine file, where an operator can inspect them. This applies
-/// when this node is behind (it may lack data), and a session finds siblings that it has but an up-to-date
-/// peer does not.
+/// Moves siblings from the store to the quarantine file, where an operator can inspect them. This happens
+/// only while this node is *behind* (it may lack data). A session has found these siblings on this node, but
+/// not on an up-to-date peer.
 pub(super) fn quarantine(
     peer: NodeId,
     session_id: SessionId,

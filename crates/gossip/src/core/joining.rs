@@ -5,7 +5,7 @@
 //! requester back off and join seconds later than necessary.
 //!
 //! A node that keeps requesting the name of a live member is a *duplicate*, such as a second process that an
-//! operator forgot to stop. It must not replace that member when the member restarts.
+//! operator forgot to stop. The duplicate must not replace the member while the member restarts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +35,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) const PENDING_JOINS_MAX: usize = 64;
 /// How long a node must keep requesting a live member's name to count as a duplicate. If the member has in
 /// fact stopped, the failure detector suspects it sooner than this.
-const DUPLICATE_THRESHOLD: Duration = Duration::from_secs(5);
+const DUPLICATE_DETECTION_DELAY: Duration = Duration::from_secs(5);
 /// How long a member must be down before its duplicate is admitted. Removing the member ends the wait.
 const DUPLICATE_ADMIT_DELAY: Duration = Duration::from_secs(300);
 /// How long a name conflict is remembered after the node's last request.
@@ -106,7 +106,7 @@ impl Joins {
             .get(&requester)
             .filter(|conflict| now < conflict.last_request_at + NAME_CONFLICT_TTL);
         conflict.is_some_and(|conflict| {
-            conflict.last_request_at >= conflict.first_request_at + DUPLICATE_THRESHOLD
+            conflict.last_request_at >= conflict.first_request_at + DUPLICATE_DETECTION_DELAY
         })
     }
 
@@ -168,7 +168,13 @@ impl Joins {
 
     /// Returns whether the requester is a duplicate and `member` went down only recently. The member may just
     /// be restarting, so the duplicate must not replace it yet.
-    fn is_duplicate_of(&self, request: &JoinRequest, member: NodeId, peers: &Peers, env: Env<'_>) -> bool {
+    fn must_wait_to_replace(
+        &self,
+        request: &JoinRequest,
+        member: NodeId,
+        peers: &Peers,
+        env: Env<'_>,
+    ) -> bool {
         let is_recently_down = |(id, liveness): (NodeId, MemberLiveness)| {
             id == member && env.now.mono < liveness.since + DUPLICATE_ADMIT_DELAY
         };
@@ -177,8 +183,9 @@ impl Joins {
 
     /// Returns whether `member` appears to have exited and the requester now has its address.
     ///
-    /// A process that exits closes its connections, whereas a paused process keeps them. This test does not
-    /// work in a large cluster, where most pairs of members have no connection.
+    /// A process that exits closes its connections, whereas a paused process keeps them open. A missing
+    /// connection therefore suggests an exit. This does not hold in a large cluster, where most pairs of
+    /// members have no connection.
     fn has_taken_over_address(
         &self,
         request: &JoinRequest,
@@ -189,15 +196,15 @@ impl Joins {
     ) -> bool {
         let has_same_address = |contact: &ContactRecord| contact.gossip == request.gossip;
         let is_duplicate = self.is_duplicate(request.node, env.now.mono);
-        let is_eligible = member != node.meta.node && !peers.is_large_cluster() && !is_duplicate;
-        is_eligible
+        let can_detect_takeover = member != node.meta.node && !peers.is_large_cluster() && !is_duplicate;
+        can_detect_takeover
             && !peers.liveness().is_connected(member)
             && node.meta.membership.contact(member).is_some_and(has_same_address)
     }
 
     /// Returns the owner of the requested name if its process appears to have exited. That is the case if the
     /// failure detector suspects the owner and the requester has its address.
-    pub(super) fn exited_name_owner(
+    pub(super) fn name_owner_if_exited(
         &self,
         request: &JoinRequest,
         node: &LocalNode,
@@ -241,7 +248,7 @@ impl Joins {
                 // promised to support the eviction, and how many must.
                 let _ = evictions.start(owner, node, peers, gc, env);
                 let counts = evictions.promise_counts(owner);
-                let (promised, needed) = counts.map_or((0, 0), PromiseCounts::limiting_counts);
+                let (promised, needed) = counts.map_or((0, 0), PromiseCounts::blocking_majority_counts);
                 let (promised, needed) = (promised as u32, needed as u32);
                 Admission::Rejected(JoinRejection::NoMajority { owner, promised, needed })
             }
@@ -265,7 +272,9 @@ impl Joins {
         };
         let duplicated_member = match decision {
             JoinDecision::Reject(JoinRejection::NameInUse { owner }) if is_responsive(owner) => owner,
-            JoinDecision::EvictFirst { owner } if self.is_duplicate_of(request, owner, peers, env) => owner,
+            JoinDecision::EvictFirst { owner } if self.must_wait_to_replace(request, owner, peers, env) => {
+                owner
+            }
             _ => return decision,
         };
         self.record_name_conflict(request.node, env.now.mono);
@@ -290,7 +299,7 @@ pub(super) fn decode_request(
 }
 
 /// Returns the response if the request can be answered without considering admission, and otherwise `None`.
-pub(super) fn screen_request(
+pub(super) fn response_without_admission(
     request: &JoinRequest,
     node: &mut LocalNode,
     peers: &mut Peers,
@@ -298,6 +307,7 @@ pub(super) fn screen_request(
 ) -> Option<JoinResponse> {
     if request.node == node.meta.node && request.cluster.is_some() {
         // This node is one of its own seeds, and has nothing to learn from itself.
+        // `can_found` means "may create a new cluster".
         return Some(JoinResponse::NotJoinedYet { node: node.meta.node, can_found: false });
     }
     if let Some(remote_cluster) =
@@ -307,15 +317,15 @@ pub(super) fn screen_request(
         let summary = ClusterSummary::from_store(node.meta.cluster, node.meta.membership.len(), env.store);
         return Some(JoinResponse::Rejected(JoinRejection::OtherCluster(summary)));
     }
-    // A removed member that does not know of its removal learns of it from the membership.
+    // A removed member may not know of its removal. Send it the membership, which records the removal.
     let is_removed = node.meta.membership.removal(request.node).is_some();
     if is_removed && request.cluster.is_some() {
         return Some(joined_response(node));
     }
-    // A requester that already belongs to this cluster only needs the members' addresses. It merges the
-    // membership in the response. If that membership omits the requester, the requester sends back the record
-    // of its addition. It must not be admitted again, because its earlier writes would then count as written
-    // after the new addition (`Rule::NeverReadmitMember`).
+    // A requester that already belongs to this cluster only needs the members' addresses, so it gets the
+    // membership and merges it. If that membership omits the requester, the requester sends back the record
+    // of its original addition. This node must not add the requester again. The new addition would have a
+    // later timestamp than writes that the requester has already made (`Rule::NeverReadmitMember`).
     //
     // This node responds even if it is behind (it may lack data). Otherwise two nodes that are both behind
     // and have both changed address would never find each other. Likewise, a restored node with a new address
@@ -331,7 +341,8 @@ pub(super) fn screen_request(
     // one either, with two exceptions:
     //
     // * All members are leaving, so they need a new member to hand their data over to.
-    // * The requester is already a member. It may have stopped before it persisted the first response.
+    // * The requester is already a member. It may have stopped before it persisted the response to its
+    //   earlier request.
     let is_staying = |id: NodeId| !node.meta.membership.is_leaving(id);
     let should_reject_as_leaving = node.is_leaving() && !is_member && node.other_members().any(is_staying);
     if !node.is_active_member() || !node.meta.caught_up || should_reject_as_leaving {
@@ -342,13 +353,13 @@ pub(super) fn screen_request(
 
 /// Decides a join request from the membership and the members' liveness, without side effects.
 fn evaluate_join(request: &JoinRequest, node: &LocalNode, peers: &Peers, env: Env<'_>) -> JoinDecision {
-    let liveness = |id| peers.confirmed_liveness(id, env);
+    let liveness = |id| peers.conservative_liveness(id, env);
     decide_join(&node.meta.membership, node.meta.node, liveness, node.config.wire_versions, request)
 }
 
-/// If the requester appears to be down, dials the address in its request, which may be new. This node may
-/// have been removed without knowing it. A requester that knows of the removal would not announce its new
-/// address to this node.
+/// If the requester appears to be down, dials the address in its request, because the requester may have
+/// moved. This node cannot rely on being told: it may have been removed without knowing it, and members do
+/// not announce new addresses to removed nodes.
 fn try_requester_address(request: &JoinRequest, node: &mut LocalNode, peers: &mut Peers, env: Env<'_>) {
     if peers.liveness().state(request.node) == LivenessState::Down {
         peers.try_alternate_address(request.node, &request.gossip, node, env);

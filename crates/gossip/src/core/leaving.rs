@@ -9,8 +9,9 @@
 //! 3. It removes itself from the membership.
 //! 4. It announces the removal until a member acknowledges it. The process may then exit.
 //!
-//! A forced leave skips the handover and waits at most 5 s for the acknowledgement. Before the process exits,
-//! it always saves the values that may exist only on this node to the quarantine file.
+//! A forced leave skips the handover and waits at most 5 s for the acknowledgement. Some values may then
+//! exist only on this node. Before the process exits, it scans for them and saves them to a file for
+//! operators, the quarantine file.
 //!
 //! The leaving flag cannot be cleared. It is part of the membership, so it survives a restart. Two nodes must
 //! have equal memberships before they exchange data, so a leaving node also knows whether its peer is
@@ -109,7 +110,7 @@ impl LeaveState {
     }
 
     /// Returns whether this node is announcing its own removal, which may date from an earlier incarnation.
-    pub(super) fn is_announcing(&self) -> bool {
+    pub(super) fn is_announcing_own_removal(&self) -> bool {
         matches!(self.phase, Some(LeavePhase::Announcing { .. }))
     }
 
@@ -203,7 +204,7 @@ impl LeaveState {
         node: &mut LocalNode,
         peers: &Peers,
         repair: &mut RepairScheduler,
-        scan: &UnreplicatedScan,
+        unreplicated_scan: &UnreplicatedScan,
         env: Env<'_>,
     ) {
         let now = env.now.mono;
@@ -221,7 +222,8 @@ impl LeaveState {
             }
             _ => {}
         }
-        let is_scanning = scan.is_running();
+        // The process must not exit before the scan has saved the values that only this node has.
+        let is_scanning = unreplicated_scan.is_running();
         if let Some(LeavePhase::Left { driver_notified: notified @ false }) = &mut self.phase
             && !is_scanning
         {
@@ -247,7 +249,7 @@ impl LeaveState {
     /// Removes this node from the membership if `session` qualifies as the handover. Call this after a
     /// session has verified that both sides are in sync. The session qualifies only if it started after the
     /// last write.
-    pub(super) fn check_handover_complete(
+    pub(super) fn remove_self_if_handed_over(
         &mut self,
         session: &Session,
         node: &mut LocalNode,
@@ -257,7 +259,9 @@ impl LeaveState {
         let is_new_session = |prior_sessions: &BTreeSet<SessionId>| !prior_sessions.contains(&session.id());
         if matches!(&self.phase, Some(LeavePhase::HandingOver { prior_sessions, .. }) if is_new_session(prior_sessions))
             && can_hand_over_to(session.peer(), node)
-            && !gc.would_strand_new_member(env.now.mono, node)
+            // If this node admitted a member while its own disk may be a restored backup, it waits. Members
+            // that the backup omits first need time to connect.
+            && !gc.must_delay_leave_for_new_member(env.now.mono, node)
         {
             tracing::info!(to = %node.meta.membership.display_name(session.peer()), "handed over this node's data");
             return self.remove_self(false, node, env).ok();
@@ -292,16 +296,22 @@ impl LeaveState {
     }
 
     /// Finishes the leave if a peer's membership shows that the peer knows of this node's removal.
-    pub(super) fn check_acknowledged(&mut self, peer_membership: &Membership, node: &mut LocalNode) {
+    pub(super) fn finish_if_peer_knows_removal(
+        &mut self,
+        peer_membership: &Membership,
+        node: &mut LocalNode,
+    ) {
         let local_id = node.meta.node;
         // The peer may already have garbage-collected the record of the removal.
         let is_removal_collected = || {
             node.meta
                 .membership
                 .addition(local_id)
-                .is_some_and(|add| peer_membership.has_collected(local_id, add))
+                .is_some_and(|addition| peer_membership.has_collected(local_id, addition))
         };
-        if self.is_announcing() && (peer_membership.removal(local_id).is_some() || is_removal_collected()) {
+        if self.is_announcing_own_removal()
+            && (peer_membership.removal(local_id).is_some() || is_removal_collected())
+        {
             self.finish(node);
         }
     }
@@ -325,9 +335,9 @@ fn request_handover_sessions(
     peers: &Peers,
     repair: &mut RepairScheduler,
 ) {
-    let is_candidate = |id: &NodeId| can_hand_over_to(*id, node) && !repair.requested().contains(id);
+    let is_candidate = |id: &NodeId| can_hand_over_to(*id, node) && !repair.requested_peers().contains(id);
     let candidates: Vec<NodeId> = peers.live_peers(node).iter().copied().filter(is_candidate).collect();
     for peer in candidates.into_iter().sample(&mut node.rng, HANDOVER_PEERS_MAX) {
-        repair.request(peer, now);
+        repair.request_session(peer, now);
     }
 }

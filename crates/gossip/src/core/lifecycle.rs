@@ -23,16 +23,17 @@ impl Core {
     }
 
     fn process_join(&mut self, join: PendingJoin, env: Env<'_>) {
-        let response = joining::screen_request(&join.request, &mut self.node, &mut self.peers, env)
-            .unwrap_or_else(|| self.admit_or_reject(&join.request, env));
+        let response =
+            joining::response_without_admission(&join.request, &mut self.node, &mut self.peers, env)
+                .unwrap_or_else(|| self.admit_or_reject(&join.request, env));
         self.joins.respond_or_defer(join, &response, &mut self.node, &self.peers, &self.evictions, env);
     }
 
     fn admit_or_reject(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinResponse {
-        if let Some(owner) = self.joins.exited_name_owner(request, &self.node, &self.peers, env) {
-            // The owner's process has exited, so skip the suspicion timeout. That timeout only gives a paused
-            // process time to resume.
-            self.peers.declare_down(owner, env);
+        if let Some(name_owner) = self.joins.name_owner_if_exited(request, &self.node, &self.peers, env) {
+            // The member that has the requested name has exited, so skip the suspicion timeout. That timeout
+            // only gives a paused process time to resume.
+            self.peers.declare_down(name_owner, env);
             self.drain_liveness(env);
         }
         let member_to_replace = match self.joins.handle_admission_request(
@@ -47,7 +48,7 @@ impl Core {
             Admission::Accepted { member_to_replace } => member_to_replace,
         };
         let removal = member_to_replace
-            .and_then(|owner| eviction::remove_member(owner, &mut self.node, &self.peers, env));
+            .and_then(|member| eviction::remove_member(member, &mut self.node, &self.peers, env));
         self.handle_optional_membership_change(removal, env);
         self.gc.record_admission(&self.node);
         let (response, addition) = joining::admit_node(request, &mut self.node, env);
@@ -85,28 +86,29 @@ impl Core {
         if self.evictions.is_idle() {
             return;
         }
-        for approved in self.evictions.poll(
+        for approved_eviction in self.evictions.poll(
             |name| self.joins.is_name_requested(name),
             &mut self.node,
             &mut self.peers,
             &self.gc,
             env,
         ) {
-            let change = eviction::remove_member(approved.target, &mut self.node, &self.peers, env);
+            let change = eviction::remove_member(approved_eviction.target, &mut self.node, &self.peers, env);
             self.handle_optional_membership_change(change, env);
-            eviction::finish_eviction(approved, &mut self.node);
+            eviction::finish_eviction(approved_eviction, &mut self.node);
         }
         self.evictions.release_own_promises(&mut self.node);
     }
 
-    /// Returns the members that sessions have shown to be *established*, which means that every member knows
-    /// of them. An eviction needs a majority of the established members. Only the simulator's checkers call
-    /// this.
+    /// Returns the *established* members. A member is established once anti-entropy sessions have shown that
+    /// all members know of it. An eviction needs a majority of the established members. Only the simulator's
+    /// checkers call this.
     pub fn established_members(&self) -> &[NodeId] {
         self.evictions.established_members()
     }
 
-    /// Handles an operator's request to leave. With `force`, the node leaves without a handover.
+    /// Handles an operator's request to leave. With `force`, the node leaves without handing over its data to
+    /// another member.
     pub(super) fn handle_leave_request(&mut self, reply: ReplyId, force: bool, env: Env<'_>) {
         let result = self.leave(force, env);
         self.node.emit(Action::Respond { reply, response: CoreResponse::Leave(result) });
@@ -133,8 +135,8 @@ impl Core {
         self.leave_state.close_writes(&mut self.node);
     }
 
-    /// Starts the handover or the scan for unreplicated values, now that all client writes have finished and
-    /// new ones are rejected.
+    /// Handles the end of client writes: all running writes have finished, and new ones are rejected. Starts
+    /// the handover of this node's data, or the scan for values that no other member has.
     pub(super) fn handle_writes_closed(&mut self, env: Env<'_>) {
         self.unreplicated_scan.handle_writes_closed(&self.node);
         let change = self.leave_state.handle_writes_closed(&mut self.node, &self.repair, env);

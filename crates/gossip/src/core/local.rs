@@ -2,6 +2,8 @@
 //! and the queue of actions for the driver.
 //!
 //! A node is *behind* (`meta.caught_up` is false) if it may lack data that the other members assume it has.
+//!
+//! A `Rule` is a safety rule of the protocol. Real nodes enforce all rules; only the simulator disables them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +24,8 @@ use crate::wire::Frame;
 pub(super) struct LocalNode {
     pub(super) config: CoreConfig,
     pub(super) meta: Meta,
-    /// The version of `meta.membership`. Sessions and published summary vectors count only if they have this
-    /// version.
+    /// The version of `meta.membership`. This node ignores the results of sessions, and the progress reports
+    /// of members (summary vectors), that belong to a different version.
     pub(super) membership_version: MembershipVersion,
     pub(super) rng: StdRng,
     pub(super) timers: TimerTable,
@@ -97,9 +99,9 @@ impl LocalNode {
         self.last_op_id
     }
 
-    /// Sends a frame once all writes up to the sequence number `after` are durable.
-    pub(super) fn send_after(&mut self, to: NodeId, frame: Frame, after: Seq) {
-        self.emit(Action::Send { to, frame, after });
+    /// Sends a frame once all writes up to `required_seq` are durable.
+    pub(super) fn send_after(&mut self, to: NodeId, frame: Frame, required_seq: Seq) {
+        self.emit(Action::Send { to, frame, required_seq });
     }
 
     /// Sends a frame that does not have to wait for any write to become durable.
@@ -138,7 +140,8 @@ impl LocalNode {
         }
     }
 
-    /// Ends the wait of a restarted node for a response from a peer.
+    /// Ends the startup wait. During this wait, a restarted node expects a response from a peer and does not
+    /// yet serve clients.
     pub(super) fn finish_startup_wait(&mut self) {
         self.status_dirty |= self.timers.stop(Timer::StartupWait);
     }
@@ -172,8 +175,9 @@ impl LocalNode {
         self.is_member() && self.store_error.is_none() && !self.stopping
     }
 
-    /// Returns whether this node may take part in quorum requests. A node that is behind may not, because
-    /// these requests merge entries in the same way as rumors (`Rule::BehindNodeIgnoresRumors`).
+    /// Returns whether this node may take part in quorum requests. A node that is behind may not. These
+    /// requests merge single entries, as rumors do, and such a node cannot safely filter stale values out of
+    /// them (`Rule::BehindNodeIgnoresRumors`).
     pub(super) fn can_serve_quorum(&self) -> bool {
         self.is_active_member() && self.meta.caught_up
     }
@@ -213,7 +217,7 @@ impl LocalNode {
             let mut version_bytes = [0; 16];
             version_bytes
                 .iter_mut()
-                .zip(change_count(membership).to_le_bytes())
+                .zip(membership_change_count(membership).to_le_bytes())
                 .for_each(|(target, byte)| *target = byte);
             return MembershipVersion(version_bytes);
         }
@@ -242,6 +246,6 @@ pub(super) struct MembershipChange {
 }
 
 /// Returns the total number of additions and removals.
-pub(super) fn change_count(membership: &Membership) -> u64 {
+pub(super) fn membership_change_count(membership: &Membership) -> u64 {
     (membership.id_count() + membership.removals().count()) as u64
 }

@@ -5,11 +5,16 @@
 //! reading the store; it writes only through actions. The same code therefore runs under Tokio and in the
 //! simulator.
 //!
-//! An *incarnation* is one run of a node, with its own writer ID. A node is *behind* if it may lack data that
-//! the other members assume it has. It then rejects clients until an anti-entropy session has repaired it.
-//! The *watermark* is the time up to which every member has every write. The *expiry horizon* is the time up
-//! to which expired values are removed. Together they are the *GC bounds*, which each node computes from the
-//! replication progress that the members *publish*.
+//! This module uses these terms:
+//!
+//! - An *incarnation* is one run of a node, with its own writer ID.
+//! - A node is *behind* if it may lack data that the other members assume it has. It rejects clients until an
+//!   anti-entropy session has repaired it.
+//! - A *rumor* is a recent write that members forward to each other by gossip.
+//! - The *watermark* is the time up to which every member has every write.
+//! - The *expiry horizon* is the time up to which expired values are removed.
+//! - The *GC bounds* are the watermark and the expiry horizon. Each node computes them from the replication
+//!   progress that the members *publish* (gossip).
 //!
 //! The core consists of smaller state machines with private state. Each machine receives the `LocalNode`,
 //! through which it queues actions, and references to the other machines that it needs. A machine that
@@ -104,8 +109,9 @@ use crate::wire::WIRE_VERSION;
 
 /// How long a restarted node waits for a peer's response before it serves clients.
 ///
-/// The node may have been removed while it was down. Writes that it acknowledged would then never replicate,
-/// and would end up in its quarantine file. The wait is limited because a partitioned node must still start.
+/// The node may have been removed while it was down, and only a peer can tell it so. A removed node's writes
+/// never replicate. They end up in its quarantine file, for an operator to inspect. The wait is limited
+/// because a partitioned node must still start.
 const STARTUP_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a `Core`.
@@ -125,8 +131,8 @@ pub struct CoreConfig {
     /// duration of a session.
     pub purge_grace: Duration,
     /// The records of removed members are garbage-collected once the membership has this many IDs, including
-    /// the removed ones. The default is high, because an older release cannot collect them. Its membership
-    /// may then never match that of the other members again.
+    /// the removed ones. The default is high, because an older release cannot collect these records. A node
+    /// that runs such a release may then never have the same membership as the others again.
     pub membership_gc_threshold: usize,
     /// The supported wire versions. A node that supports none of them cannot join.
     pub wire_versions: WireVersions,
@@ -155,11 +161,11 @@ pub trait TimeSource {
     /// Returns a new timestamp, or `None` if it would exceed the clock's *reservation* (an upper bound that
     /// is persisted on disk).
     fn tick(&self, wall_ms: u64) -> Option<Hlc>;
-    /// Returns a new timestamp that is later than `above`, unless `above` is too far in the future.
+    /// Returns a new timestamp that is later than `observed`, unless `observed` is too far in the future.
     ///
     /// # Errors
     /// Returns an error if the clock's reservation on disk must be extended first.
-    fn stamp(&self, above: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired>;
+    fn tick_after(&self, observed: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired>;
     /// Updates the clock with a timestamp from another node, and returns how far ahead that timestamp is.
     fn observe(&self, remote: Hlc, wall_ms: u64) -> Skew;
     /// Ensures that all future timestamps are later than `timestamp`, which an earlier incarnation of this
@@ -219,7 +225,7 @@ pub struct Core {
     status_timer: StatusTimer,
     display_names: OnceLock<DisplayNames>,
     /// The store's sequence number at the last poll.
-    last_seen_seq: Seq,
+    last_polled_seq: Seq,
     /// The last unknown session for which this node sent an abort.
     last_rejected_session: Option<SessionId>,
 }
@@ -228,17 +234,16 @@ impl Core {
     /// Starts a new incarnation and returns the core with its initial actions.
     ///
     /// `contact` has the node's current addresses and the first timestamp of the incarnation.
-    /// `seed` seeds the random number generator.
     pub fn start(
         config: CoreConfig,
         mut meta: Meta,
         contact: ContactRecord,
-        seed: u64,
+        rng_seed: u64,
         env: Env<'_>,
     ) -> (Self, Vec<Action>) {
-        let mut rng = StdRng::seed_from_u64(seed);
-        // An older release without membership GC may have stored the records of removed members that the
-        // cluster has already garbage-collected.
+        let mut rng = StdRng::seed_from_u64(rng_seed);
+        // // The metadata may come from an older release, which does not garbage-collect the records of
+        // removed members. Drop the records that the rest of the cluster has already collected.
         meta.membership.collect_removed(meta.membership.gc_cutoff(), meta.node);
         let mut repair = RepairScheduler::new(config.sessions, config.governor, env.now.mono, &mut rng);
         repair.set_behind(!meta.caught_up);
@@ -249,7 +254,7 @@ impl Core {
         }
         node.timers.set(Timer::RetryDownMembers, env.now.mono + DOWN_MEMBER_RETRY_INTERVAL);
         let mut core = Self {
-            peers: Peers::new(&contact, seed, &node),
+            peers: Peers::new(&contact, rng_seed, &node),
             joins: Joins::default(),
             evictions: Evictions::default(),
             leave_state: LeaveState::default(),
@@ -261,7 +266,7 @@ impl Core {
             range_requests: RangeRequests::new(contact.stamp.as_u64()),
             status_timer: StatusTimer::new(env.now.mono),
             display_names: OnceLock::new(),
-            last_seen_seq: env.store.last_assigned_seq(),
+            last_polled_seq: env.store.last_assigned_seq(),
             last_rejected_session: None,
             node,
         };
@@ -271,17 +276,19 @@ impl Core {
     }
 
     fn init(&mut self, incarnation: Hlc, env: Env<'_>) {
+        // A member is *established* once all other members know of it.
         self.evictions.update_established_members(&self.node, &self.gc);
         self.gc.init(incarnation, &mut self.node, &mut self.repair, env);
         self.peers.init(&mut self.node, env);
         self.leave_state.resume(&mut self.node, env);
+        // A *promise* is a persisted vote for an eviction. This node's own evictions ended with the restart.
         self.evictions.release_own_promises(&mut self.node);
-        self.unreplicated_scan.resume(&mut self.node);
+        self.unreplicated_scan.request_if_needed(&mut self.node);
     }
 
     /// Handles one event and returns the actions to execute, in order.
     pub fn handle(&mut self, event: Event, env: Env<'_>) -> Vec<Action> {
-        let is_read_request = event.can_skip_poll();
+        let can_skip_poll = event.can_skip_poll();
         match event {
             Event::Wake => {}
             Event::Heartbeat { bytes } => self.peers.handle_heartbeat(&bytes, env),
@@ -291,7 +298,7 @@ impl Core {
                 self.handle_connected(peer, incarnation, address, env);
                 self.peers.record_capabilities(peer, incarnation, capabilities);
             }
-            Event::Disconnected { peer, dialed } => self.handle_disconnected(peer, dialed, env),
+            Event::Disconnected { peer, is_outbound: dialed } => self.handle_disconnected(peer, dialed, env),
             Event::LocalWrites { keys } => {
                 keys.into_iter().for_each(|key| self.rumors.enqueue(env.now.mono, key, []));
             }
@@ -305,7 +312,8 @@ impl Core {
             Event::StoreStopped { reason } => self.handle_store_stopped(reason, env),
             Event::ForegroundLoad(load) => {
                 self.repair.record_foreground_load(env.now.mono, load);
-                // Refresh the progress of running repairs at the same rate.
+                // // This event is periodic, so it also serves to refresh the reported progress of running
+                // repairs.
                 self.node.status_dirty |= self.repair.is_repairing();
             }
             Event::SeedMembership { membership } => self.merge_membership_and_check_leave(&membership, env),
@@ -333,8 +341,8 @@ impl Core {
             Event::WritesClosed => self.handle_writes_closed(env),
             Event::Stop => self.stop(env),
         }
-        // A client is waiting, so skip the poll. Any other due work has its own deadline.
-        if is_read_request { self.node.take_actions() } else { self.poll(env) }
+        // // Skip the poll if a client is waiting for a read. Any other due work has its own deadline.
+        if can_skip_poll { self.node.take_actions() } else { self.poll(env) }
     }
 
     /// Returns the current persistent state of this member.

@@ -1,5 +1,13 @@
 //! Notifies the core's state machines when the membership changes, or when a peer's liveness, connection or
-//! incarnation changes. An *incarnation* is one run of a node.
+//! incarnation changes.
+//!
+//! * An *incarnation* is one run of a node.
+//! * A *reconfiguration* is a membership change or a member's restart.
+//! * A *publication* is a member's gossiped report of how much data it has. Tombstone garbage collection (GC)
+//!   depends on these reports.
+//! * A *promise* is a member's vote for an eviction.
+//! * A member is *established* once all other members are known to have it in their membership.
+//! * A *contact record* holds a member's addresses.
 
 use model::{NodeId, WriterId};
 
@@ -23,7 +31,7 @@ impl Core {
     /// has left.
     pub(super) fn merge_membership_and_check_leave(&mut self, membership: &Membership, env: Env<'_>) {
         self.merge_membership(membership, env);
-        self.leave_state.check_acknowledged(membership, &mut self.node);
+        self.leave_state.finish_if_peer_knows_removal(membership, &mut self.node);
     }
 
     /// Merges a peer's membership into the local one, and returns whether anything changed. Changes are
@@ -62,7 +70,7 @@ impl Core {
         // it. Once it learns of another member, it enters the *behind* state: it rejects clients until a
         // session has repaired it.
         if self.node.config.rules.is_enabled(Rule::BehindOwnWatermark) && previous.len() == 1 {
-            self.gc.check_behind(&mut self.node, &mut self.repair);
+            self.gc.mark_behind_if_lagging(&mut self.node, &mut self.repair);
         }
         let version = self.node.version_of(&self.node.meta.membership);
         if self.node.membership_version != version {
@@ -75,18 +83,18 @@ impl Core {
         let was_removed = previous.contains(local_id) && !self.node.is_member();
         // A removed node saves its unreplicated values to the quarantine file. Persist `quarantine_pending`
         // together with the removal, so that an interrupted scan resumes at the next start.
-        if was_removed && !self.leave_state.is_announcing() {
+        if was_removed && !self.leave_state.is_announcing_own_removal() {
             self.leave_state.cancel();
             self.node.meta.quarantine_pending = true;
-            // A peer reports that this node has left, but this node had no record of that. It must have been
-            // restored from an earlier backup, and has not handed over the writes that it accepted since the
-            // restore.
+            // The membership shows that this node left voluntarily, but this node had no record of leaving.
+            // Its disk must have been restored from an earlier backup. The node has therefore not handed over
+            // the writes that it accepted since the restore.
             if self.node.has_left() {
                 self.gc.mark_restored(&mut self.node, &mut self.repair);
             }
         }
         self.node.persist();
-        self.repair.reset_interval(env.now.mono, &mut self.node.rng);
+        self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
         for peer in previous.members().filter(|id| *id != local_id) {
             if !self.node.meta.membership.contains(peer) {
                 tracing::info!(member = %previous.display_name(peer), "removed from the roster");
@@ -97,23 +105,23 @@ impl Core {
         }
         self.peers.apply_and_gossip(previous, &mut self.node, env);
         if was_removed {
-            if !self.leave_state.is_announcing() {
+            if !self.leave_state.is_announcing_own_removal() {
                 tracing::error!(
                     "this node was removed from the cluster; it no longer serves requests, but keeps its data"
                 );
             }
             self.fail_all_sessions(env);
-            self.unreplicated_scan.resume(&mut self.node);
+            self.unreplicated_scan.request_if_needed(&mut self.node);
         } else if self.node.is_member() && self.node.is_leaving() && !previous.is_leaving(local_id) {
             self.start_leave(env);
         }
     }
 
-    /// Merges the batched updates and forwards the changes, if the batch is due.
+    /// Merges the batch of membership updates from peers and forwards the changes, if the batch is due.
     pub(super) fn poll_membership_updates(&mut self, env: Env<'_>) {
-        let Some(received) = self.peers.take_due_updates(env.now.mono) else { return };
-        if received.id_count() > 0 {
-            self.merge_membership_and_check_leave(&received, env);
+        let Some(batched_updates) = self.peers.take_due_updates(env.now.mono) else { return };
+        if batched_updates.id_count() > 0 {
+            self.merge_membership_and_check_leave(&batched_updates, env);
         }
         self.peers.forward_updates(&mut self.node);
     }
@@ -121,7 +129,7 @@ impl Core {
     pub(super) fn poll_down_members(&mut self, env: Env<'_>) {
         if self.node.timers.is_expired(Timer::RetryDownMembers, env.now.mono) {
             self.node.timers.set(Timer::RetryDownMembers, env.now.mono + DOWN_MEMBER_RETRY_INTERVAL);
-            let change = self.peers.refresh_local_contact(&mut self.node, env);
+            let change = self.peers.refresh_own_contact_record(&mut self.node, env);
             self.handle_optional_membership_change(change, env);
             self.peers.retry_down_members(&mut self.node, env);
         }
@@ -159,9 +167,9 @@ impl Core {
         if !self.peers.accept_connection(peer, incarnation, address, &mut self.node, env) {
             return;
         }
-        // Accept the incarnation even if it is recorded as the previous one. That can only happen here if
-        // this node dialed the peer, so the incarnation that answered is alive. The connections of the two
-        // incarnations were then processed out of order.
+        // Accept the incarnation even if this node has recorded it as the peer's previous incarnation. In
+        // that case this node has dialed the peer, so the incarnation that answered is alive. The record is
+        // wrong because this node processed the connections of two incarnations out of order.
         if !self.peers.is_current_incarnation(peer, incarnation) {
             self.handle_peer_incarnation(peer, incarnation, env);
         }
@@ -174,7 +182,7 @@ impl Core {
     pub(super) fn handle_disconnected(&mut self, peer: NodeId, dialed: bool, env: Env<'_>) {
         self.peers.record_disconnect(peer, dialed, env);
         self.gc.resend_all_publications(peer);
-        self.repair.reset_interval(env.now.mono, &mut self.node.rng);
+        self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
         self.end_session_with(peer, env);
     }
 

@@ -44,7 +44,7 @@ pub(super) struct StoredRumor {
     pub(super) from: NodeId,
     pub(super) batch: u64,
     pub(super) wants_response: bool,
-    pub(super) informed: Vec<NodeId>,
+    pub(super) informed_members: Vec<NodeId>,
     pub(super) keys: Vec<Key>,
 }
 
@@ -59,9 +59,14 @@ impl Rumors {
         Self { spreader: RumorSpreader::new(local_id, fanout) }
     }
 
-    /// Queues a key whose entry has changed. The members in `informed` already have the new entry.
-    pub(super) fn enqueue(&mut self, now: Duration, key: Key, informed: impl IntoIterator<Item = NodeId>) {
-        self.spreader.enqueue(now, key, informed);
+    /// Queues a key whose entry has changed. `informed_members` already have the new entry.
+    pub(super) fn enqueue(
+        &mut self,
+        now: Duration,
+        key: Key,
+        informed_members: impl IntoIterator<Item = NodeId>,
+    ) {
+        self.spreader.enqueue(now, key, informed_members);
     }
 
     pub(super) fn handle_response(&mut self, batch: u64, duplicates: &[u32]) {
@@ -73,7 +78,7 @@ impl Rumors {
     }
 
     pub(super) fn awaited_response_count(&self) -> usize {
-        self.spreader.awaited_count()
+        self.spreader.awaited_response_count()
     }
 
     pub(super) fn next_deadline(&self, node: &LocalNode) -> Option<Duration> {
@@ -90,9 +95,9 @@ impl Rumors {
         if self.next_deadline(node).is_none_or(|deadline| deadline > env.now.mono) {
             return;
         }
-        let live = peers.live_peers(node);
+        let live_peers = peers.live_peers(node);
         let (mut keys, mut payloads) = (Vec::new(), Vec::new());
-        for push in self.spreader.poll_round(env.now.mono, &live, &mut node.rng) {
+        for push in self.spreader.poll_round(env.now.mono, &live_peers, &mut node.rng) {
             // In a small cluster all peers get the same keys, so the entries are read only once.
             if push.keys != keys {
                 keys.clone_from(&push.keys);
@@ -124,12 +129,12 @@ impl Rumors {
         node: &mut LocalNode,
         env: Env<'_>,
     ) {
-        let StoredRumor { from, batch, wants_response, informed, keys } = rumor;
+        let StoredRumor { from, batch, wants_response, informed_members, keys } = rumor;
         let mut duplicates = Vec::new();
         for (index, key) in keys.into_iter().enumerate() {
             if changed.get(index).copied().unwrap_or(false) {
-                let informed = informed.iter().copied().chain([from]);
-                self.enqueue(env.now.mono, key, informed);
+                let informed_members = informed_members.iter().copied().chain([from]);
+                self.enqueue(env.now.mono, key, informed_members);
             } else {
                 duplicates.push(index as u32);
             }
@@ -151,17 +156,17 @@ pub(super) fn handle_rumor(
         return;
     }
     let keys = rumor.items.iter().map(|(key, _)| key.clone()).collect();
-    let Rumor { batch, wants_response, already_sent_to: informed, items } = rumor;
+    let Rumor { batch, wants_response, already_sent_to: informed_members, items } = rumor;
     let filter = |(key, entry)| {
-        // Blank an entry that exceeds the store's disk budget for data from peers. The other entries keep
-        // their indexes.
+        // If an entry exceeds the store's disk budget for data from peers, replace it with an empty entry.
+        // Removing it would shift the indexes by which the response refers to entries.
         let entry = if env.store.admit_from_peer(&key, &entry) { entry } else { Entry::default() };
         ingest::filter_rumor_entry(key, entry, node, env)
     };
     let items = items.into_iter().map(filter).collect();
     ingest::merge_entries(
         from,
-        PendingOp::Rumor { from, batch, wants_response, informed_members: informed, keys },
+        PendingOp::Rumor { from, batch, wants_response, informed_members, keys },
         items,
         node,
         peers,
@@ -169,11 +174,12 @@ pub(super) fn handle_rumor(
     );
 }
 
-/// Returns whether this node may send and accept rumors. A node that is *behind* (it may lack data) may not,
-/// because it would mistake values that it lacks for replaced ones (`Rule::BehindNodeIgnoresRumors`).
+/// Returns whether this node may send and accept rumors. A node is *behind* if it may lack data, and such a
+/// node ignores rumors (`Rule::BehindNodeIgnoresRumors`). If a rumor carried an old value that the node
+/// lacks, the node would wrongly conclude that the value had been replaced.
 fn can_spread_rumors(node: &LocalNode) -> bool {
-    let is_up_to_date = node.meta.caught_up || !node.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
-    node.is_active_member() && is_up_to_date && node.config.fanout > 0
+    let is_caught_up = node.meta.caught_up || !node.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
+    node.is_active_member() && is_caught_up && node.config.fanout > 0
 }
 
 /// Sends a rumor with the keys' current entries, which may be newer than the writes that started the rumor.
@@ -193,7 +199,7 @@ fn send_rumor(
         let RumorPayload::Entry(entry) = payload else {
             wants_response = false;
             if matches!(payload, RumorPayload::TooLarge) {
-                repair.schedule(push.to, Duration::ZERO);
+                repair.schedule_session(push.to, Duration::ZERO);
             }
             continue;
         };
@@ -201,8 +207,8 @@ fn send_rumor(
         if bytes + size > RUMOR_TARGET_BYTES && !items.is_empty() {
             wants_response = false;
             let items = std::mem::take(&mut items);
-            // A split rumor gets no response. This node then does not learn of duplicates, and only keeps
-            // spreading the keys a little longer.
+            // A split rumor gets no response, so this node does not learn which entries the peer already had.
+            // The only cost is that it spreads those keys a little longer.
             let rumor = Rumor {
                 batch: push.batch,
                 wants_response: false,

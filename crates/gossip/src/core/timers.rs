@@ -1,8 +1,8 @@
-//! The timers of the core.
+//! The timers of the core (the protocol's state machine).
 //!
-//! [`Timer::entry`] pairs each deadline with its handler. Both [`Core::next_deadline`] and `Core::poll`
-//! iterate over these pairs, so a deadline cannot lack a handler. Every handler runs in every poll and checks
-//! for itself what is due, because an event can enable work that has no deadline.
+//! [`Timer::deadline_and_handler`] pairs each deadline with its handler. Both [`Core::next_deadline`] and
+//! `Core::poll` iterate over these pairs, so a deadline cannot lack a handler. Every poll runs every handler,
+//! because an event can enable work that has no deadline. Each handler checks for itself what is due.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,24 +24,25 @@ pub(super) enum Timer {
     Evictions,
     /// Deferred join requests are evaluated again.
     Joins,
-    /// This node checks the store for new writes. This has no deadline of its own.
+    /// This node checks the store for new writes. The timer has no deadline, so the check runs only when
+    /// something else causes a poll.
     StoreWrites,
-    /// Garbage collection runs: this node publishes its replication progress, removes expired values, or
-    /// purges tombstones.
+    /// Garbage collection runs: this node gossips its replication progress, removes expired values, or purges
+    /// tombstones.
     Gc,
-    /// The scan for unreplicated values reads its next page.
+    /// A removed node scans the next page of its store for values that no other member has.
     UnreplicatedScan,
-    /// A leaving node requests a handover or announces its removal.
+    /// A leaving node starts to hand its data over to another member, or announces its removal.
     Leave,
-    /// A session starts, resumes or times out.
+    /// An anti-entropy session starts, resumes or times out.
     Sessions,
-    /// The store updates its key index with the keys that a repair has deferred.
+    /// The store updates its ordered key index. A repair defers these updates.
     Maintenance,
     /// Quorum requests are retried or time out.
     Quorums,
-    /// The next round of rumors is sent.
+    /// The next round of rumors (gossip about new writes) is sent.
     Rumors,
-    /// Metadata changes that are safe to lose in a crash are persisted.
+    /// This node persists the metadata changes that it deferred because a crash may safely lose them.
     DeferredPersist,
     /// The status is rebuilt. This comes last, so that it reflects all other work.
     Status,
@@ -74,7 +75,7 @@ impl Timer {
         Self::Status,
     ];
 
-    fn entry(self) -> TimerEntry {
+    fn deadline_and_handler(self) -> TimerEntry {
         match self {
             Self::StartupWait => TimerEntry {
                 deadline: |core| core.node.timers.get(Self::StartupWait).filter(|_| !core.node.stopping),
@@ -89,7 +90,7 @@ impl Timer {
                 poll: Core::poll_down_members,
             },
             Self::MembershipUpdates => TimerEntry {
-                deadline: |core| core.peers.update_deadline(),
+                deadline: |core| core.peers.batch_deadline(),
                 poll: Core::poll_membership_updates,
             },
             Self::Evictions => {
@@ -146,14 +147,14 @@ impl Timer {
 impl Core {
     /// Returns the time by which the driver must send [`Event::Wake`](super::Event::Wake).
     pub fn next_deadline(&self) -> Option<Duration> {
-        Timer::ALL.into_iter().filter_map(|timer| (timer.entry().deadline)(self)).min()
+        Timer::ALL.into_iter().filter_map(|timer| (timer.deadline_and_handler().deadline)(self)).min()
     }
 
     /// Runs all work that is due, and returns the queued actions. A stopping node only updates its status.
     pub(super) fn poll(&mut self, env: Env<'_>) -> Vec<Action> {
         for timer in Timer::ALL {
             if !self.node.stopping || timer == Timer::Status {
-                (timer.entry().poll)(self, env);
+                (timer.deadline_and_handler().poll)(self, env);
             }
         }
         self.node.take_actions()
@@ -167,12 +168,13 @@ impl Core {
         if !self.node.is_active_member() {
             return;
         }
+        // The bounds determine which tombstones and expired values may be garbage-collected.
         if self.gc.poll_bounds(&mut self.node, &self.peers, &mut self.repair, env) {
-            let change = self.peers.collect_removed_members(&mut self.node);
+            let change = self.peers.gc_removal_records(&mut self.node);
             self.handle_optional_membership_change(change, env);
             self.gc.publish_early(&self.node, env);
         }
-        self.gc.poll_store(&mut self.node, &self.repair, env);
+        self.gc.poll_store_cleanup(&mut self.node, &self.repair, env);
     }
 
     fn poll_status(&mut self, env: Env<'_>) {
@@ -184,8 +186,8 @@ impl Core {
     }
 }
 
-/// The deadlines of the timers that belong to no state machine. Each state machine computes its own deadline
-/// from its state.
+/// The deadlines of the standalone timers. The other timers belong to components such as the failure
+/// detector, which compute their deadlines from their own state.
 #[derive(Debug, Default)]
 pub(super) struct TimerTable {
     deadlines: BTreeMap<Timer, Duration>,

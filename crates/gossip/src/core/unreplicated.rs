@@ -1,8 +1,8 @@
 //! The scan for unreplicated values, which runs after this node was evicted or left by force.
 //!
-//! The scan moves values that no other member is known to have to the quarantine file, for an operator to
-//! inspect. This node cannot query the members, because they no longer exchange data with it. It therefore
-//! considers a write replicated only in two cases:
+//! A value is *unreplicated* unless another member is known to have it. The scan moves such values to the
+//! quarantine file, for an operator to inspect. This node cannot query the members, because they no longer
+//! exchange data with it. It therefore considers a write replicated only in two cases:
 //!
 //! * The write is at or below the *watermark*, the time up to which every member has every write.
 //! * The write predates the last session that verified this node to be in sync with a current member. This
@@ -10,8 +10,8 @@
 //!   can have older timestamps and still exist nowhere else.
 //!
 //! The file may therefore contain values that other members have, but it never omits an unreplicated value
-//! that this node accepted. Importing the file reports which values the cluster already has. Deletes are not
-//! saved, because the file can contain only values.
+//! that this node accepted. When an operator imports the file, the import reports which values the cluster
+//! already has. Deletes are not saved, because the file can contain only values.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ struct ScanProgress {
     cursor: Option<Key>,
     /// Whether there are no more rows after `cursor`.
     reached_end: bool,
-    replicated: ReplicatedBound,
+    replicated_up_to: ReplicatedBound,
     /// The ID of the `Quarantine` action in flight.
     op_in_flight: Option<u64>,
     quarantined_siblings: u64,
@@ -46,7 +46,7 @@ pub struct ReplicatedBound {
 }
 
 impl ReplicatedBound {
-    /// Returns whether another member is known to have seen this locally stored write.
+    /// Returns whether another member is known to have seen the locally stored write with the ID `dot`.
     pub fn covers(self, dot: Dot) -> bool {
         dot.hlc <= self.watermark || dot.hlc < self.synced_before
     }
@@ -55,7 +55,7 @@ impl ReplicatedBound {
 /// The state of the scan for values that may exist only on this node.
 #[derive(Debug, Default)]
 pub(super) struct UnreplicatedScan {
-    /// Whether the scan is waiting for client writes in flight before it starts.
+    /// Whether the scan was requested but has not started. It first waits for the client writes in flight.
     requested: bool,
     progress: Option<ScanProgress>,
     /// Whether a store error ended the scan early.
@@ -77,17 +77,17 @@ impl UnreplicatedScan {
         self.progress.as_ref().filter(|progress| progress.op_in_flight.is_none()).map(|_| Duration::ZERO)
     }
 
-    /// Requests the scan if this node was evicted, or if it stopped during a forced leave. An earlier scan
-    /// may not have run or finished.
-    pub(super) fn resume(&mut self, node: &mut LocalNode) {
+    /// Requests the scan if this node was evicted, or if its process stopped during a forced leave. In both
+    /// cases, an earlier scan may not have run or finished.
+    pub(super) fn request_if_needed(&mut self, node: &mut LocalNode) {
         let is_removed = node.meta.membership.removal(node.meta.node).is_some();
         if is_removed && (!node.has_left() || node.meta.quarantine_pending) {
             self.request(node);
         }
     }
 
-    /// Requests the scan. It starts once the client writes in flight have finished, because it could
-    /// otherwise miss them.
+    /// Requests the scan, and stops accepting client writes. The scan starts once the writes in flight have
+    /// finished, because it could otherwise miss them.
     pub(super) fn request(&mut self, node: &mut LocalNode) {
         self.requested = true;
         node.emit(Action::CloseWrites);
@@ -98,11 +98,11 @@ impl UnreplicatedScan {
         if !std::mem::take(&mut self.requested) {
             return;
         }
-        let replicated = replicated_bound(node);
+        let replicated_up_to = replicated_bound(node);
         self.progress = Some(ScanProgress {
             cursor: None,
             reached_end: false,
-            replicated,
+            replicated_up_to,
             op_in_flight: None,
             quarantined_siblings: 0,
         });
@@ -118,17 +118,21 @@ impl UnreplicatedScan {
             return;
         };
         if progress.reached_end {
-            let siblings = progress.quarantined_siblings;
+            let sibling_count = progress.quarantined_siblings;
             self.progress = None;
             node.status_dirty = true;
             if std::mem::take(&mut node.meta.quarantine_pending) {
                 node.persist();
             }
-            if siblings > 0 {
-                tracing::warn!(siblings, "values that no other member is known to have are in quarantine");
+            if sibling_count > 0 {
+                tracing::warn!(
+                    siblings = sibling_count,
+                    "values that no other member is known to have are in quarantine"
+                );
             }
             return;
         }
+        // The range from 0 to `u64::MAX` includes the hash positions of all keys.
         let page = env.store.read_range(
             progress.cursor.as_ref(),
             0,
@@ -137,7 +141,7 @@ impl UnreplicatedScan {
             SCAN_ROWS_PER_STEP,
         );
         let Ok(page) = page else {
-            // A failed store reports the error separately. The next start repeats the scan.
+            // The store reports its own failure. The node repeats the scan after its next restart.
             self.progress = None;
             self.failed = true;
             node.status_dirty = true;
@@ -145,19 +149,19 @@ impl UnreplicatedScan {
         };
         progress.reached_end = !page.has_more;
         progress.cursor = page.rows.last().map(|(key, _)| key.clone()).or(progress.cursor.take());
-        let replicated = progress.replicated;
+        let replicated_up_to = progress.replicated_up_to;
         let unreplicated_part = |(key, stored): (Key, storage::StoredEntry)| {
             let dots = stored.entry.siblings().iter().map(Sibling::dot);
-            let dots: Vec<Dot> = dots.filter(|dot| !replicated.covers(*dot)).collect();
+            let dots: Vec<Dot> = dots.filter(|dot| !replicated_up_to.covers(*dot)).collect();
             (!dots.is_empty()).then(|| (key, split_siblings(&stored.entry, &dots).1))
         };
         let entries: Vec<(Key, Entry)> = page.rows.into_iter().filter_map(unreplicated_part).collect();
         if entries.is_empty() {
             return;
         }
-        let siblings = entries.iter().map(|(_, entry)| entry.siblings().len() as u64).sum::<u64>();
-        progress.quarantined_siblings += siblings;
-        node.counters.quarantined += siblings;
+        let sibling_count = entries.iter().map(|(_, entry)| entry.siblings().len() as u64).sum::<u64>();
+        progress.quarantined_siblings += sibling_count;
+        node.counters.quarantined += sibling_count;
         let op = node.register_op(PendingOp::QuarantineUnreplicated);
         if let Some(progress) = &mut self.progress {
             progress.op_in_flight = Some(op);
@@ -176,14 +180,16 @@ impl UnreplicatedScan {
 /// Returns the time up to which this node's data is known to exist on another member.
 pub(super) fn replicated_bound(node: &LocalNode) -> ReplicatedBound {
     let meta = &node.meta;
-    let verified_ms = meta
+    let last_in_sync_ms = meta
         .last_identical_ms
         .iter()
         .filter(|(id, _)| meta.membership.contains(**id))
         .map(|(_, at_ms)| *at_ms);
-    // A session does not count if a leaving member handed over data after it.
-    let verified_ms = verified_ms.max().filter(|at_ms| *at_ms > meta.stability.last_handover_ms).unwrap_or(0);
+    // A session does not count if a leaving member handed over data after it. That data can be older than the
+    // session and still exist only on this node.
+    let last_in_sync_ms =
+        last_in_sync_ms.max().filter(|at_ms| *at_ms > meta.stability.last_handover_ms).unwrap_or(0);
     // If no other member is left, the watermark does not imply that another copy exists.
     let watermark = if node.other_members().next().is_none() { Hlc::ZERO } else { meta.stability.watermark };
-    ReplicatedBound { watermark, synced_before: Hlc::new(verified_ms, 0) }
+    ReplicatedBound { watermark, synced_before: Hlc::new(last_in_sync_ms, 0) }
 }

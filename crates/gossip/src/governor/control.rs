@@ -10,8 +10,8 @@
 //! excludes the latency that repair causes. It also occasionally runs unthrottled for an even shorter time to
 //! measure the full rate. That is called a *probe*.
 //!
-//! Client load is reported in *windows* of about 250 ms. *Idle* always means that the clients are idle.
-//! Repair rates are in bytes per second.
+//! Client load is reported in *windows* of about 250 ms. Names such as `idle_rate` refer to periods in which
+//! the clients are idle. Repair rates are in bytes per second.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const LATENCY_TOLERANCE_MIN_US: f64 = 200.0;
 /// The smallest factor by which a single sample can scale the share.
 const GRADIENT_MIN: f64 = 0.5;
 /// A latency sample is complete after this many requests, or after [`SAMPLE_WINDOWS_MAX`] windows.
-const SAMPLE_REQUESTS: u64 = 50;
+const REQUESTS_PER_SAMPLE: u64 = 50;
 const SAMPLE_WINDOWS_MAX: u32 = 4;
 /// Clients count as idle if their request rate over about the last second is below this.
 const IDLE_REQUESTS_PER_SECOND: f64 = 5.0;
@@ -55,8 +55,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(40);
 const INITIAL_PROBE_INTERVAL: Duration = Duration::from_secs(25);
 /// How long a repair must run before its first probe.
 const PROBE_START_DELAY: Duration = Duration::from_secs(25);
-/// A probe ignores this initial period, in which the sender uses up its flow control credit in a burst. It
-/// then measures for `PROBE_DURATION`.
+/// A probe ignores this initial period, in which the sender uses up its flow control credit in a burst. The
+/// probe then measures for `PROBE_DURATION`.
 const PROBE_WARMUP: Duration = Duration::from_millis(40);
 const PROBE_DURATION: Duration = Duration::from_millis(150);
 /// The full rate that is assumed before the first probe, unless repair was faster while clients were idle.
@@ -67,14 +67,14 @@ const IDLE_RATE_WEIGHT: f64 = 0.3;
 /// because repair then shares the CPU.
 const IDLE_RATE_DISCOUNT: f64 = 0.8;
 /// Before the first probe, the full rate is only an estimate, so the share can exceed 1, up to this limit.
-const UNMEASURED_SHARE_MAX: f64 = 1_000.0;
+const SHARE_MAX_BEFORE_PROBE: f64 = 1_000.0;
 /// The relative growth of the share per sample before the first probe.
-const UNMEASURED_SHARE_GROWTH: f64 = 0.1;
+const SHARE_GROWTH_BEFORE_PROBE: f64 = 0.1;
 /// If repair uses less than this fraction of its limit for several windows, the full rate was overestimated.
 const LIMIT_UTILIZATION_MIN: f64 = 0.8;
 /// The weight of a window in the mean repair rate. Smoothing is needed because frames are sent in bursts, as
 /// flow control credit arrives.
-const RATE_WEIGHT: f64 = 0.2;
+const MEAN_RATE_WEIGHT: f64 = 0.2;
 /// A probe that transfers fewer bytes than this is discarded.
 const PROBE_BYTES_MIN: u64 = 16 << 10;
 /// Traffic after a gap of this length counts as a new repair.
@@ -157,7 +157,7 @@ pub(super) struct RateController {
     last_repair_at: Option<Duration>,
     window_started_at: Duration,
     window_bytes: u64,
-    repair_in_previous_window: bool,
+    repair_in_last_window: bool,
 }
 
 impl RateController {
@@ -185,7 +185,7 @@ impl RateController {
             last_repair_at: None,
             window_started_at: now,
             window_bytes: 0,
-            repair_in_previous_window: false,
+            repair_in_last_window: false,
         }
     }
 
@@ -224,6 +224,8 @@ impl RateController {
         }
     }
 
+    /// Returns why repair is throttled. `Foreground` means that client latency is high, and `Floor` that it
+    /// remains high although repair is at its minimum share.
     pub(super) fn throttle_reason(&self) -> Brake {
         match self.limit() {
             None => Brake::None,
@@ -271,7 +273,7 @@ impl RateController {
         let during_repair = self.window_bytes > 0;
         let rate = self.window_bytes as f64 / elapsed;
         (self.window_started_at, self.window_bytes) = (now, 0);
-        let during_repair_previously = std::mem::replace(&mut self.repair_in_previous_window, during_repair);
+        let repair_in_previous_window = std::mem::replace(&mut self.repair_in_last_window, during_repair);
         if self.request_rate.record_and_get_rate(elapsed, load.requests) < IDLE_REQUESTS_PER_SECOND {
             if self.phase == Phase::Unthrottled {
                 self.record_idle_window(rate);
@@ -286,7 +288,7 @@ impl RateController {
             self.phase = Phase::Paced;
         }
         self.update_full_rate(rate);
-        self.accumulate_sample(now, load, during_repair || during_repair_previously);
+        self.accumulate_sample(now, load, during_repair || repair_in_previous_window);
         self.update_phase(now, load.requests);
     }
 
@@ -311,7 +313,7 @@ impl RateController {
             return;
         }
         self.mean_rate_windows += 1;
-        let weight = RATE_WEIGHT.max(1.0 / f64::from(self.mean_rate_windows));
+        let weight = MEAN_RATE_WEIGHT.max(1.0 / f64::from(self.mean_rate_windows));
         self.mean_rate += weight * (rate - self.mean_rate);
         if self.mean_rate_windows < 6 {
             return;
@@ -337,7 +339,8 @@ impl RateController {
                 self.full_rate_corrected = true;
                 self.full_rate = Some(self.mean_rate);
                 self.mean_rate_windows = 0;
-                // The slowdown may be temporary, so the next probe is scheduled sooner.
+                // The slowdown may be temporary, so probe again sooner. A count below 2 selects the shorter
+                // interval.
                 self.probe_count = self.probe_count.min(1);
             }
             Some(_) => {}
@@ -354,7 +357,7 @@ impl RateController {
         pending.p99_us = pending.p99_us.max(load.p99_us);
         pending.windows += 1;
         let is_paused = matches!(self.phase, Phase::Paused { .. });
-        let is_complete = pending.requests >= SAMPLE_REQUESTS || pending.windows >= SAMPLE_WINDOWS_MAX;
+        let is_complete = pending.requests >= REQUESTS_PER_SAMPLE || pending.windows >= SAMPLE_WINDOWS_MAX;
         // During a pause, use the first window without repair immediately, so that the pause can end.
         if (is_complete || is_paused && !during_repair) && pending.requests > 0 {
             let sample = std::mem::take(pending);
@@ -376,14 +379,14 @@ impl RateController {
             let gradient = raw_gradient.clamp(GRADIENT_MIN, 1.0);
             let (step, share_max) = match self.full_rate {
                 Some(_) => (SHARE_STEP, 1.0),
-                None => (SHARE_STEP.max(self.share * UNMEASURED_SHARE_GROWTH), UNMEASURED_SHARE_MAX),
+                None => (SHARE_STEP.max(self.share * SHARE_GROWTH_BEFORE_PROBE), SHARE_MAX_BEFORE_PROBE),
             };
             self.share = (self.share * gradient + step).clamp(SHARE_MIN, share_max);
         }
     }
 
     fn update_phase(&mut self, now: Duration, requests: u64) {
-        let repairing = self.repair_in_previous_window;
+        let repairing = self.repair_in_last_window;
         match self.phase {
             Phase::Paused { since } => {
                 let is_baseline_measured = self.baseline_measured_at.is_some_and(|at| at > since);

@@ -98,8 +98,8 @@ impl Governor {
         self.bucket.spend(now, bytes);
     }
 
-    /// Charges credit to the bucket as soon as it is granted to a peer. This paces further grants regardless
-    /// of when the data arrives.
+    /// Charges credit to the bucket as soon as this node grants it to a peer. The next grant then waits for
+    /// the bucket, regardless of when the peer's data arrives.
     pub fn record_credit_granted(&mut self, now: Duration, bytes: u64) {
         // While there is no rate limit, credit is not charged in advance.
         if self.rate_limit().is_some() {
@@ -133,8 +133,8 @@ impl Governor {
         if self.rate_limit().is_some() { SLICE_BYTES } else { u64::MAX }
     }
 
-    /// Returns the maximum credit that a peer can have outstanding. It is small while clients are active,
-    /// because granted credit cannot be revoked.
+    /// Returns the maximum credit that a peer can have outstanding. The maximum is small while clients are
+    /// active. Granted credit cannot be revoked, so a large grant would delay any throttling.
     pub fn credit_bytes_max(&self) -> u64 {
         let is_unthrottled =
             self.rate_limit().is_none() && (!self.config.adaptive || self.controller.is_unthrottled());
@@ -214,7 +214,7 @@ impl LeakyBucket {
     fn refund(&mut self, now: Duration, bytes: u64) {
         self.advance(now);
         self.debt -= bytes as f64;
-        // This caps the refund at the maximum burst.
+        // The second call limits the resulting allowance to the maximum burst.
         self.advance(now);
     }
 
@@ -316,7 +316,7 @@ mod bucket_tests {
     }
 
     #[test]
-    fn idle_time_does_not_accumulate_burst() {
+    fn idle_time_does_not_increase_burst() {
         let mut bucket = LeakyBucket::new(Some(1_000_000.0), Duration::ZERO);
         let one_hour_later = 3_600_000 * MS;
         let mut burst = 0;

@@ -1,9 +1,12 @@
 //! Tests the governor, which limits the rate of repair, against a model of a node. In the model, client
 //! latency grows with the repair rate.
 //!
-//! A *share* is a fraction of the unthrottled repair rate. The governor measures that rate with short
-//! *probes*, and it *pauses* repair to measure the *baseline* latency. `Brake` is the reason for throttling,
-//! and `Brake::Floor` means that repair is at its minimum share.
+//! A *share* is a fraction of the unthrottled repair rate. The governor measures the unthrottled rate in
+//! short *probes*. It also *pauses* repair to measure the *baseline*, the client latency without repair.
+//! *Credit* is the number of bytes that the receiver allows the sender to send (flow control).
+//!
+//! `Brake` is the reason for throttling. `Brake::Foreground` means that client requests are slow, and
+//! `Brake::Floor` means that repair is at its minimum share.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -112,6 +115,8 @@ impl RunStats {
     }
 }
 
+/// Creates a governor. `cap` is a fixed limit in bytes per second. An `adaptive` governor also reacts to
+/// client latency.
 fn new_governor(cap: Option<u64>, adaptive: bool) -> Governor {
     let max_bytes_per_second = cap.and_then(NonZeroU64::new);
     Governor::new(GovernorConfig { max_bytes_per_second, adaptive }, Duration::ZERO)
@@ -127,11 +132,11 @@ fn protects_client_latency_while_repair_keeps_minimum_share() {
         assert!(ungoverned.mean_slowdown() > 5.0, "without the governor: {}", ungoverned.mean_slowdown());
         let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
         node.run(&mut governor, &mut now, 10, false);
-        let before = node.run(&mut governor, &mut now, 30, true);
+        let before_first_probe = node.run(&mut governor, &mut now, 30, true);
         assert!(
-            before.mean_slowdown() < 2.3,
+            before_first_probe.mean_slowdown() < 2.3,
             "seed {seed}: {} before the first probe",
-            before.mean_slowdown()
+            before_first_probe.mean_slowdown()
         );
         let stats = node.run(&mut governor, &mut now, 60, true);
         assert!(stats.mean_slowdown() < 2.3, "seed {seed}: {}", stats.mean_slowdown());
@@ -210,7 +215,7 @@ fn never_throttles_below_minimum_share() {
 
 /// The minimum rate must be a share of this machine's real repair rate, not of the default estimate.
 #[test]
-fn minimum_rate_before_first_probe_follows_idle_repair_rate() {
+fn minimum_rate_before_first_probe_is_based_on_rate_without_clients() {
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 200.0, requests_per_second: 0.0, ..NodeModel::new(seed) };
         let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
@@ -259,7 +264,8 @@ fn pause_ends_when_requests_stop() {
     assert!(!is_paused(&governor, now));
 }
 
-/// A slow repair does not show how fast repair can be.
+/// A repair may be slow for external reasons, so a low rate says nothing about the unthrottled rate. The
+/// governor must keep its default estimate of 4 MB/s.
 #[test]
 fn slow_repair_without_clients_does_not_lower_minimum_rate() {
     let mut node = NodeModel { full_rate: 1e6, requests_per_second: 0.0, ..NodeModel::new(1) };
@@ -390,7 +396,7 @@ fn two_governed_peers_do_not_starve_each_other() {
 }
 
 #[test]
-fn credit_is_charged_when_granted() {
+fn flow_control_credit_counts_against_the_limit_when_granted() {
     let (mut now, mut governor) = (Duration::ZERO, new_governor(Some(1 << 20), false));
     assert!(governor.slice_bytes() <= SEND_BYTES);
     let mut received = 0;

@@ -7,6 +7,9 @@
 //!
 //! With beacons, three members send 7.5 datagrams per second instead of 12. Larger clusters always probe,
 //! because beacon traffic grows quadratically with the member count and probe traffic only linearly.
+//!
+//! `foca` is the SWIM library. A member's *epoch* is the version of its SWIM identity; a higher epoch
+//! replaces a lower one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,8 +44,10 @@ impl IdleState {
 
     /// Shifts the last-seen times forward, so that a pause of this process does not count as silence from the
     /// peers.
-    pub(super) fn postpone(&mut self, lateness: Duration) {
-        self.last_seen.values_mut().for_each(|last_seen| *last_seen = last_seen.saturating_add(lateness));
+    pub(super) fn shift_last_seen(&mut self, pause_duration: Duration) {
+        self.last_seen
+            .values_mut()
+            .for_each(|last_seen| *last_seen = last_seen.saturating_add(pause_duration));
     }
 
     /// Records an outgoing message if it is a probe.
@@ -72,7 +77,8 @@ impl IdleState {
 }
 
 impl Liveness {
-    /// Resumes probing because there is a sign that `node` has failed. A packet from the node cancels this.
+    /// Resumes probing because there is a sign that `node` has failed. Probing can be suspended again once a
+    /// packet from `node` arrives.
     pub fn probe_soon(&mut self, now: Now, node: NodeId) {
         self.idle.last_seen.remove(&node);
         self.resume_timers(now);
@@ -127,8 +133,8 @@ impl Liveness {
     pub(super) fn resume_timers(&mut self, now: Now) {
         for timer in std::mem::take(&mut self.idle.suspended_timers) {
             if let Some(timer) = self.suspend_if_idle(now, timer) {
-                // The announce timer resumes right after a member is marked down, so the first announcement
-                // can wait for one period.
+                // The announce timer contacts members that are down. It resumes right after a member is
+                // marked down, so the first announcement can wait for one period.
                 let delay = if matches!(timer, LivenessTimer::Announce) {
                     self.config.announce_period
                 } else {
@@ -141,7 +147,7 @@ impl Liveness {
 
     /// Returns the time at which suspended probing must resume unless more packets arrive.
     pub(super) fn resume_deadline(&self) -> Option<Duration> {
-        if self.idle.is_probing_suspended() { self.idle_until() } else { None }
+        if self.idle.is_probing_suspended() { self.probe_needed_at() } else { None }
     }
 
     fn can_suspend(&self, now: Now, timer: &LivenessTimer) -> bool {
@@ -150,7 +156,7 @@ impl Liveness {
             LivenessTimer::Beacon => !self.is_small_cluster() || self.down_count == self.members.len(),
             LivenessTimer::Foca(Timer::PeriodicGossip(_)) => self.foca.updates_backlog() == 0,
             LivenessTimer::Foca(Timer::ProbeRandomMember(_)) => {
-                self.idle_until().is_some_and(|until| now.mono < until)
+                self.probe_needed_at().is_some_and(|needed_at| now.mono < needed_at)
             }
             LivenessTimer::Foca(_) => false,
         }
@@ -160,9 +166,10 @@ impl Liveness {
         self.members.len() < self.config.small_cluster_max
     }
 
-    /// Returns the time until which no probe is needed. Returns `None` unless the cluster is small, all
-    /// members are alive, and no probe is pending.
-    fn idle_until(&self) -> Option<Duration> {
+    /// Returns the time at which probing must resume because a member has been silent for too long. Returns
+    /// `None` if probing cannot be suspended at all: the cluster is large, a member is not known to be alive,
+    /// or a probe is pending.
+    fn probe_needed_at(&self) -> Option<Duration> {
         if !self.is_small_cluster() || self.idle.pending_probe.is_some() {
             return None;
         }

@@ -1,8 +1,8 @@
 //! Tests of the failure detector on a simulated network.
 //!
-//! A node's *epoch* identifies its current run, and starts at `1 << 32` in these tests. A *beacon* is the
-//! one-way keepalive of a small cluster, and a *goodbye* announces a shutdown. The first 9 bytes of a packet
-//! are the version and the cluster ID prefix.
+//! A node's *epoch* increases with each restart, and starts at `1 << 32` in these tests. In a small cluster,
+//! idle nodes send one-way keepalives, called *beacons*, instead of SWIM probes. A *goodbye* announces a
+//! shutdown. The first 9 bytes of a packet are the version and the cluster ID prefix.
 
 mod frozen;
 mod net;
@@ -17,11 +17,11 @@ const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a network of `count` nodes that all see each other as alive.
-fn converged_net(count: u64, seed: u64) -> TestNetwork {
-    let mut net = TestNetwork::new(count, seed);
+fn converged_net(node_count: u64, seed: u64) -> TestNetwork {
+    let mut net = TestNetwork::new(node_count, seed);
     net.run(3 * SECOND);
-    assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, seed {seed}");
-    net.changes.clear();
+    assert!(net.all_in_state(LivenessState::Alive), "{node_count} nodes, seed {seed}");
+    net.state_changes.clear();
     net
 }
 
@@ -35,29 +35,33 @@ fn members_discover_each_other_immediately() {
 }
 
 /// Kills the last node, and returns the time until all other nodes see it as down.
-fn detection_time(count: u64, seed: u64) -> Duration {
-    let mut net = converged_net(count, seed);
+fn detection_time(node_count: u64, seed: u64) -> Duration {
+    let mut net = converged_net(node_count, seed);
     // Wait for the gossip to stop, because each gossip packet would also count as a sign of life.
     net.run(10 * SECOND);
     // Vary the time of the kill relative to the probe timers.
     net.run(seed as u32 * 37 % 1_000 * MS);
     let killed_at = net.now;
-    net.kill(count - 1);
+    net.kill(node_count - 1);
     net.run(10 * SECOND);
-    let last_detection =
-        net.changes.iter().filter(|(_, _, state)| *state == LivenessState::Down).map(|(at, ..)| *at).max();
-    assert!(net.all_see(count - 1, LivenessState::Down), "{count} nodes, seed {seed}");
+    let last_detection = net
+        .state_changes
+        .iter()
+        .filter(|(_, _, state)| *state == LivenessState::Down)
+        .map(|(at, ..)| *at)
+        .max();
+    assert!(net.all_peers_see(node_count - 1, LivenessState::Down), "{node_count} nodes, seed {seed}");
     assert_eq!(net.goodbyes, []);
     last_detection.unwrap() - killed_at
 }
 
 #[test]
 fn detects_killed_member_within_five_seconds() {
-    for (count, seeds) in [(2, 40), (3, 60), (4, 40), (5, 40), (7, 40), (16, 10), (32, 6)] {
-        let mut times: Vec<Duration> = (0..seeds).map(|seed| detection_time(count, seed)).collect();
+    for (count, seed_count) in [(2, 40), (3, 60), (4, 40), (5, 40), (7, 40), (16, 10), (32, 6)] {
+        let mut times: Vec<Duration> = (0..seed_count).map(|seed| detection_time(count, seed)).collect();
         times.sort_unstable();
         let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
-        println!("{count} nodes: detected in {median:?}, at worst {worst:?} of {seeds}");
+        println!("{count} nodes: detected in {median:?}, at worst {worst:?} of {seed_count}");
         assert!(worst <= 5 * SECOND, "{count} nodes: {worst:?}");
     }
 }
@@ -69,7 +73,7 @@ fn no_false_failures_on_lossy_network() {
         net.loss_percent = loss_percent;
         net.run(300 * SECOND);
         let count_changes =
-            |state| net.changes.iter().filter(|(_, _, new_state)| *new_state == state).count();
+            |state| net.state_changes.iter().filter(|(_, _, new_state)| *new_state == state).count();
         let (suspected, down) = (count_changes(LivenessState::Suspect), count_changes(LivenessState::Down));
         println!("{count} nodes, {loss_percent}% loss, 5 min: {suspected} suspicions, {down} marked down");
         assert_eq!(down, 0, "{count} nodes");
@@ -79,20 +83,21 @@ fn no_false_failures_on_lossy_network() {
 
 #[test]
 fn recovers_after_partition_heals() {
-    for (count, boundary) in [(2, 1), (3, 1), (5, 2), (7, 3)] {
+    for (count, first_side_size) in [(2, 1), (3, 1), (5, 2), (7, 3)] {
         for seed in 0..5 {
             let mut net = converged_net(count, seed);
-            net.partition(boundary);
+            net.partition(first_side_size);
             net.run(30 * SECOND);
             for node in 0..count {
-                let other_side = (0..count).filter(|other| (*other < boundary) != (node < boundary));
+                let other_side =
+                    (0..count).filter(|other| (*other < first_side_size) != (node < first_side_size));
                 assert!(other_side.into_iter().all(|other| net.state(node, other) == LivenessState::Down));
             }
             net.heal();
             let healed_at = net.now;
             net.run(10 * SECOND);
             assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, seed {seed}");
-            let elapsed = net.changes.last().unwrap().0 - healed_at;
+            let elapsed = net.state_changes.last().unwrap().0 - healed_at;
             assert!(elapsed <= 3 * SECOND, "{count} nodes, seed {seed}: {elapsed:?}");
         }
     }
@@ -125,9 +130,9 @@ fn recovers_from_restart_with_stale_epoch() {
             net.start(0, epoch);
             net.run(3 * SECOND);
             assert!(net.all_in_state(LivenessState::Alive), "downtime {downtime:?}, epoch {epoch}");
-            net.changes.clear();
+            net.state_changes.clear();
             net.run(20 * SECOND);
-            assert_eq!(net.changes, [], "downtime {downtime:?}, epoch {epoch}");
+            assert_eq!(net.state_changes, [], "downtime {downtime:?}, epoch {epoch}");
         }
     }
 }
@@ -138,7 +143,7 @@ fn goodbye_marks_member_down_immediately() {
         let mut net = converged_net(count, 6);
         net.stop_with_goodbye(1);
         net.run(600 * MS);
-        assert!(net.all_see(1, LivenessState::Down), "{count} nodes");
+        assert!(net.all_peers_see(1, LivenessState::Down), "{count} nodes");
         // In a large cluster, some members only learn of the goodbye indirectly.
         let observers_min = if count > 3 { count / 3 } else { count - 1 };
         let observers: BTreeSet<u64> = net.goodbyes.iter().map(|(observer, _)| *observer).collect();
@@ -162,16 +167,17 @@ fn member_refutes_stale_goodbye() {
 }
 
 #[test]
-fn paused_process_does_not_mark_peers_down() {
+fn resumed_node_does_not_mark_peers_down() {
     let mut net = converged_net(3, 8);
     net.pause(0, 60 * SECOND);
     net.run(60 * SECOND);
-    assert!(net.all_see(0, LivenessState::Down));
-    net.changes.clear();
+    assert!(net.all_peers_see(0, LivenessState::Down));
+    net.state_changes.clear();
     net.run(10 * SECOND);
     assert!(net.all_in_state(LivenessState::Alive));
-    let falsely_down = net.changes.iter().any(|(_, node, state)| *node != 0 && *state == LivenessState::Down);
-    assert!(!falsely_down, "{:?}", net.changes);
+    let falsely_down =
+        net.state_changes.iter().any(|(_, node, state)| *node != 0 && *state == LivenessState::Down);
+    assert!(!falsely_down, "{:?}", net.state_changes);
 }
 
 #[test]
@@ -197,7 +203,7 @@ fn gossip_does_not_introduce_unknown_member() {
     net.run(20 * SECOND);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
     assert_eq!(net.node(0).members().count(), 1);
-    net.changes.clear();
+    net.state_changes.clear();
     let now = net.now();
     net.node(0).add_member(now, NodeId(2));
     net.collect_output(0);
@@ -213,7 +219,7 @@ fn same_seed_produces_same_packets() {
         net.run(20 * SECOND);
         net.kill(3);
         net.run(10 * SECOND);
-        (net.trace_hash, net.changes)
+        (net.trace_hash, net.state_changes)
     };
     assert_eq!(run(), run());
 }
@@ -241,6 +247,7 @@ fn accepts_full_size_packet_from_earlier_versions() {
     for other in &others {
         PostcardCodec.encode_member(&Member::alive(*other), &mut updates).unwrap();
         update_count += 1;
+        // Stop when the packet is nearly full. The 2 bytes hold the update count.
         if 9 + body.len() + 2 + updates.len() > PACKET_BYTES_MAX - 20 {
             break;
         }
@@ -276,10 +283,11 @@ fn idle_small_cluster_sends_only_beacons_and_wakes_only_for_them() {
     let (sent, wakeups) = (net.sent_packets, net.wakeups);
     net.capture_packets = true;
     net.run(60 * SECOND);
+    // Each of the 3 nodes sends a beacon to its 2 peers in every period.
     let beacons = 3 * 2 * (60 * SECOND).as_millis() / LivenessConfig::default().beacon_period.as_millis();
     assert_eq!((net.sent_packets - sent) as u128, beacons);
     assert_eq!((net.wakeups - wakeups) as u128, beacons / 2, "each wakeup sends a beacon to both peers");
-    let only_beacons = net.captured.iter().all(|bytes| decode_beacon(&bytes[9..]).is_some());
+    let only_beacons = net.captured_packets.iter().all(|bytes| decode_beacon(&bytes[9..]).is_some());
     assert!(only_beacons, "a packet other than a beacon was sent");
     // Probing resumes while a member is down, and stops again after it returns.
     net.kill(2);
@@ -303,10 +311,10 @@ fn probe_soon_speeds_up_failure_detection() {
             for node in 1..count {
                 net.node(node).probe_soon(now, NodeId(0));
             }
-            net.changes.clear();
+            net.state_changes.clear();
             net.run(5 * SECOND);
-            assert!(net.all_see(0, LivenessState::Down));
-            let elapsed = net.changes.last().unwrap().0 - killed_at;
+            assert!(net.all_peers_see(0, LivenessState::Down));
+            let elapsed = net.state_changes.last().unwrap().0 - killed_at;
             assert!(elapsed <= 3 * SECOND, "{count} nodes, seed {seed}: {elapsed:?}");
         }
     }
@@ -314,7 +322,7 @@ fn probe_soon_speeds_up_failure_detection() {
     let now = net.now();
     net.node(0).probe_soon(now, NodeId(1));
     net.run(10 * SECOND);
-    assert_eq!(net.changes, [], "a member that responds is not suspected");
+    assert_eq!(net.state_changes, [], "a member that responds is not suspected");
 }
 
 #[test]
@@ -325,8 +333,8 @@ fn rejects_beacons_from_non_members_and_own_id() {
     assert_eq!(net.node(0).handle_packet(now, &beacon(1, 1 << 32)), Ok(()));
     assert_eq!(net.node(0).handle_packet(now, &beacon(0, 1 << 32)), Err(PacketError::DuplicateNodeId));
     assert_eq!(net.node(0).handle_packet(now, &beacon(9, 1)), Err(PacketError::NotAMember(NodeId(9))));
-    let other_cluster = super::encode_beacon(ClusterId([8; 16]), NodeId(1), 1 << 32);
-    assert_eq!(net.node(0).handle_packet(now, &other_cluster), Err(PacketError::Cluster));
+    let other_cluster_beacon = super::encode_beacon(ClusterId([8; 16]), NodeId(1), 1 << 32);
+    assert_eq!(net.node(0).handle_packet(now, &other_cluster_beacon), Err(PacketError::Cluster));
     net.node(0).send_goodbye(now);
     assert_eq!(net.node(0).handle_packet(now, &beacon(1, 1 << 32)), Err(PacketError::Stopped));
 }
@@ -341,8 +349,8 @@ fn rejects_invalid_packets_with_specific_error() {
     let mut other_version = valid.clone();
     other_version[0] = 9;
     let oversized = vec![HEARTBEAT_VERSION; PACKET_BYTES_MAX + 1];
-    let mut trailing = valid.clone();
-    trailing.extend([0; 5]);
+    let mut with_trailing_bytes = valid.clone();
+    with_trailing_bytes.extend([0; 5]);
     let own_packet = net.build_packet(0, 1);
     let node = net.node(0);
     assert_eq!(node.handle_packet(now, &[]), Err(PacketError::Size(0)));
@@ -351,7 +359,7 @@ fn rejects_invalid_packets_with_specific_error() {
     assert_eq!(node.handle_packet(now, &other_version), Err(PacketError::Version(9)));
     assert_eq!(node.handle_packet(now, &other_cluster), Err(PacketError::Cluster));
     assert_eq!(node.handle_packet(now, &valid[..9]), Err(PacketError::Malformed));
-    assert_eq!(node.handle_packet(now, &trailing), Err(PacketError::Malformed));
+    assert_eq!(node.handle_packet(now, &with_trailing_bytes), Err(PacketError::Malformed));
     assert_eq!(node.handle_packet(now, &own_packet), Err(PacketError::DuplicateNodeId));
     assert_eq!(node.handle_packet(now, &valid), Ok(()));
     node.send_goodbye(now);
@@ -367,7 +375,7 @@ fn corrupted_packets_never_panic() {
     net.capture_packets = true;
     net.kill(4);
     net.run(6 * SECOND);
-    let packets = std::mem::take(&mut net.captured);
+    let packets = std::mem::take(&mut net.captured_packets);
     for _ in 0..5_000 {
         let mut bytes = packets[rng.random_range(0..packets.len())].clone();
         for _ in 0..rng.random_range(1..4) {
@@ -399,26 +407,30 @@ fn member_without_heartbeats_is_alive_while_connected_both_ways() {
     let mut net = TestNetwork::new(2, 1);
     net.partition(1);
     net.run(SECOND);
-    net.changes.clear();
+    net.state_changes.clear();
     set_connection(&mut net, true, true);
-    assert_eq!((net.state(0, 1), net.changes.len()), (LivenessState::Down, 0), "one direction is not enough");
+    assert_eq!(
+        (net.state(0, 1), net.state_changes.len()),
+        (LivenessState::Down, 0),
+        "one direction is not enough"
+    );
     set_connection(&mut net, false, true);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
     assert_eq!(net.node(0).connection_only_since(NodeId(1)), Some(net.now));
     net.run(60 * SECOND);
     set_connection(&mut net, false, false);
-    let states: Vec<LivenessState> = net.changes.iter().map(|(_, _, state)| *state).collect();
+    let states: Vec<LivenessState> = net.state_changes.iter().map(|(_, _, state)| *state).collect();
     assert_eq!(states, [LivenessState::Alive, LivenessState::Down]);
     assert_eq!(net.node(0).connection_only_since(NodeId(1)), None);
 }
 
 #[test]
-fn only_new_connections_count_after_heartbeats_stop() {
+fn only_new_connections_keep_member_alive_after_heartbeats_stop() {
     let mut net = converged_net(2, 1);
     set_connection(&mut net, true, true);
     set_connection(&mut net, false, true);
     assert_eq!(
-        (net.changes.len(), net.node(0).connection_only_since(NodeId(1))),
+        (net.state_changes.len(), net.node(0).connection_only_since(NodeId(1))),
         (0, None),
         "the member was already alive"
     );
@@ -432,19 +444,19 @@ fn only_new_connections_count_after_heartbeats_stop() {
     set_connection(&mut net, false, true);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
     net.heal();
-    net.changes.clear();
+    net.state_changes.clear();
     net.run(10 * SECOND);
     assert_eq!(net.node(0).connection_only_since(NodeId(1)), None, "heartbeats are back");
     assert!(
-        net.changes.iter().all(|(_, node, _)| *node == 0),
+        net.state_changes.iter().all(|(_, node, _)| *node == 0),
         "member 1 must not change state: {:?}",
-        net.changes
+        net.state_changes
     );
 }
 
 /// A node can receive a connection from a peer before it learns that the peer is a member.
 #[test]
-fn counts_connections_opened_before_member_was_added() {
+fn connections_opened_before_member_was_added_make_it_alive() {
     let mut net = TestNetwork::new(2, 1);
     let now = net.now();
     net.node(0).remove_member(now, NodeId(1));
@@ -453,8 +465,11 @@ fn counts_connections_opened_before_member_was_added() {
     set_connection(&mut net, true, true);
     assert_eq!(net.state(0, 1), LivenessState::Down);
     net.node(0).add_member(now, NodeId(1));
-    net.changes.clear();
+    net.state_changes.clear();
     net.collect_output(0);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
-    assert_eq!(net.changes.iter().map(|(_, _, state)| *state).collect::<Vec<_>>(), [LivenessState::Alive]);
+    assert_eq!(
+        net.state_changes.iter().map(|(_, _, state)| *state).collect::<Vec<_>>(),
+        [LivenessState::Alive]
+    );
 }

@@ -7,8 +7,11 @@ use model::{Hlc, NodeId};
 use super::{GC_SENTINEL, Membership, MembershipChange};
 
 impl Membership {
-    /// Returns a partial membership with all records of the given IDs. It omits the garbage collection
-    /// cutoff, because the receiver would conclude from a cutoff that the omitted members had been removed.
+    /// Returns a partial membership with all records of the given IDs.
+    ///
+    /// The result omits the *GC cutoff*, which is stored under the ID `GC_SENTINEL`. The cutoff means that a
+    /// member was removed if it joined before that time and has no record. With a cutoff, the receiver would
+    /// therefore treat the omitted members as removed.
     pub fn subset(&self, ids: &BTreeSet<NodeId>) -> Self {
         fn select<T: Clone>(map: &BTreeMap<NodeId, T>, ids: &BTreeSet<NodeId>) -> BTreeMap<NodeId, T> {
             let ids = ids.iter().filter(|id| **id != GC_SENTINEL);
@@ -34,29 +37,38 @@ impl Membership {
 
     /// Returns the change that merging `other` would cause, without applying it.
     pub fn preview_merge(&self, other: &Self) -> MembershipChange {
+        // With a GC cutoff, a merge can also drop records, so try the merge on a copy.
         if self.gc_cutoff().max(other.gc_cutoff()) > Hlc::ZERO {
             // If the merge fails, this reports a change so that the caller attempts the merge and sees the
             // error.
-            return self.clone().merge(other).unwrap_or(MembershipChange { members: true, contacts: false });
+            return self
+                .clone()
+                .merge(other)
+                .unwrap_or(MembershipChange { members_changed: true, contacts_changed: false });
         }
         let is_not_removed = |id: &NodeId| !self.removes.contains_key(id);
         // The argument is `None` if this membership has no record for the ID. The merge would then add one.
         let would_change = |incoming_wins: Option<bool>| incoming_wins.unwrap_or(true);
-        let adds_change = other
+        // On a conflict, the smaller addition, removal or leave time wins, but the greater contact record (a
+        // member's addresses) wins.
+        let adds_would_change = other
             .adds
             .iter()
             .any(|(id, addition)| would_change(self.adds.get(id).map(|existing| existing > addition)));
-        let removes_change = other
+        let removes_would_change = other
             .removes
             .iter()
             .any(|(id, removal)| would_change(self.removes.get(id).map(|existing| existing > removal)));
-        let leaving_changes = other.leaving.iter().any(|(id, since)| {
+        let leaving_would_change = other.leaving.iter().any(|(id, since)| {
             is_not_removed(id) && would_change(self.leaving.get(id).map(|existing| existing > since))
         });
-        let contacts = other.contacts.iter().any(|(id, contact)| {
+        let contacts_would_change = other.contacts.iter().any(|(id, contact)| {
             is_not_removed(id) && would_change(self.contacts.get(id).map(|existing| existing < contact))
         });
-        MembershipChange { members: adds_change || removes_change || leaving_changes, contacts }
+        MembershipChange {
+            members_changed: adds_would_change || removes_would_change || leaving_would_change,
+            contacts_changed: contacts_would_change,
+        }
     }
 }
 

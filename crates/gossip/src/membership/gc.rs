@@ -21,7 +21,7 @@ use super::{Addition, Membership, MembershipChange, Removal};
 /// The reserved ID under which the garbage collection cutoff is stored. No node has this ID.
 pub const GC_SENTINEL: NodeId = NodeId(u64::MAX);
 
-/// The name that operators see as the remover of a node once the real removal record has been collected.
+/// The name that is displayed as a node's `removed_by` after the real removal record has been collected.
 const GC_SENTINEL_NAME: &str = "others";
 
 impl Membership {
@@ -51,9 +51,9 @@ impl Membership {
     /// Returns the membership to send to node `id`, which may have been removed. `remote` is that node's own
     /// membership.
     ///
-    /// If `id` has been collected, the result includes its addition and removal again. The removed node then
-    /// ends up with exactly the membership that it receives. An older Mangrove release, which does not
-    /// understand the cutoff, also learns of its removal this way.
+    /// If `id` has been collected, the result includes its addition and removal again. The removed node keeps
+    /// these two records, so its membership would otherwise never equal the one that it receives. The records
+    /// also tell an older Mangrove release, which does not understand the cutoff, that it was removed.
     pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
         let mut membership = self.clone();
         if let Some(addition) = remote.adds.get(&id).filter(|addition| self.has_collected(id, addition)) {
@@ -110,19 +110,19 @@ impl Membership {
             .filter(|(id, addition)| other.has_collected(**id, addition))
             .map(|(id, _)| *id)
             .collect();
-        let mut change = MembershipChange { members: cutoff_rises, contacts: false };
+        let mut change = MembershipChange { members_changed: cutoff_rises, contacts_changed: false };
         for id in collected {
             let removal_change =
                 self.remove(id, Removal { removed_at: cutoff, removed_by: GC_SENTINEL }).unwrap_or_default();
-            change.members |= removal_change.members;
-            change.contacts |= removal_change.contacts;
+            change.members_changed |= removal_change.members_changed;
+            change.contacts_changed |= removal_change.contacts_changed;
         }
         self.raise_gc_cutoff(cutoff);
         change
     }
 
     /// Returns a copy of `other` without its cutoff and without the IDs that this membership has collected.
-    pub(super) fn strip_collected_from(&self, other: &Self) -> Self {
+    pub(super) fn copy_without_collected(&self, other: &Self) -> Self {
         let mut stripped = other.clone();
         for (id, addition) in &other.adds {
             if *id == GC_SENTINEL || self.has_collected(*id, addition) {

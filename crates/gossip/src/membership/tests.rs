@@ -1,4 +1,8 @@
 //! Tests of the membership, including the algebraic properties of its merge.
+//!
+//! A *contact* is the record of a member's addresses. An *introducer* is the member that admitted a node.
+//! Garbage collection drops the records of removed IDs and keeps only a *cutoff* time: an unknown ID that was
+//! added by that time counts as removed.
 
 use proptest::prelude::*;
 
@@ -38,11 +42,11 @@ fn removed_id_cannot_rejoin() {
 }
 
 #[test]
-fn leaving_marker_affects_version_until_removal() {
+fn leaving_marker_changes_the_version_until_the_member_is_removed() {
     let mut membership = single_member();
     membership.add(NodeId(2), addition("two", 1, 20)).unwrap();
     let before = membership.clone();
-    assert!(membership.mark_leaving(NodeId(2), at(30)).unwrap().members);
+    assert!(membership.mark_leaving(NodeId(2), at(30)).unwrap().members_changed);
     assert!(
         membership.is_leaving(NodeId(2))
             && membership.contains(NodeId(2))
@@ -68,34 +72,35 @@ fn concurrent_adds_produce_different_versions() {
     b.add(NodeId(5), addition("e", 1, 20)).unwrap();
     assert_ne!(a.version(), b.version());
     let (old_a, old_b) = (a.clone(), b.clone());
-    assert!(a.merge(&old_b).unwrap().members);
-    assert!(b.merge(&old_a).unwrap().members);
+    assert!(a.merge(&old_b).unwrap().members_changed);
+    assert!(b.merge(&old_a).unwrap().members_changed);
     assert_eq!(a.version(), b.version());
     assert_eq!(a.len(), 3);
 }
 
 #[test]
-fn contacts_have_separate_version() {
+fn contact_records_have_their_own_version() {
     let mut membership = single_member();
     let version = membership.version();
-    let contacts = membership.contacts_version();
-    assert!(membership.set_contact(NodeId(1), contact("a", 11)).unwrap().contacts);
+    let old_contacts_version = membership.contacts_version();
+    assert!(membership.set_contact(NodeId(1), contact("a", 11)).unwrap().contacts_changed);
     assert_eq!(membership.version(), version);
-    assert_ne!(membership.contacts_version(), contacts);
-    let newest = membership.contacts_version();
+    assert_ne!(membership.contacts_version(), old_contacts_version);
+    let new_contacts_version = membership.contacts_version();
     assert!(!membership.set_contact(NodeId(1), contact("older", 10)).unwrap().has_changes());
-    assert_eq!(membership.contacts_version(), newest);
+    assert_eq!(membership.contacts_version(), new_contacts_version);
 }
 
 #[test]
 fn new_incarnation_changes_incarnations_version() {
     let mut membership = single_member();
     membership.set_contact(NodeId(1), contact("a", 11)).unwrap();
-    let (members, incarnations) = (membership.version(), membership.incarnations_version());
-    assert!(!membership.set_contact(NodeId(1), contact("elsewhere", 11)).unwrap().members);
+    let (membership_version, incarnations_version) =
+        (membership.version(), membership.incarnations_version());
+    assert!(!membership.set_contact(NodeId(1), contact("elsewhere", 11)).unwrap().members_changed);
     membership.set_contact(NodeId(1), contact("a", 12)).unwrap();
-    assert_eq!(membership.version(), members);
-    assert_ne!(membership.incarnations_version(), incarnations);
+    assert_eq!(membership.version(), membership_version);
+    assert_ne!(membership.incarnations_version(), incarnations_version);
 }
 
 #[test]
@@ -151,7 +156,7 @@ fn add_enforces_soft_limit_and_merge_enforces_hard_limit() {
     };
     let mut membership = full_membership(1_000);
     assert_eq!(membership.add(NodeId(2), addition("x", 1, 1)), Err(MembershipError::Full(IDS_MAX)));
-    assert!(membership.add(NodeId(1_000), addition("x", 1, 1)).unwrap().members);
+    assert!(membership.add(NodeId(1_000), addition("x", 1, 1)).unwrap().members_changed);
     for part in 2..=4 {
         membership.merge(&full_membership(part * 10_000)).unwrap();
     }
@@ -237,7 +242,7 @@ fn merged(a: &Membership, b: &Membership) -> Membership {
 }
 
 #[test]
-fn gc_cutoff_replaces_removed_ids() {
+fn gc_replaces_removed_ids_with_a_cutoff_time() {
     let mut membership = single_member();
     for id in 2..=5 {
         membership.add(NodeId(id), addition(&format!("n{id}"), 1, 10 * id)).unwrap();
@@ -257,14 +262,24 @@ fn gc_cutoff_replaces_removed_ids() {
     // Merging an old membership does not restore garbage-collected IDs. Node 3, which still has the old
     // membership, learns of the removals and keeps only the record of its own removal.
     assert_eq!(membership.merge(&before), Ok(MembershipChange::default()));
-    let mut old = before.clone();
-    assert!(old.merge_keeping_own_removal(NodeId(3), &membership).unwrap().members);
-    assert_eq!((old.len(), old.removals().map(|(id, _)| id).collect::<Vec<_>>()), (2, vec![NodeId(3)]));
-    assert_eq!(old.merge_keeping_own_removal(NodeId(3), &membership), Ok(MembershipChange::default()));
-    assert_eq!(old.display_name(old.removal(NodeId(3)).unwrap().removed_by), "others");
+    let mut node_3_membership = before.clone();
+    assert!(node_3_membership.merge_keeping_own_removal(NodeId(3), &membership).unwrap().members_changed);
     assert_eq!(
-        membership.for_removed_node(NodeId(3), &old),
-        old,
+        (node_3_membership.len(), node_3_membership.removals().map(|(id, _)| id).collect::<Vec<_>>()),
+        (2, vec![NodeId(3)])
+    );
+    assert_eq!(
+        node_3_membership.merge_keeping_own_removal(NodeId(3), &membership),
+        Ok(MembershipChange::default())
+    );
+    // The record of who removed node 3 is gone, so a placeholder name is displayed.
+    assert_eq!(
+        node_3_membership.display_name(node_3_membership.removal(NodeId(3)).unwrap().removed_by),
+        "others"
+    );
+    assert_eq!(
+        membership.for_removed_node(NodeId(3), &node_3_membership),
+        node_3_membership,
         "otherwise the two nodes would exchange memberships forever"
     );
     assert!(membership.for_removed_node(NodeId(3), &before).removal(NodeId(3)).is_some());
@@ -276,7 +291,8 @@ fn gc_cutoff_replaces_removed_ids() {
     assert!(
         !membership.merge(&with_new_member).unwrap().has_changes() && membership.removal(NodeId(6)).is_some()
     );
-    // A subset carries no cutoff, and the sentinel ID cannot be added.
+    // A subset of the membership carries no cutoff. `GC_SENTINEL`, the reserved ID that stores the cutoff,
+    // cannot be added as a member.
     let subset = with_new_member.subset(&with_new_member.changed_ids(&before));
     assert_eq!(before.clone().merge(&subset).map(|_| subset.gc_cutoff()), Ok(Hlc::ZERO));
     assert_eq!(
@@ -285,9 +301,9 @@ fn gc_cutoff_replaces_removed_ids() {
     );
 }
 
-/// Generates the memberships of three members that each know part of the same history. In that history, each
-/// ID is added at a distinct time and some IDs are removed. Each member knows all additions up to its own
-/// garbage collection cutoff.
+/// Generates the memberships of three members. All three derive from one history, in which each ID is added
+/// at a distinct time and some IDs are removed. Each member knows only part of that history, but it knows all
+/// additions up to its own garbage collection cutoff.
 fn memberships_with_gc() -> impl Strategy<Value = [Membership; 3]> {
     const IDS: usize = 10;
     let removals = prop::collection::vec(prop::option::of(1..30_u64), IDS);
@@ -320,7 +336,7 @@ proptest! {
         prop_assert_eq!(merged(&a, &b).validate(), Ok(()));
         let (mut combined, preview) = (a.clone(), a.preview_merge(&b));
         let change = combined.merge(&b).unwrap();
-        prop_assert_eq!((change.members, preview.members), (combined.version() != a.version(), change.members));
+        prop_assert_eq!((change.members_changed, preview.members_changed), (combined.version() != a.version(), change.members_changed));
         for (id, _) in a.removals().chain(b.removals()) {
             prop_assert!(!combined.contains(id));
         }
@@ -338,15 +354,15 @@ proptest! {
     fn merge_reports_what_changed(a in memberships(), b in memberships()) {
         let mut combined = a.clone();
         let change = combined.merge(&b).unwrap();
-        prop_assert_eq!(change.members, combined.version() != a.version());
-        prop_assert_eq!(change.contacts, combined.contacts_version() != a.contacts_version());
+        prop_assert_eq!(change.members_changed, combined.version() != a.version());
+        prop_assert_eq!(change.contacts_changed, combined.contacts_version() != a.contacts_version());
         prop_assert_eq!(combined.merge(&b), Ok(MembershipChange::default()));
     }
 
     #[test]
     fn preview_merge_matches_merge(a in memberships(), b in memberships()) {
         let (preview, change) = (a.preview_merge(&b), a.clone().merge(&b).unwrap());
-        prop_assert_eq!((preview.members, preview.has_changes()), (change.members, change.has_changes()));
+        prop_assert_eq!((preview.members_changed, preview.has_changes()), (change.members_changed, change.has_changes()));
     }
 
     #[test]

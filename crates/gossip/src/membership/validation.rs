@@ -38,7 +38,8 @@ impl Membership {
     /// this.
     ///
     /// The number of IDs must be within bounds, and names and addresses must be valid. Every removal must
-    /// have an addition, and only current members may have a contact or a leaving marker.
+    /// have an addition. Only current members may have a contact record (their addresses) or be marked as
+    /// leaving.
     pub fn validate(&self) -> Result<(), MembershipError> {
         if self.adds.len() > IDS_HARD_MAX {
             return Err(MembershipError::Full(IDS_HARD_MAX));
@@ -47,6 +48,8 @@ impl Membership {
         if let Some(id) = self.removes.keys().find(|id| !self.adds.contains_key(id)) {
             return Err(MembershipError::Unknown(*id));
         }
+        // This reserved ID only stores the cutoff time of membership garbage collection. It must never be a
+        // member.
         if self.contains(GC_SENTINEL) {
             return Err(MembershipError::Removed(GC_SENTINEL));
         }
@@ -95,16 +98,16 @@ pub fn check_http_address(address: &str) -> Result<(), MembershipError> {
 }
 
 fn is_host(host: &str) -> bool {
-    let inner = match host.strip_prefix('[') {
+    let unbracketed = match host.strip_prefix('[') {
         Some(rest) => match rest.strip_suffix(']') {
-            Some(inner) => inner,
+            Some(unbracketed) => unbracketed,
             None => return false,
         },
         None if host.contains(':') => return false,
         None => host,
     };
-    !inner.is_empty()
-        && inner
+    !unbracketed.is_empty()
+        && unbracketed
             .bytes()
             .all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b'@' | b'#' | b'?' | b'[' | b']'))
 }

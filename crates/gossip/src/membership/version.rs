@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{Addition, ContactRecord, Membership, Removal};
 
-/// A hash of a membership. Equal versions imply equal additions, removals and leaving markers. Contact
-/// records (the members' addresses) are hashed separately.
+/// A hash of a membership. Memberships with equal versions agree on which nodes were added, were removed and
+/// are leaving. Contact records (the members' addresses) are hashed separately.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct MembershipVersion(pub [u8; 16]);
 
 impl MembershipVersion {
-    /// Returns the first 64 bits. Clients' context tokens carry this short form.
+    /// Returns the first 64 bits. The causal context tokens that clients receive contain this short hash.
     pub fn short_hash(self) -> u64 {
         (u128::from_be_bytes(self.0) >> 64) as u64
     }
@@ -39,13 +39,14 @@ impl Membership {
         hash_members(&self.adds, &self.removes, &self.leaving)
     }
 
-    /// Returns a hash of the version and of the timestamps of all contact records. A member updates that
-    /// timestamp in each incarnation, so equal hashes imply the same members in the same incarnations.
+    /// Returns a hash of the version and of the timestamps of all contact records. A member updates its
+    /// record's timestamp whenever it starts a new incarnation. Equal hashes therefore imply the same members
+    /// in the same incarnations.
     pub fn incarnations_version(&self) -> MembershipVersion {
         hash_incarnations(self.version(), &self.contacts)
     }
 
-    /// Returns a hash of all contact records. Peers compare it to detect that one of them has newer
+    /// Returns a hash of all contact records. If two peers have different hashes, one of them has newer
     /// addresses.
     pub fn contacts_version(&self) -> MembershipVersion {
         hash_contacts(&self.contacts)
@@ -82,11 +83,11 @@ fn hash_members(
 }
 
 fn hash_incarnations(
-    members: MembershipVersion,
+    membership_version: MembershipVersion,
     contacts: &BTreeMap<NodeId, ContactRecord>,
 ) -> MembershipVersion {
     let mut hasher = Hasher::new_derive_key("mangrove roster lives 1");
-    hasher.update(&members.0);
+    hasher.update(&membership_version.0);
     for (id, contact) in contacts {
         hash_u64(&mut hasher, id.0);
         hash_time(&mut hasher, contact.stamp);

@@ -1,9 +1,10 @@
 //! Decides which connections to accept, and which connections to a peer to keep.
 //!
 //! Each member dials its peer and sends frames on the connection that it dialed, so a pair of members
-//! normally has two connections. A newer connection replaces an older one in the same direction, because the
-//! dialing side knows best when the older one is dead. All connections must be to the peer's most recently
-//! seen incarnation, because frames from an earlier incarnation may depend on data that has been lost.
+//! normally has two connections. A newer connection replaces an older one in the same direction, because a
+//! node dials again only if it considers the older connection dead. All connections must be to the peer's
+//! most recently seen incarnation. Frames from an earlier incarnation may refer to data that the peer has
+//! since lost.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use model::{ClusterId, NodeId, WriterId};
 /// How often a connection reports progress to the protocol core while a frame is arriving slowly.
 pub const PARTIAL_FRAME_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The IDs in the hello with which a dialer opens a connection.
+/// The IDs in a *hello*, the first handshake message that the dialing node sends.
 #[derive(Clone, Copy, Debug)]
 pub struct HelloIds {
     /// The dialer's cluster.

@@ -8,7 +8,7 @@ use crate::rules::{Rule, Rules};
 /// of its writes. A new incarnation reuses an ID only if the simulator has disabled a safety rule.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PreviousWriters {
-    /// The ID of the incarnation that has just ended because it found a damaged record.
+    /// The ID of the previous incarnation, if that incarnation ended because it found a damaged record.
     pub before_data_loss: Option<WriterId>,
     /// The ID stored in the data directory. Only a simulated node stores one.
     pub stored: Option<WriterId>,
@@ -31,8 +31,8 @@ pub fn cluster_id(random: [u8; 16], rules: Rules) -> ClusterId {
     ClusterId(if rules.is_enabled(Rule::RandomClusterId) { random } else { [1; 16] })
 }
 
-/// Returns the key that a newly joined node uses to hash entries. It is the cluster's key, unless the
-/// simulator has disabled the rule.
+/// Returns the hash key that a newly joined node uses for entry digests. This is the cluster's key, unless
+/// the simulator has disabled `Rule::DigestKeyFromCluster`.
 pub fn joined_digest_key(
     cluster_digest_key: DigestKey,
     rules: Rules,

@@ -1,10 +1,11 @@
 //! The send queue and the reconnect backoff for one peer.
 //!
 //! The queue is bounded, preserves order and never sends a frame twice. When it is full, the connection is
-//! closed: sessions cannot tolerate a dropped frame, and blocking would stall the protocol. The sessions
-//! restart on the next connection and transfer only the remaining differences. Best-effort frames, such as
-//! rumors and key requests, may fill at most half of the queue and are dropped beyond that, so they never
-//! cause a disconnect.
+//! closed, because anti-entropy sessions cannot tolerate a dropped frame, and blocking would stall the
+//! protocol. The sessions restart on the next connection and transfer only the remaining differences.
+//!
+//! Best-effort frames, such as rumors (gossiped writes) and key requests, may fill at most half of the queue.
+//! Further best-effort frames are dropped, so they never cause a disconnect.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -45,7 +46,8 @@ pub struct OutFrame {
     pub bytes: Bytes,
     /// The sequence number of the store write that must be durable before the frame is sent.
     pub required_seq: Seq,
-    /// The capabilities that the peer must have. The frame is dropped if the connection lacks one.
+    /// The optional protocol features that the peer must support. The frame is dropped if the connection
+    /// lacks one.
     pub required_capabilities: Capabilities,
     /// Whether the frame may be dropped. Such frames can use only half of the queue, which leaves capacity
     /// for the others.
@@ -144,8 +146,8 @@ impl<T: Copy> SendQueue<T> {
         self.pending.iter().take_while(fits_batch).map(|(_, frame)| frame.required_seq).max()
     }
 
-    /// Removes and returns the next batch, which is either one large frame or several small ones. It stops at
-    /// a frame that waits for a store write after `durable_seq`.
+    /// Removes and returns the next batch, which is either one large frame or several small ones. The batch
+    /// ends before the first frame whose store write is not durable yet.
     ///
     /// Frames that need more than the connection's `capabilities` are dropped. `push` cannot check this,
     /// because the connection may not exist yet and the peer may restart with an older Mangrove release.
@@ -170,6 +172,8 @@ impl<T: Copy> SendQueue<T> {
                 continue;
             }
             let fits_batch = length <= SMALL_FRAME_BYTES && batch.bytes + length <= BATCH_BYTES;
+            // A node sends only durable data, so that peers never see a dot that this node could lose in a
+            // crash.
             let must_wait = frame.required_seq > durable_seq && rules.is_enabled(Rule::NoDotReuse);
             if must_wait || !(batch.frames.is_empty() || fits_batch) {
                 break;
@@ -212,7 +216,7 @@ impl<T: Copy> SendQueue<T> {
 /// Exponential backoff between connection attempts.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
-    next: Duration,
+    current_delay: Duration,
     min: Duration,
     max: Duration,
 }
@@ -225,12 +229,12 @@ impl Default for Backoff {
 
 impl Backoff {
     pub fn new(min: Duration, max: Duration) -> Self {
-        Self { next: min, min, max }
+        Self { current_delay: min, min, max }
     }
 
     /// Resets the delay to its minimum.
     pub fn reset(&mut self) {
-        self.next = self.min;
+        self.current_delay = self.min;
     }
 
     /// Resets the backoff if the connection that just closed lasted long enough to count as healthy.
@@ -242,14 +246,14 @@ impl Backoff {
 
     /// Sets the delay to its maximum, for a peer that should not be dialed again soon.
     pub fn set_to_max(&mut self) {
-        self.next = self.max;
+        self.current_delay = self.max;
     }
 
     /// Returns the current delay scaled by `jitter`, and doubles the next delay. `jitter` should be random
     /// between 0.5 and 1, so that the peers of a restarted node do not all reconnect at the same time.
     pub fn next_delay(&mut self, jitter: f64) -> Duration {
-        let delay = self.next.mul_f64(jitter);
-        self.next = self.next.saturating_mul(2).min(self.max);
+        let delay = self.current_delay.mul_f64(jitter);
+        self.current_delay = self.current_delay.saturating_mul(2).min(self.max);
         delay
     }
 }

@@ -53,9 +53,9 @@ impl ReadCoordinator {
         watermark: Hlc,
         required_members: usize,
     ) -> ReadPlan {
-        let has_all_seen_writes = client_context
+        let covers_client_context = client_context
             .is_none_or(|context| context.is_satisfied_by(local_entry, watermark, self.horizon, self.now_ms));
-        if !has_all_seen_writes && self.rules.is_enabled(Rule::ReadWaitsForContext) {
+        if !covers_client_context && self.rules.is_enabled(Rule::ReadWaitsForContext) {
             ReadPlan::CatchUp
         } else if required_members > 1 {
             ReadPlan::Quorum
@@ -66,8 +66,9 @@ impl ReadCoordinator {
 
     /// Selects the siblings of `entry` that the client receives, and decides whether it gets a context token.
     ///
-    /// A write with the token replaces every sibling of the entry, so the client must have seen them all.
-    /// That includes expired siblings, which may still be visible on a node whose clock is more accurate.
+    /// A write with the context token replaces every sibling of the entry. The client therefore gets a
+    /// context token only if it receives the values of all siblings. A hidden expired sibling also prevents
+    /// the token, because this node's clock may be fast and the sibling may still be visible on other nodes.
     pub fn select<'a>(&self, entry: &'a Entry, selection: SiblingSelection) -> ReadOutcome<'a> {
         let mut siblings = visible_siblings(entry, self.now_ms);
         siblings.reverse();
@@ -75,11 +76,11 @@ impl ReadCoordinator {
         if selection == SiblingSelection::Winner {
             siblings.truncate(1);
         }
-        let seen_by_client = match selection {
+        let returned_value_count = match selection {
             SiblingSelection::All => sibling_count,
             SiblingSelection::Winner | SiblingSelection::AllWithoutBody => sibling_count.min(1),
         };
-        let issues_context_token = seen_by_client == entry.siblings().len()
+        let issues_context_token = returned_value_count == entry.siblings().len()
             || !self.rules.is_enabled(Rule::ContextCoversOnlyReturnedSiblings);
         ReadOutcome { siblings, sibling_count, issues_context_token }
     }
@@ -122,8 +123,8 @@ mod tests {
         assert_eq!(plan(Some(&entry), Some(&context), 2), ReadPlan::Quorum);
         assert_eq!(plan(None, Some(&context), 1), ReadPlan::CatchUp);
         assert_eq!(plan(None, Some(&context), 2), ReadPlan::CatchUp);
-        // The key may have been deleted, and its tombstone garbage-collected, because the watermark has
-        // passed the client's write.
+        // // The watermark has passed the client's write, so this node must have received it. If the key is
+        // absent, it was deleted since and its tombstone was garbage-collected.
         assert_eq!(coordinator(20).plan(None, Some(&context), Hlc::new(15, 0), 1), ReadPlan::Local);
     }
 

@@ -29,12 +29,12 @@ pub enum AccessKind {
 /// The membership version and the watermark at the time when a request was admitted. The *watermark* is the
 /// time up to which every member has every write.
 ///
-/// A serving node has seen all of those writes, so the context of a new write may treat them as seen. Reading
-/// the watermark later would be unsafe: the node may have learned of a higher watermark in the meantime, and
-/// may lack writes below it (`Rule::BehindOwnWatermark`).
+/// A serving node has received all writes up to its watermark, so a new write may treat them as seen. The
+/// watermark must not be read again after admission. By then, the node may have learned of a higher watermark
+/// from a peer, and may lack some writes below it (`Rule::BehindOwnWatermark`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServingSnapshot {
-    pub membership: MembershipVersion,
+    pub membership_version: MembershipVersion,
     pub watermark: Hlc,
 }
 
@@ -50,8 +50,10 @@ pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Op
         ServingState::Behind => !rules.is_enabled(Rule::BehindNodeRejectsClients),
         ServingState::Starting | ServingState::Removed | ServingState::Stopping => false,
     };
-    can_serve
-        .then_some(ServingSnapshot { membership: status.membership_version, watermark: status.gc.watermark })
+    can_serve.then_some(ServingSnapshot {
+        membership_version: status.membership_version,
+        watermark: status.gc.watermark,
+    })
 }
 
 /// The error returned when a request requires more members than are live.
@@ -92,7 +94,7 @@ pub enum WriteOp {
         ttl: Option<Duration>,
         /// Whether to add the value as a sibling without replacing anything, regardless of the client's
         /// context.
-        add: bool,
+        add_as_sibling: bool,
     },
     /// Deletes the siblings that the client has seen.
     Delete,
@@ -144,9 +146,9 @@ impl WriteCoordinator<'_> {
         client_context: Option<&ClientContext>,
         conditions: &Preconditions,
     ) -> Result<WriteOutcome, UpdateError<WriteRejection>> {
-        let ServingSnapshot { membership, watermark } = self.snapshot;
+        let ServingSnapshot { membership_version, watermark } = self.snapshot;
         let write_context = client_context.map(|client_context| {
-            coordinator::effective_context(client_context, membership, watermark, self.limits.rules)
+            coordinator::effective_context(client_context, membership_version, watermark, self.limits.rules)
         });
         let client_max_timestamp =
             client_context.map_or(Hlc::ZERO, |client_context| client_context.context().max_timestamp());
@@ -160,8 +162,10 @@ impl WriteCoordinator<'_> {
                 return Err(WriteRejection::ConditionFailed(stored_entry));
             }
             let max_timestamp = stored_entry.context().max_timestamp().max(client_max_timestamp);
-            dot.hlc =
-                self.clock.stamp(max_timestamp, now.wall_ms).map_err(WriteRejection::NeedsReservation)?;
+            dot.hlc = self
+                .clock
+                .tick_after(max_timestamp, now.wall_ms)
+                .map_err(WriteRejection::NeedsReservation)?;
             self.apply(stored_entry, operation, write_context.as_ref(), dot, now_ms, horizon)
                 .map_err(WriteRejection::LimitExceeded)
         })?;
@@ -178,14 +182,14 @@ impl WriteCoordinator<'_> {
         now_ms: u64,
         horizon: Hlc,
     ) -> Result<Option<Entry>, WriteLimitError> {
-        let WriteOp::Put { value, content_type, ttl, add } = operation else {
+        let WriteOp::Put { value, content_type, ttl, add_as_sibling } = operation else {
             return coordinator::delete(stored_entry, context, dot, self.snapshot.watermark, self.limits);
         };
         let expiry = coordinator::compute_expiry(*ttl, now_ms, horizon, self.limits.rules)?;
         let new_value = NewValue { value: value.clone(), content_type: content_type.clone(), expiry };
         // An add uses the empty context so that it replaces no sibling.
         let empty_context = Context::default();
-        let context = if *add { Some(&empty_context) } else { context };
+        let context = if *add_as_sibling { Some(&empty_context) } else { context };
         coordinator::put(stored_entry, context, dot, new_value, self.snapshot.watermark, self.limits)
             .map(Some)
     }
@@ -193,9 +197,9 @@ impl WriteCoordinator<'_> {
 
 /// Decides whether the response to a write includes a context token for `entry`.
 ///
-/// A write with the token replaces every sibling, so the client must know them all. It knows only the
-/// `own_sibling_count` values that it has just written: one after a put, and none after a delete or a failed
-/// precondition. A blank entry gets no token.
+/// A write with the context token replaces every sibling, so the client must know them all. The client knows
+/// only the `own_sibling_count` values that it has just written: one after a put, and none after a delete or
+/// a failed precondition. A key that was never written (a blank entry) gets no context token.
 pub fn should_issue_context_token(entry: &Entry, own_sibling_count: usize) -> bool {
     entry.siblings().len() == own_sibling_count && !entry.is_blank()
 }
@@ -217,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn issues_token_only_if_writer_knows_every_sibling() {
+    fn issues_context_token_only_if_client_knows_every_sibling() {
         let single = add_sibling(Entry::default(), 10);
         assert!(should_issue_context_token(&single, 1));
         assert!(!should_issue_context_token(&single, 0));

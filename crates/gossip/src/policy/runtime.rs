@@ -28,7 +28,7 @@ pub enum RuntimeError {
 /// failures.
 ///
 /// If a method produces an [`Event`], the driver must deliver it to the core later, never during the call. A
-/// parameter named `op` is an operation ID, which the resulting event repeats.
+/// parameter named `op` is an operation ID. The resulting event carries the same ID.
 pub trait Runtime {
     /// Blocks until no merge is in progress. An error is fatal to the node.
     fn wait_for_merges(&mut self) -> Result<(), RuntimeError>;
@@ -92,7 +92,7 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
             }
         }
         Action::SendHeartbeat { to, address, bytes } => runtime.send_heartbeat(to, &address, bytes),
-        Action::Send { to, frame, after } => send(runtime, to, &frame, after),
+        Action::Send { to, frame, required_seq: after } => send(runtime, to, &frame, after),
         Action::SetAddress { peer, address } => runtime.set_address(peer, address),
         Action::Disconnect { peer, permanent } => runtime.disconnect(peer, permanent),
         Action::RespondToJoin { reply, response } => runtime.respond_to_join(reply, response),
@@ -104,9 +104,10 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
     Ok(())
 }
 
-/// Encodes and queues a frame. A session cannot tolerate a missing frame, so a failure closes the connection.
-/// That aborts the connection's sessions on both sides. A best-effort frame that does not fit in the queue is
-/// simply dropped.
+/// Encodes and queues a frame, which is sent once the store is durable up to `required_seq`.
+///
+/// A session cannot tolerate a missing frame, so a failure closes the connection. That aborts the
+/// connection's sessions on both sides. A best-effort frame is simply dropped if the queue is full.
 fn send(runtime: &mut impl Runtime, to: NodeId, frame: &Frame, required_seq: Seq) {
     let (best_effort, required_capabilities) = (frame.is_best_effort(), frame.required_capabilities());
     let to_out_frame = |bytes| OutFrame { bytes, required_seq, required_capabilities, best_effort };

@@ -14,11 +14,11 @@
 //! A seed in another cluster is called *foreign*. Two kinds of foreign seed never cause an exit:
 //!
 //! * A seed that will dissolve its own cluster and join this one.
-//! * A seed that is alone in its cluster and has the address of a member of this cluster. That member has
-//!   lost its disk and founded a new cluster while the others were down.
+//! * A seed that is alone in its cluster and has the address of a member of this cluster. The seed is that
+//!   member: it lost its disk, and created a new cluster while the others were down.
 //!
 //! The node also keeps running if any seed is unreachable, because that seed may be in this cluster. If the
-//! node is among its own seeds, it ignores that seed.
+//! seed list includes the node's own address, the node ignores that address.
 
 use std::time::Duration;
 
@@ -39,9 +39,9 @@ pub const SEED_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns whether a member with this status should poll its seeds.
 pub fn should_poll_seeds(status: &Status) -> bool {
-    let is_alone = status.members.len() <= 1;
+    let is_sole_member = status.members.len() <= 1;
     let is_down = |member: &MemberStatus| member.state == LivenessState::Down;
-    status.serving != ServingState::Removed && (is_alone || status.members.iter().any(is_down))
+    status.serving != ServingState::Removed && (is_sole_member || status.members.iter().any(is_down))
 }
 
 /// The result of polling every seed once.
@@ -51,7 +51,8 @@ pub struct SeedRound {
     pub memberships: Vec<Box<Membership>>,
     /// The address and cluster summary of each seed that is in another cluster.
     pub foreign_seeds: Vec<(String, ClusterSummary)>,
-    /// Whether any seed other than this node is not known to be foreign. An unreachable seed sets this too.
+    /// Whether any seed may be in this cluster: it responded from this cluster, or its cluster is unknown.
+    /// This node itself does not count.
     any_seed_may_be_in_cluster: bool,
 }
 
@@ -111,7 +112,7 @@ impl SeedRound {
         let is_member_address =
             |seed: &str| members.iter().any(|member| member.gossip.as_deref() == Some(seed));
         let is_wiped_member =
-            |seed: &str, remote: &ClusterSummary| remote.members == 1 && is_member_address(seed);
+            |seed: &str, remote: &ClusterSummary| remote.member_count == 1 && is_member_address(seed);
         let mut foreign_seeds = self.foreign_seeds.iter().filter(|_| !self.any_seed_may_be_in_cluster);
         let conflict = foreign_seeds
             .find(|(seed, remote)| !is_wiped_member(seed, remote) && !should_dissolve(*remote, local));

@@ -1,7 +1,7 @@
 //! Starts a member: opens its store, removes damaged records, and advances its clock past all timestamps that
 //! it has used before.
 //!
-//! The node notes a data loss in its metadata before it removes the damaged records. Otherwise a crash
+//! The node records a data loss in its metadata before it removes the damaged records. Otherwise a crash
 //! between the two steps would leave no sign that the node lacks data.
 
 use std::error::Error;
@@ -30,25 +30,25 @@ pub fn persist_data_loss<E>(
 
 /// Opens a member's store with [`Store::open_with_recovery`].
 ///
-/// For the first loss that it finds, this function calls `on_data_loss`, which must note the loss in the
-/// metadata (see [`persist_data_loss`]). After that, it passes each loss to `quarantine` and removes the
-/// damaged record.
+/// At the first data loss, this function calls `on_data_loss`, which must record the loss in the metadata
+/// (see [`persist_data_loss`]). It then passes every loss, including the first, to `quarantine`, which saves
+/// the damaged records before they are removed.
 pub fn open_store<E: Error + Send + Sync + 'static>(
     engine: Arc<dyn Engine>,
     meta: &mut Meta,
-    progress: &mut dyn FnMut(u64),
+    on_progress: &mut dyn FnMut(u64),
     on_data_loss: &mut dyn FnMut(&mut Meta) -> Result<(), E>,
     quarantine: LossHandler<'_>,
 ) -> Result<Store, StoreError> {
     let (digest_key, gc_bounds) = (meta.digest_key.clone(), meta.stability.gc_bounds());
-    let mut is_recorded = false;
+    let mut is_loss_recorded = false;
     let mut handle_loss = |loss: DataLoss<'_>| {
-        if !std::mem::replace(&mut is_recorded, true) {
+        if !std::mem::replace(&mut is_loss_recorded, true) {
             on_data_loss(meta).map_err(|error| LossHandlerError::RecordLoss(Arc::new(error)))?;
         }
         quarantine(loss)
     };
-    Store::open_with_recovery(engine, digest_key, gc_bounds, progress, &mut handle_loss)
+    Store::open_with_recovery(engine, digest_key, gc_bounds, on_progress, &mut handle_loss)
 }
 
 /// Returns the first timestamp of a new incarnation. It is later than the node's addition to the membership

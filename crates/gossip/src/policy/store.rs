@@ -7,8 +7,8 @@ use storage::{GcBounds, Store, StoreError};
 use crate::core::Event;
 use crate::stability::remove_siblings;
 
-/// Merges entries into the store. Also returns the number of dot collisions (different values with the same
-/// dot), which indicate a faulty disk or a cloned node.
+/// Merges entries into the store. Also returns the number of dot collisions: different values with the same
+/// dot (write ID). A collision indicates a faulty disk or a cloned node.
 pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)]) -> (Event, usize) {
     match store.merge(entries) {
         Ok(merged) => (Event::Stored { op, changed: merged.changed }, merged.dot_collisions),
@@ -16,8 +16,8 @@ pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)]) -> (Event, usize)
     }
 }
 
-/// Removes siblings from the store after they were copied to the quarantine file. The copies must already be
-/// durable, or a crash would lose the siblings.
+/// Removes siblings from the store after they were copied to the quarantine file, where an operator can
+/// inspect them. The copies must already be durable, or a crash would lose the siblings.
 pub fn remove_quarantined(store: &Store, op: u64, entries: &[(Key, Entry)]) -> Event {
     let to_stored_event = |()| Event::Stored { op, changed: vec![true; entries.len()] };
     remove_siblings(store, entries).map_or_else(store_stopped_event, to_stored_event)
@@ -30,7 +30,7 @@ pub fn advance_gc(store: &Store, op: u64, gc_bounds: GcBounds, rows_max: usize) 
         .map_or_else(store_stopped_event, |step| Event::GcAdvanced { op, done: step.done })
 }
 
-/// Performs one step of purging tombstones at or below `watermark` from disk.
+/// Performs one step of deleting garbage-collected tombstones from disk, up to the time `watermark`.
 pub fn purge(store: &Store, op: u64, watermark: Hlc, rows_max: usize) -> Event {
     store
         .purge_tombstones(watermark, rows_max)

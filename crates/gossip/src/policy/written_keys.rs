@@ -2,7 +2,8 @@
 //! rumors.
 //!
 //! Waking the core's thread costs half as much as a write, so the keys are delivered at most once per round
-//! of rumors. Under load a batch contains a few dozen keys, while an isolated write is delivered immediately.
+//! of rumors. Under load, a batch contains a few dozen keys. When the node is otherwise idle, a key is
+//! delivered immediately.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use model::Key;
 
 /// The minimum interval between two batches, which is also the minimum interval between two rounds of rumors.
 pub const WRITE_BATCH_INTERVAL: Duration = Duration::from_millis(2);
-/// The capacity of the queue. Further writes get no rumor and are replicated by anti-entropy.
+/// The capacity of the queue. If it is full, a write is not spread as a rumor, and anti-entropy replicates it
+/// instead.
 const QUEUED_KEYS_MAX: usize = 16_384;
 /// The maximum number of keys in a batch.
 const BATCH_KEYS_MAX: usize = 1_024;
@@ -53,8 +55,8 @@ mod tests {
         let keys: Vec<Key> =
             (0..2 * QUEUED_KEYS_MAX).map(|number| Key::new(format!("k{number}")).unwrap()).collect();
         let mut written = WrittenKeys::default();
-        let was_first: Vec<bool> = keys.iter().map(|key| written.push(key.clone())).collect();
-        assert!(was_first[0] && !was_first[1..].contains(&true));
+        let queue_was_empty: Vec<bool> = keys.iter().map(|key| written.push(key.clone())).collect();
+        assert!(queue_was_empty[0] && !queue_was_empty[1..].contains(&true));
         assert_eq!(written.take_oldest(), keys[..BATCH_KEYS_MAX]);
         assert_eq!(written.take_oldest(), keys[BATCH_KEYS_MAX..2 * BATCH_KEYS_MAX]);
         assert_eq!(written.take_newest(), keys[QUEUED_KEYS_MAX - BATCH_KEYS_MAX..QUEUED_KEYS_MAX]);

@@ -1,5 +1,9 @@
 //! Tests of eviction voting, including exhaustive checks of all message orders.
 //!
+//! An *evictor* removes a *target* after it has collected promises, as in Paxos. Each attempt has a
+//! timestamp, its *stamp*. The evictor needs a majority of all members, and a majority of the established
+//! members.
+//!
 //! A member is *established* once all members know that it was added. This holds for every member that was
 //! added at or below the *watermark*, the time up to which every member has every write.
 
@@ -13,8 +17,9 @@ fn membership(members: u64) -> Membership {
     let contact = ContactRecord { stamp: Hlc::new(1, 0), gossip: address(), http: address() };
     let mut membership = Membership::with_founder(NodeId(0), "n0", contact).unwrap();
     for id in 1..members {
-        let add = Addition { added_at: Hlc::new(1 + id, 0), introducer: NodeId(0), name: format!("n{id}") };
-        membership.add(NodeId(id), add).unwrap();
+        let addition =
+            Addition { added_at: Hlc::new(1 + id, 0), introducer: NodeId(0), name: format!("n{id}") };
+        membership.add(NodeId(id), addition).unwrap();
     }
     membership
 }
@@ -73,11 +78,11 @@ fn two_of_three_promises_evict_a_member() {
     let (repeated, updated_again) = b.handle_request(NodeId(1), &membership, eviction.request(), true);
     assert_eq!((repeated.decision, updated_again), (PromiseDecision::Promised, None));
 
-    let mut after = membership.clone();
-    after.remove(NodeId(2), Removal { removed_at: stamp, removed_by: NodeId(0) }).unwrap();
-    assert!(!eviction.can_remove(&after));
-    assert!(a.release_for_former_members(&after) && a.is_empty());
-    assert!(b.release_for_former_members(&after) && b.is_empty());
+    let mut membership_after_removal = membership.clone();
+    membership_after_removal.remove(NodeId(2), Removal { removed_at: stamp, removed_by: NodeId(0) }).unwrap();
+    assert!(!eviction.can_remove(&membership_after_removal));
+    assert!(a.release_for_former_members(&membership_after_removal) && a.is_empty());
+    assert!(b.release_for_former_members(&membership_after_removal) && b.is_empty());
 }
 
 #[test]
@@ -94,41 +99,45 @@ fn rejections_give_reason_and_leave_state_unchanged() {
     smaller_membership
         .remove(NodeId(3), Removal { removed_at: Hlc::new(7, 0), removed_by: NodeId(0) })
         .unwrap();
-    let fresh = Promises::default();
-    let decision_of = |promises: &Promises, membership: &Membership, request: &PromiseRequest, down| {
-        let (response, updated) = promises.handle_request(NodeId(1), membership, request, down);
-        assert_eq!(updated, None);
-        response.decision
-    };
-    let valid = promise_request(&membership, 0, 2, 10);
+    let no_promises = Promises::default();
+    let decision_of =
+        |promises: &Promises, membership: &Membership, request: &PromiseRequest, target_down| {
+            let (response, updated) = promises.handle_request(NodeId(1), membership, request, target_down);
+            assert_eq!(updated, None);
+            response.decision
+        };
+    let valid_request = promise_request(&membership, 0, 2, 10);
     assert_eq!(
-        decision_of(&fresh, &smaller_membership, &valid, true),
+        decision_of(&no_promises, &smaller_membership, &valid_request, true),
         rejected(PromiseRejection::MembershipMismatch)
     );
-    assert_eq!(decision_of(&fresh, &membership, &valid, false), rejected(PromiseRejection::TargetNotDown));
     assert_eq!(
-        decision_of(&fresh, &membership, &promise_request(&membership, 0, 1, 10), true),
+        decision_of(&no_promises, &membership, &valid_request, false),
         rejected(PromiseRejection::TargetNotDown)
     );
     assert_eq!(
-        decision_of(&fresh, &membership, &promise_request(&membership, 0, 0, 10), true),
+        decision_of(&no_promises, &membership, &promise_request(&membership, 0, 1, 10), true),
+        rejected(PromiseRejection::TargetNotDown)
+    );
+    assert_eq!(
+        decision_of(&no_promises, &membership, &promise_request(&membership, 0, 0, 10), true),
         rejected(PromiseRejection::InvalidMembers)
     );
     assert_eq!(
-        decision_of(&fresh, &membership, &promise_request(&membership, 0, 9, 10), true),
+        decision_of(&no_promises, &membership, &promise_request(&membership, 0, 9, 10), true),
         rejected(PromiseRejection::InvalidMembers)
     );
     assert_eq!(
-        decision_of(&fresh, &smaller_membership, &promise_request(&smaller_membership, 3, 2, 10), true),
+        decision_of(&no_promises, &smaller_membership, &promise_request(&smaller_membership, 3, 2, 10), true),
         rejected(PromiseRejection::InvalidMembers)
     );
     let mut promised = Promises::default();
-    assert_eq!(decide(&mut promised, 1, &membership, &valid), PromiseDecision::Promised);
+    assert_eq!(decide(&mut promised, 1, &membership, &valid_request), PromiseDecision::Promised);
     assert_eq!(
         decision_of(&promised, &membership, &promise_request(&membership, 2, 3, 99), true),
         rejected(PromiseRejection::EvictorBeingEvicted)
     );
-    let must_exceed = valid.stamp;
+    let must_exceed = valid_request.stamp;
     assert_eq!(
         decision_of(&promised, &membership, &promise_request(&membership, 3, 0, 10), true),
         rejected(PromiseRejection::StampTooOld { must_exceed })
@@ -153,7 +162,7 @@ fn dead_evictor_does_not_block_later_evictions() {
             PromiseDecision::Promised
         );
     }
-    let too_early = Eviction::start(
+    let start_with_old_stamp = Eviction::start(
         NodeId(1),
         NodeId(0),
         Hlc::new(10, 0),
@@ -162,7 +171,7 @@ fn dead_evictor_does_not_block_later_evictions() {
         &promises_by_member[&1],
         true,
     );
-    assert!(matches!(too_early, Err(PromiseRejection::StampTooOld { .. })));
+    assert!(matches!(start_with_old_stamp, Err(PromiseRejection::StampTooOld { .. })));
     let mut eviction = new_eviction(&membership, 1, 0, Hlc::ZERO);
     for local_id in [2, 3] {
         let (response, _) = promises_by_member[&local_id].handle_request(
@@ -210,22 +219,25 @@ fn stamp_floor_includes_stamps_from_rejections() {
         decision: rejected(PromiseRejection::StampTooOld { must_exceed }),
     };
     eviction.handle_response(NodeId(1), &response);
-    assert_eq!(eviction.stamp_floor(), must_exceed);
+    assert_eq!(eviction.next_stamp_lower_bound(), must_exceed);
     assert_eq!(eviction.rejections().len(), 1);
 }
 
 #[test]
-fn ignores_foreign_stale_and_duplicate_responses() {
+fn ignores_non_voter_stale_and_duplicate_responses() {
     let membership = membership(5);
     let mut eviction = new_eviction(&membership, 0, 4, Hlc::ZERO);
-    let valid = PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised };
-    let stale =
-        PromiseResponse { request: PromiseRequest { stamp: Hlc::new(1, 0), ..valid.request }, ..valid };
-    eviction.handle_response(NodeId(4), &valid);
-    eviction.handle_response(NodeId(77), &valid);
-    eviction.handle_response(NodeId(1), &stale);
+    let valid_response =
+        PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised };
+    let stale_response = PromiseResponse {
+        request: PromiseRequest { stamp: Hlc::new(1, 0), ..valid_response.request },
+        ..valid_response
+    };
+    eviction.handle_response(NodeId(4), &valid_response);
+    eviction.handle_response(NodeId(77), &valid_response);
+    eviction.handle_response(NodeId(1), &stale_response);
     for _ in 0..3 {
-        eviction.handle_response(NodeId(2), &valid);
+        eviction.handle_response(NodeId(2), &valid_response);
     }
     assert_eq!(eviction.counts().promised, 2);
 }
@@ -264,8 +276,8 @@ fn new_members_cannot_outvote_established_members() {
     assert!(!eviction.can_remove(&membership));
 }
 
-/// Two members lose their disks in quick succession. Node 0 is the replacement for the first. Node 1 is the
-/// second and is still down, so the watermark cannot advance.
+/// Two members lose their disks in quick succession. Node 0 has replaced the first of them. The second, node
+/// 1, is still down, so the watermark cannot advance.
 #[test]
 fn member_known_to_all_is_established_without_the_watermark() {
     let membership = membership(3);
@@ -275,9 +287,15 @@ fn member_known_to_all_is_established_without_the_watermark() {
         NodeId(0),
         &PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised },
     );
-    assert_eq!((eviction.counts().limiting_counts(), eviction.can_remove(&membership)), ((1, 2), false));
+    assert_eq!(
+        (eviction.counts().blocking_majority_counts(), eviction.can_remove(&membership)),
+        ((1, 2), false)
+    );
     eviction.add_established(&[NodeId(0), NodeId(1), NodeId(2), NodeId(77)]);
-    assert_eq!((eviction.counts().limiting_counts(), eviction.can_remove(&membership)), ((2, 2), true));
+    assert_eq!(
+        (eviction.counts().blocking_majority_counts(), eviction.can_remove(&membership)),
+        ((2, 2), true)
+    );
 }
 
 /// Returns every permutation of every subset of `items`, including the empty one.
@@ -293,8 +311,9 @@ fn orderings(items: &[usize]) -> Vec<Vec<usize>> {
     all
 }
 
-/// Tries every order in which each member can receive or miss the requests, and passes `check` one flag per
-/// request: whether that eviction succeeded. Each request is `(evictor, target, stamp)`.
+/// Tries every order in which each member can receive or miss the requests. Each request is
+/// `(evictor, target, stamp)`. For each outcome, `check` gets one flag per request, which is true if that
+/// eviction succeeded.
 ///
 /// An evictor receives its own request like any other member, and needs its own promise to succeed.
 fn for_each_outcome(members: u64, requests: &[(u64, u64, u64)], check: impl Fn(&[bool])) {
@@ -314,7 +333,7 @@ fn for_each_outcome(members: u64, requests: &[(u64, u64, u64)], check: impl Fn(&
             masks
         })
         .collect();
-    // Count through all combinations of one mask per member.
+    // Iterate over all combinations of one mask per member.
     let mut mask_indexes = vec![0; masks_by_member.len()];
     loop {
         let masks: Vec<u32> = mask_indexes.iter().zip(&masks_by_member).map(|(i, masks)| masks[*i]).collect();
@@ -333,7 +352,7 @@ fn for_each_outcome(members: u64, requests: &[(u64, u64, u64)], check: impl Fn(&
     }
 }
 
-/// Returns a bit mask of the requests to which a member promises if it receives them in `order`.
+/// Returns a bit mask of the requests that a member grants if it receives them in `order`.
 fn promise_mask(local_id: u64, membership: &Membership, requests: &[PromiseRequest], order: &[usize]) -> u32 {
     let mut promises = Promises::default();
     let granted = order
@@ -392,8 +411,8 @@ proptest! {
         steps in prop::collection::vec((0..5_u8, 0..6_usize, 0..6_usize), 1..400),
     ) {
         let initial = membership(count as u64);
-        let fresh = Member { membership: initial, promises: Promises::default(), eviction: None };
-        let mut members = vec![fresh; count];
+        let initial_member = Member { membership: initial, promises: Promises::default(), eviction: None };
+        let mut members = vec![initial_member; count];
         let mut evicted: BTreeSet<(usize, usize)> = BTreeSet::new();
         for (now, (kind, a, b)) in steps.into_iter().enumerate() {
             let (a, b) = (a % count, b % count);
@@ -401,6 +420,7 @@ proptest! {
                 0 => start_eviction(&mut members[a], a, b, now),
                 1 | 2 => request_promise(&mut members, a, b),
                 3 => complete_eviction(&mut members[a], a, now, &mut evicted),
+                // Occasionally, member `a` crashes and abandons its eviction.
                 _ if now % 7 == 0 => {
                     members[a].eviction = None;
                     members[a].promises.release_abandoned(NodeId(a as u64), |_| false);
@@ -423,7 +443,7 @@ proptest! {
 }
 
 fn start_eviction(member: &mut Member, local_id: usize, target: usize, now: usize) {
-    let stamp_floor = member.eviction.as_ref().map_or(Hlc::ZERO, Eviction::stamp_floor);
+    let stamp_floor = member.eviction.as_ref().map_or(Hlc::ZERO, Eviction::next_stamp_lower_bound);
     let stamp = Hlc::new(now as u64, 0).max(stamp_floor.next().unwrap());
     let (local_id, target) = (NodeId(local_id as u64), NodeId(target as u64));
     let started =

@@ -10,13 +10,12 @@ pub const IDLE_FACTOR_MAX: u32 = 8;
 /// The configuration of anti-entropy sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionConfig {
-    /// Whether this node starts sessions automatically. If false, it still responds to sessions, and still
-    /// starts them while it may lack data (is *behind*). Only tests and benchmarks disable this.
+    /// Whether this node starts sessions automatically. If false, the node still responds to sessions. It
+    /// also still starts them while it is *behind* (may lack data). Only tests and benchmarks disable this.
     pub enabled: bool,
-    /// How often this node starts a session, from 10 ms to 1 h, with a jitter of ±12.5%. With a shorter
-    /// interval, writes that rumors missed are found sooner, but each session costs a round trip. While
-    /// nothing changes and all live members are in sync, the interval doubles repeatedly, up to a factor of
-    /// 8.
+    /// How often this node starts a session, from 10 ms to 1 h, with a jitter of ±12.5%. A shorter interval
+    /// repairs missed writes sooner, but each session costs a round trip. While nothing changes and all live
+    /// members are in sync, the interval doubles repeatedly, up to a factor of 8.
     pub interval: Duration,
     /// How long the peer may be silent in a *check*, which is an open session that has found no difference.
     pub check_idle_timeout: Duration,
@@ -33,7 +32,7 @@ pub struct SessionConfig {
     /// responder chooses.
     pub diff_preference: MethodPreference,
     /// The maximum number of open sessions, as initiator and responder combined.
-    pub open_max: usize,
+    pub open_sessions_max: usize,
     /// The maximum number of sessions that repair differences concurrently.
     pub repairs_max: usize,
 }
@@ -48,7 +47,7 @@ impl Default for SessionConfig {
             progress_timeout: Duration::from_secs(120),
             total_timeout: Duration::from_secs(300),
             diff_preference: MethodPreference::Auto,
-            open_max: 8,
+            open_sessions_max: 8,
             repairs_max: 4,
         }
     }
@@ -57,7 +56,7 @@ impl Default for SessionConfig {
 impl SessionConfig {
     /// Returns the interval between sessions on an idle node, without jitter.
     #[must_use]
-    pub fn interval_max(&self) -> Duration {
+    pub fn idle_interval(&self) -> Duration {
         self.interval * IDLE_FACTOR_MAX
     }
 }

@@ -1,4 +1,4 @@
-//! Counters and reports of the sessions that have ended.
+//! Counters and reports of the anti-entropy sessions that have ended.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +13,7 @@ pub struct SessionHistory {
     /// The latest reports, most recent first.
     pub reports: VecDeque<RepairSession>,
     /// The number of sessions that found equal roots.
-    pub equal_root_checks: u64,
+    pub equal_root_sessions: u64,
     /// The number of sessions by [`RepairOutcome::name`].
     pub outcomes: BTreeMap<&'static str, u64>,
     /// The number of failed sessions by reason.
@@ -23,12 +23,18 @@ pub struct SessionHistory {
 }
 
 impl SessionHistory {
-    /// Counts a finished session. `is_check` is true if it found equal roots and so repaired nothing.
-    pub(super) fn record_outcome(&mut self, report: &RepairSession, outcome: RepairOutcome, is_check: bool) {
-        self.equal_root_checks += u64::from(is_check);
+    /// Counts a finished session. A session that found equal roots repaired nothing.
+    pub(super) fn record_outcome(
+        &mut self,
+        report: &RepairSession,
+        outcome: RepairOutcome,
+        found_equal_roots: bool,
+    ) {
+        self.equal_root_sessions += u64::from(found_equal_roots);
         *self.outcomes.entry(outcome.name()).or_default() += 1;
         let totals = &mut self.totals;
         totals.sessions += 1;
+        // `found` is the number of differing keys.
         totals.found += report.found;
         totals.sent += report.sent;
         totals.received += report.received;

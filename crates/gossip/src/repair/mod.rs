@@ -58,9 +58,9 @@ use crate::wire;
 
 /// The size of the length prefix that the transport adds to each frame.
 const LENGTH_PREFIX_BYTES: u64 = 4;
-/// How long this node waits for the response to an open request before it starts other sessions. The wait is
-/// limited because the peer may have stalled.
-const UNANSWERED_OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+/// After this node asks a peer to open a session, it starts no other session until the peer responds or this
+/// time has passed. The wait is limited because the peer may have stalled.
+const OPEN_RESPONSE_WAIT: Duration = Duration::from_secs(3);
 /// The interval between keepalives while the governor throttles a session.
 const THROTTLED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between keepalives while the peer's data is arriving. It is shorter than the failure
@@ -68,7 +68,7 @@ const THROTTLED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const RECEIVING_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The lowest throughput that counts as progress, in bytes per second. It is a quarter of 64 kbit/s.
 const BYTES_PER_SEC_MIN: u64 = 2_000;
-/// The maximum number of bytes that a receiver may wait for before it returns flow-control credit.
+/// A receiver may accept up to this many bytes before it returns flow-control credit.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 1 << 20;
 /// How long a session runs before it can be preempted.
 const TIME_SLICE: Duration = Duration::from_secs(10);
@@ -80,8 +80,8 @@ const DISK_FULL_BACKOFF_MIN: Duration = Duration::from_secs(10);
 /// The delay before the first retry with a busy peer. It is short because usually both nodes just tried to
 /// open a session with each other at the same time.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
-/// The delay before the second retry. It doubles with each further retry, up to a factor of 16, unless this
-/// node is behind.
+/// The delay before the second retry. It doubles with each further retry, up to 16 times this value. A node
+/// that is behind does not increase the delay.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An open session and its throughput.
@@ -89,7 +89,7 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 struct SessionSlot {
     session: Session,
     throughput: Throughput,
-    last_sent: Duration,
+    last_sent_at: Duration,
 }
 
 /// The sessions of one node, and the policy that starts and ends them.
@@ -102,7 +102,7 @@ pub struct RepairScheduler {
     /// The time at which throttled sessions send their next keepalive.
     throttled_keepalive_deadline: Duration,
     /// The peers with which a session was explicitly requested and has not finished yet.
-    requested: BTreeSet<NodeId>,
+    requested_peers: BTreeSet<NodeId>,
     schedule: Schedule,
     governor: Governor,
     peers: PeerRepairStates,
@@ -118,7 +118,7 @@ impl RepairScheduler {
             slots: BTreeMap::new(),
             runnable: VecDeque::new(),
             throttled_keepalive_deadline: Duration::ZERO,
-            requested: BTreeSet::new(),
+            requested_peers: BTreeSet::new(),
             schedule: Schedule::new(config, now, rng),
             governor: Governor::new(governor, now),
             peers: PeerRepairStates::new(now),
@@ -153,7 +153,7 @@ impl RepairScheduler {
 
     /// Returns whether the session with `peer` is searching for differences or exchanging data.
     pub fn is_repairing_with(&self, peer: NodeId) -> bool {
-        self.session_with(peer).is_some_and(|session| !session.is_check_only())
+        self.session_with(peer).is_some_and(|session| !session.has_only_compared_roots())
     }
 
     /// Returns whether the session is an upload that is limited by the link or the peer.
@@ -162,13 +162,15 @@ impl RepairScheduler {
     }
 
     fn repairs(&self) -> impl Iterator<Item = &SessionSlot> + Clone {
-        self.slots.values().filter(|slot| !slot.session.is_check_only())
+        self.slots.values().filter(|slot| !slot.session.has_only_compared_roots())
     }
 
     /// Adds a session that this node has just initiated or accepted.
     pub fn insert(&mut self, session: Session, now: Duration) {
-        self.slots
-            .insert(session.id(), SessionSlot { session, throughput: Throughput::new(now), last_sent: now });
+        self.slots.insert(
+            session.id(),
+            SessionSlot { session, throughput: Throughput::new(now), last_sent_at: now },
+        );
     }
 
     /// Removes a session that has ended. The caller must release its snapshot and call
@@ -176,7 +178,7 @@ impl RepairScheduler {
     pub fn remove(&mut self, id: SessionId, now: Duration) -> Option<Session> {
         let SessionSlot { session, .. } = self.slots.remove(&id)?;
         self.runnable.retain(|other| *other != id);
-        if !session.is_check_only() && !self.is_repairing() {
+        if !session.has_only_compared_roots() && !self.is_repairing() {
             self.governor.refund_unused_credit(now);
             self.peers.clear_preemptions();
         }
@@ -192,32 +194,32 @@ impl RepairScheduler {
 // Choosing the next session.
 impl RepairScheduler {
     /// Schedules a session with `peer`, unless automatic sessions are disabled.
-    pub fn schedule(&mut self, peer: NodeId, at: Duration) {
+    pub fn schedule_session(&mut self, peer: NodeId, at: Duration) {
         self.schedule.schedule_urgent(peer, at);
     }
 
     /// Requests a session with `peer`, even if automatic sessions are disabled. The request remains pending
     /// until a session has run.
-    pub fn request(&mut self, peer: NodeId, at: Duration) {
-        self.requested.insert(peer);
+    pub fn request_session(&mut self, peer: NodeId, at: Duration) {
+        self.requested_peers.insert(peer);
         self.schedule.request(peer, at);
     }
 
     /// Returns the peers with a pending request.
-    pub fn requested(&self) -> &BTreeSet<NodeId> {
-        &self.requested
+    pub fn requested_peers(&self) -> &BTreeSet<NodeId> {
+        &self.requested_peers
     }
 
     /// Cancels the request for a session with `peer`.
     pub fn cancel_request(&mut self, peer: NodeId) {
-        self.requested.remove(&peer);
+        self.requested_peers.remove(&peer);
         self.schedule.cancel_request(peer);
     }
 
     /// Schedules another attempt with `peer`. A pending request for a session carries over to that attempt.
     pub fn retry(&mut self, peer: NodeId, at: Duration) {
         self.schedule.schedule_urgent(peer, at);
-        if self.requested.contains(&peer) {
+        if self.requested_peers.contains(&peer) {
             self.schedule.request(peer, at);
         }
     }
@@ -230,7 +232,7 @@ impl RepairScheduler {
             attempts => BUSY_RETRY_DELAY * (1 << (attempts - 1).min(4)),
         };
         let at = now + delay.mul_f64(rng.random_range(0.75..1.5));
-        if self.requested.contains(&peer) {
+        if self.requested_peers.contains(&peer) {
             self.schedule.request(peer, at);
         } else {
             self.schedule.schedule_urgent(peer, at);
@@ -263,14 +265,14 @@ impl RepairScheduler {
 
     /// Drops all state of a peer that is no longer a member.
     pub fn remove_peer(&mut self, peer: NodeId) {
-        self.requested.remove(&peer);
+        self.requested_peers.remove(&peer);
         self.schedule.remove_peer(peer);
         self.peers.remove(peer);
     }
 
     /// Returns to the configured interval between sessions. Call this when the data, the membership or the
     /// outcome of sessions changes.
-    pub fn reset_interval(&mut self, now: Duration, rng: &mut impl Rng) {
+    pub fn reset_session_interval(&mut self, now: Duration, rng: &mut impl Rng) {
         self.schedule.reset_interval(now, rng);
     }
 
@@ -279,7 +281,7 @@ impl RepairScheduler {
         self.schedule.record_identical(peer);
     }
 
-    /// Returns whether `peer` was found identical since the last [`RepairScheduler::reset_interval`].
+    /// Returns whether `peer` was found identical since the last [`RepairScheduler::reset_session_interval`].
     pub fn is_identical(&self, peer: NodeId) -> bool {
         self.schedule.is_identical(peer)
     }
@@ -290,7 +292,7 @@ impl RepairScheduler {
     }
 
     /// Returns the next time at which [`RepairScheduler::pick_peer`] may return a peer.
-    pub fn next_pick_deadline(&self) -> Option<Duration> {
+    pub fn next_session_start_at(&self) -> Option<Duration> {
         self.schedule.next_deadline()
     }
 
@@ -311,7 +313,7 @@ impl RepairScheduler {
         };
         let available: BTreeSet<NodeId> = live.iter().copied().filter(is_available).collect();
         let live: BTreeSet<NodeId> = live.iter().copied().collect();
-        let is_saturated = !self.has_repair_permit(true) || self.has_unanswered_open(now);
+        let is_saturated = !self.can_start_repair(true) || self.has_unanswered_open_request(now);
         // A count above any limit makes the schedule postpone all due sessions.
         let open_count = if is_saturated { usize::MAX } else { self.slots.len() };
         self.schedule.pick_peer(now, &live, &available, open_count, rng)
@@ -319,9 +321,9 @@ impl RepairScheduler {
 
     /// Returns whether another repair may start. If `can_run_concurrently` is false, no other repair may be
     /// running.
-    pub fn has_repair_permit(&self, can_run_concurrently: bool) -> bool {
-        // If both sides of a session are behind, they rely on the state of their stores at its end. No other
-        // repair may change those stores in the meantime.
+    pub fn can_start_repair(&self, can_run_concurrently: bool) -> bool {
+        // In these two merge modes, both sides of the session are behind. They rely on the state of their
+        // stores at the end of the session, so no other repair may change those stores in the meantime.
         let runs_alone = |slot: &SessionSlot| {
             matches!(slot.session.merge_mode(), MergeMode::AllBehind | MergeMode::NoAuthority)
                 || slot.throughput.should_run_alone()
@@ -336,18 +338,20 @@ impl RepairScheduler {
 
     /// Returns whether another session may be opened.
     pub fn has_free_slot(&self) -> bool {
-        self.slots.len() < self.config.open_max
+        self.slots.len() < self.config.open_sessions_max
     }
 
-    /// Returns whether this node declines repairs with `peer` after a failure or a preemption.
+    /// Returns whether this node declines repairs with `peer` after a failure or a preemption. An explicit
+    /// request overrides the backoff.
     pub fn is_backed_off(&self, peer: NodeId, now: Duration) -> bool {
-        self.peers.is_backed_off(peer, now) && !self.requested.contains(&peer)
+        self.peers.is_backed_off(peer, now) && !self.requested_peers.contains(&peer)
     }
 
-    /// Returns whether this node recently sent an open request that is still unanswered.
-    pub fn has_unanswered_open(&self, now: Duration) -> bool {
+    /// Returns whether this node recently asked a peer to open a session and is still waiting for the
+    /// response.
+    pub fn has_unanswered_open_request(&self, now: Duration) -> bool {
         self.sessions()
-            .any(|session| session.is_opening() && now < session.started_at().mono + UNANSWERED_OPEN_TIMEOUT)
+            .any(|session| session.is_opening() && now < session.started_at().mono + OPEN_RESPONSE_WAIT)
     }
 }
 
@@ -379,17 +383,17 @@ impl RepairScheduler {
         let bytes = wire::session_frame_len(&id, frame) as u64 + LENGTH_PREFIX_BYTES;
         slot.session.record_frame(direction, frame, bytes, now);
         slot.throughput.add_frame(direction, bytes, frame.data_bytes());
-        let is_repair = !slot.session.is_check_only();
+        let is_repair = !slot.session.has_only_compared_roots();
         match direction {
             Direction::Received if is_repair => self.governor.record_received(now, bytes, frame.data_bytes()),
             Direction::Received => {}
             Direction::Sent => {
-                slot.last_sent = now;
+                slot.last_sent_at = now;
                 if is_repair {
                     self.governor.record_sent(now, bytes);
                 }
-                if let SessionFrame::Credit { data_bytes: data, .. } = frame {
-                    self.governor.record_credit_granted(now, *data);
+                if let SessionFrame::Credit { data_bytes, .. } = frame {
+                    self.governor.record_credit_granted(now, *data_bytes);
                 }
             }
         }
@@ -418,19 +422,20 @@ impl RepairScheduler {
             return Vec::new();
         }
         self.throttled_keepalive_deadline = now + THROTTLED_KEEPALIVE_INTERVAL;
-        let is_open = |id: &SessionId| self.session(*id).is_some_and(|session| !session.is_opening());
-        self.runnable.iter().copied().filter(is_open).collect()
+        let is_accepted = |id: &SessionId| self.session(*id).is_some_and(|session| !session.is_opening());
+        self.runnable.iter().copied().filter(is_accepted).collect()
     }
 }
 
 // Timeouts and preemption.
 impl RepairScheduler {
     /// Records that part of a frame has arrived from `peer`. This counts as progress even if the frame does
-    /// not belong to the session, because the session's next frame has to wait for it.
+    /// not belong to the session, because the session's next frame is queued behind that frame on the
+    /// connection.
     pub fn record_partial_frame(&mut self, peer: NodeId, bytes: u64, now: Duration) {
         if let Some(slot) = self.slots.values_mut().find(|slot| slot.session.peer() == peer) {
             slot.session.record_progress(now);
-            slot.throughput.add_partial(bytes);
+            slot.throughput.add_partial_frame(bytes);
         }
     }
 
@@ -438,8 +443,9 @@ impl RepairScheduler {
     /// the sender learns that its data is arriving.
     pub fn session_due_for_keepalive(&self, peer: NodeId, now: Duration) -> Option<SessionId> {
         let slot = self.slots.values().find(|slot| slot.session.peer() == peer)?;
-        let is_peer_waiting = slot.session.is_opening() || !slot.session.is_check_only();
-        (is_peer_waiting && now >= slot.last_sent + RECEIVING_KEEPALIVE_INTERVAL).then(|| slot.session.id())
+        let is_peer_waiting = slot.session.is_opening() || !slot.session.has_only_compared_roots();
+        (is_peer_waiting && now >= slot.last_sent_at + RECEIVING_KEEPALIVE_INTERVAL)
+            .then(|| slot.session.id())
     }
 
     /// Updates the throughput of each session. The caller does this before and after each batch of work.
@@ -454,7 +460,7 @@ impl RepairScheduler {
         let reason = |slot| {
             if now >= self.total_deadline(slot) { SessionError::TooSlow } else { SessionError::TimedOut }
         };
-        let overdue = self.slots.iter().filter(|(_, slot)| now >= self.deadline(slot));
+        let overdue = self.slots.iter().filter(|(_, slot)| now >= self.timeout_deadline(slot));
         overdue.map(|(id, slot)| (*id, reason(slot))).collect()
     }
 
@@ -467,11 +473,12 @@ impl RepairScheduler {
     }
 
     /// Returns the time at which a session times out if nothing more arrives.
-    fn deadline(&self, slot: &SessionSlot) -> Duration {
+    fn timeout_deadline(&self, slot: &SessionSlot) -> Duration {
         let session = &slot.session;
-        let is_answered_check = session.is_check_only() && !session.is_opening();
+        let is_answered_check = session.has_only_compared_roots() && !session.is_opening();
         let idle_timeout =
             if is_answered_check { self.config.check_idle_timeout } else { self.config.repair_idle_timeout };
+        // On a slow link, sent data may still be in transit, so allow extra time for it.
         let transit_time = time_at_minimum_rate(slot.throughput.bytes_sent().min(UNACKNOWLEDGED_BYTES_MAX));
         let deadline = self
             .total_deadline(slot)
@@ -488,7 +495,7 @@ impl RepairScheduler {
     pub fn next_deadline(&self) -> Option<Duration> {
         let resume_deadline =
             || self.governor.ready_at(Duration::ZERO).min(self.throttled_keepalive_deadline);
-        let timeouts = self.slots.values().map(|slot| self.deadline(slot));
+        let timeouts = self.slots.values().map(|slot| self.timeout_deadline(slot));
         timeouts.chain((!self.runnable.is_empty()).then(resume_deadline)).min()
     }
 
@@ -500,12 +507,12 @@ impl RepairScheduler {
         let must_yield = |slot: &&SessionSlot| {
             let mut older = self.repairs().filter(|other| start_order(other) < start_order(slot));
             let holds_last_permit = all_permits_taken && older.clone().count() + 1 == self.config.repairs_max;
-            let is_at_least_as_fast =
-                |other: &SessionSlot| other.throughput.is_fast() || !slot.throughput.is_fast();
+            // An older download keeps running, unless it is slow and the newer one is fast.
+            let has_priority = |other: &SessionSlot| other.throughput.is_fast() || !slot.throughput.is_fast();
             let duplicates_older_download = slot.throughput.is_download()
-                && older.any(|other| other.throughput.is_download() && is_at_least_as_fast(other));
+                && older.any(|other| other.throughput.is_download() && has_priority(other));
             now >= slot.session.started_at().mono + TIME_SLICE
-                && !self.requested.contains(&slot.session.peer())
+                && !self.requested_peers.contains(&slot.session.peer())
                 && (duplicates_older_download || (holds_last_permit && !slot.throughput.is_fast()))
         };
         let (id, peer) =
@@ -526,6 +533,7 @@ impl RepairScheduler {
         let peer = session.peer();
         let (outcome, failure) = match session_outcome {
             SessionOutcome::Identical => (RepairOutcome::Identical, None),
+            // `More` means that differences remain for a later session.
             SessionOutcome::Partial => (RepairOutcome::More, None),
             SessionOutcome::EntriesUnmerged if session.counters().disk_full_keys > 0 => {
                 let message = "this node's disk has no space for the values";
@@ -545,8 +553,8 @@ impl RepairScheduler {
             }
             SessionOutcome::Failed(failure) => {
                 self.record_failure(session, failure.kind().to_owned(), failure.to_string(), now);
-                // `More` means that another session follows. A caller that is waiting for this peer then
-                // waits for the replacement session.
+                // A session is replaced when the peer opens a new one. Report `More` instead of `Failed`, so
+                // that a caller who is waiting for this peer waits for the new session.
                 let is_replaced = matches!(failure, SessionError::Replaced);
                 (
                     if is_replaced { RepairOutcome::More } else { RepairOutcome::Failed },
@@ -565,21 +573,21 @@ impl RepairScheduler {
             }
             _ => {}
         }
-        let is_check = outcome == RepairOutcome::Identical && session.is_check_only();
+        let found_no_difference = outcome == RepairOutcome::Identical && session.has_only_compared_roots();
         let report = session.report(now);
-        self.history.record_outcome(&report, outcome, is_check);
+        self.history.record_outcome(&report, outcome, found_no_difference);
         if outcome == RepairOutcome::Busy {
             return;
         }
         if matches!(session_outcome, SessionOutcome::Failed(SessionError::PeerGone)) && session.is_opening() {
             // The connection was lost before the session opened, so any request remains pending.
-            if session.is_initiator() && self.requested.contains(&peer) {
+            if session.is_initiator() && self.requested_peers.contains(&peer) {
                 self.schedule.request(peer, now + BUSY_RETRY_DELAY);
             }
             return;
         }
-        let was_requested = session.is_initiator() && self.requested.remove(&peer);
-        if was_requested || !is_check {
+        let was_requested = session.is_initiator() && self.requested_peers.remove(&peer);
+        if was_requested || !found_no_difference {
             let (phase, outcome) = (RepairPhase::Ended, Some(outcome));
             self.history.push_report(RepairSession { phase, outcome, failure, remaining_ms: None, ..report });
         }
@@ -598,8 +606,8 @@ impl RepairScheduler {
         self.peers.restart_progress_tracking(now);
     }
 
-    /// Returns when this node last exchanged data with any peer. Progress in a running session counts too. It
-    /// is ignored if the last two sessions with that peer failed, because repeated failures are not progress.
+    /// Returns when this node last exchanged data with any peer. Progress in a running session counts too,
+    /// unless the last two sessions with that peer failed. Sessions that keep failing are not progress.
     pub fn last_exchange(&self) -> Duration {
         let is_progressing =
             |slot: &&SessionSlot| !slot.session.is_opening() && !self.peers.is_failing(slot.session.peer());
@@ -615,11 +623,11 @@ impl RepairScheduler {
             .values()
             .filter(is_progressing)
             .map(exchange_time)
-            .fold(self.peers.last_exchange(), Duration::max)
+            .fold(self.peers.last_exchange_at(), Duration::max)
     }
 
-    /// Takes the time of the last completed session with each peer, and returns the `count`-th most recent.
-    /// From that time on, this node has been in sync with `count` distinct peers.
+    /// Sorts the peers by their last completed session, most recent first, and returns the session time of
+    /// peer number `count`. Since that time, this node has synced with `count` distinct peers.
     pub fn nth_latest_sync_time(&self, count: usize) -> Duration {
         self.peers.nth_latest_sync_time(count)
     }

@@ -9,7 +9,8 @@ use model::NodeId;
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The upper limit of the backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
-/// The backoff after a session was ended early to give others a turn. It is lifted once no repair is running.
+/// The backoff after a session was preempted, that is, ended early so that other peers get a turn. The
+/// backoff is lifted once no repair is running.
 const PREEMPTION_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The failure of the last session with a peer.
@@ -30,10 +31,11 @@ struct PeerRepairState {
     /// The number of consecutive failures that the peer caused.
     peer_caused_failures: u32,
     backoff_until: Duration,
-    preempted_until: Duration,
-    /// The number of consecutive retries because a side was busy or the memberships differed.
+    preemption_backoff_until: Duration,
+    /// The number of consecutive sessions that had to be retried because one side was busy or the memberships
+    /// differed.
     retry_count: u32,
-    completed_at: Option<Duration>,
+    last_synced_at: Option<Duration>,
     /// The error of the last session, if it failed.
     error: Option<LastSessionError>,
     /// The number of consecutive sessions that failed after they had opened.
@@ -46,17 +48,18 @@ pub struct PeerRepairStates {
     peers: BTreeMap<NodeId, PeerRepairState>,
     /// When progress tracking started: at startup, or when this node gained its first peer.
     tracking_since: Duration,
-    last_exchange: Duration,
+    /// The last time that this node exchanged data with any peer.
+    last_exchange_at: Duration,
 }
 
 impl PeerRepairStates {
     pub fn new(now: Duration) -> Self {
-        Self { peers: BTreeMap::new(), tracking_since: now, last_exchange: now }
+        Self { peers: BTreeMap::new(), tracking_since: now, last_exchange_at: now }
     }
 
     /// Restarts progress tracking at `now`.
     pub fn restart_progress_tracking(&mut self, now: Duration) {
-        (self.tracking_since, self.last_exchange) = (now, now);
+        (self.tracking_since, self.last_exchange_at) = (now, now);
     }
 
     pub fn remove(&mut self, peer: NodeId) {
@@ -66,7 +69,7 @@ impl PeerRepairStates {
     /// Records a session that verified that `peer` is in sync with this node.
     pub fn record_completed(&mut self, peer: NodeId, now: Duration) {
         self.record_exchange(peer, now);
-        self.peers.entry(peer).or_default().completed_at = Some(now);
+        self.peers.entry(peer).or_default().last_synced_at = Some(now);
     }
 
     /// Records a session that exchanged data without an error, even if differences remain.
@@ -74,14 +77,14 @@ impl PeerRepairStates {
         self.reset_backoff(peer);
         let peer = self.peers.entry(peer).or_default();
         (peer.error, peer.failures_after_open) = (None, 0);
-        self.last_exchange = now;
+        self.last_exchange_at = now;
     }
 
-    /// Records a busy response. A busy peer still accepts rumors, so this counts as an exchange unless
-    /// sessions with the peer keep failing.
+    /// Records that `peer` declined a session because it is busy. A busy peer still accepts rumors (gossiped
+    /// writes), so this counts as a data exchange, unless sessions with the peer keep failing.
     pub fn record_busy_response(&mut self, peer: NodeId, now: Duration) {
         if !self.is_failing(peer) {
-            self.last_exchange = now;
+            self.last_exchange_at = now;
         }
     }
 
@@ -94,7 +97,7 @@ impl PeerRepairStates {
     pub fn reset_backoff(&mut self, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             (peer.peer_caused_failures, peer.retry_count) = (0, 0);
-            (peer.backoff_until, peer.preempted_until) = (Duration::ZERO, Duration::ZERO);
+            (peer.backoff_until, peer.preemption_backoff_until) = (Duration::ZERO, Duration::ZERO);
         }
     }
 
@@ -109,21 +112,21 @@ impl PeerRepairStates {
         self.peers.entry(peer).or_default().backoff_until = until;
     }
 
-    /// Records that a session ran to its end, without clearing the peer's error or backoff.
+    /// Sets the time of the last data exchange, without clearing any peer's error or backoff.
     pub fn refresh_last_exchange(&mut self, now: Duration) {
-        self.last_exchange = now;
+        self.last_exchange_at = now;
     }
 
     pub fn back_off_after_preemption(&mut self, peer: NodeId, now: Duration) {
-        self.peers.entry(peer).or_default().preempted_until = now + PREEMPTION_BACKOFF;
+        self.peers.entry(peer).or_default().preemption_backoff_until = now + PREEMPTION_BACKOFF;
     }
 
     pub fn clear_preemptions(&mut self) {
-        self.peers.values_mut().for_each(|peer| peer.preempted_until = Duration::ZERO);
+        self.peers.values_mut().for_each(|peer| peer.preemption_backoff_until = Duration::ZERO);
     }
 
     pub fn is_backed_off(&self, peer: NodeId, now: Duration) -> bool {
-        self.peers.get(&peer).is_some_and(|peer| now < peer.backoff_until.max(peer.preempted_until))
+        self.peers.get(&peer).is_some_and(|peer| now < peer.backoff_until.max(peer.preemption_backoff_until))
     }
 
     /// Returns whether the last two sessions with `peer` failed after opening. A single failure may be just a
@@ -139,16 +142,17 @@ impl PeerRepairStates {
         peer.retry_count - 1
     }
 
-    pub fn last_exchange(&self) -> Duration {
-        self.last_exchange
+    pub fn last_exchange_at(&self) -> Duration {
+        self.last_exchange_at
     }
 
-    /// Takes the time of the last completed session with each peer, and returns the `count`-th most recent.
-    /// Returns the start of tracking if that is later, or if too few peers have completed a session.
-    pub fn nth_latest_sync_time(&self, count: usize) -> Duration {
-        let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.completed_at).collect();
+    /// Returns the time since which `n` different peers have each been verified in sync with this node. The
+    /// result is never earlier than the start of tracking, and is that start if fewer peers have been
+    /// verified.
+    pub fn nth_latest_sync_time(&self, n: usize) -> Duration {
+        let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.last_synced_at).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));
-        times.get(count.saturating_sub(1)).map_or(self.tracking_since, |at| self.tracking_since.max(*at))
+        times.get(n.saturating_sub(1)).map_or(self.tracking_since, |at| self.tracking_since.max(*at))
     }
 
     pub fn last_error(&self) -> Option<&LastSessionError> {

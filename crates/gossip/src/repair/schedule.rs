@@ -1,4 +1,4 @@
-//! Chooses the peer and the time of the next session.
+//! Chooses the peer and the time of the next anti-entropy session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,9 +12,9 @@ use super::config::{IDLE_FACTOR_MAX, SessionConfig};
 /// The schedule of the sessions that this node initiates.
 ///
 /// A peer is *identical* if a session found that it has exactly this node's data. After its data changes, a
-/// node checks the live members until all of them are identical. Only then does it slow down, so a node keeps
-/// offering a change even if its peers are idle. An idle node checks its peers round-robin, which bounds the
-/// time between two checks of the same peer.
+/// node checks the live members until all of them are identical. Only then does it lengthen the interval
+/// between sessions, so it keeps offering a change even if its peers are idle. An idle node checks its peers
+/// round-robin, which bounds the time between two checks of the same peer.
 #[derive(Debug)]
 pub struct Schedule {
     config: SessionConfig,
@@ -22,9 +22,9 @@ pub struct Schedule {
     next_periodic_at: Duration,
     /// The factor by which the interval is currently stretched.
     idle_factor: u32,
-    /// The members that were found identical since the last change. The value numbers the member's last
-    /// check, which gives the round-robin order.
-    identical: BTreeMap<NodeId, u64>,
+    /// The members that were found identical since the last change. The value is the sequence number of the
+    /// member's last check, which determines the round-robin order.
+    identical_peers: BTreeMap<NodeId, u64>,
     last_check_number: u64,
     /// The sessions that start at a given time instead of waiting for the interval.
     urgent: BTreeMap<NodeId, Duration>,
@@ -41,7 +41,7 @@ impl Schedule {
             enabled: config.enabled,
             next_periodic_at,
             idle_factor: 1,
-            identical: BTreeMap::new(),
+            identical_peers: BTreeMap::new(),
             last_check_number: 0,
             urgent: BTreeMap::new(),
             requested: BTreeMap::new(),
@@ -51,7 +51,7 @@ impl Schedule {
     /// Returns to the configured interval. Call this when the data, the membership, a peer's liveness or the
     /// outcome of sessions changes.
     pub fn reset_interval(&mut self, now: Duration, rng: &mut impl Rng) {
-        self.identical.clear();
+        self.identical_peers.clear();
         if self.idle_factor > 1 {
             self.idle_factor = 1;
             self.next_periodic_at = self.next_periodic_at.min(self.next_periodic_deadline(now, rng));
@@ -61,12 +61,12 @@ impl Schedule {
     /// Records that `peer` has exactly the same data as this node.
     pub fn record_identical(&mut self, peer: NodeId) {
         self.last_check_number += 1;
-        self.identical.insert(peer, self.last_check_number);
+        self.identical_peers.insert(peer, self.last_check_number);
     }
 
     /// Returns whether `peer` was found identical since the last change.
     pub fn is_identical(&self, peer: NodeId) -> bool {
-        self.identical.contains_key(&peer)
+        self.identical_peers.contains_key(&peer)
     }
 
     fn next_periodic_deadline(&self, now: Duration, rng: &mut impl Rng) -> Duration {
@@ -112,8 +112,8 @@ impl Schedule {
         [scheduled, requested].into_iter().flatten().min()
     }
 
-    /// Returns the member with which to start a session now, if one is due. `available` holds the `live`
-    /// members that can start a session, and `open_count` is the number of open sessions.
+    /// Returns the member with which to start a session now, if a session is due. `available` is the subset
+    /// of `live` with which a session can start, and `open_count` is the number of open sessions.
     pub fn pick_peer(
         &mut self,
         now: Duration,
@@ -123,7 +123,7 @@ impl Schedule {
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
         let retry_at = now + Duration::from_millis(50);
-        if open_count >= self.config.open_max {
+        if open_count >= self.config.open_sessions_max {
             self.next_periodic_at = self.next_periodic_at.max(retry_at);
             self.urgent
                 .values_mut()
@@ -162,11 +162,11 @@ impl Schedule {
         let all_identical = live.iter().all(|peer| self.is_identical(*peer));
         self.idle_factor = if all_identical { (self.idle_factor * 2).min(IDLE_FACTOR_MAX) } else { 1 };
         self.next_periodic_at = self.next_periodic_deadline(now, rng);
-        // Skip peers that have a retry scheduled. Otherwise a peer that stays busy would take the other
-        // peers' turns.
+        // Skip peers that already have an urgent session scheduled, such as a retry. Otherwise a peer that
+        // stays busy would be picked repeatedly, and starve the others.
         let candidates = || available.iter().copied().filter(|peer| !self.urgent.contains_key(peer));
-        let unverified = candidates().filter(|peer| !self.is_identical(*peer)).choose(rng);
-        unverified.or_else(|| candidates().min_by_key(|peer| self.identical.get(peer)))
+        let unchecked_peer = candidates().filter(|peer| !self.is_identical(*peer)).choose(rng);
+        unchecked_peer.or_else(|| candidates().min_by_key(|peer| self.identical_peers.get(peer)))
     }
 }
 
@@ -203,14 +203,14 @@ mod tests {
     /// session. `is_identical` decides whether a session finds equal roots.
     fn run_schedule(
         schedule: &mut Schedule,
-        from: u64,
+        start_second: u64,
         secs: u64,
         members: &BTreeSet<NodeId>,
         is_identical: impl Fn(NodeId) -> bool,
     ) -> Vec<(u64, NodeId)> {
-        let mut rng = StdRng::seed_from_u64(from);
+        let mut rng = StdRng::seed_from_u64(start_second);
         let mut started = Vec::new();
-        for ms in from * 1_000..(from + secs) * 1_000 {
+        for ms in start_second * 1_000..(start_second + secs) * 1_000 {
             if let Some(peer) = schedule.pick_peer(Duration::from_millis(ms), members, members, 0, &mut rng) {
                 started.push((ms, peer));
                 if is_identical(peer) {
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn starts_nothing_when_full_or_disabled() {
+    fn starts_no_session_at_open_limit_or_when_disabled() {
         let mut rng = StdRng::seed_from_u64(1);
         let available: BTreeSet<_> = [NodeId(2)].into();
         let mut full = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);

@@ -8,8 +8,8 @@ use crate::session::Direction;
 const WINDOW: Duration = Duration::from_secs(2);
 /// A session counts as fast if it reaches this throughput.
 const FAST_BYTES_PER_SEC: f64 = (4 << 20) as f64;
-/// A session also counts as fast if it spends this fraction of its time waiting for this node, rather than
-/// for the peer or the link.
+/// A session also counts as fast if it spends this fraction of its time waiting for this node. This node is
+/// then the bottleneck, so a better link or another peer would not help.
 const LOCAL_WAIT_FRACTION: f64 = 0.25;
 /// A session counts as a download or an upload only after it has transferred more than this much data.
 const TRANSFER_BYTES_MIN: u64 = 16 << 10;
@@ -17,10 +17,10 @@ const TRANSFER_BYTES_MIN: u64 = 16 << 10;
 /// The throughput of one session.
 #[derive(Debug)]
 pub struct Throughput {
-    sent: u64,
-    received: u64,
-    data_sent: u64,
-    data_received: u64,
+    bytes_sent: u64,
+    bytes_received: u64,
+    entry_bytes_sent: u64,
+    entry_bytes_received: u64,
     /// The bytes received so far of an incomplete frame.
     partial_frame_bytes: u64,
     window_start: Duration,
@@ -34,10 +34,10 @@ pub struct Throughput {
 impl Throughput {
     pub fn new(now: Duration) -> Self {
         Self {
-            sent: 0,
-            received: 0,
-            data_sent: 0,
-            data_received: 0,
+            bytes_sent: 0,
+            bytes_received: 0,
+            entry_bytes_sent: 0,
+            entry_bytes_received: 0,
             partial_frame_bytes: 0,
             window_start: now,
             bytes_before_window: 0,
@@ -47,20 +47,23 @@ impl Throughput {
         }
     }
 
-    /// Counts a frame of `bytes` bytes, of which `data_bytes` are entries.
-    pub fn add_frame(&mut self, direction: Direction, bytes: u64, data_bytes: u64) {
+    /// Counts a frame of `bytes` bytes, of which `entry_bytes` are entries.
+    pub fn add_frame(&mut self, direction: Direction, bytes: u64, entry_bytes: u64) {
         match direction {
-            Direction::Sent => (self.sent, self.data_sent) = (self.sent + bytes, self.data_sent + data_bytes),
+            Direction::Sent => {
+                (self.bytes_sent, self.entry_bytes_sent) =
+                    (self.bytes_sent + bytes, self.entry_bytes_sent + entry_bytes)
+            }
             Direction::Received => {
-                (self.received, self.data_received) =
-                    (self.received + bytes, self.data_received + data_bytes);
+                (self.bytes_received, self.entry_bytes_received) =
+                    (self.bytes_received + bytes, self.entry_bytes_received + entry_bytes);
                 self.partial_frame_bytes = 0;
             }
         }
     }
 
     /// Counts bytes of a frame that is still arriving.
-    pub fn add_partial(&mut self, bytes: u64) {
+    pub fn add_partial_frame(&mut self, bytes: u64) {
         self.partial_frame_bytes = self.partial_frame_bytes.saturating_add(bytes);
     }
 
@@ -85,11 +88,11 @@ impl Throughput {
 
     /// Returns the number of bytes sent and received so far.
     pub fn bytes(&self) -> u64 {
-        (self.sent + self.received).saturating_add(self.partial_frame_bytes)
+        (self.bytes_sent + self.bytes_received).saturating_add(self.partial_frame_bytes)
     }
 
     pub fn bytes_sent(&self) -> u64 {
-        self.sent
+        self.bytes_sent
     }
 
     /// Returns whether the session is fast enough that a better link or another peer would gain little.
@@ -99,16 +102,18 @@ impl Throughput {
 
     /// Returns whether most of the data flows to this node.
     pub fn is_download(&self) -> bool {
-        self.data_received.saturating_add(self.partial_frame_bytes) > self.data_sent.max(TRANSFER_BYTES_MIN)
+        self.entry_bytes_received.saturating_add(self.partial_frame_bytes)
+            > self.entry_bytes_sent.max(TRANSFER_BYTES_MIN)
     }
 
     /// Returns whether most of the data flows to the peer.
     pub fn is_upload(&self) -> bool {
-        self.data_sent > self.data_received.max(TRANSFER_BYTES_MIN)
+        self.entry_bytes_sent > self.entry_bytes_received.max(TRANSFER_BYTES_MIN)
     }
 
-    /// Returns whether the session should run alone. This applies to a new session, and to a fast one that is
-    /// not an upload, because a second session would probably fetch the same entries no faster.
+    /// Returns whether this node should avoid starting another session while this one runs. That applies to a
+    /// new session, and to a fast session that is not an upload. A second session would probably fetch the
+    /// same entries, and no faster.
     pub fn should_run_alone(&self) -> bool {
         self.fast.is_none_or(|fast| fast && !self.is_upload())
     }

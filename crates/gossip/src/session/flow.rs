@@ -1,9 +1,12 @@
 //! Credit-based flow control for anti-entropy sessions.
 //!
-//! Credit is counted in frames for offers and in bytes for data. It carries over if the session repeats its
-//! search for differences. A sender starts with a small part of the data window, and the receiver grants the
-//! rest once data flows. A throttled receiver grants credit in small amounts (*slices*), so that data does
-//! not arrive in large bursts.
+//! A session sends *offers*, which list the differing keys, and *data*, which holds their entries. Credit is
+//! counted in frames for offers and in bytes for data. Unused credit carries over if the session repeats its
+//! search for differences.
+//!
+//! A sender starts with a small part of the data window, and the receiver grants the rest once data flows. A
+//! throttled receiver grants credit in small amounts (*slices*), so that data does not arrive in large
+//! bursts.
 
 use super::SessionError;
 use super::frames::SessionFrame;
@@ -22,13 +25,12 @@ pub const DATA_FRAME_MAX: u64 = 1 << 20;
 const OFFER_CREDIT_BATCH: u32 = 2;
 const DATA_CREDIT_BATCH: u64 = DATA_WINDOW / 32;
 
-/// The amount of repair that the rate limiter (the *governor*) allows in one step.
+/// How much repair traffic the rate limiter (the *governor*) allows at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepairBudget {
     /// Whether repair can proceed now. If false, the session neither sends data nor grants data credit.
     pub is_ready: bool,
-    /// The number of bytes that can be sent, and the credit that can be granted, in one step. The last frame
-    /// may exceed it.
+    /// The maximum number of bytes to send, or of credit to grant, at a time. The last frame may exceed it.
     pub slice_bytes: u64,
     /// The maximum data credit that the peer can have outstanding.
     pub window_bytes: u64,
@@ -39,7 +41,7 @@ pub struct RepairBudget {
 pub struct FlowControl {
     offer_frames_in_flight: u32,
     /// The number of received offer frames whose credit has not been returned yet.
-    offer_frames_received: u32,
+    offer_frames_awaiting_credit: u32,
     /// How many of those frames have been processed, so that their credit can be returned.
     offer_frames_processed: u32,
     /// How many more data bytes this side may send. It is negative if the last frame exceeded the window.
@@ -67,7 +69,7 @@ impl Default for FlowControl {
     fn default() -> Self {
         Self {
             offer_frames_in_flight: 0,
-            offer_frames_received: 0,
+            offer_frames_awaiting_credit: 0,
             offer_frames_processed: 0,
             send_credit: INITIAL_DATA_WINDOW.cast_signed(),
             receive_credit: INITIAL_DATA_WINDOW.cast_signed(),
@@ -104,8 +106,8 @@ impl FlowControl {
 
     /// Records a received offer frame. Returns an error if the peer had no credit for it.
     pub fn record_offers_received(&mut self) -> Result<(), SessionError> {
-        self.offer_frames_received += 1;
-        if self.offer_frames_received > OFFER_WINDOW {
+        self.offer_frames_awaiting_credit += 1;
+        if self.offer_frames_awaiting_credit > OFFER_WINDOW {
             return Err(SessionError::Protocol("offers exceed the granted credit"));
         }
         Ok(())
@@ -157,7 +159,7 @@ impl FlowControl {
         } else {
             0
         };
-        self.offer_frames_received -= offer_frames;
+        self.offer_frames_awaiting_credit -= offer_frames;
         self.grantable_bytes -= data_bytes;
         self.receive_credit += data_bytes.cast_signed();
         (offer_frames > 0 || data_bytes > 0).then_some(SessionFrame::Credit { offer_frames, data_bytes })

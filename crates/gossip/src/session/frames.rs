@@ -1,8 +1,11 @@
 //! The protocol messages of an anti-entropy session.
 //!
-//! A node is *behind* if it may lack data that the other members assume it has. The *diff* is the search for
-//! the keys that differ. It first compares truncated digests, and is repeated with full-width digests if it
-//! missed a key.
+//! The *diff* is the search for the keys that differ. It first compares truncated digests, and is repeated
+//! with full-width digests if it missed a key. One side then *offers* its differing keys, and the peer
+//! *requests* those that it needs. The data is sent as *deltas*: the parts of an entry that the receiver
+//! lacks.
+//!
+//! A node is *behind* if it may lack data that the other members assume it has.
 
 use std::fmt;
 
@@ -49,7 +52,7 @@ pub enum SessionFrame {
     Diff(DiffMessage),
     /// The keys that differ, with summaries of the sender's entries.
     Offers(Offers),
-    /// Requests for offered keys whose data the sender lacks, encoded by `packed`.
+    /// Requests for offered keys whose data the sender lacks. The `packed` module defines the encoding.
     Requests(Bytes),
     /// Data that the receiver lacks.
     Data(DataFrame),
@@ -74,8 +77,9 @@ pub enum SessionFrame {
         /// Whether some received deltas were inconsistent with the sender's store. If so, the sides are not
         /// verified in sync.
         has_invalid_deltas: bool,
-        /// Whether the sender did not merge some entries. Either it lacked disk space, or it could not tell
-        /// whether they had been replaced or deleted long ago (`Rule::WithholdUndecidableEntries`).
+        /// Whether the sender left some received entries unmerged. Either it lacked disk space, or it could
+        /// not tell whether those entries had been replaced or deleted long ago
+        /// (`Rule::WithholdUndecidableEntries`).
         has_unmerged_keys: bool,
     },
     /// The sender has aborted the session.
@@ -95,8 +99,8 @@ impl SessionFrame {
     }
 }
 
-/// Data items encoded by `packed`. Decoding is costly because it verifies the hash of every value, so another
-/// thread can decode the frame in advance.
+/// Data items in the encoding of the `packed` module. Decoding verifies the hash of every value, which is
+/// costly. The frame therefore caches the decoded items, so that another thread can decode them in advance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DataFrame {
@@ -151,14 +155,15 @@ pub struct StabilityInfo {
     pub horizon: Hlc,
     /// Whether the sender knows that all members, including itself, are behind.
     pub all_behind: bool,
-    /// Whether the sender's disk may be a restored backup. This is true from the sender's start until a
-    /// session rules it out.
+    /// Whether the sender's disk may be a restored backup. This is true after each start of the sender, until
+    /// a session with a peer shows that the disk is current.
     pub unvalidated: bool,
     /// The time of the sender's latest publication. The times in `vector` and `publications` are encoded
     /// relative to it.
     pub published_at: Hlc,
-    /// The sender's summary vector, read before it took its snapshot. The receiver merges it if the session
-    /// completes. It is `None` until the sender has published under the current membership.
+    /// The sender's summary vector, which it read before taking the snapshot for this session. The receiver
+    /// merges the vector into its own if the session completes. `None` if the sender has made no publication
+    /// since the membership last changed.
     pub vector: Option<PackedVector>,
     /// The publications that the receiver may not have seen yet, from any member.
     pub publications: Vec<PackedPublication>,
@@ -202,7 +207,7 @@ pub enum OpenResponse {
 /// batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offers {
-    /// The keys and entry summaries, encoded by `packed`.
+    /// The keys and entry summaries, in the encoding of the `packed` module.
     pub packed: Bytes,
     /// Whether this is the last batch.
     pub is_last: bool,
@@ -213,8 +218,9 @@ pub struct Offers {
 /// Ends the data from one side, and allows the peer to verify that the diff missed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloseFrame {
-    /// The snapshot's root minus the snapshot digests of all keys that either side found to differ. The two
-    /// remainders are equal if every difference was found.
+    /// The root digest of the sender's snapshot, minus the digests of all keys that either side found to
+    /// differ. If every difference was found, only identical entries remain, so both sides compute the same
+    /// remainder.
     pub remainder: RangeDigest,
     /// Whether the sender knows that either side found more differing keys than one session handles. If so,
     /// the remainders are meaningless.
@@ -226,7 +232,7 @@ pub struct CloseFrame {
 pub enum AbortReason {
     /// The sender received a malformed or unexpected frame.
     Protocol,
-    /// The sender could not maintain its snapshot.
+    /// The sender's snapshot of its store is no longer readable.
     SnapshotLost,
     /// The sender received no frame for too long.
     TimedOut,
@@ -234,7 +240,7 @@ pub enum AbortReason {
     TooSlow,
     /// The sender or its store has stopped.
     Stopped,
-    /// The remainders differ even after a diff with full-width digests.
+    /// The two sides' `CloseFrame::remainder` values differ even after a diff with full-width digests.
     RemainderMismatch,
     /// The receiver is not in the sender's membership.
     NotMember,

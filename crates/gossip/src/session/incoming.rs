@@ -31,12 +31,12 @@ impl DeltaReceiver {
     /// Filters the deltas, and returns the entries to merge.
     pub fn resolve(
         &mut self,
-        received: Vec<ReceivedDelta>,
+        deltas: Vec<ReceivedDelta>,
         merge_filter: MergeFilter,
         store: &Store,
     ) -> Result<Vec<(Key, Entry)>, SessionError> {
-        let mut entries = Vec::with_capacity(received.len());
-        for ReceivedDelta { key, delta, .. } in received {
+        let mut entries = Vec::with_capacity(deltas.len());
+        for ReceivedDelta { key, delta, .. } in deltas {
             let needs_stored_entry =
                 delta.has_sibling_references() || merge_filter.needs_stored_entry(&delta);
             let stored_entry =
@@ -71,17 +71,18 @@ impl DeltaReceiver {
         Ok(entries)
     }
 
-    /// Returns the *orphans* of the received keys. An orphan is an old local sibling that is neither stored
-    /// in the up-to-date peer's entry nor covered by that entry's context. Only a node that is behind (may
-    /// lack data) can have orphans.
+    /// Returns the *orphans* of the received keys, which the caller moves to the quarantine file. An orphan
+    /// is an old local sibling that an up-to-date peer has no record of: the peer's entry does not store it,
+    /// and the entry's context does not cover it. A node has orphans only while it is *behind*, which means
+    /// that it may lack data that the other members have.
     pub fn find_orphans(
         &self,
-        received: &[ReceivedDelta],
+        deltas: &[ReceivedDelta],
         merge_filter: MergeFilter,
         store: &Store,
     ) -> Result<Vec<(Key, Entry)>, SessionError> {
         let mut orphans = Vec::new();
-        for item in received.iter().filter(|_| merge_filter.mode == MergeMode::Behind) {
+        for item in deltas.iter().filter(|_| merge_filter.mode == MergeMode::Behind) {
             let Some(stored_entry) = store.get(&item.key).map_err(SessionError::Store)? else { continue };
             let dots = item.remote_summary(&stored_entry).map_or_else(Vec::new, |remote_summary| {
                 merge_filter.orphaned_dots(&stored_entry, &remote_summary)

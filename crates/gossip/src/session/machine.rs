@@ -12,6 +12,9 @@
 //! * The *GC bounds* are the times up to which tombstones (the *watermark*) and expired values (the
 //!   *horizon*) have been garbage-collected.
 //! * The *governor* is the rate limiter that keeps repair from slowing down client requests.
+//! * After the diff, the *offerer* lists its differing keys in *offers*. The other side, the *requester*,
+//!   sends the data that the offerer lacks and requests the data that it lacks itself.
+//! * A *credit* is a flow control grant that allows the peer to send more data or offers.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -93,8 +96,8 @@ pub struct Session {
     rules: Rules,
     phase: Phase,
     snapshot_id: SnapshotId,
-    /// Outgoing frames wait until the store is durable up to this sequence number, which covers the snapshot
-    /// and any newer entries that were read.
+    /// Outgoing frames wait until the store is durable up to this sequence number. It covers the snapshot,
+    /// and any entries that the session read after they had changed.
     send_after_durable: Seq,
     local_tree: TreeSummary,
     remote_tree: TreeSummary,
@@ -107,11 +110,12 @@ pub struct Session {
     deferred_frames: VecDeque<SessionFrame>,
     flow: FlowControl,
     delta_receiver: DeltaReceiver,
-    local_close: Option<CloseFrame>,
-    peer_close: Option<CloseFrame>,
+    local_close_frame: Option<CloseFrame>,
+    peer_close_frame: Option<CloseFrame>,
     /// The size in bytes of each merge in progress. Merges may complete out of order, but each completion
     /// simply pops the oldest size. That is enough because flow control only needs the sum.
-    pending_merges: VecDeque<u64>,
+    pending_merge_sizes: VecDeque<u64>,
+    /// The sequence number of the final flush, once that flush has been requested.
     flush_seq: Option<Seq>,
     is_flushed: bool,
     peer_done: Option<PeerDone>,
@@ -231,9 +235,9 @@ impl Session {
             deferred_frames: VecDeque::new(),
             flow: FlowControl::default(),
             delta_receiver: DeltaReceiver::default(),
-            local_close: None,
-            peer_close: None,
-            pending_merges: VecDeque::new(),
+            local_close_frame: None,
+            peer_close_frame: None,
+            pending_merge_sizes: VecDeque::new(),
             flush_seq: None,
             is_flushed: false,
             peer_done: None,
@@ -287,7 +291,7 @@ impl Session {
 
     /// Returns whether any received entries have yet to be stored.
     pub fn has_pending_merges(&self) -> bool {
-        !self.pending_merges.is_empty()
+        !self.pending_merge_sizes.is_empty()
     }
 
     /// Returns the tracing span, which has the fields `peer_id`, `method`, `reason` and `estimate`.
@@ -357,8 +361,8 @@ impl Session {
         self.peer_unvalidated = remote.unvalidated;
         let all_behind = self.stability.all_behind && remote.all_behind;
         let mut merge_mode = MergeMode::from_flags(self.started_behind, peer_behind, all_behind);
-        // If both sides are behind, neither can decide whether an old sibling was deleted. With the rule
-        // disabled, each side decides anyway.
+        // `NoAuthority` means that both sides are behind, so neither can decide whether an old sibling was
+        // deleted. With the rule disabled, each side decides anyway, as if it were up to date.
         if merge_mode == MergeMode::NoAuthority && !self.rules.is_enabled(Rule::WithholdUndecidableEntries) {
             merge_mode = MergeMode::Authority;
         }
@@ -381,8 +385,8 @@ impl Session {
     }
 
     /// Returns whether the session has only compared roots so far, and has not started a repair.
-    pub fn is_check_only(&self) -> bool {
-        self.counters.diff_count == 0
+    pub fn has_only_compared_roots(&self) -> bool {
+        self.counters.diff_attempts == 0
     }
 
     /// Adds a frame to the traffic statistics. `bytes` includes the transport overhead.
@@ -398,19 +402,25 @@ impl Session {
             Phase::Exchanging(exchange) => (RepairPhase::Exchanging, self.remaining_entries(exchange)),
             Phase::Closing => (RepairPhase::Closing, None),
         };
-        let SessionCounters { differing_keys, sent, received, ideal_bytes, .. } = self.counters;
+        let SessionCounters {
+            differing_keys,
+            entries_sent: sent,
+            entries_received: received,
+            ideal_bytes,
+            ..
+        } = self.counters;
         let report = self.reporter.build_report(phase, remaining, sent + received, now);
         RepairSession { found: differing_keys, sent, received, bytes_ideal: ideal_bytes, ..report }
     }
 
-    /// Returns the number of entries still to be exchanged, if known. A node that started empty subtracts the
-    /// entries received so far from the peer's entry count.
+    /// Returns the number of entries still to be exchanged, if known. If the local node started empty, this
+    /// is the peer's entry count minus the entries received so far.
     fn remaining_entries(&self, exchange: &Exchange) -> Option<u64> {
         let bulk_remaining = self
             .local_tree
             .root
             .is_zero()
-            .then(|| self.remote_tree.root.count.saturating_sub(self.counters.received));
+            .then(|| self.remote_tree.root.count.saturating_sub(self.counters.entries_received));
         bulk_remaining.or_else(|| exchange.remaining_entries())
     }
 
@@ -438,9 +448,8 @@ const DIFF_STEPS_PER_POLL: u32 = 8;
 /// The maximum number of frames deferred during a diff. It exceeds what the flow control windows allow a peer
 /// to send.
 const DEFERRED_FRAMES_MAX: usize = 64;
-/// A bulk transfer is used if the smaller side has at most `BULK_SMALL_SIDE_MAX` entries and the larger side
-/// has at least this many times more. The smaller side then offers all of its entries and receives everything
-/// else.
+/// The minimum ratio between the two sides' entry counts for a bulk transfer. The smaller side must also have
+/// at most `BULK_SMALL_SIDE_MAX` entries. It then offers all of its entries and receives everything else.
 const BULK_RATIO_MIN: u64 = 64;
 const BULK_SMALL_SIDE_MAX: u64 = 4_096;
 
@@ -455,7 +464,7 @@ impl Session {
     /// Starts a bulk transfer or a diff, after the open handshake has shown that the roots differ.
     fn start_repair(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         if self.is_bulk() {
-            self.counters.diff_count = 1;
+            self.counters.diff_attempts = 1;
             let reason = "one side is nearly empty, so it receives all entries in order".into();
             self.record_method(
                 RepairMethod::Bulk,
@@ -515,9 +524,9 @@ impl Session {
         width: DigestWidth,
         env: SessionEnv<'_>,
     ) -> Result<Vec<SessionAction>, SessionError> {
-        self.counters.diff_count += 1;
+        self.counters.diff_attempts += 1;
         self.diff_entries.clear();
-        (self.local_close, self.peer_close) = (None, None);
+        (self.local_close_frame, self.peer_close_frame) = (None, None);
         let search = if self.is_initiator() {
             DiffSearch::initiator(&self.local_tree, &self.remote_tree, width)
         } else {
@@ -627,7 +636,7 @@ impl Session {
     /// Handles the completion of a [`SessionAction::Merge`] or a quarantine action.
     pub fn handle_stored(&mut self, env: SessionEnv<'_>) -> Vec<SessionAction> {
         self.record_progress(env.now.mono);
-        let bytes = self.pending_merges.pop_front().unwrap_or(0);
+        let bytes = self.pending_merge_sizes.pop_front().unwrap_or(0);
         self.flow.record_data_processed(bytes);
         let credit = self.flow.grant_credit(env.budget).into_iter().collect();
         let mut actions = self.send_actions(credit);
@@ -646,7 +655,7 @@ impl Session {
         self.last_activity = env.now.mono;
         self.is_flushed = true;
         let mut actions = Vec::new();
-        if self.local_close.is_some() {
+        if self.local_close_frame.is_some() {
             let (has_invalid_deltas, has_unmerged_keys) =
                 (self.delta_receiver.invalid_deltas > 0, self.delta_receiver.unmerged_keys > 0);
             let done = SessionFrame::Done { has_invalid_deltas, has_unmerged_keys };
@@ -658,7 +667,8 @@ impl Session {
 
     /// Continues the work that was deferred with [`SessionAction::ScheduleResume`].
     pub fn resume(&mut self, env: SessionEnv<'_>) -> Vec<SessionAction> {
-        // Time spent throttled locally must not count toward the peer's idle timeout.
+        // The session was waiting for the local node, so this time must not count toward the peer's idle
+        // timeout.
         self.last_activity = env.now.mono;
         let mut actions = Vec::new();
         let diff_had_yielded = std::mem::take(&mut self.diff_yielded);
@@ -699,7 +709,7 @@ impl Session {
         frame: SessionFrame,
         env: SessionEnv<'_>,
     ) -> Result<Vec<SessionAction>, SessionError> {
-        let length = frame.data_bytes();
+        let frame_data_bytes = frame.data_bytes();
         match frame {
             SessionFrame::Open(_) => Err(SessionError::Protocol("duplicate open request")),
             SessionFrame::Opened(response) => self.handle_opened(response, env),
@@ -726,23 +736,24 @@ impl Session {
                 if self.delta_receiver.is_reassembling() {
                     return Err(SessionError::Protocol("data frame between chunks"));
                 }
-                self.flow.record_data_received(length)?;
-                self.handle_data(data, length, env)
+                self.flow.record_data_received(frame_data_bytes)?;
+                self.handle_data(data, frame_data_bytes, env)
             }
             SessionFrame::Chunk { remaining, bytes } => {
-                self.flow.record_data_received(length)?;
+                self.flow.record_data_received(frame_data_bytes)?;
                 match self.delta_receiver.push_chunk(remaining, &bytes)? {
-                    Some(reassembled) => self.handle_data(reassembled.into(), length, env),
+                    Some(reassembled) => self.handle_data(reassembled.into(), frame_data_bytes, env),
                     None => {
-                        self.flow.record_data_processed(length);
+                        self.flow.record_data_processed(frame_data_bytes);
                         self.poll_exchange(env)
                     }
                 }
             }
             SessionFrame::Close(close) => self.handle_close(close, env),
             SessionFrame::Done { has_invalid_deltas, has_unmerged_keys } => {
-                let is_expected =
-                    self.local_close.is_some() && self.peer_close.is_some() && self.peer_done.is_none();
+                let is_expected = self.local_close_frame.is_some()
+                    && self.peer_close_frame.is_some()
+                    && self.peer_done.is_none();
                 if !is_expected {
                     return Err(SessionError::Protocol("premature or duplicate done frame"));
                 }
@@ -803,25 +814,25 @@ impl Session {
         let Phase::Exchanging(exchange) = &mut self.phase else {
             return Err(SessionError::Protocol("data outside the exchange phase"));
         };
-        if self.peer_close.is_some() {
+        if self.peer_close_frame.is_some() {
             return Err(SessionError::Protocol("data after the close frame"));
         }
         let items = data.into_items().map_err(SessionError::Unpack)?;
         let received: Vec<ReceivedDelta> =
             exchange.handle_data(items, &snapshot, self.merge_filter, &mut self.counters)?;
-        // A node that started empty, such as a new member, has no old siblings to quarantine and can skip the
-        // lookups.
+        // Orphans are old local siblings that an up-to-date peer does not know. A node that started empty,
+        // such as a new member, has none and can skip the lookups.
         let orphans = match self.local_tree.root.is_zero() {
             true => Vec::new(),
             false => self.delta_receiver.find_orphans(&received, self.merge_filter, env.store)?,
         };
         let entries: Vec<(Key, Entry)> =
             self.delta_receiver.resolve(received, self.merge_filter, env.store)?;
-        self.counters.received += entries.len() as u64;
+        self.counters.entries_received += entries.len() as u64;
         (self.counters.obsolete_siblings, self.counters.disk_full_keys) =
             (self.delta_receiver.obsolete_siblings, self.delta_receiver.disk_full_keys);
         let mut actions = self.quarantine_actions(orphans);
-        self.pending_merges.push_back(credit_bytes);
+        self.pending_merge_sizes.push_back(credit_bytes);
         actions.push(SessionAction::Merge(entries));
         // Data for a key that was not offered may require a reply.
         actions.extend(self.poll_exchange(env)?);
@@ -829,13 +840,13 @@ impl Session {
     }
 
     /// Returns the action that moves orphans to the quarantine file. An *orphan* is an old local sibling that
-    /// is neither stored in the up-to-date peer's entry nor covered by that entry's context. The action
-    /// counts as a pending merge, so it completes before the final flush.
+    /// an up-to-date peer does not know: the peer does not store it, and the peer's context does not cover
+    /// it. The action counts as a pending merge, so it completes before the final flush.
     fn quarantine_actions(&mut self, orphans: Vec<(Key, Entry)>) -> Vec<SessionAction> {
         if orphans.is_empty() {
             return Vec::new();
         }
-        self.pending_merges.push_back(0);
+        self.pending_merge_sizes.push_back(0);
         vec![SessionAction::Quarantine(orphans)]
     }
 
@@ -861,7 +872,7 @@ impl Session {
             // The sequence number is sampled after the reads, so it covers every write that they saw.
             self.send_after_durable = env.store.last_seq();
         }
-        let close = exchange.close_frame().filter(|_| self.local_close.is_none());
+        let close = exchange.close_frame().filter(|_| self.local_close_frame.is_none());
         frames.extend(self.flow.grant_credit(env.budget));
         frames.extend(close.map(SessionFrame::Close));
         let mut actions = self.quarantine_actions(orphans);
@@ -870,7 +881,7 @@ impl Session {
             actions.push(SessionAction::ScheduleResume);
         }
         if close.is_some() {
-            self.local_close = close;
+            self.local_close_frame = close;
             actions.extend(self.verify_remainders(env)?);
         }
         Ok(actions)
@@ -884,22 +895,24 @@ impl Session {
         let Phase::Exchanging(exchange) = &mut self.phase else {
             return Err(SessionError::Protocol("close frame outside the exchange phase"));
         };
-        if self.delta_receiver.is_reassembling() || self.peer_close.replace(close).is_some() {
+        if self.delta_receiver.is_reassembling() || self.peer_close_frame.replace(close).is_some() {
             return Err(SessionError::Protocol("duplicate close frame, or close frame between chunks"));
         }
         exchange.handle_peer_close()?;
         // If `poll_exchange` closes the local side, it also verifies the remainders.
-        if self.local_close.is_none() { self.poll_exchange(env) } else { self.verify_remainders(env) }
+        if self.local_close_frame.is_none() { self.poll_exchange(env) } else { self.verify_remainders(env) }
     }
 
     /// Once both sides have closed, compares their remainders to verify that the diff missed nothing. A
     /// *remainder* is a side's snapshot root minus the digests of all differing keys. On the first mismatch,
     /// repeats the diff with full-width digests.
     fn verify_remainders(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
-        let (Some(local), Some(remote)) = (self.local_close, self.peer_close) else { return Ok(Vec::new()) };
+        let (Some(local), Some(remote)) = (self.local_close_frame, self.peer_close_frame) else {
+            return Ok(Vec::new());
+        };
         let truncated = local.truncated || remote.truncated;
         if !truncated && local.remainder != remote.remainder {
-            if self.counters.diff_count >= 2 || !self.rules.is_enabled(Rule::RetryDiffAtFullWidth) {
+            if self.counters.diff_attempts >= 2 || !self.rules.is_enabled(Rule::RetryDiffAtFullWidth) {
                 return Err(SessionError::RemainderMismatch);
             }
             tracing::info!(peer = %self.peer, "what differs was not all named; searching again at full width");
@@ -924,7 +937,7 @@ impl Session {
         if !matches!(self.phase, Phase::Closing) {
             return Vec::new();
         }
-        if self.flush_seq.is_none() && self.pending_merges.is_empty() {
+        if self.flush_seq.is_none() && self.pending_merge_sizes.is_empty() {
             let seq = store.last_seq();
             self.flush_seq = Some(seq);
             return vec![SessionAction::Flush(seq)];

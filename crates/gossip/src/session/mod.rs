@@ -101,9 +101,11 @@ pub enum SessionAction {
     },
     /// Merge these entries into the store, then call [`Session::handle_stored`].
     Merge(Vec<(Key, Entry)>),
-    /// Move these siblings from the store to the quarantine file, then call [`Session::handle_stored`].
+    /// Move these siblings (concurrent values) from the store to the quarantine file, where an operator can
+    /// inspect them. Then call [`Session::handle_stored`].
     Quarantine(Vec<(Key, Entry)>),
-    /// Call [`Session::resume`] once other pending events are handled and the governor allows more repair.
+    /// Call [`Session::resume`] once other pending events are handled and the rate limiter (the governor)
+    /// allows more repair.
     ScheduleResume,
     /// Flush the store, then call [`Session::handle_flushed`].
     Flush(Seq),
@@ -118,7 +120,7 @@ pub enum SessionOutcome {
     Identical,
     /// Only some of the differences were repaired. Another session should start immediately.
     Partial,
-    /// One side did not merge some entries, because its disk is full or because it cannot tell whether they
+    /// One side did not merge some entries. Either its disk is full, or it cannot tell whether those entries
     /// were deleted. The sides are not verified in sync, and an immediate retry would not help.
     EntriesUnmerged,
     /// The memberships differ. Contains the peer's membership.
@@ -206,14 +208,14 @@ pub struct SessionCounters {
     /// The number of keys that either side found to differ.
     pub differing_keys: u64,
     /// The number of entries sent.
-    pub sent: u64,
+    pub entries_sent: u64,
     /// The number of entries received.
-    pub received: u64,
+    pub entries_received: u64,
     /// The size of the keys and encoded siblings that either side lacked. This is the transfer size without
     /// protocol overhead.
     pub ideal_bytes: u64,
     /// The number of diffs started: 1, or 2 if the first missed a difference.
-    pub diff_count: u8,
+    pub diff_attempts: u8,
     /// The number of received siblings that were rejected because they had been replaced or deleted long ago.
     pub obsolete_siblings: u64,
     /// The number of keys whose values were rejected for lack of disk space.

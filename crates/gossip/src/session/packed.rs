@@ -1,12 +1,17 @@
-//! The compact binary encoding of offers, requests and data.
+//! The compact binary encoding of the frames that exchange entries in an anti-entropy session. One side
+//! *offers* the keys that differ, and the other side *requests* what it lacks. *Data* frames carry the
+//! values.
 //!
 //! With small values, a generic encoding would spend most of its bytes on metadata. So each frame starts with
 //! the fields that its items share, and one *shape* byte per item indicates which optional fields follow.
 //!
-//! An entry's context consists of a *floor*, a time up to which it covers all writes, and one *component* per
-//! writer, which is that writer's latest dot. *Extra* components are those that the siblings' dots do not
-//! imply. A *full* sibling is sent with its value, and any other sibling only as a dot. A *blank* entry is
-//! that of a key that was never written.
+//! The format uses these terms:
+//!
+//! - The *floor* of an entry's context is a time up to which the context covers all writes.
+//! - A *component* of a context is the latest dot of one writer. An *extra* component is one that cannot be
+//!   derived from the siblings' dots.
+//! - A *full* sibling is sent with its value. Any other sibling is sent only as a dot.
+//! - A *blank* entry is the entry of a key that was never written.
 //!
 //! In the format below, numbers in parentheses are sizes in bytes.
 //! ```text
@@ -65,8 +70,8 @@ pub enum UnpackError {
 pub enum KeyRef {
     /// A key that was not offered, and is therefore sent in full.
     Explicit(Key),
-    /// A key that the receiver offered. The value is the number of offers between the previous `Offered` key
-    /// and this one.
+    /// A key that the receiver offered. The value is the number of offers to skip after the previous
+    /// `Offered` key.
     Offered(u64),
     /// The key of the receiver's oldest unanswered request.
     NextRequested,
@@ -125,7 +130,7 @@ fn pack_item(item: &DataItem, packer: &mut Packer) -> usize {
     pack_shape(flags, key_ref_tag, dots.len(), packer);
     match &item.key_ref {
         KeyRef::Explicit(key) => packer.put_key(key),
-        KeyRef::Offered(skipped) => packer.put_varint(*skipped),
+        KeyRef::Offered(skipped_offers) => packer.put_varint(*skipped_offers),
         KeyRef::NextRequested => {}
     }
     if header.is_blank(&dots) {
@@ -214,8 +219,8 @@ pub struct Offer {
 /// A request for the data that the requester lacks for an offered key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryRequest {
-    /// The number of offers between the previously requested one and this one.
-    pub skipped: u64,
+    /// The number of offers to skip after the previously requested offer.
+    pub skipped_offers: u64,
     /// A summary of the requester's entry.
     pub summary: EntrySummary,
 }
@@ -245,7 +250,7 @@ pub fn unpack_offers(frame: Bytes) -> Result<Vec<Offer>, UnpackError> {
 pub fn pack_requests(requests: &[EntryRequest]) -> Bytes {
     let mut packer = Packer::new(requests.iter().map(|request| &request.summary.context));
     for request in requests {
-        packer.put_varint(request.skipped);
+        packer.put_varint(request.skipped_offers);
         pack_summary(&request.summary, None, &mut packer);
     }
     packer.finish()
@@ -258,9 +263,9 @@ pub fn unpack_requests(frame: Bytes) -> Result<Vec<EntryRequest>, UnpackError> {
         if requests.len() >= OFFERS_PER_FRAME_MAX {
             return Err(UnpackError::TooManyItems);
         }
-        let skipped = unpacker.read_varint()?;
+        let skipped_offers = unpacker.read_varint()?;
         let shape = unpack_shape(&mut unpacker)?;
-        requests.push(EntryRequest { skipped, summary: unpack_summary(shape, &mut unpacker)? });
+        requests.push(EntryRequest { skipped_offers, summary: unpack_summary(shape, &mut unpacker)? });
     }
     Ok(requests)
 }
@@ -694,7 +699,7 @@ mod tests {
         #[test]
         fn offers_and_requests_round_trip(
             offers in vec((keys(), summaries()).prop_map(|(key, summary)| Offer { key, summary }), 0..20),
-            requests in vec((any::<u64>(), summaries()).prop_map(|(skipped, summary)| EntryRequest { skipped, summary }), 0..20),
+            requests in vec((any::<u64>(), summaries()).prop_map(|(skipped_offers, summary)| EntryRequest { skipped_offers, summary }), 0..20),
         ) {
             prop_assert_eq!(unpack_offers(pack_offers(&offers)), Ok(offers));
             prop_assert_eq!(unpack_requests(pack_requests(&requests)), Ok(requests));

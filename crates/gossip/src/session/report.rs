@@ -50,6 +50,7 @@ impl SessionReporter {
             failure: None,
             method: None,
             reason: String::new(),
+            // The estimated number of differing keys.
             estimate: 0,
             // The number of differing keys found.
             found: 0,
@@ -111,8 +112,9 @@ impl SessionReporter {
 
     /// Returns the report as of `now`.
     ///
-    /// If `remaining_entries` is `None`, it is derived from the estimated number of differing keys. Once the
-    /// session has exchanged that many entries, the report has no remaining time.
+    /// If `remaining_entries` is `None`, it is derived from the estimated number of differing keys. If the
+    /// session has already exchanged that many entries, the remaining time is unknown, and the report omits
+    /// it.
     pub fn build_report(
         &self,
         phase: RepairPhase,

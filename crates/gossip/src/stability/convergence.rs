@@ -1,8 +1,8 @@
 //! Tracks when each pair of members was last verified in sync, for status reporting.
 //!
 //! These times form a table with one *row* per member. Each member gossips (*publishes*) its own row, so
-//! every node can assemble the whole table. Large clusters omit the rows and use only `complete_until_ms`,
-//! which each member publishes anyway: the time up to which it has every member's data.
+//! every node can assemble the whole table. Each member also publishes `complete_until_ms`, the time up to
+//! which it has every member's data. Large clusters omit the rows and use only that time.
 //!
 //! From these times, a `ConvergenceReport` computes the time up to which all members have the same data. That
 //! result remains valid even if members go down later.
@@ -17,7 +17,7 @@ use super::MemberIndex;
 /// count.
 pub const PAIRWISE_MEMBERS_MAX: usize = 50;
 
-const SECOND_MS: u64 = 1_000;
+const MS_PER_SECOND: u64 = 1_000;
 
 /// One member's row of the table: when it was last verified in sync with each other member. The row is sorted
 /// by member ID. Times are Unix milliseconds, by the clock of the member that publishes the row.
@@ -67,7 +67,7 @@ impl SyncTimes {
             return Vec::new();
         }
         let encode_age = |synced_ms: u64| {
-            let seconds = published_at.millis().saturating_sub(synced_ms).div_ceil(SECOND_MS);
+            let seconds = published_at.millis().saturating_sub(synced_ms).div_ceil(MS_PER_SECOND);
             u32::try_from(seconds + 1).unwrap_or(0)
         };
         let others = member_index.members.iter().filter(|member| **member != publisher);
@@ -89,7 +89,7 @@ impl SyncTimes {
             return None;
         }
         let unpacked = others.zip(packed).filter_map(|(member, encoded_age)| {
-            let age_ms = u64::from(encoded_age.checked_sub(1)?) * SECOND_MS;
+            let age_ms = u64::from(encoded_age.checked_sub(1)?) * MS_PER_SECOND;
             Some((member, published_at.millis().saturating_sub(age_ms)))
         });
         Some(Self::new(unpacked))
@@ -146,8 +146,8 @@ impl ConvergenceReport {
             let inferred_sync_ms = root_matched_at_ms(*first).min(root_matched_at_ms(*second));
             first_state.sync_times.get(*second).max(second_state.sync_times.get(*first)).max(inferred_sync_ms)
         };
-        // A member has everything up to its oldest sync with another member, or up to the time that it
-        // published if that is later.
+        // A member has all data up to the oldest of its last syncs with the other members. If its published
+        // `complete_until_ms` is later, that time applies instead.
         let complete_until = |member: &(NodeId, MemberSyncState)| {
             let others = states.iter().filter(|other| other.0 != member.0);
             let earliest = others

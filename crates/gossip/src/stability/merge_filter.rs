@@ -75,7 +75,7 @@ pub enum MergeDecision {
 /// The result of filtering a rumor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilteredRumor {
-    /// The entry to merge. It is blank if nothing should be merged.
+    /// The entry to merge. It is empty (no siblings and no context) if nothing should be merged.
     pub entry: Entry,
     /// The number of siblings that were rejected because they were superseded long ago.
     pub obsolete_siblings: usize,
@@ -133,7 +133,7 @@ impl MergeFilter {
         }
     }
 
-    /// Decides how to handle a delta from the peer, given the locally stored entry.
+    /// Decides how to handle a delta (the peer's version of one key), given the locally stored entry.
     pub fn decide(&self, mut delta: Delta, stored_entry: Option<&Entry>) -> MergeDecision {
         let is_stored = |dot: Dot| stored_entry.is_some_and(|entry| entry.sibling(dot).is_some());
         let is_stable_and_not_stored =
@@ -142,9 +142,9 @@ impl MergeFilter {
             delta.siblings.iter().filter(|sibling| is_stable_and_not_stored(sibling)).count();
         let is_obsolete = stored_entry.is_none() && delta.context.max_timestamp() <= self.watermark;
         match self.mode {
-            // The delta is a tombstone that was already garbage-collected. The peer still has it on disk,
-            // because removal waits for a grace period. The local entry expired during the session, so the
-            // tombstone has nothing left to delete.
+            // The local entry expired during the session, and the peer then sent a tombstone for the key.
+            // That tombstone is below the watermark, so it is already garbage, and only remains on the peer's
+            // disk for a grace period. It has nothing left to delete here.
             MergeMode::UpToDate if is_obsolete && delta.siblings.is_empty() => MergeDecision::Obsolete(0),
             MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind => MergeDecision::Accept(delta, 0),
             MergeMode::NoAuthority if unstored_stable_count > 0 => MergeDecision::Withhold,
@@ -159,9 +159,9 @@ impl MergeFilter {
 
     /// Returns whether this node must reply to a delta with its whole entry, or report that it has none.
     ///
-    /// The caller asks this for keys that this node did not list as differing. Only an authority must reply.
-    /// The peer needs the reply to learn which of its stable siblings still exist.
-    pub fn needs_full_reply(&self, delta: &Delta) -> bool {
+    /// Call this for a key that the peer sent although this node did not offer it as differing. Only an
+    /// authority must reply, because the peer needs to learn which of its stable siblings still exist.
+    pub fn needs_whole_entry_reply(&self, delta: &Delta) -> bool {
         self.mode == MergeMode::Authority
             && delta.siblings.iter().any(|sibling| self.is_stable(sibling.dot()))
     }
@@ -180,7 +180,7 @@ impl MergeFilter {
     }
 
     /// If the local node is behind, returns the dots of its *orphans*. An orphan is a stable sibling that the
-    /// authority does not know: it is neither stored in the authority's entry nor covered by its context.
+    /// authority has no record of: the authority's entry neither stores it nor covers it with its context.
     ///
     /// The caller moves orphans to the quarantine file, from which an operator can recover them.
     pub fn orphaned_dots(&self, stored_entry: &Entry, remote_summary: &EntrySummary) -> Vec<Dot> {
@@ -204,7 +204,8 @@ pub fn without_siblings(entry: &Entry, dots: &[Dot]) -> Entry {
 /// cover their dots.
 ///
 /// # Errors
-/// Returns an error if the store fails, which stops it. Some siblings may already have been removed.
+/// Returns an error if the store fails. The store then rejects all further writes. Some siblings may already
+/// have been removed.
 pub fn remove_siblings(store: &Store, entries: &[(Key, Entry)]) -> Result<(), StoreError> {
     for (key, removed) in entries {
         let dots: Vec<Dot> = removed.siblings().iter().map(Sibling::dot).collect();
@@ -268,8 +269,8 @@ impl StabilityState {
     /// minimum of its summary vector, which has one such time (a *component*) per member.
     ///
     /// After a start, the disk is *unvalidated*: it may be a restored backup that lacks the node's own recent
-    /// writes. Until a session validates the disk, the node's component for itself is therefore
-    /// `unvalidated_limit` instead of the time of its last publication
+    /// writes. The node's component for itself is normally `published_at`, the last time that it gossiped its
+    /// vector. Until a session validates the disk, that component is `unvalidated_limit` instead
     /// (`Rule::UnvalidatedNodeClaimsOnlyDisk`).
     pub fn stable_time(&self, local_id: NodeId, membership: &Membership) -> Hlc {
         let own_component = self.unvalidated_limit.unwrap_or(self.published_at);
@@ -287,19 +288,20 @@ impl StabilityState {
     /// Updates the state after a completed session in which the peer was up to date, or every member was
     /// behind. The caller must already have merged the peer's summary vector.
     ///
-    /// `validates_disk` is true if the peer knows the cluster independently of this node's disk. If it is
-    /// false, the disk may still be a backup.
+    /// `validates_disk` is true if the session has recovered everything that a restored backup could lack.
+    /// That normally requires a peer whose own disk is validated. If it is false, the node remains
+    /// unvalidated.
     ///
-    /// `peer_component` is the time up to which the peer had this node's writes. After the session, this node
-    /// has them too.
+    /// `own_writes_on_peer_until` is the time up to which the peer had this node's writes. After the session,
+    /// this node has them too.
     pub fn handle_session_completed(
         &mut self,
         local_id: NodeId,
         membership: &Membership,
         validates_disk: bool,
-        peer_component: Hlc,
+        own_writes_on_peer_until: Hlc,
     ) -> CatchUpOutcome {
-        self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.max(peer_component));
+        self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.max(own_writes_on_peer_until));
         self.advance_published_at();
         if validates_disk {
             self.mark_validated();
@@ -351,10 +353,10 @@ mod tests {
         assert!(state.lags_watermark(id(1), &membership));
         // The removal has no effect if the member's component was already below the watermark, or if the disk
         // is validated.
-        let mut with_low_component = StabilityState { watermark: at(40), ..state.clone() };
-        with_low_component.unvalidated_limit = Some(at(90));
-        with_low_component.handle_member_removed(removed_component);
-        assert!(!with_low_component.lags_watermark(id(1), &membership));
+        let mut already_below_watermark = StabilityState { watermark: at(40), ..state.clone() };
+        already_below_watermark.unvalidated_limit = Some(at(90));
+        already_below_watermark.handle_member_removed(removed_component);
+        assert!(!already_below_watermark.lags_watermark(id(1), &membership));
         let mut validated = StabilityState { unvalidated_limit: None, watermark: at(4), ..state };
         validated.handle_member_removed(removed_component);
         validated.watermark = at(40);
@@ -362,23 +364,23 @@ mod tests {
     }
 
     #[test]
-    fn detects_restored_disk_if_peer_has_later_own_writes() {
+    fn detects_restored_disk_if_peer_has_newer_writes_of_this_node() {
         let mut membership = Membership::default();
         for n in 1..=2 {
             membership
                 .add(id(n), Addition { added_at: at(n * 10), introducer: id(1), name: format!("n{n}") })
                 .unwrap();
         }
-        let detects_loss = |published_at, peer_component| {
+        let detects_loss = |published_at, own_writes_on_peer_until| {
             let mut state = StabilityState { published_at, ..StabilityState::default() };
             state.start_incarnation(at(95));
-            state.detect_lost_own_writes(id(2), &membership, peer_component);
+            state.detect_lost_own_writes(id(2), &membership, own_writes_on_peer_until);
             state.lost_own_writes
         };
         assert!(detects_loss(at(40), at(41)));
         assert!(!detects_loss(at(40), at(40)));
-        // A new member has not published anything yet. Its peers start their component for it at the time
-        // when it was added, which is 20 here.
+        // A new member has not published its vector yet. Its peers initialize their component for that member
+        // to its join time, which is 20 here.
         assert!(!detects_loss(Hlc::ZERO, at(20)));
         assert!(
             detects_loss(Hlc::ZERO, at(21)),

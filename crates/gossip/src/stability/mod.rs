@@ -13,8 +13,8 @@
 //!   compacted. If only one node still has a value from that period, the value was superseded long ago.
 //! * The *horizon* is the time up to which expired values can be removed.
 //! * An *incarnation* is one run of a node.
-//! * A *reconfiguration* is a membership change or a member's restart. Each node dates it by its own clock,
-//!   at the moment when it learns of it.
+//! * A *reconfiguration* is a membership change or a member's restart. Each node records the local time at
+//!   which it learned of the reconfiguration.
 //! * A node is *unvalidated* from its start until an anti-entropy session shows that its disk is not a
 //!   restored backup.
 //! * A node is *behind* if it may lack data that the other members assume it has.
@@ -75,17 +75,17 @@ pub struct StabilityState {
     /// The upper bound on the own component while the node is unvalidated, or `None` once it is validated.
     ///
     /// The bound starts at the time of the last publication on disk, because a backup may lack any later
-    /// write (`Rule::UnvalidatedNodeClaimsOnlyDisk`). A completed session raises it to the time up to which
-    /// the peer had this node's writes.
+    /// write (`Rule::UnvalidatedNodeClaimsOnlyDisk`). A completed session recovers the writes of this node
+    /// that the peer has, and raises the bound accordingly.
     pub unvalidated_limit: Option<Hlc>,
     /// Whether this unvalidated node is known to lack some of its own writes, because it lost records or runs
     /// on a backup. Each other member may have a different part of the missing data.
     pub lost_own_writes: bool,
-    /// The time at which this node started as the only member, unless it has been validated since.
+    /// The time at which this node started as the only member. Validation resets it to `None`.
     ///
-    /// Its disk may be a backup from before other members joined. Members that it admits after this time
-    /// cannot validate it, because they know the cluster only from that disk.
-    pub maybe_solo_since: Option<Hlc>,
+    /// The node's disk may be a backup from before other members joined. Members that join after this time
+    /// cannot validate the disk, because all of their data came from that same disk.
+    pub sole_member_since: Option<Hlc>,
     /// The reason why the node is behind, or `None` if it is not.
     pub behind_reason: Option<BehindReason>,
     /// When this node last received data from a leaving member, in Unix milliseconds by the local clock, or 0
@@ -115,30 +115,31 @@ impl StabilityState {
 
     /// Sets `lost_own_writes` if a peer shows that this node's disk is outdated.
     ///
-    /// `peer_component` is the time up to which the peer has this node's writes. The disk is outdated if that
-    /// time is later than `unvalidated_limit`. Peers start every component at the time when the member was
-    /// added, so a component up to that time proves nothing (`Rule::ClockStartsAboveWatermark`).
+    /// `own_writes_on_peer_until` is the peer's component for this node. The disk is outdated if that time is
+    /// later than `unvalidated_limit`. Peers initialize a member's component to its join time, so a component
+    /// up to that time proves nothing (`Rule::ClockStartsAboveWatermark`).
     pub fn detect_lost_own_writes(
         &mut self,
         local_id: NodeId,
         membership: &crate::membership::Membership,
-        peer_component: Hlc,
+        own_writes_on_peer_until: Hlc,
     ) {
         let added_at = membership.addition(local_id).map_or(Hlc::ZERO, |addition| addition.added_at);
         self.lost_own_writes |=
-            self.unvalidated_limit.is_some_and(|limit| peer_component > limit.max(added_at));
+            self.unvalidated_limit.is_some_and(|limit| own_writes_on_peer_until > limit.max(added_at));
     }
 
     /// Records that the disk is not a restored backup, as far as the cluster can tell.
     pub fn mark_validated(&mut self) {
         self.advance_published_at();
-        (self.unvalidated_limit, self.maybe_solo_since, self.lost_own_writes) = (None, None, false);
+        (self.unvalidated_limit, self.sole_member_since, self.lost_own_writes) = (None, None, false);
     }
 
     /// Raises `published_at` to `unvalidated_limit`, but not above the watermark.
     ///
-    /// The node never writes at or below the watermark, so it can safely claim those times. It may still use
-    /// later times for new writes, because its clock continues from the last publication on this disk.
+    /// The node never writes at or below the watermark, so it can safely report that it has all of its writes
+    /// up to there. It must not report a later time, because a new write may still get such a timestamp. Its
+    /// clock continues from the last publication on this disk.
     fn advance_published_at(&mut self) {
         let limit = self.unvalidated_limit.unwrap_or_default();
         self.published_at = self.published_at.max(limit.min(self.watermark));
@@ -173,8 +174,8 @@ impl StabilityState {
         }
     }
 
-    /// Handles the restart of a member by lowering its component to `started_at`, which is a time of that
-    /// member's clock.
+    /// Handles the restart of a member by lowering its component to `started_at`, the restart time according
+    /// to that member's clock.
     ///
     /// If the member was restored and its clock went back, its new writes get times that the old component
     /// already covers. This node would then wrongly claim to have them. The member never writes at or below
@@ -190,7 +191,7 @@ impl StabilityState {
         own_component: Hlc,
         membership: &crate::membership::Membership,
     ) -> SummaryVector {
-        self.vector.to_full(local_id, own_component, membership)
+        self.vector.to_all_members(local_id, own_component, membership)
     }
 }
 
@@ -198,11 +199,11 @@ impl StabilityState {
 
 /// The largest forward clock jump that is trusted immediately. A larger jump is trusted once it has lasted
 /// this long (`Rule::HorizonIgnoresClockJumps`).
-const CLOCK_JUMP_MAX: Duration = Duration::from_secs(600);
+const TRUSTED_CLOCK_JUMP_MAX: Duration = Duration::from_secs(600);
 
-/// Returns the latest time T such that a majority of the members have published at T or later, rounded down
-/// to a step. With two members, this is the earlier of their times (`Rule::TwoMemberHorizon`). Returns `None`
-/// until a majority has published.
+/// Returns the latest time that a majority of the members have reached in their publications, rounded down to
+/// a 10-second step. With two members, this is the earlier of their times (`Rule::TwoMemberHorizon`). Returns
+/// `None` until a majority has published.
 pub fn majority_time(publication_times: impl IntoIterator<Item = Hlc>, member_count: usize) -> Option<Hlc> {
     let mut times: Vec<Hlc> = publication_times.into_iter().collect();
     times.sort_unstable_by(|a, b| b.cmp(a));
@@ -212,12 +213,12 @@ pub fn majority_time(publication_times: impl IntoIterator<Item = Hlc>, member_co
 /// Advances the horizon in a two-member cluster while the other member is down. No second clock can confirm
 /// this node's wall clock then, so the horizon advances by elapsed monotonic time (`Rule::TwoMemberHorizon`).
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SurvivorHorizon {
+pub struct SoleSurvivorHorizon {
     /// The monotonic time and the horizon at the moment when the other member went down.
     baseline: Option<(Duration, Hlc)>,
 }
 
-impl SurvivorHorizon {
+impl SoleSurvivorHorizon {
     /// Returns the horizon from when the other member went down, plus the time that has elapsed since then.
     /// Returns `None` if this node is not the sole survivor.
     pub fn advance(&mut self, is_sole_survivor: bool, now: Duration, horizon: Hlc) -> Option<Hlc> {
@@ -262,9 +263,9 @@ impl ClockJumpFilter {
             Some(offset) => offset.max(horizon_offset),
         };
         let has_jumped =
-            wall_offset.saturating_sub(trusted_offset) > to_signed(CLOCK_JUMP_MAX.as_millis() as u64);
+            wall_offset.saturating_sub(trusted_offset) > to_signed(TRUSTED_CLOCK_JUMP_MAX.as_millis() as u64);
         let jumped_at = has_jumped.then(|| self.jumped_at.unwrap_or(now.mono));
-        self.jumped_at = jumped_at.filter(|jumped_at| now.mono < *jumped_at + CLOCK_JUMP_MAX);
+        self.jumped_at = jumped_at.filter(|jumped_at| now.mono < *jumped_at + TRUSTED_CLOCK_JUMP_MAX);
         let offset = if self.jumped_at.is_some() { trusted_offset } else { wall_offset };
         self.offset_ms = Some(offset);
         Hlc::new(u64::try_from(offset.saturating_add(mono_ms)).unwrap_or(0), 0)
@@ -273,8 +274,8 @@ impl ClockJumpFilter {
 
 // The watermark.
 
-/// If a member's last publication is this much older than the majority's, status reports name that member as
-/// the one that blocks the watermark.
+/// Status reports name a member as the watermark's blocker if its last publication is this much older than
+/// the majority's.
 const STALE_PUBLICATION_MS: u64 = 60_000;
 
 /// The member that keeps the watermark from advancing.
@@ -294,7 +295,7 @@ pub struct WatermarkResult {
     pub watermark: Option<Hlc>,
     /// The watermark that results if the members need not sync after a reconfiguration. It is used only when
     /// the simulator disables `Rule::ResyncAfterReconfiguration`.
-    pub watermark_without_resync: Option<Hlc>,
+    pub watermark_ignoring_resync_rule: Option<Hlc>,
     /// The member that limits the watermark. It is `None` only if the membership is empty.
     pub blocker: Option<WatermarkBlocker>,
 }
@@ -307,8 +308,9 @@ pub struct WatermarkResult {
 /// all members (`Rule::ResyncAfterReconfiguration`, `Rule::RestartIsReconfiguration`). Both times in that
 /// comparison come from B's clock, so clock skew does not matter.
 ///
-/// `version` must be the version of `membership`. `local_vector` is used only for status reports: it dates a
-/// blocker that has no current publication. The cost is linear in the number of members.
+/// `version` must be the version of `membership`. `local_vector` is used only for status reports: it supplies
+/// the `since` time of a blocker that has no current publication. The cost is linear in the number of
+/// members.
 pub fn compute_watermark(
     membership: &Membership,
     version: MembershipVersion,
@@ -333,16 +335,18 @@ pub fn compute_watermark(
     if unpublished_blocker.is_some() {
         return WatermarkResult {
             watermark: None,
-            watermark_without_resync: None,
+            watermark_ignoring_resync_rule: None,
             blocker: unpublished_blocker,
         };
     }
-    // A member publishes this same hash only if its vector covers every member's last reconfiguration.
+    // Each publication includes a hash of the reconfigurations that the member has synced past. That hash
+    // equals `expected_hash` only if the member has synced past the last reconfiguration of every member.
     let expected_hash = ReconfigurationHash::from_times(
         publications.iter().map(|(member, publication)| (*member, Some(publication.reconfigured_at))),
     );
-    let unsynced =
-        publications.iter().filter(|(_, publication)| publication.covered_reconfigurations != expected_hash);
+    let unsynced = publications
+        .iter()
+        .filter(|(_, publication)| publication.reconfiguration_times_hash != expected_hash);
     let resync_blocker = unsynced.min_by_key(|(_, publication)| publication.min_component);
     let resync_blocker = resync_blocker
         .map(|(member, publication)| WatermarkBlocker { member: *member, since: publication.min_component });
@@ -350,9 +354,9 @@ pub fn compute_watermark(
         .iter()
         .min_by_key(|(_, publication)| publication.min_component)
         .map(|(publisher, publication)| {
-            // The publisher's smallest component belongs to `min_member`. If `min_member` has published a
-            // later time, the publisher is lagging. Otherwise the publisher cannot advance, and `min_member`
-            // is the blocker.
+            // The publisher's smallest component is the one for `min_member`. If `min_member` has published a
+            // later time, the publisher has yet to fetch those writes, so the publisher is the blocker.
+            // Otherwise there is nothing to fetch, and `min_member` is the blocker.
             let min_member_published_later =
                 table.get(publication.min_member).is_some_and(|min_member_publication| {
                     floor_to_step(min_member_publication.published_at)
@@ -361,11 +365,11 @@ pub fn compute_watermark(
             let member = if min_member_published_later { *publisher } else { publication.min_member };
             WatermarkBlocker { member, since: publication.min_component }
         });
-    let watermark_without_resync = min_component_blocker.map(|blocker| floor_to_step(blocker.since));
-    let watermark = watermark_without_resync.filter(|_| resync_blocker.is_none());
+    let watermark_ignoring_resync_rule = min_component_blocker.map(|blocker| floor_to_step(blocker.since));
+    let watermark = watermark_ignoring_resync_rule.filter(|_| resync_blocker.is_none());
     WatermarkResult {
         watermark,
-        watermark_without_resync,
+        watermark_ignoring_resync_rule,
         blocker: find_stale_member(&publications).or(resync_blocker).or(min_component_blocker),
     }
 }

@@ -114,8 +114,9 @@ mod tests {
         assert!(decode(&encode(&vec![3_u64, 7])).is_some());
     }
 
-    /// Returns the encoded sizes of a summary vector's gossiped extract (a publication) and of the whole
-    /// vector. The vector has one time per member, and these times are up to a minute old.
+    /// Returns the encoded sizes of a publication and of a summary vector. A summary vector has one time per
+    /// member, and a publication is the small extract of it that is gossiped. In this test, the times are up
+    /// to a minute old.
     fn encoded_sizes(member_count: u64) -> (usize, usize) {
         let (start, now) = (1_700_000_000_000, 1_700_000_600_000);
         let mut membership = Membership::default();
@@ -136,7 +137,7 @@ mod tests {
             unvalidated: false,
         };
         let mut publication = Publication::new(publisher, state, &vector, &PublicationTable::default());
-        publication.covered_reconfigurations = crate::stability::ReconfigurationHash::from_times([]);
+        publication.reconfiguration_times_hash = crate::stability::ReconfigurationHash::from_times([]);
         let base = Hlc::new(now - 8_500, 0);
         let packed = PackedPublication::pack(member_index, base, publisher, &publication).unwrap();
         (

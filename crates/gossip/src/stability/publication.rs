@@ -5,8 +5,9 @@
 //! publications, each node computes the *watermark*, the time up to which every member has every write.
 //!
 //! The watermark needs only two facts about a vector: its minimum component, and whether it *covers* each
-//! member's last *reconfiguration*. A reconfiguration is a membership change or a restart, dated by the
-//! member that learns of it. A vector covers it if the component for that member is at least as late.
+//! member's last *reconfiguration*. A member has a reconfiguration whenever it learns of a membership change
+//! or a restart, and records the time on its own clock. A vector covers that reconfiguration if its component
+//! for the member is at or after that time.
 //!
 //! Gossiping only these facts keeps a node's state linear in the member count instead of quadratic. A node
 //! sends its whole vector only to the peer of a session.
@@ -39,7 +40,7 @@ pub struct Publication {
     pub min_member: NodeId,
     /// The hash of all members' last reconfiguration times, as known to the publisher. It is set only if the
     /// publisher knows all of those times and its vector covers them.
-    pub covered_reconfigurations: Option<ReconfigurationHash>,
+    pub reconfiguration_times_hash: Option<ReconfigurationHash>,
     /// The times at which the publisher was last verified in sync with each member. They are used only for
     /// status reporting.
     pub sync_times: SyncTimes,
@@ -63,7 +64,7 @@ impl Publication {
         let covered_times = vector.iter().map(|(member, time)| {
             reconfiguration_time(member).filter(|reconfigured_at| *reconfigured_at <= time)
         });
-        let covered_reconfigurations =
+        let reconfiguration_times_hash =
             ReconfigurationHash::from_times(vector.iter().map(|(member, _)| member).zip(covered_times));
         let sync_times = SyncTimes::default();
         Self {
@@ -73,7 +74,7 @@ impl Publication {
             unvalidated,
             min_component,
             min_member,
-            covered_reconfigurations,
+            reconfiguration_times_hash,
             sync_times,
         }
     }
@@ -129,8 +130,9 @@ impl PublicationTable {
     /// table already has a publication of `member` that has the same membership version and is at least as
     /// recent.
     ///
-    /// A publication with a different membership version always replaces the stored one. Its version must be
-    /// the current one, because a node can decode no other (see [`super::PackedPublication::unpack`]).
+    /// A publication with a different membership version always replaces the stored one. The new publication
+    /// always has the current version, because a node cannot decode any other (see
+    /// [`super::PackedPublication::unpack`]).
     pub fn insert(&mut self, member: NodeId, publication: Publication, source: NodeId) -> bool {
         let record = self.by_member.get(&member);
         // Times are not compared across versions, because a member that was restored may restart with an
@@ -181,12 +183,12 @@ impl PublicationTable {
     }
 
     /// Selects up to `limit` publications to send to `peer`. The peer has already been sent all publications
-    /// up to the sequence number `sent_seq`. The returned flag is true if the selection includes all newer
-    /// ones.
+    /// up to the sequence number `sent_seq`, so only later ones are *unsent*. The returned flag is true if
+    /// the selection includes all unsent publications.
     ///
-    /// If they exceed `limit`, half of the selection goes to the newest publications, so that those spread
-    /// quickly. The other half is a sample of the whole table that starts at the member `sample_start`.
-    /// Callers vary that start, so every member is eventually included.
+    /// If more than `limit` are unsent, half of the selection consists of the newest publications, so that
+    /// those spread quickly. The other half is a sample of the whole table, starting at the member
+    /// `sample_start`. Callers vary that start, so every member is eventually included.
     pub fn updates_for_peer(
         &self,
         sent_seq: u64,
@@ -224,8 +226,8 @@ impl PublicationTable {
 // The wire encoding of publications and vectors. Both peers have the same membership, so members are encoded
 // as indexes into it. Times are encoded as *distances*: signed differences from a base time.
 
-/// The maximum number of publications in the request or the response that opens a session. That many take
-/// about 7 KB.
+/// The maximum number of publications in the request or the response that opens a session. At this limit,
+/// they take about 7 KB.
 pub const PUBLICATIONS_PER_OPEN_MAX: usize = 256;
 
 /// Maps members to their indexes under one version of the membership.
@@ -261,7 +263,7 @@ pub struct PackedPublication {
     min_component_distance: i64,
     min_member_index: u32,
     unvalidated: bool,
-    covered_reconfigurations: Option<ReconfigurationHash>,
+    reconfiguration_times_hash: Option<ReconfigurationHash>,
     sync_times: Vec<u32>,
 }
 
@@ -284,7 +286,7 @@ impl PackedPublication {
             min_component_distance: distance_before(publication.published_at, publication.min_component),
             min_member_index: member_index.index_of(publication.min_member)?,
             unvalidated: publication.unvalidated,
-            covered_reconfigurations: publication.covered_reconfigurations,
+            reconfiguration_times_hash: publication.reconfiguration_times_hash,
             sync_times: publication.sync_times.pack(member_index, member, publication.published_at),
         })
     }
@@ -300,8 +302,8 @@ impl PackedPublication {
         );
         let min_member = member_index.member_at(self.min_member_index)?;
         let is_consistent = reconfigured_at <= published_at && min_component <= published_at;
-        let (membership_version, unvalidated, covered_reconfigurations) =
-            (member_index.version, self.unvalidated, self.covered_reconfigurations);
+        let (membership_version, unvalidated, reconfiguration_times_hash) =
+            (member_index.version, self.unvalidated, self.reconfiguration_times_hash);
         let sync_times = SyncTimes::unpack(member_index, member, published_at, &self.sync_times)?;
         let publication = Publication {
             published_at,
@@ -310,7 +312,7 @@ impl PackedPublication {
             unvalidated,
             min_component,
             min_member,
-            covered_reconfigurations,
+            reconfiguration_times_hash,
             sync_times,
         };
         is_consistent.then_some((member, publication))

@@ -1,10 +1,17 @@
 //! Tests of summary vectors, publications, the watermark, the expiry horizon and the detection of restored
 //! disks.
 //!
-//! The parent module defines these terms. In short, a *summary vector* has one time, or *component*, per
-//! member: the time up to which a node has that member's data. Members gossip extracts of their vectors,
-//! called *publications*. The *watermark* is the smallest component of all members. Times in these tests are
-//! in seconds.
+//! Times in these tests are in seconds. The parent module defines the terms, which are in short:
+//!
+//! * A *summary vector* has one time, or *component*, per member: the time up to which a node has that
+//!   member's data. Members gossip extracts of their vectors, called *publications*.
+//! * The *watermark* is the smallest component in any member's vector, rounded down to 10 seconds. The
+//!   *blocker* is the member that keeps it from advancing.
+//! * The *horizon* is the time up to which expired values are removed.
+//! * A *reconfiguration* is a membership change, a restart or a loss of records.
+//! * A node is *behind* if it may lack data from before the watermark.
+//! * A node that has just started is *unvalidated*, because its disk may be a restored backup. Until a peer
+//!   rules that out, the node claims to have its own writes only up to `unvalidated_limit`.
 
 use std::time::Duration;
 
@@ -112,7 +119,7 @@ fn components_start_at_add_time_and_never_decrease() {
         (local_vector.get(id(1)), local_vector.get(id(2)), local_vector.get(id(9))),
         (at(50), at(65), Hlc::ZERO)
     );
-    let full_vector = local_vector.to_full(id(1), at(99), &membership);
+    let full_vector = local_vector.to_all_members(id(1), at(99), &membership);
     assert_eq!(
         full_vector.iter().map(|(_, time)| time).collect::<Vec<_>>(),
         [at(99), at(65), Hlc::new(3, 0)]
@@ -128,7 +135,7 @@ fn add_time_is_not_merged_into_vector() {
     let mut membership = membership(2);
     let addition = |seconds| Addition { added_at: at(seconds), introducer: id(1), name: "n3".into() };
     membership.add(id(3), addition(30)).unwrap();
-    let remote_vector = SummaryVector::default().to_full(id(2), at(40), &membership);
+    let remote_vector = SummaryVector::default().to_all_members(id(2), at(40), &membership);
     assert_eq!(remote_vector.get(id(3)), at(30), "the component starts at the add time");
     let mut local_vector = SummaryVector::default();
     local_vector.merge(&remote_vector, &membership);
@@ -138,7 +145,7 @@ fn add_time_is_not_merged_into_vector() {
 }
 
 #[test]
-fn table_keeps_latest_publication_of_each_member() {
+fn table_keeps_only_the_latest_publication_of_each_member() {
     let membership = membership(2);
     let mut table = PublicationTable::default();
     let mut insert = |reconfigured_at, components: &[(u64, u64)]| {
@@ -167,7 +174,7 @@ fn publication_round_trips_only_under_same_membership() {
         ..member(&three_members, 35, &[(1, 30), (2, 40), (3, 1)])
     };
     let publication = Publication {
-        covered_reconfigurations: ReconfigurationHash::from_times([]),
+        reconfiguration_times_hash: ReconfigurationHash::from_times([]),
         ..Publication::new(id(2), publisher.state, &publisher.vector, &PublicationTable::default())
     };
     assert_eq!(
@@ -259,17 +266,17 @@ fn watermark_is_minimum_of_all_components() {
         Some(WatermarkBlocker { member: id(2), since: at(66) }),
         "member 2 has not synced with member 3 since 66"
     );
-    let with_unpublished = compute_watermark(
+    let without_third_publication = compute_watermark(
         &membership,
         membership.version(),
         &publication_table(&members[..2]),
         &vector(&[(3, 66)]),
     );
     assert_eq!(
-        with_unpublished,
+        without_third_publication,
         WatermarkResult {
             watermark: None,
-            watermark_without_resync: None,
+            watermark_ignoring_resync_rule: None,
             blocker: Some(WatermarkBlocker { member: id(3), since: at(66) })
         }
     );
@@ -402,7 +409,7 @@ fn fast_clock_of_one_member_does_not_cover_restart_of_another() {
     );
 }
 
-/// Includes the two-member case (`Rule::TwoMemberHorizon`).
+/// With two members, a majority is both of them, so the earlier time applies (`Rule::TwoMemberHorizon`).
 #[test]
 fn horizon_is_latest_time_published_by_majority() {
     let day = 86_400;
@@ -414,10 +421,12 @@ fn horizon_is_latest_time_published_by_majority() {
     assert_eq!(majority_time([], 0), None);
 }
 
+/// If one of two members is down, no majority can publish. The other member then advances the horizon by the
+/// time that has elapsed on its monotonic clock.
 #[test]
-fn survivor_of_two_advances_horizon_by_elapsed_time() {
+fn sole_survivor_of_two_members_advances_horizon_by_elapsed_time() {
     let secs = Duration::from_secs;
-    let mut survivor = SurvivorHorizon::default();
+    let mut survivor = SoleSurvivorHorizon::default();
     assert_eq!(survivor.advance(false, secs(5), at(100)), None);
     assert_eq!(survivor.advance(true, secs(10), at(100)), Some(at(100)));
     assert_eq!(
@@ -427,7 +436,7 @@ fn survivor_of_two_advances_horizon_by_elapsed_time() {
     );
     assert_eq!(survivor.advance(false, secs(50), at(130)), None);
     assert_eq!(survivor.advance(true, secs(60), at(150)), Some(at(150)));
-    assert_eq!(SurvivorHorizon::default().advance(true, secs(60), Hlc::ZERO), None);
+    assert_eq!(SoleSurvivorHorizon::default().advance(true, secs(60), Hlc::ZERO), None);
 }
 
 fn stability_state(watermark: u64, published_at: u64, components: &[(u64, u64)]) -> StabilityState {
@@ -439,10 +448,11 @@ fn stability_state(watermark: u64, published_at: u64, components: &[(u64, u64)])
     }
 }
 
-/// Member 2 is restored from a backup that last published at 355, and starts at 500. It may claim its own
-/// writes only up to 355, so it lags a watermark of 450 (`Rule::UnvalidatedNodeClaimsOnlyDisk`).
+/// Member 2 is restored from a backup whose last publication was at 355, and starts at 500. It may claim to
+/// have its own writes only up to 355 (`Rule::UnvalidatedNodeClaimsOnlyDisk`). It is therefore behind once
+/// the watermark is 450.
 #[test]
-fn restored_node_detects_lag_from_last_publication_on_disk() {
+fn restored_node_detects_that_it_is_behind_from_its_last_publication() {
     let membership = membership(3);
     let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
     restored.start_incarnation(at(500));
@@ -450,9 +460,11 @@ fn restored_node_detects_lag_from_last_publication_on_disk() {
     restored.published_at = at(500);
     restored.watermark = at(450);
     assert!(restored.lags_watermark(id(2), &membership));
-    // A second restart before any session completes keeps the limit from the first.
+    // The node restarts again before any session completes. Its `unvalidated_limit` stays at 355.
     restored.start_incarnation(at(600));
     assert!(restored.lags_watermark(id(2), &membership));
+    // The last two arguments are whether the peer validates this node's disk, and the time up to which the
+    // peer had this node's writes.
     assert_eq!(
         restored.handle_session_completed(id(2), &membership, true, Hlc::ZERO),
         CatchUpOutcome::CaughtUp
@@ -523,7 +535,7 @@ fn unvalidated_peer_does_not_validate_disk() {
     let membership = membership(3);
     let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
     restored.start_incarnation(at(500));
-    restored.maybe_solo_since = Some(at(500));
+    restored.sole_member_since = Some(at(500));
     restored.watermark = at(450);
     assert!(restored.lags_watermark(id(2), &membership));
     assert_eq!(
@@ -540,7 +552,7 @@ fn unvalidated_peer_does_not_validate_disk() {
         "the peer had everything up to the watermark"
     );
     assert_eq!(
-        (restored.unvalidated_limit, restored.maybe_solo_since, restored.behind_reason),
+        (restored.unvalidated_limit, restored.sole_member_since, restored.behind_reason),
         (Some(at(450)), Some(at(500)), None)
     );
     restored.watermark = at(460);
@@ -550,7 +562,7 @@ fn unvalidated_peer_does_not_validate_disk() {
         CatchUpOutcome::CaughtUp
     );
     assert_eq!(
-        (restored.unvalidated_limit, restored.maybe_solo_since, restored.published_at),
+        (restored.unvalidated_limit, restored.sole_member_since, restored.published_at),
         (None, None, at(460))
     );
 }
@@ -576,8 +588,9 @@ fn unvalidated_node_claims_no_more_than_its_disk() {
     assert_eq!(restored.own_component_at(at(600)), at(600));
 }
 
-/// A restored node recovers its own writes up to 320 from a peer. Without publishing again, it may claim them
-/// only up to the watermark, which is 300.
+/// A restored node recovers its own writes up to 320 from a peer. The session raises `published_at` only to
+/// the watermark (300), because the node may still use later times for new writes. The node claims nothing
+/// after `published_at`.
 #[test]
 fn session_raises_published_at_no_higher_than_watermark() {
     let mut restored = stability_state(300, 200, &[(1, 470), (3, 521)]);

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::membership::Membership;
 
-/// The granularity of the garbage collection watermark and the expiry horizon, up to which tombstones and
-/// expired values are removed. With coarse steps, members usually compute the same values. An idle node's
-/// vector component for itself advances in the same steps.
+/// The garbage collection *watermark* and the *expiry horizon* advance in steps of this size. They are the
+/// times up to which tombstones and expired values are removed. With coarse steps, members usually compute
+/// the same times. An idle node also advances its own time in its summary vector in these steps.
 pub const STEP_MS: u64 = 10_000;
 
 /// Rounds a time down to a multiple of `STEP_MS`.
@@ -30,8 +30,8 @@ pub mod as_step_number {
         serializer.serialize_u64(time.millis() / STEP_MS)
     }
 
-    /// Rejects a step number beyond the maximum time. Clamping would yield a time that is not on a step, and
-    /// that would change when it is encoded again.
+    /// Rejects a step number beyond the maximum time. A clamped time would not be a multiple of the step, so
+    /// encoding it again would change it.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Hlc, D::Error> {
         let step_number = u64::deserialize(deserializer)?;
         if step_number > Hlc::MAX.millis() / STEP_MS {
@@ -100,11 +100,12 @@ impl SummaryVector {
     /// Takes the component-wise maximum. Call this only after a session has shown that the local node has
     /// everything that the peer had.
     ///
-    /// IDs that `membership` does not know are ignored. It knows removed members until it garbage-collects
-    /// their records.
+    /// Ignores IDs that are not in `membership`. A removed member stays in the membership until its record is
+    /// garbage-collected.
     ///
-    /// A component is also ignored unless it is later than the time at which its member was added. Up to that
-    /// time it is only a default, which can be too high: another member may have added the same node earlier.
+    /// Also ignores a component that is not later than the addition of its member. Such a component is only
+    /// the default value and does not prove that any data arrived. The default can be too high, because
+    /// another member may have added the same node earlier.
     pub fn merge(&mut self, other: &Self, membership: &Membership) {
         let mut new_components = Vec::new();
         let mut local = self.0.iter_mut().peekable();
@@ -133,7 +134,7 @@ impl SummaryVector {
 
     /// Returns a vector over all current members, with `own_component` for the local node. Each component is
     /// at least the time at which its member was added (`Rule::ClockStartsAboveWatermark`).
-    pub fn to_full(&self, local_id: NodeId, own_component: Hlc, membership: &Membership) -> Self {
+    pub fn to_all_members(&self, local_id: NodeId, own_component: Hlc, membership: &Membership) -> Self {
         let mut components = self.0.iter().peekable();
         let component_for = |(member, added_at): (NodeId, Hlc)| {
             while components.next_if(|(id, _)| *id < member).is_some() {}

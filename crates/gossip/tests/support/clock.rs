@@ -27,7 +27,7 @@ impl TimeSource for TestClock {
         clock.tick(wall_ms).ok()
     }
 
-    fn stamp(&self, above: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired> {
+    fn tick_after(&self, above: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired> {
         let mut clock = self.0.borrow_mut();
         clock.observe(above, wall_ms);
         clock.tick(wall_ms)
@@ -38,7 +38,7 @@ impl TimeSource for TestClock {
     }
 
     fn start_above(&self, timestamp: Hlc) {
-        self.0.borrow_mut().start_above(timestamp);
+        self.0.borrow_mut().advance_past(timestamp);
     }
 
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {

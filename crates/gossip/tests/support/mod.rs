@@ -248,7 +248,7 @@ impl TestCluster {
                 Action::SendHeartbeat { to, bytes, .. } => {
                     self.enqueue_packet(node_id, to, Packet::Heartbeat(bytes))
                 }
-                Action::Send { to, frame, after: required_seq } => {
+                Action::Send { to, frame, required_seq } => {
                     node.pending_frames.push_back((to, frame, required_seq))
                 }
                 Action::Merge { op, entries, .. } => {
@@ -406,8 +406,8 @@ impl TestCluster {
                             Ok(frame) => self.handle_event(to, Event::Frame { from, incarnation, frame }),
                             // Like the real driver, close the connection on both sides.
                             Err(_) => {
-                                self.handle_event(to, Event::Disconnected { peer: from, dialed: false });
-                                self.handle_event(from, Event::Disconnected { peer: to, dialed: true });
+                                self.handle_event(to, Event::Disconnected { peer: from, is_outbound: false });
+                                self.handle_event(from, Event::Disconnected { peer: to, is_outbound: true });
                             }
                         }
                     }

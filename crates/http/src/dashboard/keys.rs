@@ -219,8 +219,9 @@ fn hex_dump(value: &[u8]) -> String {
 struct WritePrecondition<'a> {
     /// The context token, which records the writes that the page has seen.
     context: Option<&'a str>,
-    /// The ETags of the displayed siblings, formatted for `If-Match`. They replace the context token, which a
-    /// read omits if some siblings have expired. If both fields are `None`, the key had no value.
+    /// The ETags of the displayed siblings, formatted for `If-Match`. They are the fallback for a read
+    /// without a context token, which happens if some siblings have expired. If both fields are `None`, the
+    /// key had no value.
     etags: Option<String>,
 }
 

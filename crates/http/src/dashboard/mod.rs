@@ -10,8 +10,8 @@
 //! | `format` | formatting of numbers, times and keys |
 //!
 //! [`maud`] escapes all content. This matters most for keys and values, which come from untrusted clients.
-//! The page handlers only read data. A script sends writes through the HTTP API. Browsers do not let other
-//! origins send such requests, which prevents cross-site request forgery.
+//! The page handlers only read data. The page's script sends all writes through the HTTP API. Browsers block
+//! such API requests from other origins, which prevents cross-site request forgery.
 //!
 //! There is no build step and no framework. To keep the overview up to date, the script receives new HTML as
 //! server-sent events and patches the parts of the DOM that differ.
@@ -62,7 +62,7 @@ pub(crate) async fn dashboard<S: Service>(
 ) -> Result<Response, Problem> {
     let (app, parts, access) = (&*app, &request.into_parts().0, &access);
     let path = parts.uri.path();
-    let (tab, rendered) = match path.strip_prefix("/dashboard/").unwrap_or(path) {
+    let (tab, page_result) = match path.strip_prefix("/dashboard/").unwrap_or(path) {
         "/" => {
             let member_filter = parse_member_filter(parts)?;
             let data = load_overview_data(&app.service, access).await?;
@@ -79,7 +79,7 @@ pub(crate) async fn dashboard<S: Service>(
         name => return asset_response(name).ok_or_else(route_not_found),
     };
     // Errors are rendered as normal pages rather than as JSON.
-    let (status, title, main) = match rendered {
+    let (status, title, main) = match page_result {
         Ok((title, main)) => (StatusCode::OK, title, main),
         Err(problem) => {
             let problem = redact_problem(problem, access.is_admin());
@@ -332,7 +332,7 @@ pub(crate) mod spec {
         vec![Endpoint(
             "/",
             Get,
-            OperationSpec::tool(
+            OperationSpec::new_tooling_endpoint(
                 "dashboard",
                 "The web dashboard",
                 "Shows whether the members are in sync, the progress of repairs, and the stored keys.",

@@ -11,6 +11,9 @@
 //! | field | meaning |
 //! |---|---|
 //! | `holds_until` | The time up to which a member has every member's writes |
+//! | `difference_age_ms` | How long the members' data has differed |
+//! | `forgetting` | The state of tombstone garbage collection |
+//! | `waits_for` | The member that blocks garbage collection |
 //! | `last_identical` | When two members were last verified in sync |
 //! | `refused` | Why a member rejects connections from this node |
 //! | `own()` | This node's entry in the member list |
@@ -76,6 +79,7 @@ fn render_repairs(view: &Repairs) -> Markup {
             @for session in &running {
                 div.running {
                     p { (describe_running_repair(session)) }
+                    // `estimate` is the estimated number of differing keys.
                     @if session.estimate > 0 {
                         progress aria-label="keys exchanged" max=(session.estimate)
                             value=((session.sent + session.received).min(session.estimate)) {}
@@ -136,6 +140,8 @@ fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
                 @if let Some(age) = view.scrub.as_ref().and_then(|scrub| scrub.oldest_unverified_age_ms) {
                     div { dt { "all data scrubbed within" } dd { (duration(age)) } }
                 }
+                // The quarantine file holds values that the node removed from its store, so that an operator
+                // can recover them.
                 @if view.quarantine_bytes > 0 {
                     div { dt { "in quarantine" } dd { (format_bytes(view.quarantine_bytes)) ": " code { "mangrove quarantine" } } }
                 }
@@ -203,7 +209,7 @@ fn sample_severity(
 fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
     let now_ms = repairs.now_ms;
     let local = view.own();
-    let not_ready_reason: Vec<String> =
+    let not_ready_details: Vec<String> =
         view.node.reason.iter().map(|not_ready_reason| capitalize(not_ready_reason)).collect();
     if local.is_none() {
         // `view.cluster` is the cluster ID.
@@ -212,7 +218,7 @@ fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
         return StatusSummary {
             severity: Severity::Unavailable,
             title: format!("{} {state}.", view.node.name),
-            detail: not_ready_reason,
+            detail: not_ready_details,
         };
     }
     let unreachable: Vec<&MemberView> = view.members.iter().filter(|member| is_unreachable(member)).collect();
@@ -225,7 +231,7 @@ fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
         // This node's own readiness takes precedence over the state of the cluster.
         let title = format!("{} is not serving clients.", view.node.name);
         let cluster_title = std::mem::replace(&mut summary.title, title);
-        summary.detail.splice(0..0, not_ready_reason.into_iter().chain([cluster_title]));
+        summary.detail.splice(0..0, not_ready_details.into_iter().chain([cluster_title]));
         summary.severity = Severity::Unavailable;
     }
     summary.detail.extend(view.node.warnings.iter().map(|warning| warning.detail.clone()));
@@ -288,10 +294,10 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
                 (format!("The members have differed for {elapsed}."), describe_lagging_members(view))
             } else {
                 let verb = if stale.len() == 1 { "has" } else { "have" };
-                let later_writes_sentence = "Heartbeats arrive, but no repair session completes. Later writes may be missing on either side.";
+                let no_sessions_sentence = "Heartbeats arrive, but no repair session completes. Later writes may be missing on either side.";
                 (
                     format!("{} {verb} not been compared for {elapsed}.", join_names(&stale)),
-                    later_writes_sentence.to_owned(),
+                    no_sessions_sentence.to_owned(),
                 )
             };
             StatusSummary {
@@ -303,9 +309,9 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
     }
 }
 
-/// Returns the members whose Merkle root matched this node's, but too long ago to show that they are still in
-/// sync. Members that reject connections from this node are included too. Returns an empty list if any other
-/// member's root is known to differ.
+/// Returns the members whose last reported Merkle root equals this node's, but is too old to show that they
+/// are still in sync. Members that reject connections from this node are included too. Returns an empty list
+/// if the root of any other member is known to differ.
 fn members_with_stale_root(view: &ClusterView, now_ms: u64) -> Vec<&str> {
     let member_count = view.members.len();
     let Some(local) = view.own() else { return Vec::new() };
@@ -386,9 +392,11 @@ fn capitalize(text: &str) -> String {
 
 // Garbage collection of tombstones.
 
-/// The *watermark* is the time up to which every member has every write, and tombstones up to it are
-/// garbage-collected. If it lags by more than this, the page names the member that blocks it. A shorter lag
-/// is normal.
+/// If the watermark lags by more than this, the page names the member that blocks it. A shorter lag is
+/// normal.
+///
+/// The *watermark* is the time up to which every member has every write. Tombstones up to that time are
+/// garbage-collected.
 const WATERMARK_LAG_WARNING_MS: u64 = 120_000;
 
 fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
@@ -401,7 +409,8 @@ fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
     html! {
         section #deletes {
             h2 { "Deletes" }
-            // `purged` counts the tombstones that were collected but are still on disk.
+            // Despite its name, `purged` counts the tombstones that were garbage-collected but are still on
+            // disk.
             @if backlog.tombstones == 0 && backlog.purged == 0 {
                 p.quiet { "No tombstones are waiting for garbage collection." }
             } @else {
@@ -434,7 +443,6 @@ fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Markup {
             "Garbage collection is waiting for " strong { (name) }
             @if let Some(since) = blocker.since { ", last heard from " (time_ago(since.0, now_ms)) }
             ": "
-            // The texts below explain each reason why the watermark waits for the member.
             @match blocker.why {
                 Some(WaitsWhy::Down) => {
                     "it is unreachable. If it will never return, run " code { "mangrove evict " (name) } "."

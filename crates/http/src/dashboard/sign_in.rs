@@ -82,13 +82,13 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
 /// Handles a dashboard request that failed authentication. Pages are replaced by the sign-in form, and static
 /// assets are still served.
 pub(crate) fn handle_unauthenticated(path: &str, problem: Problem) -> Result<Response, Problem> {
-    let name = path.strip_prefix("/dashboard/").unwrap_or_default();
-    match (name, problem.kind) {
+    let page_name = path.strip_prefix("/dashboard/").unwrap_or_default();
+    match (page_name, problem.kind) {
         (_, kind) if kind != ProblemKind::Unauthorized => Err(problem),
         // `live` is the overview's event stream, which cannot display a form.
         ("live", _) => Err(problem),
         ("" | "differences" | "keys" | "key", _) => Ok(sign_in_prompt(None)),
-        _ => asset_response(name).ok_or_else(route_not_found),
+        _ => asset_response(page_name).ok_or_else(route_not_found),
     }
 }
 
@@ -101,11 +101,11 @@ fn sign_in_prompt(error: Option<&str>) -> Response {
 }
 
 /// Renders the sign-out form for the page footer.
-pub(super) fn render_sign_out(name: &str) -> Markup {
+pub(super) fn render_sign_out(token_name: &str) -> Markup {
     html! {
         form method="post" action="/dashboard/sign-in" {
             input type="hidden" name="token" value="";
-            p { "You are signed in with the access token " b { (name) } "." }
+            p { "You are signed in with the access token " b { (token_name) } "." }
             button { "Sign out" }
         }
     }

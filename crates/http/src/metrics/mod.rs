@@ -219,6 +219,7 @@ fn encode_convergence(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_m
 /// every reachable member recently reported the same root hash as this node. For a member that was never
 /// verified in sync, the age counts from the time when it joined.
 fn divergence_age_ms(cluster: &ClusterView, now_ms: u64) -> Option<u64> {
+    // `own` returns this node's entry in the member list.
     let local = cluster.own()?;
     peers(cluster)
         .filter(|member| is_reachable(member) && may_differ(member, local, cluster.members.len(), now_ms))
@@ -323,6 +324,7 @@ fn encode_sessions(encoder: &mut MetricsEncoder, repairs: &Repairs) {
     );
     let outcome_series = |outcome| ([outcome], repairs.outcomes.get(outcome).copied().unwrap_or(0));
     encoder.write_series(&REPAIR_SESSIONS, OUTCOME_LABELS.map(outcome_series));
+    // `checks` counts the sessions that found equal roots and had nothing to repair.
     encoder.write_value(&REPAIR_EQUAL_ROOT_SESSIONS, repairs.checks);
     encoder.write_series(&REPAIR_FAILURES, repairs.failures.iter().map(|(reason, count)| ([reason], *count)));
     let totals = repairs.totals;
@@ -353,15 +355,16 @@ fn encode_governor(encoder: &mut MetricsEncoder, repairs: &Repairs) {
 }
 
 /// Writes the metrics of tombstone garbage collection, which the JSON status calls `forgetting`. The
-/// *watermark* is the time up to which every member has all writes, so older tombstones can be collected.
+/// *watermark* is the time up to which every member has all writes, so older tombstones can be collected. The
+/// *quarantine* is a file of values that this node still had although the cluster may have deleted them.
 fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
     let gc = &cluster.forgetting;
     encoder.write_value(&GC_ENABLED, gc.on);
     encoder.write_optional(&WATERMARK_LAG, gc.watermark_lag_ms.map(seconds));
     // The blocker is the member that keeps the watermark from advancing.
-    let blocker_series = gc.waits_for.iter().map(|blocker_series| {
-        let waited = seconds_since_report(blocker_series.since, now_ms, cluster.node.uptime_ms);
-        ([&blocker_series.name], waited)
+    let blocker_series = gc.waits_for.iter().map(|blocker| {
+        let waited = seconds_since_report(blocker.since, now_ms, cluster.node.uptime_ms);
+        ([&blocker.name], waited)
     });
     encoder.write_series(&WATERMARK_BLOCKER_REPORT_AGE, blocker_series);
     // A tombstone first waits for the watermark. It is then removed from the Merkle tree and counts as
@@ -398,7 +401,7 @@ pub(crate) mod spec {
         vec![Endpoint(
             "/metrics",
             Get,
-            OperationSpec::tool("metrics", "Counters and gauges for Prometheus", "")
+            OperationSpec::new_tooling_endpoint("metrics", "Counters and gauges for Prometheus", "")
                 .response(StatusCode::OK, "The metrics.", &[], [text("text/plain")])
                 .problems(&[&[Overloaded]]),
         )]
@@ -496,7 +499,8 @@ mod tests {
         assert_eq!(member_series(&large_cluster), [""; 0]);
         large_cluster.members[6].liveness = Liveness::Down;
         large_cluster.members[7].clock_ahead_ms = 7_000;
-        // This member was last known to be in sync more than half an hour ago.
+        // `holds_until` is the time up to which a member has all data. This member was therefore last known
+        // to be in sync more than half an hour ago.
         (large_cluster.members[8].last_identical, large_cluster.members[8].holds_until) =
             (None, Some(UnixMillis(NOW - 2_000_000)));
         let lines = member_series(&large_cluster);

@@ -142,7 +142,7 @@ impl OperationSpec {
     }
 
     /// Creates an operation under the `tools` tag, which covers monitoring endpoints and web pages.
-    pub fn tool(id: &str, summary: &str, description: &str) -> Self {
+    pub fn new_tooling_endpoint(id: &str, summary: &str, description: &str) -> Self {
         Self::new(id, summary, description).tag(tag::TOOLS).problems(&[&[
             UnknownParameter,
             BadPercentEncoding,

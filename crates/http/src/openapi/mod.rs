@@ -71,7 +71,7 @@ mod spec {
             Endpoint(
                 "/openapi.json",
                 Get,
-                OperationSpec::tool("openapi", "Get this OpenAPI document", "")
+                OperationSpec::new_tooling_endpoint("openapi", "Get this OpenAPI document", "")
                     .response(
                         StatusCode::OK,
                         "An OpenAPI 3.1 document.",
@@ -83,7 +83,7 @@ mod spec {
             Endpoint(
                 "/docs",
                 Get,
-                OperationSpec::tool("docs", "Browse and try the API in Swagger UI", "")
+                OperationSpec::new_tooling_endpoint("docs", "Browse and try the API in Swagger UI", "")
                     .response(
                         StatusCode::PERMANENT_REDIRECT,
                         "A redirect to `/docs/`.",

@@ -10,7 +10,7 @@ use model::KEY_BYTES_MAX;
 use service::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX};
 
 /// Returns the schema of a duration such as `30s`. The format name is specific to Mangrove.
-pub(crate) fn duration() -> ObjectBuilder {
+pub(crate) fn duration_schema() -> ObjectBuilder {
     string().format(Some(SchemaFormat::Custom("duration-with-unit".to_owned())))
 }
 
@@ -107,39 +107,43 @@ pub(crate) fn content_type_header() -> Parameter {
     )
 }
 
-fn replica_count(name: &str, description: &str) -> Parameter {
+fn replica_count_param(name: &str, description: &str) -> Parameter {
     let integer_schema =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(REPLICA_COUNT_MAX));
     let schema = AnyOfBuilder::new().item(integer_schema).item(string().enum_values(Some(["quorum", "all"])));
     query(name, schema, description)
 }
 
-fn timeout() -> Parameter {
-    query("timeout", duration(), "How long to wait for other members, from 1 ms to 20 s. The default is 5 s.")
+fn timeout_param() -> Parameter {
+    query(
+        "timeout",
+        duration_schema(),
+        "How long to wait for other members, from 1 ms to 20 s. The default is 5 s.",
+    )
 }
 
 pub(crate) fn write_options() -> [Parameter; 2] {
     let description = "The number of members that must have the write on disk before the response: a \
                        number, `quorum` or `all`. The default is 1.";
-    [replica_count("w", description), timeout()]
+    [replica_count_param("w", description), timeout_param()]
 }
 
 pub(crate) fn read_options() -> [Parameter; 2] {
     let description =
         "The number of members that must respond to the read: a number, `quorum` or `all`. The default is 1.";
-    [replica_count("r", description), timeout()]
+    [replica_count_param("r", description), timeout_param()]
 }
 
 pub(crate) fn write_conditions() -> [Parameter; 2] {
     [
         header(
             "If-Match",
-            etag_list(),
+            etag_list_schema(),
             "Write only if the value is still one of these versions. With `*`, write only if a value exists.",
         ),
         header(
             "If-None-Match",
-            etag_list(),
+            etag_list_schema(),
             "Write only if the value is none of these versions. With `*`, write only if no value exists.",
         ),
     ]
@@ -154,10 +158,10 @@ pub(crate) fn if_none_match_for_read() -> Parameter {
 }
 
 pub(crate) fn if_match_for_read() -> Parameter {
-    header("If-Match", etag_list(), "Respond with 412 unless the latest version is one of these.")
+    header("If-Match", etag_list_schema(), "Respond with 412 unless the latest version is one of these.")
 }
 
-fn etag_list() -> ObjectBuilder {
+fn etag_list_schema() -> ObjectBuilder {
     string().pattern(Some("^(\\*|(W/)?\"[!#-~]*\"(, ?(W/)?\"[!#-~]*\")*)$"))
 }
 
@@ -165,7 +169,7 @@ pub(crate) fn put_params() -> [Parameter; 2] {
     [
         query(
             "ttl",
-            duration(),
+            duration_schema(),
             "The time after which the value expires, from 1 ms to 100 years. By default it does not expire.",
         ),
         query(
@@ -181,20 +185,20 @@ pub(crate) fn get_params() -> [Parameter; 2] {
                        (up to 10 min). Cannot be combined with `siblings`.";
     [
         query("siblings", boolean(), "Return all siblings, the latest first."),
-        query("wait", duration(), description),
+        query("wait", duration_schema(), description),
     ]
 }
 
 /// Describes the parameters that select a range of keys.
-pub(crate) fn range() -> [Parameter; 3] {
+pub(crate) fn range_params() -> [Parameter; 3] {
     [
-        prefix(),
+        prefix_param(),
         query("start", key_bytes_schema(), "The inclusive lower bound of the key range."),
         query("end", key_bytes_schema(), "The exclusive upper bound of the key range."),
     ]
 }
 
-pub(crate) fn prefix() -> Parameter {
+pub(crate) fn prefix_param() -> Parameter {
     query("prefix", key_bytes_schema(), "Include only keys that start with these bytes.")
 }
 
@@ -251,7 +255,7 @@ pub(crate) fn watch_params() -> [Parameter; 4] {
         query("values", boolean(), "Include base64-encoded values in events."),
         query(
             "timeout",
-            duration(),
+            duration_schema(),
             "End the watch after this duration, from 1 ms to 24 h. By default it runs indefinitely.",
         ),
         query(

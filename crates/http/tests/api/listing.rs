@@ -112,9 +112,9 @@ async fn interrupted_stream_reports_error_in_last_line() {
         (1..6).contains(&previous_calls),
         "{previous_calls} pages were fetched for a client that does not read"
     );
-    server
-        .fake
-        .inject_failure(InjectedFailure::Error(ServiceError::Stopped { reason: "the disk failed".into() }));
+    server.fake.inject_failure(InjectedFailure::Error(ServiceError::WritesStopped {
+        reason: "the disk failed".into(),
+    }));
     let text = connection.read_until(b"writes-stopped").await;
     let text = String::from_utf8_lossy(&text);
     assert!(

@@ -218,7 +218,7 @@ async fn maps_every_service_error_to_problem() {
     let owned = |text: &str| text.to_owned();
     let cases = [
         (ServiceError::NotReady { reason: owned("Joining.") }, 503, "not-ready", Some("1")),
-        (ServiceError::Stopped { reason: owned("fdatasync failed.") }, 503, "writes-stopped", None),
+        (ServiceError::WritesStopped { reason: owned("fdatasync failed.") }, 503, "writes-stopped", None),
         (ServiceError::BadContext { reason: owned("Cut short.") }, 400, "bad-context", None),
         (ServiceError::ValueTooLarge { limit_bytes: 5 }, 413, "value-too-large", None),
         (ServiceError::TooManySiblings { limit: 64 }, 409, "too-many-siblings", None),

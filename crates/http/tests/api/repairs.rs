@@ -66,8 +66,9 @@ async fn starts_repair_only_with_reachable_peer() {
         assert!(document["detail"].as_str().unwrap().contains(expected_detail), "{document}");
     }
     assert_eq!(api.fake.state.lock().unwrap().repair_requests, ["b", "nobody", "c", "a", ""]);
-    api.fake
-        .inject_failure(InjectedFailure::Error(ServiceError::Stopped { reason: "fdatasync failed".into() }));
+    api.fake.inject_failure(InjectedFailure::Error(ServiceError::WritesStopped {
+        reason: "fdatasync failed".into(),
+    }));
     post(&api, "/v1/repairs", r#"{"peer": "b"}"#).await.assert_problem(503, "writes-stopped");
     api.fake.not_ready.store(true, Ordering::SeqCst);
     post(&api, "/v1/repairs", r#"{"peer": "b"}"#).await.assert_problem(503, "not-ready");

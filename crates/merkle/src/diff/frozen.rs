@@ -11,8 +11,9 @@ use crate::{DiffMessage, DiffSearch, DigestWidth, MethodPreference, SnapshotRead
 fn diff_message_encoding_is_unchanged() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/search.txt"));
     let blob = |bytes: &[u8]| Blob(bytes.to_vec());
-    // Each string is the label of a message in the golden file. The labels do not follow the names of the
-    // variants.
+    // `each!` lists one example of every variant, in the form `Variant "label" = value`. The label identifies
+    // the message in the golden file, and need not match the variant's name. `Cells` are parts of a sketch
+    // (an IBLT), and `Units` are small token ranges that differ.
     let bodies = each!(MessageBody {
         Digests "digests" = MessageBody::Digests { depth: Depth::new(12, true), mismatches: blob(&[5]), digests: blob(&[1; 9]) },
         Fingerprints "tags" = MessageBody::Fingerprints {
@@ -35,7 +36,7 @@ fn diff_message_encoding_is_unchanged() {
         ("by the tree at full width", DigestWidth::Full, MethodPreference::Tree),
         ("by the sketch", DigestWidth::Truncated, MethodPreference::Sketch),
     ] {
-        for (index, message) in record_search(width, preference).iter().enumerate() {
+        for (index, message) in record_diff_transcript(width, preference).iter().enumerate() {
             golden.check_encoding(&format!("a search {name}, message {index}"), message);
         }
     }
@@ -44,7 +45,7 @@ fn diff_message_encoding_is_unchanged() {
 
 /// Returns every message of a diff between two stores of about 60 keys. Comparing a whole transcript detects
 /// changes to the meaning of the messages as well as to their encoding.
-fn record_search(width: DigestWidth, preference: MethodPreference) -> Vec<Vec<u8>> {
+fn record_diff_transcript(width: DigestWidth, preference: MethodPreference) -> Vec<Vec<u8>> {
     let store = |keys: std::ops::Range<u32>| {
         let key = |key_number: u32| Box::<[u8]>::from(key_number.to_be_bytes());
         let entry = |key_number| {
@@ -71,14 +72,14 @@ fn record_search(width: DigestWidth, preference: MethodPreference) -> Vec<Vec<u8
     sides.iter_mut().for_each(|side| side.step(None).unwrap());
     let (mut transcript, mut sender_index) = (vec![encode_summary(&initiator_summary)], 1);
     loop {
-        let turn = std::mem::take(&mut sides[sender_index].outbox);
-        if turn.is_empty() {
+        let sent_messages = std::mem::take(&mut sides[sender_index].outbox);
+        if sent_messages.is_empty() {
             assert!(sides.iter().all(|side| side.is_done));
             return transcript;
         }
         sender_index = 1 - sender_index;
-        turn.iter().for_each(|message| sides[sender_index].step(decode(message)).unwrap());
-        transcript.extend(turn);
+        sent_messages.iter().for_each(|message| sides[sender_index].step(decode(message)).unwrap());
+        transcript.extend(sent_messages);
     }
 }
 

@@ -118,8 +118,8 @@ pub(crate) fn varint_len(number: u64) -> usize {
     }
 }
 
-/// The digests or fingerprints that this side sent in one message, and to which the peer has not replied yet.
-/// The reply has one bit for each of them.
+/// The digests or fingerprints of one sent message, while this side waits for the peer's reply. The reply has
+/// one bit for each digest or fingerprint.
 #[derive(Clone, Debug)]
 pub(super) enum PendingQuery {
     Digests(ChildRanges),
@@ -127,26 +127,26 @@ pub(super) enum PendingQuery {
     Fingerprints(Vec<(TokenSpan, usize)>),
 }
 
-/// The children of some parent ranges, in token order. A child's token prefix is `bits` bits long. A parent's
-/// prefix is `fanout_bits` bits shorter.
+/// The children of some parent ranges, in token order. A child's token prefix is `depth` bits long. A
+/// parent's prefix is `fanout_bits` bits shorter.
 #[derive(Clone, Debug)]
 pub(super) struct ChildRanges {
-    bits: u8,
+    depth: u8,
     fanout_bits: u8,
     parents: Vec<u64>,
 }
 
 impl ChildRanges {
-    pub(super) fn new(bits: u8, fanout_bits: u8, parents: Vec<u64>) -> ChildRanges {
-        ChildRanges { bits, fanout_bits, parents }
+    pub(super) fn new(depth: u8, fanout_bits: u8, parents: Vec<u64>) -> ChildRanges {
+        ChildRanges { depth, fanout_bits, parents }
     }
 
     pub(super) fn len(&self) -> usize {
         self.parents.len() << self.fanout_bits
     }
 
-    pub(super) fn bits(&self) -> u8 {
-        self.bits
+    pub(super) fn depth(&self) -> u8 {
+        self.depth
     }
 
     pub(super) fn prefix_values(&self) -> impl Iterator<Item = u64> {
@@ -157,7 +157,7 @@ impl ChildRanges {
     }
 
     pub(super) fn prefixes(&self) -> Vec<TokenPrefix> {
-        self.prefix_values().filter_map(|value| TokenPrefix::new(self.bits, value)).collect()
+        self.prefix_values().filter_map(|value| TokenPrefix::new(self.depth, value)).collect()
     }
 }
 
@@ -184,7 +184,7 @@ impl DiffSearch {
                 PendingQuery::Digests(children) => {
                     let indexed_values = children.prefix_values().zip(bit_offset..);
                     for (value, _) in indexed_values.filter(|(_, bit)| bitmap.get(*bit)) {
-                        Segment::push_range(&mut differing_ranges, children.bits(), value);
+                        Segment::push_range(&mut differing_ranges, children.depth(), value);
                     }
                     bit_offset += children.len();
                 }
@@ -308,13 +308,13 @@ pub(crate) const MESSAGES_PER_TURN_MAX: u32 = 16;
 /// The bytes of a message that are reserved for enum tags and length prefixes.
 pub(crate) const HEADER_BYTES: usize = 64;
 
-/// The maximum number of cell requests in a search. From its third request on, an honest peer increases the
-/// number of cells by at least a quarter, or asks for a full turn of cells.
+/// The maximum number of cell requests in a search. A correct peer needs fewer: from its third request on,
+/// each request either increases the total number of cells by at least a quarter, or fills a whole turn.
 pub(crate) const CELL_REQUESTS_MAX: u32 = 64;
 
-/// How many more units the initiator may report than the number of cells that it received. The decoder allows
-/// itself the same excess when it peels.
-pub(crate) const UNIT_LIMIT_SLACK: usize = 64;
+/// The initiator may report at most one unit per received cell, plus this many. The decoder applies the same
+/// limit when it peels.
+pub(crate) const EXCESS_UNITS_MAX: usize = 64;
 
 /// The number of units that are peeled in one step, which takes about a millisecond.
 pub(crate) const PEELS_PER_STEP: usize = 1024;
@@ -411,7 +411,7 @@ pub enum DiffError {
         /// The length of the received cells.
         bytes: usize,
     },
-    /// The peer requested cells that were already sent or do not exist, or it sent too many requests.
+    /// The peer sent too many cell requests, or it requested cells that were already sent or do not exist.
     #[error("the peer sent an invalid request for cells up to {cells}")]
     InvalidCellsRequest {
         /// The requested end index.

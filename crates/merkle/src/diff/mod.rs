@@ -18,10 +18,11 @@
 //! sender's truncated digests of the children of those ranges. At the leaves, it contains *fingerprints*
 //! (truncated digests) of the sender's entries instead.
 //!
-//! Both sides descend in their turns, which halves the number of round trips but costs about 5% more bytes.
-//! If only one side sent digests, it could omit the last child of each range, because the receiver could
-//! derive that child from the parent's digest. Here the side that receives the children has sent the parent's
-//! digest and never received it, so all children must be sent.
+//! In each turn, the sender moves further down the tree. Compared with a protocol in which only one side
+//! sends digests, this halves the number of round trips but costs about 5% more bytes. In such a protocol,
+//! the receiver already has the sender's digest of a range. It can derive the last child's digest from that,
+//! so the sender omits that child. Here the sides alternate, so the receiver never has the sender's digest of
+//! the parent range and needs all children.
 //!
 //! | file | contents |
 //! |---|---|

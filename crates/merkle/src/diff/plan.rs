@@ -20,8 +20,8 @@ use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, RangeDigest};
 /// more bytes, and save one round trip.
 const DESCENT_BITS_MAX: u8 = 3;
 
-/// The side that sends fingerprints at the leaves. If one side has far fewer entries, that side sends them,
-/// and the other replies with just one bit for each.
+/// The side that sends fingerprints at the leaves. If one side has far fewer entries, that side sends the
+/// fingerprints, and the other side replies with one bit per fingerprint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FingerprintSender {
     Either,
@@ -47,7 +47,7 @@ impl SearchPlan {
         let leaf_bits = local.leaf_bits.min(remote.leaf_bits).clamp(LEAF_BITS_MIN, LEAF_BITS_MAX);
         SearchPlan {
             leaf_bits,
-            start_bits: start_bits(local.estimate_diff(remote), leaf_bits),
+            start_bits: choose_start_bits(local.estimate_diff(remote), leaf_bits),
             fingerprint_sender: fingerprint_sender(local.root.count, remote.root.count),
             messages_max: messages_max(local.root.count.min(remote.root.count), leaf_bits, width),
         }
@@ -62,10 +62,10 @@ impl SearchPlan {
     }
 }
 
-/// Returns the depth of the first query. That depth has two to four times as many ranges as there are
+/// Returns the depth of the first query. At that depth, there are two to four times as many ranges as
 /// differing keys, so most differing ranges contain just one such key. If the depth is within one bit of the
 /// leaves, returns the leaf depth to save a descent.
-fn start_bits(diff_count: u64, leaf_bits: u8) -> u8 {
+fn choose_start_bits(diff_count: u64, leaf_bits: u8) -> u8 {
     let ceil_log2 = u64::BITS - diff_count.saturating_sub(1).leading_zeros();
     let bits = (ceil_log2 as u8 + 1).max(DESCENT_BITS_MAX);
     if bits + 1 >= leaf_bits { leaf_bits } else { bits }
@@ -231,7 +231,8 @@ impl fmt::Display for ChoiceReason {
 // few round trips without sending many excess cells. They come from measurements: see the `overhead` snapshot
 // of tests/sketch.rs and the tables of tests/cost.rs.
 
-/// The minimum number of cells in the first turn, which is enough for one differing key and usually for two.
+/// The minimum number of cells in the responder's first transmission. This is enough to decode one differing
+/// key, and usually two.
 const INITIAL_CELLS_MIN: u64 = 4;
 /// The number of cells needed per unit, for large differences.
 const CELLS_PER_UNIT: f64 = 1.1;
@@ -239,9 +240,9 @@ const CELLS_PER_UNIT: f64 = 1.1;
 const CELLS_PER_SQRT_UNITS: f64 = 2.5;
 /// The safety margin above the average cell count, in standard deviations.
 const MARGIN_STD_DEVS: f64 = 3.0;
-/// The safety margin of the first request for more cells is at most this multiple of √n, plus
-/// `FIRST_REQUEST_MARGIN_PER_UNIT` for each unit. With hundreds of differences, a full margin on a poor
-/// estimate would waste many cells, and another round trip is cheaper.
+/// Caps the safety margin of the first request for more cells. For n units, the cap is this constant times
+/// √n, plus `FIRST_REQUEST_MARGIN_PER_UNIT` times n. With hundreds of differences and a poor estimate, an
+/// uncapped margin would cost more than another round trip.
 const FIRST_REQUEST_MARGIN_PER_SQRT_UNITS: f64 = 3.8;
 const FIRST_REQUEST_MARGIN_PER_UNIT: f64 = 0.01;
 
@@ -251,8 +252,9 @@ const FIRST_REQUEST_MARGIN_PER_UNIT: f64 = 0.01;
 /// usually enough to decode, which saves a round trip. For a large difference, the count is deliberately too
 /// low. The initiator computes a better estimate from those cells, and then requests the rest.
 pub(super) fn initial_cell_count(estimate: u64, cells_max: usize) -> usize {
-    let extra_units = estimate.saturating_sub(1) as f64;
-    let cell_count = INITIAL_CELLS_MIN.saturating_add((extra_units * 0.58 + 5.5 * extra_units.sqrt()) as u64);
+    let units_after_first = estimate.saturating_sub(1) as f64;
+    let cell_count =
+        INITIAL_CELLS_MIN.saturating_add((units_after_first * 0.58 + 5.5 * units_after_first.sqrt()) as u64);
     cell_count.min(cells_max as u64) as usize
 }
 
@@ -337,9 +339,9 @@ impl DigestWidth {
 
     /// Returns the fingerprint of an entry's digest.
     ///
-    /// A truncated fingerprint uses other bits of the digest than a truncated range sum does. If only one
-    /// entry in a range differs, comparing the sums has already compared the sum's bits of that entry.
-    /// Sending the same bits again would add no information.
+    /// A truncated fingerprint and a truncated range sum use different bits of the digest. If only one entry
+    /// in a range differs, the comparison of the sums has already checked that entry's low bits. A
+    /// fingerprint with the same bits would add no information.
     pub(crate) fn fingerprint(self, digest: u128) -> u128 {
         match self {
             DigestWidth::Truncated => digest >> 64 & 0xFFFF_FFFF,
@@ -367,9 +369,9 @@ mod tests {
     #[test]
     fn start_depth_grows_with_the_number_of_differing_keys() {
         let start_depths =
-            [1, 2, 100, 1_000, 10_000, 100_000, u64::MAX].map(|diff_count| start_bits(diff_count, 17));
+            [1, 2, 100, 1_000, 10_000, 100_000, u64::MAX].map(|diff_count| choose_start_bits(diff_count, 17));
         assert_eq!(start_depths, [3, 3, 8, 11, 15, 17, 17]);
-        assert_eq!(start_bits(1, 4), 4);
+        assert_eq!(choose_start_bits(1, 4), 4);
     }
 
     #[test]

@@ -42,11 +42,11 @@ use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, TokenPrefix};
 pub struct DiffSearch {
     pub(super) local_summary: TreeSummary,
     pub(super) remote_summary: TreeSummary,
-    pub(super) choice: Option<MethodChoice>,
+    pub(super) method_choice: Option<MethodChoice>,
     pub(super) mode: SearchMode,
     /// Whether the responder's choice of method is known yet.
     pub(super) is_method_decided: bool,
-    pub(super) width: DigestWidth,
+    pub(super) digest_width: DigestWidth,
     pub(super) plan: SearchPlan,
     pub(super) state: TurnState,
     /// The unresolved ranges. Both sides have the same frontier between turns.
@@ -62,8 +62,9 @@ pub struct DiffSearch {
     /// Pending snapshot reads, which run before any other work.
     pub(super) jobs: VecDeque<ScanJob>,
     /// The depth of the most recent digests in the peer's current turn. Later messages of the turn must not
-    /// be deeper. This ensures that the search finds differences in token order.
-    pub(super) turn_depth: Option<u8>,
+    /// be deeper, because the depth never increases along the frontier. This ensures that the search finds
+    /// differences in token order.
+    pub(super) peer_turn_depth: Option<u8>,
     pub(super) tree_messages_received: u64,
     /// The number of fingerprints that the peer may still send. It may send at most one for each of its
     /// entries.
@@ -71,8 +72,8 @@ pub struct DiffSearch {
     pub(super) remote_entry_count: u64,
 }
 
-/// This side's role in the current method. An initiator starts in `TreeWalk` and switches if it receives
-/// cells.
+/// This side's role in the current diff method. An initiator starts in `TreeWalk`, and switches to
+/// `ReceiveSketch` if it receives cells.
 #[derive(Debug)]
 pub(super) enum SearchMode {
     TreeWalk,
@@ -80,8 +81,8 @@ pub(super) enum SearchMode {
     ReceiveSketch(Box<SketchReceiver>),
 }
 
-/// Returns the prime field of the sketch's arithmetic, and the number of cells that both sides have. Returns
-/// `None` if the sketch method is not possible.
+/// Returns the prime field of the sketch's arithmetic, and the number of cells in the smaller of the two
+/// sides' sketches. Returns `None` if the sketch method is not possible.
 pub(super) fn shared_sketch_params(
     local: &TreeSummary,
     remote: &TreeSummary,
@@ -94,16 +95,16 @@ pub(super) fn shared_sketch_params(
     is_possible.then(|| (field, sketch_cell_count(leaf_bits)))
 }
 
-/// The phase of the current turn. `turn_messages` counts the messages of that turn so far.
+/// The phase of the current turn. `messages_in_turn` counts the messages of that turn so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TurnState {
     Receiving {
-        turn_messages: u32,
+        messages_in_turn: u32,
     },
     /// The peer's turn has ended, and this side is still reading entries or decoding cells before it replies.
     Processing,
     Sending {
-        turn_messages: u32,
+        messages_in_turn: u32,
     },
     /// No more messages will be exchanged, but snapshot reads may remain.
     Finishing,
@@ -137,7 +138,7 @@ pub enum NextAction {
 impl DiffSearch {
     /// Creates the search for the side that opened the session. This side waits for the first message.
     pub fn initiator(local: &TreeSummary, remote: &TreeSummary, width: DigestWidth) -> DiffSearch {
-        DiffSearch::new(local, remote, width, TurnState::Receiving { turn_messages: 0 })
+        DiffSearch::new(local, remote, width, TurnState::Receiving { messages_in_turn: 0 })
     }
 
     /// Creates the search for the side that accepted the session. This side chooses the method according to
@@ -149,10 +150,10 @@ impl DiffSearch {
         width: DigestWidth,
         preference: MethodPreference,
     ) -> DiffSearch {
-        let mut search = DiffSearch::new(local, remote, width, TurnState::Sending { turn_messages: 0 });
-        search.choice = MethodChoice::new(local, remote, width, preference);
+        let mut search = DiffSearch::new(local, remote, width, TurnState::Sending { messages_in_turn: 0 });
+        search.method_choice = MethodChoice::new(local, remote, width, preference);
         search.is_method_decided = true;
-        if let Some(MethodChoice { method: DiffMethod::Sketch, estimate, .. }) = search.choice
+        if let Some(MethodChoice { method: DiffMethod::Sketch, estimate, .. }) = search.method_choice
             && let Some((field, cells_max)) = shared_sketch_params(local, remote, width)
         {
             search.mode = SearchMode::SendSketch(SketchSender::new(
@@ -164,11 +165,11 @@ impl DiffSearch {
         search
     }
 
-    /// Returns the method and the reason for it, or `None` if nothing differs. The initiator also returns
-    /// `None` until it has received the first message. The method changes to the tree if the sketch does not
-    /// decode.
+    /// Returns the diff method and the reason why it was chosen, or `None` if nothing differs. On the
+    /// initiator, this is also `None` until the first message arrives. If the sketch cannot be decoded, the
+    /// search switches to the tree method.
     pub fn choice(&self) -> Option<MethodChoice> {
-        self.choice
+        self.method_choice
     }
 
     fn new(
@@ -184,18 +185,18 @@ impl DiffSearch {
         if remote.root.is_zero() {
             jobs.push_back(ScanJob::CompareFingerprints(CompareFingerprintsJob::against_empty_peer()));
         }
-        let is_one_side_empty = local.root != remote.root && is_result_known;
+        let is_exactly_one_side_empty = local.root != remote.root && is_result_known;
         DiffSearch {
             local_summary: *local,
             remote_summary: *remote,
-            choice: if is_one_side_empty {
+            method_choice: if is_exactly_one_side_empty {
                 MethodChoice::new(local, remote, width, MethodPreference::Auto)
             } else {
                 None
             },
             mode: SearchMode::TreeWalk,
             is_method_decided: false,
-            width,
+            digest_width: width,
             plan: SearchPlan::new(local, remote, width),
             state: if is_result_known { TurnState::Finishing } else { initial_state },
             frontier: Frontier::new(),
@@ -204,7 +205,7 @@ impl DiffSearch {
             mismatches: Bitmap::default(),
             differing_ranges: Vec::new(),
             jobs,
-            turn_depth: None,
+            peer_turn_depth: None,
             tree_messages_received: 0,
             fingerprints_remaining: remote.root.count,
             remote_entry_count: remote.root.count,
@@ -231,7 +232,7 @@ impl DiffSearch {
         snapshot: &impl SnapshotReader,
         message: DiffMessage,
     ) -> Result<DiffStep, DiffError> {
-        let TurnState::Receiving { turn_messages } = self.state else {
+        let TurnState::Receiving { messages_in_turn } = self.state else {
             return Err(if self.state == TurnState::Finished {
                 DiffError::Finished
             } else {
@@ -241,7 +242,7 @@ impl DiffSearch {
         if !self.jobs.is_empty() {
             return Err(DiffError::Busy);
         }
-        let result = self.dispatch_message(snapshot, message, turn_messages);
+        let result = self.dispatch_message(snapshot, message, messages_in_turn);
         self.finish_on_error(result)?;
         self.resume(snapshot)
     }
@@ -265,7 +266,7 @@ impl DiffSearch {
                 break NextAction::Resume;
             }
             if let Some(job) = self.jobs.front_mut() {
-                if job.step(snapshot, self.width, &mut self.mismatches, &mut output)? {
+                if job.step(snapshot, self.digest_width, &mut self.mismatches, &mut output)? {
                     self.jobs.pop_front();
                 }
                 continue;
@@ -274,12 +275,12 @@ impl DiffSearch {
             match state {
                 // A step produces at most one message.
                 TurnState::Sending { .. } if message.is_some() => break NextAction::Resume,
-                TurnState::Sending { turn_messages } => {
-                    message = Some(self.next_message(snapshot, turn_messages)?)
+                TurnState::Sending { messages_in_turn } => {
+                    message = Some(self.next_message(snapshot, messages_in_turn)?)
                 }
                 TurnState::Receiving { .. } => break NextAction::Wait,
-                // The guard does the work: it decodes part of the sketch, and matches while more decoding
-                // remains.
+                // `decode_step` decodes part of the sketch and returns false while work remains. The loop
+                // then repeats.
                 TurnState::Processing if !self.decode_step(&mut output) => {}
                 TurnState::Processing => self.start_turn(),
                 TurnState::Finishing => {
@@ -295,7 +296,7 @@ impl DiffSearch {
     /// Starts this side's turn, after the peer's turn has been fully processed.
     fn start_turn(&mut self) {
         self.frontier.prepend(std::mem::take(&mut self.differing_ranges));
-        self.state = TurnState::Sending { turn_messages: 0 };
+        self.state = TurnState::Sending { messages_in_turn: 0 };
     }
 
     fn finish_on_error<T>(&mut self, result: Result<T, DiffError>) -> Result<T, DiffError> {
@@ -311,7 +312,7 @@ impl DiffSearch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Segment {
     /// The depth of the ranges.
-    pub(crate) bits: u8,
+    pub(crate) depth: u8,
     prefixes: VecDeque<u64>,
     /// If the start of the first range is already resolved, this is the first unresolved token of that range.
     resume_token: Option<u64>,
@@ -351,7 +352,7 @@ impl Frontier {
 
     pub(crate) fn head(&self) -> FrontierHead {
         match (self.segments.front(), self.first_unexplored_token) {
-            (Some(segment), _) => FrontierHead::Ranges { bits: segment.bits, len: segment.prefixes.len() },
+            (Some(segment), _) => FrontierHead::Ranges { bits: segment.depth, len: segment.prefixes.len() },
             (None, Some(first)) => FrontierHead::Unexplored { first },
             (None, None) => FrontierHead::Empty,
         }
@@ -390,7 +391,7 @@ impl Frontier {
     /// Returns the unresolved part of the range at `index` in the first segment.
     pub(crate) fn span(&self, index: usize) -> Option<TokenSpan> {
         let segment = self.segments.front()?;
-        let range = TokenPrefix::new(segment.bits, *segment.prefixes.get(index)?)?;
+        let range = TokenPrefix::new(segment.depth, *segment.prefixes.get(index)?)?;
         let resume_token = segment.resume_token.filter(|_| index == 0);
         Some(TokenSpan { first: resume_token.unwrap_or(range.first_token()), last: range.last_token() })
     }
@@ -414,21 +415,21 @@ impl Frontier {
 }
 
 impl Segment {
-    pub(crate) fn new(bits: u8) -> Segment {
-        Segment { bits, prefixes: VecDeque::new(), resume_token: None }
+    pub(crate) fn new(depth: u8) -> Segment {
+        Segment { depth, prefixes: VecDeque::new(), resume_token: None }
     }
 
-    pub(crate) fn push(&mut self, value: u64) {
-        self.prefixes.push_back(value);
+    pub(crate) fn push(&mut self, prefix: u64) {
+        self.prefixes.push_back(prefix);
     }
 
     /// Appends a range to the last segment, or starts a new segment if the depth differs.
-    pub(crate) fn push_range(segments: &mut Vec<Segment>, bits: u8, value: u64) {
-        match segments.last_mut().filter(|last| last.bits == bits) {
-            Some(last) => last.push(value),
+    pub(crate) fn push_range(segments: &mut Vec<Segment>, depth: u8, prefix: u64) {
+        match segments.last_mut().filter(|last| last.depth == depth) {
+            Some(last) => last.push(prefix),
             None => {
-                let mut segment = Segment::new(bits);
-                segment.push(value);
+                let mut segment = Segment::new(depth);
+                segment.push(prefix);
                 segments.push(segment);
             }
         }
@@ -508,12 +509,12 @@ impl PageReader {
             &self.spans,
             resume_after,
             ENTRIES_PER_PAGE,
-            &mut |span_offset, token, key, digest| {
+            &mut |span_index_in_page, token, key, digest| {
                 entries += 1;
                 if entries == ENTRIES_PER_PAGE {
                     self.resume_after = Some((token, key.into()));
                 }
-                visit(span_offset, (token, key, digest));
+                visit(span_index_in_page, (token, key, digest));
             },
         )?;
         Ok(PageStats { entries, spans: self.spans.len(), is_complete: entries < ENTRIES_PER_PAGE })
@@ -559,8 +560,8 @@ impl CollectMismatchesJob {
         let mut counts_match = true;
         let first_span = *span_index;
         let spans = sent_spans.iter().skip(first_span).map(|sent| sent.span);
-        let page = self.reader.read_page(snapshot, spans, |span_offset, entry| {
-            while *span_index < first_span + span_offset {
+        let page = self.reader.read_page(snapshot, spans, |span_index_in_page, entry| {
+            while *span_index < first_span + span_index_in_page {
                 counts_match &= sent_spans.get(*span_index).is_some_and(|sent| sent.count == *entry_index);
                 (*span_index, *entry_index) = (*span_index + 1, 0);
             }
@@ -639,8 +640,8 @@ impl CompareFingerprintsJob {
         }
         let first_span = *span_index;
         let mut advance_to =
-            |span_fingerprints: &mut SpanFingerprints, span_index: &mut usize, span_offset: usize| {
-                while *span_index < first_span + span_offset {
+            |span_fingerprints: &mut SpanFingerprints, span_index: &mut usize, span_index_in_page: usize| {
+                while *span_index < first_span + span_index_in_page {
                     span_fingerprints.flush_mismatches(mismatches);
                     *span_index += 1;
                     load_span(span_fingerprints, *span_index);
@@ -649,8 +650,8 @@ impl CompareFingerprintsJob {
         let page = self.reader.read_page(
             snapshot,
             spans.iter().skip(first_span).map(|(span, _)| *span),
-            |span_offset, entry| {
-                advance_to(span_fingerprints, span_index, span_offset);
+            |span_index_in_page, entry| {
+                advance_to(span_fingerprints, span_index, span_index_in_page);
                 if !span_fingerprints.mark_matched(width.fingerprint(entry.2)) {
                     differing.push((entry.0, entry.1.into(), entry.2));
                 }

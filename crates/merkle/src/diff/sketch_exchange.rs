@@ -4,13 +4,13 @@
 //! of tokens (key hash positions). The two sides alternate *turns* of one or more messages.
 //!
 //! The responder, which accepted the session, sends the cells of its sketch. The initiator subtracts its own
-//! cells and *peels* the result, which recovers the differing units one by one. It requests more cells until
-//! it has recovered all of those units, and sends them to the responder. Finally, each side reports its
-//! entries in those units.
+//! cells and *peels* the result, which recovers the differing units one by one. The initiator requests more
+//! cells until it has recovered all differing units. It then sends those units to the responder. Finally,
+//! each side reports its own entries in those units to its caller.
 
 use super::message::{
-    Blob, CELL_REQUESTS_MAX, DIFFERING_ENTRIES_PER_STEP, DiffError, DiffMessage, HEADER_BYTES,
-    MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX, MessageBody, PEELS_PER_STEP, READS_PER_STEP, UNIT_LIMIT_SLACK,
+    Blob, CELL_REQUESTS_MAX, DIFFERING_ENTRIES_PER_STEP, DiffError, DiffMessage, EXCESS_UNITS_MAX,
+    HEADER_BYTES, MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX, MessageBody, PEELS_PER_STEP, READS_PER_STEP,
 };
 use super::plan::{ChoiceReason, DiffMethod, next_cell_count};
 use super::search::{DiffSearch, PageReader, ScanJob, SearchMode, StepOutput, TokenSpan, TurnState};
@@ -30,7 +30,7 @@ pub(super) struct SketchReceiver {
     /// The cell index at which the peer's current turn must end. It is `None` in the first turn, because the
     /// peer decides how many cells to send first.
     requested_end: Option<usize>,
-    request_count: u32,
+    cell_request_count: u32,
     reply: SketchReply,
 }
 
@@ -56,7 +56,7 @@ impl SketchReceiver {
             estimated_units,
             decoder,
             requested_end: None,
-            request_count: 0,
+            cell_request_count: 0,
             reply: SketchReply::Undecided,
         }
     }
@@ -84,7 +84,7 @@ impl SketchReceiver {
             return Ok(());
         }
         match snapshot.cells(start, end) {
-            Err(SnapshotError::FieldChanged) => {
+            Err(SnapshotError::SketchFieldChanged) => {
                 self.reply = SketchReply::FallBack(ChoiceReason::FieldMismatch)
             }
             Err(snapshot_error) => return Err(snapshot_error.into()),
@@ -115,15 +115,16 @@ impl SketchReceiver {
 
     fn request_cells_or_fall_back(&mut self) -> SketchReply {
         let cells_received = self.decoder.cell_count();
-        self.request_count += 1;
+        self.cell_request_count += 1;
         // The received cells refine the initial estimate, which serves as the statistical prior.
         let prior = PriorEstimate {
             unit_count: self.estimated_units as f64,
             counter_count: ESTIMATOR_COUNTERS as f64,
         };
         let unit_estimate = self.decoder.estimate_with_prior(Some(prior));
-        let next_end = next_cell_count(unit_estimate, cells_received, self.cells_max, self.request_count)
-            .filter(|_| self.request_count <= CELL_REQUESTS_MAX);
+        let next_end =
+            next_cell_count(unit_estimate, cells_received, self.cells_max, self.cell_request_count)
+                .filter(|_| self.cell_request_count <= CELL_REQUESTS_MAX);
         match next_end {
             Some(end) => SketchReply::RequestCells(end.min(cells_received + cells_per_turn(self.field))),
             None => SketchReply::FallBack(ChoiceReason::DecodeFailed),
@@ -138,14 +139,14 @@ impl DiffSearch {
         snapshot: &impl SnapshotReader,
         has_more: bool,
         cells: &Blob,
-        turn_messages: u32,
+        messages_in_turn: u32,
     ) -> Result<(), DiffError> {
         let SearchMode::ReceiveSketch(receiver) = &mut self.mode else {
             return Err(DiffError::UnexpectedMessage);
         };
         receiver.add_cells(snapshot, has_more, cells)?;
         self.state = if has_more {
-            TurnState::Receiving { turn_messages: turn_messages + 1 }
+            TurnState::Receiving { messages_in_turn: messages_in_turn + 1 }
         } else {
             TurnState::Processing
         };
@@ -157,7 +158,8 @@ impl DiffSearch {
         let SearchMode::ReceiveSketch(receiver) = &mut self.mode else { return true };
         let is_decided = receiver.decode_step();
         if !is_decided {
-            // Peeling has used up this step's time, so count it as a full step of reads to end the step.
+            // // Peeling has used up the time for this step. Charge the step's whole read budget, so that the
+            // step ends.
             output.read_count += READS_PER_STEP;
         }
         is_decided
@@ -165,13 +167,13 @@ impl DiffSearch {
 
     /// Returns the initiator's next message: a request for more cells, the differing units, or a fallback to
     /// the tree.
-    pub(super) fn next_sketch_reply(&mut self, turn_messages: u32) -> Result<DiffMessage, DiffError> {
+    pub(super) fn next_sketch_reply(&mut self, messages_in_turn: u32) -> Result<DiffMessage, DiffError> {
         let SearchMode::ReceiveSketch(receiver) = &mut self.mode else { return Err(DiffError::Finished) };
         match std::mem::replace(&mut receiver.reply, SketchReply::Undecided) {
             SketchReply::Undecided => Err(DiffError::Finished),
             SketchReply::RequestCells(end) => {
                 receiver.requested_end = Some(end);
-                self.state = TurnState::Receiving { turn_messages: 0 };
+                self.state = TurnState::Receiving { messages_in_turn: 0 };
                 Ok(DiffMessage(MessageBody::CellsRequest { end: end as u64 }))
             }
             SketchReply::SendUnits(units, unit_index) => {
@@ -181,7 +183,7 @@ impl DiffSearch {
                 let has_more = next_index < units.len();
                 if has_more {
                     receiver.reply = SketchReply::SendUnits(units, next_index);
-                    self.state = TurnState::Sending { turn_messages: turn_messages + 1 };
+                    self.state = TurnState::Sending { messages_in_turn: messages_in_turn + 1 };
                 } else {
                     self.jobs.push_back(ScanJob::CollectUnits(CollectUnitsJob::new(receiver.field, units)));
                     self.state = TurnState::Finishing;
@@ -190,7 +192,7 @@ impl DiffSearch {
             }
             SketchReply::FallBack(reason) => {
                 self.fall_back_to_tree(reason);
-                self.state = TurnState::Receiving { turn_messages: 0 };
+                self.state = TurnState::Receiving { messages_in_turn: 0 };
                 Ok(DiffMessage(MessageBody::TreeFallback))
             }
         }
@@ -201,12 +203,12 @@ impl DiffSearch {
 #[derive(Debug)]
 pub(super) struct SketchSender {
     field: SketchField,
-    /// The number of cells that both sides have.
+    /// The maximum number of cells to send. Both sides' sketches have at least this many.
     cells_max: usize,
     cells_sent: usize,
     /// The cell index at which the current turn ends.
     turn_end: usize,
-    request_count: u32,
+    cell_request_count: u32,
     units_received: usize,
     /// The smallest valid value of the next unit, since units must ascend.
     next_unit_min: u64,
@@ -220,7 +222,7 @@ impl SketchSender {
             cells_max,
             cells_sent: 0,
             turn_end,
-            request_count: 0,
+            cell_request_count: 0,
             units_received: 0,
             next_unit_min: 0,
         }
@@ -228,9 +230,9 @@ impl SketchSender {
 
     /// Validates a request for the cells up to `end`, and makes that index the end of the next turn.
     fn handle_cells_request(&mut self, end: u64) -> Result<(), DiffError> {
-        self.request_count += 1;
+        self.cell_request_count += 1;
         let end_max = self.cells_max.min(self.cells_sent + cells_per_turn(self.field)) as u64;
-        if end <= self.cells_sent as u64 || end > end_max || self.request_count > CELL_REQUESTS_MAX {
+        if end <= self.cells_sent as u64 || end > end_max || self.cell_request_count > CELL_REQUESTS_MAX {
             return Err(DiffError::InvalidCellsRequest { cells: end });
         }
         self.turn_end = end as usize;
@@ -242,10 +244,10 @@ impl SketchSender {
         let error = DiffError::InvalidUnits { bytes: bytes.0.len() };
         let units = decode_units(&bytes.0, self.next_unit_min, self.field.prime()).ok_or(error.clone())?;
         self.units_received += units.len();
-        // Decoding yields at most about one unit per cell. Every message of a turn except the last must be at
-        // least half full.
+        // // Every message of a turn except the last must be at least half full. Also, decoding yields at
+        // most about one unit per cell, so the peer cannot have found many more units than it received cells.
         let is_undersized = has_more && bytes.0.len() < MESSAGE_BYTES_MAX / 2;
-        if self.units_received > self.cells_sent + UNIT_LIMIT_SLACK || is_undersized {
+        if self.units_received > self.cells_sent + EXCESS_UNITS_MAX || is_undersized {
             return Err(error);
         }
         self.next_unit_min = units.last().map_or(self.next_unit_min, |last| u64::from(*last) + 1);
@@ -267,12 +269,12 @@ impl DiffSearch {
     pub(super) fn next_cells_message(
         &mut self,
         snapshot: &impl SnapshotReader,
-        turn_messages: u32,
+        messages_in_turn: u32,
     ) -> Result<DiffMessage, DiffError> {
         let SearchMode::SendSketch(sender) = &mut self.mode else { return Err(DiffError::Finished) };
         let end = sender.turn_end.min(sender.cells_sent + cells_per_message(sender.field));
         let cells = match snapshot.cells(sender.cells_sent, end) {
-            Err(SnapshotError::FieldChanged) => {
+            Err(SnapshotError::SketchFieldChanged) => {
                 self.fall_back_to_tree(ChoiceReason::FieldMismatch);
                 return self.next_message(snapshot, 0);
             }
@@ -286,9 +288,9 @@ impl DiffSearch {
         sender.cells_sent = end;
         let has_more = end < sender.turn_end;
         self.state = if has_more {
-            TurnState::Sending { turn_messages: turn_messages + 1 }
+            TurnState::Sending { messages_in_turn: messages_in_turn + 1 }
         } else {
-            TurnState::Receiving { turn_messages: 0 }
+            TurnState::Receiving { messages_in_turn: 0 }
         };
         Ok(DiffMessage(MessageBody::Cells { has_more, cells: Blob(bytes) }))
     }
@@ -306,7 +308,7 @@ impl DiffSearch {
             MessageBody::Units { has_more, units } => {
                 let units = sender.handle_units(&units, has_more)?;
                 self.jobs.push_back(ScanJob::CollectUnits(CollectUnitsJob::new(sender.field, units)));
-                if has_more { TurnState::Receiving { turn_messages: 0 } } else { TurnState::Finishing }
+                if has_more { TurnState::Receiving { messages_in_turn: 0 } } else { TurnState::Finishing }
             }
             MessageBody::TreeFallback if sender.units_received == 0 => {
                 self.fall_back_to_tree(ChoiceReason::DecodeFailed);
@@ -320,7 +322,7 @@ impl DiffSearch {
     /// Restarts the search with the tree method.
     pub(super) fn fall_back_to_tree(&mut self, reason: ChoiceReason) {
         self.mode = SearchMode::TreeWalk;
-        if let Some(choice) = &mut self.choice {
+        if let Some(choice) = &mut self.method_choice {
             (choice.method, choice.reason) = (DiffMethod::Tree, reason);
         }
     }
@@ -560,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn responder_aborts_when_peer_requests_one_cell_at_a_time() {
+    fn responder_aborts_after_too_many_cell_requests() {
         let local = local_store();
         let (mut search, cells_sent) = started_responder(&local);
         for request_number in 1..=u64::from(CELL_REQUESTS_MAX) {

@@ -1,10 +1,14 @@
 //! Both sides of the tree method, which finds differences by descending the Merkle tree.
 //!
 //! The sides alternate *turns* of one or more messages. Each turn replies to the peer's last *query* and
-//! sends a new one: a list of digests for the peer to compare with its own. Digests of ranges of tokens (key
-//! hash positions) narrow down the *frontier*, the list of unresolved ranges. At the leaves, *fingerprints*
-//! (entry digests, usually truncated) identify the differing entries. A *span* is the unresolved part of a
-//! range, and a *page* is one bounded read of the snapshot.
+//! sends a new one. A query is a list of digests for the peer to compare with its own, and the reply is a
+//! bitmap of the *mismatches*.
+//!
+//! - A *token* is a key's hash position. A range at depth `bits` holds the tokens that share a prefix of that
+//!   many bits.
+//! - The *frontier* is the list of unresolved ranges. Comparing the digests of ranges narrows it down.
+//! - At the leaves, *fingerprints* (entry digests, usually truncated) identify the differing entries.
+//! - A *span* is the unresolved part of a range, and a *page* is one bounded read of the snapshot.
 //!
 //! This file also dispatches the messages of the sketch method to `sketch_exchange`.
 
@@ -24,23 +28,24 @@ use crate::snapshot::SnapshotReader;
 const COUNT_BYTES_MAX: usize = 5;
 
 impl DiffSearch {
-    /// Returns the next message of this side's turn. `turn_messages` is the number already sent in the turn.
+    /// Returns the next message of this side's turn. `messages_in_turn` is the number already sent in the
+    /// turn.
     pub(super) fn next_message(
         &mut self,
         snapshot: &impl SnapshotReader,
-        turn_messages: u32,
+        messages_in_turn: u32,
     ) -> Result<DiffMessage, DiffError> {
         match self.mode {
-            SearchMode::SendSketch(_) => self.next_cells_message(snapshot, turn_messages),
-            SearchMode::ReceiveSketch(_) => self.next_sketch_reply(turn_messages),
-            SearchMode::TreeWalk => self.next_tree_message(snapshot, turn_messages),
+            SearchMode::SendSketch(_) => self.next_cells_message(snapshot, messages_in_turn),
+            SearchMode::ReceiveSketch(_) => self.next_sketch_reply(messages_in_turn),
+            SearchMode::TreeWalk => self.next_tree_message(snapshot, messages_in_turn),
         }
     }
 
     fn next_tree_message(
         &mut self,
         snapshot: &impl SnapshotReader,
-        turn_messages: u32,
+        messages_in_turn: u32,
     ) -> Result<DiffMessage, DiffError> {
         let mismatches = Blob(std::mem::take(&mut self.mismatches).into_bytes());
         let byte_budget = MESSAGE_BYTES_MAX.saturating_sub(HEADER_BYTES + mismatches.0.len());
@@ -51,7 +56,7 @@ impl DiffSearch {
                 self.add_pending_query(PendingQuery::Fingerprints(batch.spans));
                 let counts = std::mem::take(&mut batch.counts);
                 MessageBody::Fingerprints {
-                    has_more: self.can_continue_turn(turn_messages),
+                    has_more: self.can_continue_turn(messages_in_turn),
                     mismatches,
                     last_token: batch.last_token,
                     counts,
@@ -61,7 +66,7 @@ impl DiffSearch {
             _ => {
                 let (bits, digests) = self.build_digests(snapshot, byte_budget)?;
                 MessageBody::Digests {
-                    depth: Depth::new(bits, self.can_continue_turn(turn_messages)),
+                    depth: Depth::new(bits, self.can_continue_turn(messages_in_turn)),
                     mismatches,
                     digests: Blob(digests),
                 }
@@ -72,19 +77,19 @@ impl DiffSearch {
         self.state = match &body {
             _ if ends_search => TurnState::Finishing,
             MessageBody::Digests { depth, .. } if depth.has_more() => {
-                TurnState::Sending { turn_messages: turn_messages + 1 }
+                TurnState::Sending { messages_in_turn: messages_in_turn + 1 }
             }
             MessageBody::Fingerprints { has_more: true, .. } => {
-                TurnState::Sending { turn_messages: turn_messages + 1 }
+                TurnState::Sending { messages_in_turn: messages_in_turn + 1 }
             }
-            _ => TurnState::Receiving { turn_messages: 0 },
+            _ => TurnState::Receiving { messages_in_turn: 0 },
         };
-        self.turn_depth = None;
+        self.peer_turn_depth = None;
         Ok(DiffMessage(body))
     }
 
-    fn can_continue_turn(&self, turn_messages: u32) -> bool {
-        turn_messages + 1 < MESSAGES_PER_TURN_MAX && self.can_query()
+    fn can_continue_turn(&self, messages_in_turn: u32) -> bool {
+        messages_in_turn + 1 < MESSAGES_PER_TURN_MAX && self.can_query()
     }
 
     /// Returns whether this side may send a query about the front of the frontier.
@@ -105,7 +110,7 @@ impl DiffSearch {
         snapshot: &impl SnapshotReader,
         byte_budget: usize,
     ) -> Result<(u8, Vec<u8>), DiffError> {
-        let capacity = byte_budget / self.width.digest_bytes();
+        let capacity = byte_budget / self.digest_width.digest_bytes();
         let (bits, fanout_bits, parents) = match self.frontier.head() {
             FrontierHead::Unexplored { first } => {
                 let bits = self.plan.start_bits;
@@ -120,9 +125,9 @@ impl DiffSearch {
             FrontierHead::Empty => (0, 0, None),
         };
         let children = ChildRanges::new(bits, fanout_bits, parents.unwrap_or_default());
-        let mut digests = Vec::with_capacity(children.len() * self.width.digest_bytes());
+        let mut digests = Vec::with_capacity(children.len() * self.digest_width.digest_bytes());
         for digest in snapshot.ranges(&children.prefixes())? {
-            self.width.push_digest(digest, &mut digests);
+            self.digest_width.push_digest(digest, &mut digests);
         }
         self.add_pending_query(PendingQuery::Digests(children));
         Ok((bits, digests))
@@ -138,17 +143,18 @@ impl DiffSearch {
     ) -> Result<FingerprintBatch, DiffError> {
         let mut batch = FingerprintBatch::default();
         let mut digest_page = DigestPage::default();
-        let mut complete_spans = 0;
-        while self.frontier.span(complete_spans).is_some() {
-            let spans_read = digest_page.read(snapshot, &self.frontier, complete_spans)?;
-            let spans_added = batch.add_complete_spans(&digest_page, spans_read, self.width, byte_budget);
-            complete_spans += spans_added;
+        let mut complete_span_count = 0;
+        while self.frontier.span(complete_span_count).is_some() {
+            let spans_read = digest_page.read(snapshot, &self.frontier, complete_span_count)?;
+            let spans_added =
+                batch.add_complete_spans(&digest_page, spans_read, self.digest_width, byte_budget);
+            complete_span_count += spans_added;
             if spans_added == spans_read {
                 continue;
             }
-            let Some(span) = self.frontier.span(complete_spans) else { break };
-            match batch.add_partial_span(snapshot, self.width, span, byte_budget)? {
-                SpanFit::Complete => complete_spans += 1,
+            let Some(span) = self.frontier.span(complete_span_count) else { break };
+            match batch.add_partial_span(snapshot, self.digest_width, span, byte_budget)? {
+                SpanFit::Complete => complete_span_count += 1,
                 SpanFit::UpTo(last_token) => {
                     batch.last_token = Some(last_token);
                     break;
@@ -159,7 +165,7 @@ impl DiffSearch {
                 SpanFit::Nothing { .. } => break,
             }
         }
-        let removed_leaves = self.frontier.take_ranges(complete_spans);
+        let removed_leaves = self.frontier.take_ranges(complete_span_count);
         let is_last_token_valid =
             batch.last_token.is_none_or(|last_token| self.frontier.advance_past(last_token));
         if removed_leaves.is_none() || !is_last_token_valid {
@@ -222,8 +228,9 @@ impl DigestPage {
 struct FingerprintBatch {
     spans: Vec<(TokenSpan, usize)>,
     counts: Vec<u32>,
-    counts_bytes: usize,
+    encoded_counts_len: usize,
     fingerprints: Vec<u8>,
+    /// If the last span fit only in part, the last token that the batch covers.
     last_token: Option<u64>,
 }
 
@@ -232,8 +239,8 @@ enum SpanFit {
     Complete,
     /// The entries up to and including this token fit.
     UpTo(u64),
-    /// Nothing fit, because the rest of the message is too small for the entries at `token`, the first token
-    /// in the span.
+    /// Nothing fit. The rest of the message is too small even for the entries of the span's first token,
+    /// `token`.
     Nothing {
         token: u64,
     },
@@ -242,13 +249,13 @@ enum SpanFit {
 impl FingerprintBatch {
     /// Returns the number of additional fingerprints that fit in the message.
     fn remaining_capacity(&self, byte_budget: usize, width: DigestWidth) -> usize {
-        let used = self.fingerprints.len() + self.counts_bytes + COUNT_BYTES_MAX;
+        let used = self.fingerprints.len() + self.encoded_counts_len + COUNT_BYTES_MAX;
         byte_budget.saturating_sub(used) / width.fingerprint_bytes()
     }
 
     fn add_span(&mut self, span: TokenSpan, count: usize) {
         self.counts.push(count as u32);
-        self.counts_bytes += varint_len(count as u64);
+        self.encoded_counts_len += varint_len(count as u64);
         self.spans.push((span, count));
     }
 
@@ -328,13 +335,13 @@ impl DiffSearch {
         &mut self,
         snapshot: &impl SnapshotReader,
         message: DiffMessage,
-        turn_messages: u32,
+        messages_in_turn: u32,
     ) -> Result<(), DiffError> {
-        self.enforce_message_limits(&message, turn_messages)?;
+        self.enforce_message_limits(&message, messages_in_turn)?;
         self.update_mode(&message.0)?;
         let has_more = match message.0 {
             MessageBody::Cells { has_more, cells } => {
-                return self.handle_cells(snapshot, has_more, &cells, turn_messages);
+                return self.handle_cells(snapshot, has_more, &cells, messages_in_turn);
             }
             body @ (MessageBody::CellsRequest { .. }
             | MessageBody::Units { .. }
@@ -353,23 +360,27 @@ impl DiffSearch {
             }
             MessageBody::Mismatches { mismatches } => {
                 self.handle_mismatches(mismatches)?;
-                return self.handle_reply_without_query(turn_messages);
+                return self.handle_reply_without_query(messages_in_turn);
             }
         };
         self.state = if has_more {
-            TurnState::Receiving { turn_messages: turn_messages + 1 }
+            TurnState::Receiving { messages_in_turn: messages_in_turn + 1 }
         } else {
             TurnState::Processing
         };
         Ok(())
     }
 
-    fn enforce_message_limits(&mut self, message: &DiffMessage, turn_messages: u32) -> Result<(), DiffError> {
+    fn enforce_message_limits(
+        &mut self,
+        message: &DiffMessage,
+        messages_in_turn: u32,
+    ) -> Result<(), DiffError> {
         let bytes = message.encoded_len();
         if bytes > MESSAGE_BYTES_MAX {
             return Err(DiffError::MessageTooLong { bytes });
         }
-        if turn_messages >= MESSAGES_PER_TURN_MAX {
+        if messages_in_turn >= MESSAGES_PER_TURN_MAX {
             return Err(DiffError::TurnTooLong);
         }
         // The messages of the sketch method have separate limits.
@@ -385,8 +396,10 @@ impl DiffSearch {
     }
 
     /// Updates the method from the type of an incoming message. The responder's first message selects the
-    /// method. If digests arrive where cells are expected, the responder's sketch has switched to another
-    /// prime field, and the responder has fallen back to the tree.
+    /// method.
+    ///
+    /// Digests can arrive where cells are expected. This means that the responder has fallen back to the
+    /// tree, because its store grew and its sketch switched to a larger modulus (another prime field).
     fn update_mode(&mut self, body: &MessageBody) -> Result<(), DiffError> {
         let is_cells = matches!(body, MessageBody::Cells { .. });
         let is_digests = matches!(body, MessageBody::Digests { .. });
@@ -394,13 +407,13 @@ impl DiffSearch {
             SearchMode::TreeWalk if !self.is_method_decided => {
                 self.is_method_decided = true;
                 let method = if is_cells { DiffMethod::Sketch } else { DiffMethod::Tree };
-                self.choice = MethodChoice::from_peer_method(
+                self.method_choice = MethodChoice::from_peer_method(
                     &self.local_summary,
                     &self.remote_summary,
-                    self.width,
+                    self.digest_width,
                     method,
                 );
-                match shared_sketch_params(&self.local_summary, &self.remote_summary, self.width) {
+                match shared_sketch_params(&self.local_summary, &self.remote_summary, self.digest_width) {
                     Some((field, cells_max)) if is_cells => {
                         self.mode = SearchMode::ReceiveSketch(Box::new(SketchReceiver::new(
                             field,
@@ -433,12 +446,12 @@ impl DiffSearch {
         digests: &Blob,
     ) -> Result<(), DiffError> {
         let error = DiffError::InvalidDigests { bytes: digests.0.len() };
-        let digest_bytes = self.width.digest_bytes();
+        let digest_bytes = self.digest_width.digest_bytes();
         let digest_count = digests.0.len() / digest_bytes;
         if digest_count == 0 || !digests.0.len().is_multiple_of(digest_bytes) {
             return Err(error);
         }
-        if bits == 0 || bits > self.plan.leaf_bits || self.turn_depth.is_some_and(|depth| bits > depth) {
+        if bits == 0 || bits > self.plan.leaf_bits || self.peer_turn_depth.is_some_and(|depth| bits > depth) {
             return Err(DiffError::InvalidDepth { bits });
         }
         let children = match self.frontier.head() {
@@ -456,7 +469,7 @@ impl DiffSearch {
             FrontierHead::Ranges { .. } => return Err(DiffError::InvalidDepth { bits }),
             FrontierHead::Empty => None,
         };
-        self.turn_depth = Some(bits);
+        self.peer_turn_depth = Some(bits);
         self.compare_digests(snapshot, &children.ok_or(error)?, &digests.0)
     }
 
@@ -470,17 +483,17 @@ impl DiffSearch {
         if local_digests.len() != children.len() {
             return Err(DiffError::SnapshotChanged);
         }
-        let digest_bytes = self.width.digest_bytes();
+        let digest_bytes = self.digest_width.digest_bytes();
         let mut local_bytes = Vec::with_capacity(digest_bytes);
         for ((value, local_digest), remote_bytes) in
             children.prefix_values().zip(local_digests).zip(remote_digests.chunks_exact(digest_bytes))
         {
             local_bytes.clear();
-            self.width.push_digest(local_digest, &mut local_bytes);
+            self.digest_width.push_digest(local_digest, &mut local_bytes);
             let differs = local_bytes != remote_bytes;
             self.mismatches.push(differs);
             if differs {
-                Segment::push_range(&mut self.differing_ranges, children.bits(), value);
+                Segment::push_range(&mut self.differing_ranges, children.depth(), value);
             }
         }
         Ok(())
@@ -496,16 +509,17 @@ impl DiffSearch {
         let error = || DiffError::InvalidFingerprints { bytes: fingerprints.0.len(), ranges: counts.len() };
         let at_leaves = matches!(self.frontier.head(),
             FrontierHead::Ranges { bits, len } if bits == self.plan.leaf_bits && len >= counts.len());
-        // Within a turn, all fingerprints must precede the digests, so `turn_depth` must not be set yet.
+        // Within a turn, all fingerprints must precede the digests. `peer_turn_depth` is set once the turn
+        // has had digests.
         if !at_leaves
             || counts.is_empty()
             || self.plan.fingerprint_sender == FingerprintSender::Local
-            || self.turn_depth.is_some()
+            || self.peer_turn_depth.is_some()
         {
             return Err(error());
         }
         let fingerprint_count: u64 = counts.iter().map(|count| u64::from(*count)).sum();
-        if fingerprint_count.checked_mul(self.width.fingerprint_bytes() as u64)
+        if fingerprint_count.checked_mul(self.digest_width.fingerprint_bytes() as u64)
             != Some(fingerprints.0.len() as u64)
         {
             return Err(error());
@@ -517,8 +531,8 @@ impl DiffSearch {
         for (index, count) in counts.iter().enumerate() {
             spans.push((self.frontier.span(index).ok_or_else(error)?, *count as usize));
         }
-        let complete_spans = counts.len() - usize::from(last_token.is_some());
-        self.frontier.take_ranges(complete_spans).ok_or_else(error)?;
+        let complete_span_count = counts.len() - usize::from(last_token.is_some());
+        self.frontier.take_ranges(complete_span_count).ok_or_else(error)?;
         if let (Some(last_token), Some((span, _))) = (last_token, spans.last_mut()) {
             if !self.frontier.advance_past(last_token) {
                 return Err(error());
@@ -531,11 +545,11 @@ impl DiffSearch {
 
     /// Handles a reply that contains no new query. Such a reply is valid only if the frontier is empty, or if
     /// this side is the one that must send the fingerprints.
-    fn handle_reply_without_query(&mut self, turn_messages: u32) -> Result<(), DiffError> {
+    fn handle_reply_without_query(&mut self, messages_in_turn: u32) -> Result<(), DiffError> {
         let local_sends_fingerprints = self.plan.fingerprint_sender == FingerprintSender::Local
             && matches!(self.frontier.head(), FrontierHead::Ranges { bits, .. } if bits == self.plan.leaf_bits);
         self.state = match self.frontier.head() {
-            _ if turn_messages > 0 => return Err(DiffError::EndedEarly),
+            _ if messages_in_turn > 0 => return Err(DiffError::EndedEarly),
             FrontierHead::Empty => TurnState::Finishing,
             _ if local_sends_fingerprints => TurnState::Processing,
             _ => return Err(DiffError::EndedEarly),
@@ -906,12 +920,12 @@ mod tests {
         #[test]
         fn random_messages_terminate_within_limits(
             specs in vec(any_message_spec(), 1..30),
-            count in prop_oneof![Just(0), Just(100), Just(3_000), Just(u64::MAX)],
+            remote_entry_count in prop_oneof![Just(0), Just(100), Just(3_000), Just(u64::MAX)],
             leaf_bits in prop_oneof![Just(8_u8), any::<u8>()],
             is_responder in any::<bool>(),
         ) {
             let local = build_store(300, 0);
-            let mut remote = remote_summary(count);
+            let mut remote = remote_summary(remote_entry_count);
             remote.leaf_bits = leaf_bits;
             let local_summary = local.tree_summary().unwrap();
             let mut search = if is_responder {

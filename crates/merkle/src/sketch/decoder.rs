@@ -12,11 +12,11 @@ use super::field::{P24, P30, SketchField, inverse, mul, square_equals_product, s
 use super::occupancy::{OccupancyHistogram, PriorEstimate, UnitCountEstimate};
 use super::sequence::IndexSequence;
 
-/// The decoder gives up after peeling this many more units than it has cells. A valid sketch yields at most
-/// one real unit per cell. The slack allows for peeling and undoing a few false units.
+/// The decoder fails once it has peeled more than `cell count + PEEL_LIMIT_SLACK` units. A valid sketch
+/// yields at most one real unit per cell. The slack allows for peeling and undoing a few false units.
 const PEEL_LIMIT_SLACK: usize = 64;
 
-/// The number of cells that can be scanned for the cost of peeling one unit.
+/// Scanning this many cells costs about as much as peeling one unit.
 const CELLS_PER_SCAN_STEP: usize = 16;
 
 /// The result of a decoder step.
@@ -117,8 +117,8 @@ impl SketchDecoder {
     /// Continues decoding, doing about as much work as peeling `budget` units.
     pub fn step(&mut self, budget: usize) -> DecodeStatus {
         match self.field {
-            SketchField::Small => self.step_mod::<P24>(budget),
-            SketchField::Large => self.step_mod::<P30>(budget),
+            SketchField::Small => self.step_in_field::<P24>(budget),
+            SketchField::Large => self.step_in_field::<P30>(budget),
         }
     }
 
@@ -156,7 +156,7 @@ impl SketchDecoder {
         }
     }
 
-    fn step_mod<const P: u64>(&mut self, budget: usize) -> DecodeStatus {
+    fn step_in_field<const P: u64>(&mut self, budget: usize) -> DecodeStatus {
         let mut remaining = budget.max(1);
         while self.subtracted_count < self.peeled.len() {
             if remaining == 0 {

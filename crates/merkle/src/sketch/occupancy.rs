@@ -6,8 +6,8 @@
 
 use super::sequence::inclusion_probability;
 
-/// Determines the length of a histogram block, which is its start index divided by this number. The load
-/// falls as the index grows, and this keeps it about equal within each block.
+/// The length of a histogram block is its start index divided by this number. The load falls as the cell
+/// index grows, and blocks of this length keep the load about equal within each block.
 const BLOCK_LEN_DIVISOR: u64 = 8;
 /// The number of bisection steps for the estimate, which gives a precision of 0.1%.
 const BISECTION_STEPS: u32 = 14;
@@ -37,7 +37,7 @@ pub(crate) struct PriorEstimate {
     pub(crate) counter_count: f64,
 }
 
-/// Counts of the empty and pure cells before any peeling, grouped into blocks of adjacent cells.
+/// Counts of the empty and pure cells before decoding starts, grouped into blocks of adjacent cells.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OccupancyHistogram {
     blocks: Vec<OccupancyBlock>,
@@ -68,11 +68,11 @@ impl OccupancyHistogram {
     }
 
     /// Returns the maximum likelihood estimate of the number of differing units, given the cells and the
-    /// prior. The result is between 1 and 64 times the number of cells.
+    /// prior. The result is at least 1, and at most 64 times the number of cells.
     ///
     /// The number of units in a cell is modeled as a Poisson variable whose mean is the cell's load.
-    /// Bisection finds the zero of the log-likelihood's derivative, and the slope at that point gives the
-    /// error.
+    /// Bisection finds the zero of the log-likelihood's derivative. The second derivative at that point gives
+    /// the error.
     pub(super) fn estimate_with_prior(&self, prior: Option<PriorEstimate>) -> UnitCountEstimate {
         let blocks: Vec<_> = self.blocks.iter().copied().map(OccupancyBlock::to_observation).collect();
         let prior = prior.unwrap_or(PriorEstimate { unit_count: 1.0, counter_count: 0.0 });

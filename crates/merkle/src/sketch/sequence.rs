@@ -15,8 +15,8 @@ const MULTIPLIER: u64 = 0xDA94_2042_E4DD_58B5;
 /// 1/8, while the rest use a = 3/4. With this mix, a large difference needs fewer cells to decode.
 ///
 /// The regular cells matter when about a hundred units differ. Two units that share all of their cells cannot
-/// be decoded, and the regular cells make that unlikely. With 32 regular cells, one such decode in fifty
-/// would need two cells per unit. With 64, only about one in a thousand does.
+/// be decoded, and the regular cells make that unlikely. With 32 regular cells, one in fifty differences of
+/// that size would need two cells per differing unit to decode. With 64, only about one in a thousand does.
 ///
 /// The gap after index i is sampled directly as (i + o)(u^-a - 1), rounded up, where u is uniform in (0, 1].
 /// The offset o = (1 + 1/a) / 2 fits the continuous distribution to the discrete one.
@@ -47,6 +47,7 @@ impl IndexSequence {
     /// Moves to the next index.
     #[inline]
     pub(super) fn advance(&mut self) {
+        // In each call to `index_after_gap`, the last two arguments are o and u^-a (see `IndexSequence`).
         if self.index < REGULAR_CELLS - 1 {
             let sqrt = self.next_uniform().sqrt();
             let next = index_after_gap(self.index, 1.5, 1.0 / sqrt);
@@ -75,14 +76,14 @@ impl IndexSequence {
     }
 }
 
-/// Returns `index` plus a gap of `(index + offset) * (stretch - 1)`, rounded up. `stretch` is the factor u^-a
-/// (see `IndexSequence`).
+/// Returns `index` plus a gap of `(index + offset) * (gap_factor - 1)`, rounded up. `gap_factor` is u^-a (see
+/// `IndexSequence`).
 ///
 /// The conversions go through `i64` because a signed conversion takes only one instruction. They cannot
 /// overflow, because the result is far below 2^63 for the index of any real cell.
 #[inline]
-fn index_after_gap(index: u64, offset: f64, stretch: f64) -> u64 {
-    index + 1 + ((index as i64 as f64 + offset) * (stretch - 1.0)) as i64 as u64
+fn index_after_gap(index: u64, offset: f64, gap_factor: f64) -> u64 {
+    index + 1 + ((index as i64 as f64 + offset) * (gap_factor - 1.0)) as i64 as u64
 }
 
 /// Returns the probability that a random unit is in cell `index`.

@@ -29,20 +29,20 @@ pub(crate) fn unit_token_range(unit: u32, field: SketchField) -> (u64, u64) {
 /// on the field makes P a compile-time constant, so the division is cheap.
 fn first_token(unit: u64, field: SketchField) -> u64 {
     match field {
-        SketchField::Small => first_token_mod::<{ P24 }>(unit),
-        SketchField::Large => first_token_mod::<{ P30 }>(unit),
+        SketchField::Small => first_token_in_field::<{ P24 }>(unit),
+        SketchField::Large => first_token_in_field::<{ P30 }>(unit),
     }
 }
 
-fn first_token_mod<const P: u64>(unit: u64) -> u64 {
+fn first_token_in_field<const P: u64>(unit: u64) -> u64 {
     let (quotient, remainder) = const { token_space_div_rem(P) };
     unit * quotient + (unit * remainder).div_ceil(P)
 }
 
 /// Maps a digest to a nonzero field element, or a missing entry to 0.
 ///
-/// The result depends mainly on the top bits of the digest's lower half. The tree search truncates digests to
-/// other bits, so the two methods are unlikely to miss the same difference.
+/// The result depends mainly on the top bits of the digest's lower half. The Merkle tree search compares
+/// different bits of the digest, so the sketch and the tree are unlikely to miss the same difference.
 fn digest_to_value<const P: u64>(digest: Option<u128>) -> u32 {
     digest.map_or(0, |digest| 1 + ((u128::from(digest as u64) * u128::from(P - 1)) >> 64) as u32)
 }
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn only_absent_entry_maps_to_zero_value() {
+    fn only_an_absent_entry_has_value_zero() {
         for digest in [0, 1, u128::MAX, u128::from(u64::MAX), 1 << 64] {
             assert!((1..P24).contains(&u64::from(digest_to_value::<P24>(Some(digest)))));
             assert!((1..P30).contains(&u64::from(digest_to_value::<P30>(Some(digest)))));

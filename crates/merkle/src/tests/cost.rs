@@ -41,20 +41,20 @@ fn diverged_pair(base: &StaticStore, diff_count: u64, seed: u64) -> (StaticStore
     let (mut a, mut b) = (base.clone(), base.clone());
     let (mut removed_from_a, mut removed_from_b) = (BTreeSet::new(), BTreeSet::new());
     for index in differing_indices {
-        let (token, key, old) = &base.entries[index];
+        let (token, key, old_digest) = &base.entries[index];
         match rng.random_range(0..4) {
             0 => {
-                a.tree.update(*token, Some(*old), None);
+                a.tree.update(*token, Some(*old_digest), None);
                 removed_from_a.insert(index);
             }
             1 => {
-                b.tree.update(*token, Some(*old), None);
+                b.tree.update(*token, Some(*old_digest), None);
                 removed_from_b.insert(index);
             }
             _ => {
-                let new = digest(key, 1);
-                b.tree.update(*token, Some(*old), Some(new));
-                b.entries[index].2 = new;
+                let new_digest = digest(key, 1);
+                b.tree.update(*token, Some(*old_digest), Some(new_digest));
+                b.entries[index].2 = new_digest;
             }
         }
     }
@@ -71,7 +71,7 @@ fn remove_entries(store: &mut StaticStore, indices: &BTreeSet<usize>) {
 /// Runs a search with the given method preference, and asserts that it reports every differing entry. It may
 /// also report a few equal entries, because the sketch identifies only small ranges of key hashes, not single
 /// keys.
-fn run_with_preference(
+fn run_checked_search(
     base: &StaticStore,
     diff_count: u64,
     seed: u64,
@@ -127,7 +127,7 @@ fn cost_table_with_preference(
     preference: MethodPreference,
 ) -> String {
     format_cost_table(diff_counts, seed_count, |diff_count, seed| {
-        run_with_preference(base, diff_count, seed, preference)
+        run_checked_search(base, diff_count, seed, preference)
     })
 }
 
@@ -297,7 +297,7 @@ fn sketch_cost_distribution_over_100_seeds() {
 #[test]
 fn message_sizes_for_one_difference_in_100_keys() {
     let result = run_tree_search(&base_store(100), 1, 0, DigestWidth::Truncated);
-    insta::assert_debug_snapshot!(result.turns);
+    insta::assert_debug_snapshot!(result.message_sizes_by_turn);
 }
 
 #[test]

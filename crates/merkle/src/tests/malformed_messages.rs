@@ -88,11 +88,11 @@ proptest! {
     #[test]
     fn corrupted_messages_never_yield_invalid_entries(
         corruptions in vec((0..9_usize, any_corruption()), 1..4),
-        is_small in any::<bool>(),
+        responder_store_is_small in any::<bool>(),
         width in prop_oneof![Just(DigestWidth::Truncated), Just(DigestWidth::Full)],
     ) {
         let a = build_store(0..400, |number| u64::from(number % 50 == 0));
-        let b = if is_small { build_store(0..90, |_| 0) } else { build_store(20..420, |_| 0) };
+        let b = if responder_store_is_small { build_store(0..90, |_| 0) } else { build_store(20..420, |_| 0) };
         let (initiator_summary, responder_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
         let mut initiator = SearchDriver::new(&a, DiffSearch::initiator(&initiator_summary, &responder_summary, width));
         let mut responder = SearchDriver::new(&b, DiffSearch::responder(&responder_summary, &initiator_summary, width, MethodPreference::Tree));
@@ -100,16 +100,16 @@ proptest! {
         responder.step(None).unwrap();
         let mut message_index = 0;
         let mut rounds = 0;
-        // These two variables hold the number of messages last delivered in each direction. The loop ends on
+        // Each `delivered_to_*` variable holds the number of messages in the last delivery. The loop ends on
         // an error or when neither side has anything to send.
-        let mut to_initiator = deliver(&mut responder, &mut initiator, &mut message_index, &corruptions);
-        let mut to_responder = Ok(1);
-        while matches!((&to_initiator, &to_responder), (Ok(_), Ok(_))) && (to_initiator != Ok(0) || to_responder != Ok(0)) {
+        let mut delivered_to_initiator = deliver(&mut responder, &mut initiator, &mut message_index, &corruptions);
+        let mut delivered_to_responder = Ok(1);
+        while matches!((&delivered_to_initiator, &delivered_to_responder), (Ok(_), Ok(_))) && (delivered_to_initiator != Ok(0) || delivered_to_responder != Ok(0)) {
             rounds += 1;
             prop_assert!(rounds < 200);
-            to_responder = deliver(&mut initiator, &mut responder, &mut message_index, &corruptions);
-            if to_responder.is_ok() {
-                to_initiator = deliver(&mut responder, &mut initiator, &mut message_index, &corruptions);
+            delivered_to_responder = deliver(&mut initiator, &mut responder, &mut message_index, &corruptions);
+            if delivered_to_responder.is_ok() {
+                delivered_to_initiator = deliver(&mut responder, &mut initiator, &mut message_index, &corruptions);
             }
         }
         for (side, store) in [(&initiator, &a), (&responder, &b)] {
@@ -119,12 +119,12 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_do_not_panic(bytes in vec(any::<u8>(), 0..200), kind in 0..3_u8) {
+    fn random_bytes_do_not_panic(bytes in vec(any::<u8>(), 0..200), message_tag in 0..3_u8) {
         let a = build_store(0..400, |_| 0);
         let b = build_store(20..420, |_| 0);
         let (initiator_summary, responder_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
         // Try the bytes both unchanged and prefixed with a valid message tag.
-        for bytes in [bytes.clone(), [&[kind][..], &bytes].concat()] {
+        for bytes in [bytes.clone(), [&[message_tag][..], &bytes].concat()] {
             let Some(message) = decode(&bytes) else { continue };
             let mut search = DiffSearch::initiator(&initiator_summary, &responder_summary, DigestWidth::Truncated);
             prop_assert_eq!(search.start(&a).unwrap().next, NextAction::Wait);

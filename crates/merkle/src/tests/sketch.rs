@@ -1,5 +1,8 @@
 //! Tests the sketch (a rateless IBLT). Its items are *units*: small ranges of tokens (key hash positions).
 //! Decoding the difference of two stores' cells must yield exactly the units in which the stores differ.
+//!
+//! The decoder *peels* a unit when it finds a cell that contains only that unit, and subtracts the unit from
+//! all of its cells. Cells hold numbers of a prime *field*, which has one of two sizes.
 
 use std::{collections::BTreeSet, fmt::Write};
 
@@ -68,16 +71,16 @@ proptest! {
     #[test]
     fn decoding_yields_exactly_the_differing_units(
         differences in vec(any_difference(), 0..200),
-        equal in vec((any::<u64>(), any::<u128>()), 0..50),
+        equal_entries in vec((any::<u64>(), any::<u128>()), 0..50),
         use_large_field in any::<bool>(),
     ) {
         let field = FIELDS[usize::from(use_large_field)];
-        let unchanged = equal.iter().map(|(token, digest)| (*token, Some(*digest), Some(*digest)));
+        let unchanged = equal_entries.iter().map(|(token, digest)| (*token, Some(*digest), Some(*digest)));
         let all: Vec<KeyDifference> = differences.iter().copied().chain(unchanged).collect();
         let cells = difference_cells(field, &all, 1_200);
-        let (needed, units) = min_cells_to_decode(&cells, field, 20);
+        let (cells_needed, units) = min_cells_to_decode(&cells, field, 20);
         let differing: BTreeSet<u32> = differences.iter().map(|(token, _, _)| token_to_unit(*token, field)).collect();
-        prop_assert_eq!(units, differing.into_iter().collect::<Vec<_>>(), "from {} cells", needed);
+        prop_assert_eq!(units, differing.into_iter().collect::<Vec<_>>(), "from {} cells", cells_needed);
     }
 
     /// For arbitrary cells, the decoder's work and memory are bounded by the number of cells, and the decoded
@@ -90,8 +93,8 @@ proptest! {
         chunk_len in 1..50_usize,
     ) {
         let field = FIELDS[usize::from(use_large_field)];
-        // Unless `is_random` is set, every cell looks pure (as if it contained a single unit), but most of
-        // those units do not map to that cell.
+        // Unless `is_random` is set, every cell looks *pure*, as if it contained a single unit. Most of these
+        // apparent units do not belong in the cell that shows them.
         let cells: Vec<[u32; 3]> = numbers
             .iter()
             .map(|[a, b, c]| if is_random { [*a, *b, *c] } else { [*a, a * b, a * b * b] })
@@ -104,6 +107,7 @@ proptest! {
                 steps += 1;
                 prop_assert!(steps < 100_000);
             }
+            // The decoder gives up once it exceeds the cell count by more than `PEEL_LIMIT_SLACK` (64).
             prop_assert!(decoder.peeled_count() <= decoder.cell_count() + 65);
         }
         let is_ascending = decoder.differing_units().windows(2).all(|pair| pair[0] < pair[1]);
@@ -135,8 +139,8 @@ fn empty_difference_decodes_from_any_number_of_cells() {
     assert_eq!((run_decoder(&mut decoder), decoder.differing_units()), (DecodeStatus::Decoded, vec![]));
 }
 
-/// Each of the 300 cells appears to contain only unit 0, but with a different value. Peeling the unit from
-/// one cell therefore leaves its other cells looking pure, so they could be peeled in turn forever.
+/// Each of the 300 cells appears to contain only unit 0, but with a different value. After the unit is peeled
+/// from one cell, the unit's other cells still look pure. They could be peeled in turn forever.
 #[test]
 fn cyclic_peeling_terminates() {
     // A pure cell of unit 0 is (v, 0, 0) for any v. Decoding terminates only because each cell is peeled at
@@ -175,8 +179,8 @@ fn random_differences(rng: &mut StdRng, diff_count: usize) -> Vec<KeyDifference>
     (0..diff_count).map(|_| random_difference(rng)).collect()
 }
 
-/// Records how many cells decoding needs per differing unit. Also records the ratio of the estimated unit
-/// count to the true one, when the decoder has only two cells for every three units.
+/// Records how many cells decoding needs per differing unit. Also records how well the decoder estimates the
+/// number of differing units when it has too few cells (two for every three units).
 #[test]
 fn overhead() {
     let mut table = String::new();

@@ -65,15 +65,15 @@ proptest! {
     #[test]
     fn finds_exact_diff_of_any_two_stores(
         (a, b) in any_store_pair(400, 40),
-        sizes in (0..3_000_u64, 0..3_000_u64),
+        expected_key_counts in (0..3_000_u64, 0..3_000_u64),
         preference in prop_oneof![Just(MethodPreference::Auto), Just(MethodPreference::Sketch)],
     ) {
-        assert_exact_diff(&StaticStore::new(&a, sizes.0), &StaticStore::new(&b, sizes.1), preference);
+        assert_exact_diff(&StaticStore::new(&a, expected_key_counts.0), &StaticStore::new(&b, expected_key_counts.1), preference);
     }
 }
 
 #[test]
-fn single_difference_takes_two_round_trips_and_four_cells() {
+fn single_difference_takes_two_round_trips_and_few_bytes() {
     let (a, b) =
         (build_store((0..5_000).map(|n| (n, 0)), 5_000), build_store((1..5_000).map(|n| (n, 0)), 5_000));
     for (a, b) in [(&a, &b), (&b, &a)] {
@@ -82,7 +82,7 @@ fn single_difference_takes_two_round_trips_and_four_cells() {
             result.choice.unwrap().reason,
             ChoiceReason::SmallDifference { estimate: result.choice.unwrap().estimate }
         );
-        assert_eq!((result.round_trips(), result.turns.len()), (2, 2));
+        assert_eq!((result.round_trips(), result.message_sizes_by_turn.len()), (2, 2));
         assert!(result.total_bytes() <= 300, "{} bytes", result.total_bytes());
     }
 }
@@ -117,7 +117,7 @@ fn diff_is_exact_when_sketches_have_different_lengths() {
 /// session detects this in its final check and retries at full width, that is, with untruncated digests. Such
 /// a retry always uses the tree (`Rule::RetryDiffAtFullWidth`).
 #[test]
-fn difference_invisible_to_sketch_is_found_at_full_width() {
+fn retry_with_full_digests_finds_difference_that_sketch_misses() {
     let mut a = build_store((0..1_000).map(|n| (n, 0)), 1_000);
     let mut b = a.clone();
     let (token, key, old) = a.entries[500].clone();
@@ -139,8 +139,8 @@ fn difference_invisible_to_sketch_is_found_at_full_width() {
     );
 }
 
-/// Simulates a store that has grown so much since its snapshot that its sketch now uses a different prime
-/// field.
+/// Simulates a store that has grown so much since a snapshot was taken that its sketch now uses a different
+/// prime field. The snapshot's cells can then no longer be read.
 struct FieldChangedStore(StaticStore);
 
 impl SnapshotReader for FieldChangedStore {
@@ -153,7 +153,7 @@ impl SnapshotReader for FieldChangedStore {
     }
 
     fn cells(&self, _from: usize, _to: usize) -> Result<SketchCells, SnapshotError> {
-        Err(SnapshotError::FieldChanged)
+        Err(SnapshotError::SketchFieldChanged)
     }
 
     fn entries(

@@ -6,7 +6,7 @@ use std::ops::Bound;
 
 use proptest::{collection::vec, prelude::*};
 
-use super::support::{StaticStore, StoreData, differing_entries, digest_at, search_by_tree};
+use super::support::{StaticStore, StoreData, differing_entries, search_by_tree, synthetic_digest};
 use crate::{
     DigestWidth, MethodPreference, RangeDigest, RootRemainder, SketchCells, SnapshotEntry, SnapshotError,
     SnapshotOverlay, SnapshotReader, TokenPrefix, Tree, TreeSnapshot, TreeSummary, root_remainder,
@@ -26,14 +26,14 @@ impl LiveStore {
         LiveStore { data, tree, snapshot }
     }
 
-    fn update(&mut self, token: u64, key: &[u8], new: Option<u128>) {
+    fn update(&mut self, token: u64, key: &[u8], new_digest: Option<u128>) {
         let map_key = (token, Box::from(key));
-        let old = match new {
-            Some(new) => self.data.insert(map_key, new),
+        let old_digest = match new_digest {
+            Some(new_digest) => self.data.insert(map_key, new_digest),
             None => self.data.remove(&map_key),
         };
-        self.tree.update(token, old, new);
-        self.snapshot.record_change(token, key, old, new);
+        self.tree.update(token, old_digest, new_digest);
+        self.snapshot.record_change(token, key, old_digest, new_digest);
     }
 
     fn grow(&mut self) {
@@ -95,7 +95,7 @@ fn any_entry() -> impl Strategy<Value = (u64, u8, Option<u64>)> {
 
 fn insert(data: &mut StoreData, token: u64, key: u8, version: Option<u64>) {
     if let Some(version) = version {
-        data.insert((token, [key].into()), digest_at(token, &[key], version));
+        data.insert((token, [key].into()), synthetic_digest(token, &[key], version));
     }
 }
 
@@ -104,8 +104,8 @@ proptest! {
     fn snapshot_matches_earlier_copy_of_store_despite_writes(
         initial_entries in vec(any_entry(), 0..60),
         writes in vec(any_entry(), 0..60),
-        grow in any::<bool>(),
-        span in (any_token(), any_token()),
+        should_grow in any::<bool>(),
+        token_bounds in (any_token(), any_token()),
         limit in 1..9_usize,
     ) {
         let mut data = StoreData::new();
@@ -113,12 +113,13 @@ proptest! {
         let copy = StaticStore::new(&data, 1_000);
         let mut live = LiveStore::new(data, 1_000);
         for (token, key, version) in writes {
-            // Redirect about half of the writes to existing keys.
+            // Redirect some writes to existing keys. `nth` returns `None` for the others, which keep their
+            // random key.
             let existing_key = live.data.keys().nth(token as usize % 97).map(|(token, key)| (*token, key[0]));
             let (token, key) = existing_key.unwrap_or((token, key));
-            live.update(token, &[key], version.map(|version| digest_at(token, &[key], version)));
+            live.update(token, &[key], version.map(|version| synthetic_digest(token, &[key], version)));
         }
-        if grow {
+        if should_grow {
             live.grow();
         }
         live.tree.verify().unwrap();
@@ -128,7 +129,7 @@ proptest! {
         for (from, to) in [(0, 4), (0, cell_count), (5, 5), (cell_count / 2, cell_count - 1)] {
             prop_assert_eq!(live.cells(from, to), copy.cells(from, to));
         }
-        prop_assert_eq!(live.cells(0, cell_count + 1), Err(SnapshotError::TooDeep));
+        prop_assert_eq!(live.cells(0, cell_count + 1), Err(SnapshotError::OutOfRange));
         for prefix in (0..=live.snapshot.tree_summary().unwrap().leaf_bits).flat_map(|bits| TokenPrefix::ROOT.children(bits)) {
             prop_assert_eq!(live.range(prefix), copy.range(prefix));
         }
@@ -136,7 +137,7 @@ proptest! {
         for (token, key) in original_keys.chain(live.data.keys().map(|(token, key)| (*token, key))) {
             prop_assert_eq!(live.entry_digest(token, key), copy.entry_digest(token, key));
         }
-        let (first, last) = (span.0.min(span.1), span.0.max(span.1));
+        let (first, last) = (token_bounds.0.min(token_bounds.1), token_bounds.0.max(token_bounds.1));
         let mut after: Option<(u64, Box<[u8]>)> = None;
         loop {
             let cursor = after.as_ref().map(|(token, key)| (*token, &**key));
@@ -148,7 +149,7 @@ proptest! {
     }
 
     #[test]
-    fn search_over_snapshot_ignores_later_writes(
+    fn diff_of_snapshot_ignores_later_writes(
         local_entries in vec(any_entry(), 0..60),
         remote_entries in vec(any_entry(), 0..60),
         writes in vec(any_entry(), 0..60),
@@ -159,15 +160,16 @@ proptest! {
         let (copy, remote_store) = (StaticStore::new(&data, 1_000), StaticStore::new(&remote_data, 10_000));
         let mut live = LiveStore::new(data, 1_000);
         for (token, key, version) in writes {
-            live.update(token, &[key], version.map(|version| digest_at(token, &[key], version)));
+            live.update(token, &[key], version.map(|version| synthetic_digest(token, &[key], version)));
         }
         live.grow();
         let result = search_by_tree(&live, &remote_store, DigestWidth::Full).unwrap();
         prop_assert_eq!(&result.initiator_entries, &differing_entries(&copy.entries, &remote_store.entries));
         prop_assert_eq!(&result.responder_entries, &differing_entries(&remote_store.entries, &copy.entries));
 
-        // In a session's final check, each side subtracts its own digests of all reported keys from its root.
-        // The remainders are equal only if no differing key was missed.
+        // An anti-entropy session ends with this check. Each side subtracts its own digests of the differing
+        // keys from its root, which leaves a *remainder*. The two remainders are equal only if the diff
+        // missed no differing key.
         let differing_keys: std::collections::BTreeSet<(u64, Box<[u8]>)> =
             result.initiator_entries.iter().chain(&result.responder_entries).map(|(token, key, _)| (*token, key.clone())).collect();
         let keys = || differing_keys.iter().map(|(token, key)| (*token, &**key));
@@ -196,7 +198,7 @@ fn reverted_changes_are_not_retained() {
 }
 
 #[test]
-fn too_many_changes_overflow_snapshot() {
+fn snapshot_overflows_after_too_many_changes() {
     let mut live = LiveStore::new(StoreData::new(), 2);
     for token in 0..3 {
         assert!(live.root().is_ok());
@@ -212,17 +214,18 @@ fn too_many_changes_overflow_snapshot() {
 }
 
 #[test]
-fn long_keys_overflow_snapshot_sooner() {
+fn snapshot_overflows_sooner_with_long_keys() {
     let mut live = LiveStore::new(StoreData::new(), 1_000);
     let accepted_writes = (0..1_000_u64).take_while(|token| {
         live.update(*token, &[1; 1024], Some(1));
         live.root().is_ok()
     });
+    // A snapshot also limits the total size of the changed keys, to about 64 bytes per allowed change.
     assert_eq!(accepted_writes.count(), 63);
 }
 
 #[test]
-fn search_over_overflowed_snapshot_returns_error() {
+fn diff_of_overflowed_snapshot_returns_error() {
     let mut live = LiveStore::new(StoreData::new(), 1);
     live.update(1, b"a", Some(1));
     let summary = live.tree_summary().unwrap();
@@ -233,7 +236,7 @@ fn search_over_overflowed_snapshot_returns_error() {
         DigestWidth::Truncated,
         MethodPreference::Auto,
     );
-    // The two summaries are equal, so the search has nothing to do.
+    // The two summaries are equal, so the diff has nothing to do.
     assert_eq!(search.start(&live).unwrap().next, crate::NextAction::Done);
     // A second changed key exceeds the limit of 1, so the snapshot overflows.
     live.update(2, b"b", Some(1));

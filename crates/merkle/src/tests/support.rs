@@ -97,7 +97,7 @@ pub fn digest(key: &[u8], version: u64) -> u128 {
 
 /// Returns the digest of an entry whose token is arbitrary instead of the key's hash. The digest covers the
 /// token, so entries with equal keys but different tokens have different digests.
-pub fn digest_at(token: u64, key: &[u8], version: u64) -> u128 {
+pub fn synthetic_digest(token: u64, key: &[u8], version: u64) -> u128 {
     digest(&[&token.to_le_bytes(), key].concat(), version)
 }
 
@@ -141,7 +141,7 @@ pub struct SearchResult {
     pub responder_entries: Vec<SnapshotEntry>,
     /// The size of each message in bytes, grouped by turn. A turn consists of the messages that one side
     /// sends before it waits for the other. The responder has the first turn.
-    pub turns: Vec<Vec<usize>>,
+    pub message_sizes_by_turn: Vec<Vec<usize>>,
     /// The combined size of the two tree summaries that open the session.
     pub summary_bytes: usize,
     /// The responder's final choice of diff method.
@@ -150,17 +150,17 @@ pub struct SearchResult {
 
 impl SearchResult {
     pub fn total_bytes(&self) -> usize {
-        self.summary_bytes + self.turns.iter().flatten().sum::<usize>()
+        self.summary_bytes + self.message_sizes_by_turn.iter().flatten().sum::<usize>()
     }
 
     pub fn message_count(&self) -> usize {
-        self.turns.iter().map(Vec::len).sum()
+        self.message_sizes_by_turn.iter().map(Vec::len).sum()
     }
 
     /// Returns the number of round trips, including the exchange of tree summaries. The responder sends its
     /// first turn together with its summary.
     pub fn round_trips(&self) -> usize {
-        (1 + self.turns.len().max(1)).div_ceil(2)
+        (1 + self.message_sizes_by_turn.len().max(1)).div_ceil(2)
     }
 }
 
@@ -231,17 +231,17 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
         DiffSearch::responder(&responder_summary, &initiator_summary, width, preference),
     );
     let summary_bytes = summary_len(&initiator_summary) + summary_len(&responder_summary);
-    let mut turns = Vec::new();
+    let mut message_sizes_by_turn = Vec::new();
     initiator.step(None)?;
     responder.step(None)?;
     assert!(initiator.outbox.is_empty());
     loop {
         let messages = std::mem::take(&mut responder.outbox);
-        if !deliver(messages, &mut initiator, &mut turns)? {
+        if !deliver(messages, &mut initiator, &mut message_sizes_by_turn)? {
             break;
         }
         let messages = std::mem::take(&mut initiator.outbox);
-        if !deliver(messages, &mut responder, &mut turns)? {
+        if !deliver(messages, &mut responder, &mut message_sizes_by_turn)? {
             break;
         }
     }
@@ -261,7 +261,7 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
     Ok(SearchResult {
         initiator_entries: initiator.differing,
         responder_entries: responder.differing,
-        turns,
+        message_sizes_by_turn,
         summary_bytes,
         choice,
     })
@@ -271,12 +271,12 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
 fn deliver<F: SnapshotReader>(
     messages: Vec<Vec<u8>>,
     receiver: &mut SearchDriver<'_, F>,
-    turns: &mut Vec<Vec<usize>>,
+    message_sizes_by_turn: &mut Vec<Vec<usize>>,
 ) -> Result<bool, DiffError> {
     if messages.is_empty() {
         return Ok(false);
     }
-    turns.push(messages.iter().map(Vec::len).collect());
+    message_sizes_by_turn.push(messages.iter().map(Vec::len).collect());
     for bytes in messages {
         assert!(receiver.outbox.is_empty(), "a side sent a message during its peer's turn");
         receiver.step(Some(decode(&bytes).unwrap()))?;
@@ -292,21 +292,21 @@ pub fn any_token() -> impl Strategy<Value = u64> {
 /// Generates two stores with fewer than `entries_max` entries. Each entry is equal in both stores, has
 /// different versions, or is missing from one store.
 ///
-/// Each entry draws a random variant below `variant_count`, and only the lowest few variants produce a
-/// difference. A higher `variant_count` therefore makes fewer entries differ.
+/// Each entry draws a random number, its *variant*, below `variant_count`. Only the lowest few variants make
+/// the entry differ, so a higher `variant_count` makes fewer entries differ.
 pub fn any_store_pair(
     entries_max: usize,
     variant_count: u8,
 ) -> impl Strategy<Value = (StoreData, StoreData)> {
     let entry = (any_token(), 0..2_u8, 0..variant_count);
-    (vec(entry, 0..entries_max), 0..6_u8).prop_map(|(entries, equal_threshold)| {
+    (vec(entry, 0..entries_max), 0..6_u8).prop_map(|(entries, differing_variant_count)| {
         let (mut a, mut b) = (StoreData::new(), StoreData::new());
         for (token, key, variant) in entries {
             let insert = |data: &mut StoreData, version| {
-                data.insert((token, [key].into()), digest_at(token, &[key], version))
+                data.insert((token, [key].into()), synthetic_digest(token, &[key], version))
             };
             match variant {
-                variant if variant >= equal_threshold => {
+                variant if variant >= differing_variant_count => {
                     insert(&mut a, 0);
                     insert(&mut b, 0);
                 }

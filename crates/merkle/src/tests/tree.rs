@@ -37,8 +37,8 @@ fn assert_tree_matches_data(tree: &Tree, data: &StoreData, prefixes: &[TokenPref
     }
 }
 
-/// Runs one resize step over about `batch_len` entries of the current data. Entries with the same token
-/// always go into the same step.
+/// Runs one resize step over about `batch_len` entries of the current data, and returns whether the resize
+/// has finished. Entries with the same token always go into the same step.
 fn resize_step(tree: &mut Tree, data: &StoreData, batch_len: usize) -> Result<bool, ResizeError> {
     let cursor = tree.resize_cursor().unwrap();
     let remaining_entries = data.range((cursor, Box::default())..);
@@ -52,6 +52,7 @@ fn resize_step(tree: &mut Tree, data: &StoreData, batch_len: usize) -> Result<bo
     tree.resize_step(batch.map(|((token, _), digest)| (*token, *digest)), next_cursor)
 }
 
+/// Sets `key` to the version `new` in both the tree and the data, or removes the key if `new` is `None`.
 fn update(tree: &mut Tree, data: &mut StoreData, token: u64, key: u8, new: Option<u64>) {
     let key: Box<[u8]> = [key].into();
     let new = new.map(|version| digest(&key, version));
@@ -77,7 +78,7 @@ enum Op {
     Update { token: u64, key: u8, new: Option<u64> },
     StartGrowing,
     StartShrinking,
-    ResizeStep { len: usize },
+    ResizeStep { batch_len: usize },
 }
 
 fn any_op() -> impl Strategy<Value = Op> {
@@ -86,7 +87,7 @@ fn any_op() -> impl Strategy<Value = Op> {
             .prop_map(|(token, key, new)| Op::Update { token, key, new }),
         1 => Just(Op::StartGrowing),
         1 => Just(Op::StartShrinking),
-        3 => (1..12_usize).prop_map(|len| Op::ResizeStep { len }),
+        3 => (1..12_usize).prop_map(|batch_len| Op::ResizeStep { batch_len }),
     ]
 }
 
@@ -95,23 +96,23 @@ proptest! {
     fn tree_matches_data_under_random_updates_and_resizes(ops in vec(any_op(), 1..200), prefix_specs in vec((any_token(), 0..9_u8), 20)) {
         let (mut tree, mut data) = (Tree::new(), StoreData::new());
         let prefixes: Vec<TokenPrefix> = prefix_specs.iter().map(|(token, bits)| TokenPrefix::containing(*token, *bits)).collect();
-        let mut bits = tree.leaf_bits();
+        let mut expected_leaf_bits = tree.leaf_bits();
         for op in ops {
             match op {
                 Op::Update { token, key, new } => update(&mut tree, &mut data, token, key, new),
                 Op::StartGrowing if tree.leaf_bits() < 9 => tree.start_growing(),
                 Op::StartShrinking => tree.start_shrinking(),
-                Op::ResizeStep { len } if tree.resize_cursor().is_some() => {
-                    let next = if tree.is_shrinking() { bits - 1 } else { bits + 1 };
-                    if resize_step(&mut tree, &data, len).unwrap() {
-                        bits = next;
+                Op::ResizeStep { batch_len } if tree.resize_cursor().is_some() => {
+                    let bits_after_resize = if tree.is_shrinking() { expected_leaf_bits - 1 } else { expected_leaf_bits + 1 };
+                    if resize_step(&mut tree, &data, batch_len).unwrap() {
+                        expected_leaf_bits = bits_after_resize;
                     }
                 }
                 _ => {}
             }
             assert_tree_matches_data(&tree, &data, &prefixes);
         }
-        prop_assert_eq!(tree.leaf_bits(), bits);
+        prop_assert_eq!(tree.leaf_bits(), expected_leaf_bits);
     }
 }
 
@@ -139,8 +140,9 @@ fn tree_grows_as_store_fills() {
     assert_tree_matches_data(&tree, &data, &prefixes[3_900..]);
 }
 
-/// The tree stores a level for every fourth prefix length, but shrinks one bit at a time. The test covers
-/// leaf depths both at and between those levels. Afterwards, the tree must be able to grow again.
+/// The tree stores only the levels whose prefix length is a multiple of four bits, but it shrinks one bit at
+/// a time. The test covers leaves both at and between those levels. Afterwards, the tree must be able to grow
+/// again.
 #[test]
 fn tree_shrinks_and_frees_memory_as_store_empties() {
     let mut data = StoreData::new();
@@ -151,7 +153,7 @@ fn tree_shrinks_and_frees_memory_as_store_empties() {
     }
     let mut tree = Tree::with_capacity(data.len() as u64);
     data.iter().for_each(|((token, _), digest)| tree.update(*token, None, Some(*digest)));
-    let (full_bytes, full_bits) = (tree.memory_bytes(), tree.leaf_bits());
+    let (full_bytes, full_leaf_bits) = (tree.memory_bytes(), tree.leaf_bits());
     assert!(!tree.should_shrink(), "a tree that fits its data should not shrink");
     let keys_to_remove: Vec<_> = data.keys().skip(40).cloned().collect();
     for (removed_count, map_key) in keys_to_remove.into_iter().enumerate() {
@@ -173,7 +175,7 @@ fn tree_shrinks_and_frees_memory_as_store_empties() {
             tree.start_shrinking();
         }
     }
-    assert_eq!((full_bits, tree.leaf_bits()), (12, LEAF_BITS_MIN));
+    assert_eq!((full_leaf_bits, tree.leaf_bits()), (12, LEAF_BITS_MIN));
     assert!(tree.memory_bytes() * 100 < full_bytes, "{} of {full_bytes}", tree.memory_bytes());
     assert_eq!(tree.memory_bytes(), Tree::new().memory_bytes());
     let prefixes: Vec<TokenPrefix> = (0..=4).flat_map(|bits| TokenPrefix::ROOT.children(bits)).collect();
@@ -215,7 +217,8 @@ fn expected_key_count_sets_minimum_size_until_cleared() {
     );
 }
 
-/// The sketch uses different prime fields for trees with 18-bit and 19-bit leaves.
+/// The sketch computes in a prime field that depends on the prefix length of the leaves. The field changes
+/// between 18 and 19 bits.
 #[test]
 fn tree_shrinks_across_sketch_field_boundary() {
     let mut tree = Tree::with_capacity((KEYS_PER_LEAF_MAX << 18) + 1);

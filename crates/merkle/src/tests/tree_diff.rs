@@ -45,12 +45,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn full_width_finds_every_difference((a, b) in any_store_pair(300, 6), sizes in (any_expected_key_count(), any_expected_key_count())) {
+    fn full_digests_find_every_difference((a, b) in any_store_pair(300, 6), sizes in (any_expected_key_count(), any_expected_key_count())) {
         assert_exact_diff(&StaticStore::new(&a, sizes.0), &StaticStore::new(&b, sizes.1), DigestWidth::Full);
     }
 
     #[test]
-    fn truncated_width_reports_no_equal_entries((a, b) in any_store_pair(300, 6), sizes in (any_expected_key_count(), any_expected_key_count())) {
+    fn truncated_digests_report_only_differing_entries((a, b) in any_store_pair(300, 6), sizes in (any_expected_key_count(), any_expected_key_count())) {
         let (a, b) = (StaticStore::new(&a, sizes.0), StaticStore::new(&b, sizes.1));
         let result = search_by_tree(&a, &b, DigestWidth::Truncated).unwrap();
         for (reported, differing) in [
@@ -114,7 +114,7 @@ fn diff_of_large_leaf_is_split_into_several_messages() {
     let (a, b) = (StaticStore::from_entries(local_entries, 0), StaticStore::from_entries(remote_entries, 0));
     assert_eq!(a.tree.leaf_bits(), 4);
     let result = assert_exact_diff(&a, &b, DigestWidth::Truncated);
-    assert!(result.turns.iter().any(|turn| turn.len() > 1));
+    assert!(result.message_sizes_by_turn.iter().any(|turn| turn.len() > 1));
     assert_exact_diff(&b, &a, DigestWidth::Full);
 }
 

@@ -63,7 +63,7 @@ enum InputFormat {
 impl RequestChunk {
     /// Rewrites a node's error message to refer to a position in the input file. The node's own line and
     /// operation numbers are relative to the start of the request.
-    fn locate_error(&self, input_format: InputFormat, reason: &str) -> String {
+    fn with_input_position(&self, input_format: InputFormat, reason: &str) -> String {
         let line_noun = if input_format == InputFormat::Ndjson { "line" } else { "operation" };
         let chunk_range =
             format!("{line_noun}s {} to {}", self.first_line, self.first_line + self.line_count - 1);
@@ -86,9 +86,9 @@ impl RequestChunk {
         if let Some(number) = position.strip_prefix("Operation ") {
             // Blank lines are not operations, so skip them to find the operation's line.
             let lines = self.body.split(|byte| *byte == b'\n').enumerate();
-            let (line, _) =
+            let (line_index, _) =
                 lines.filter(|(_, line)| !line.trim_ascii().is_empty()).nth(parse_index(number)?)?;
-            return Some((line, None, detail));
+            return Some((line_index, None, detail));
         }
         let (number, column) = position.strip_prefix("Line ")?.split_once(", ")?;
         Some((parse_index(number)?, Some(column), detail))
@@ -109,6 +109,7 @@ struct ResponseStatus {
 
 pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
+    // `w` is the number of members that must have each write on disk.
     let WriteQuorumArgs { w, timeout } = arguments.quorum;
     let options = BatchOptions { w, timeout };
     let file_name = arguments.file.display().to_string();
@@ -135,7 +136,7 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
         let responses = responses.map_err(|error| match explain_write(error) {
             CliError::Failed(reason) => CliError::Failed(format!(
                 "{file_name}, {}; {completed} earlier operations were completed",
-                chunk.locate_error(input_format, &reason)
+                chunk.with_input_position(input_format, &reason)
             )),
             other => other,
         })?;

@@ -4,7 +4,7 @@
 //! range of *tokens* (key hashes), and its *path* is the hex prefix that those tokens share.
 //!
 //! Healthy nodes differ briefly while a write propagates or a tombstone is garbage-collected. Each differing
-//! key is therefore rechecked until it is equal on all nodes or the difference has persisted for some time.
+//! key is therefore rechecked until it is equal on all nodes, or until the *settle time* has passed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ pub(crate) struct KeyDifference {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Comparison {
-    /// The root hash and the entry count, if all nodes returned the same root at the same check.
+    /// The root hash and the entry count, if all nodes returned the same root in one round of requests.
     pub(crate) root: Option<(String, u64)>,
     /// The differences that persisted.
     pub(crate) differences: Vec<KeyDifference>,
@@ -63,11 +63,11 @@ pub(crate) async fn compare(
     settle_time: Duration,
     progress: &mut StatusLine,
 ) -> Result<Comparison, CliError> {
-    let started = Instant::now();
+    let started_at = Instant::now();
     let mut tree_diff = diff_trees(nodes, progress).await?;
     // If the trees differ, wait briefly and compare them again. Writes that were in flight have usually
     // arrived by then, so no keys need to be checked individually.
-    while !tree_diff.keys.is_empty() && started.elapsed() < settle_time.min(2 * RECHECK_INTERVAL) {
+    while !tree_diff.keys.is_empty() && started_at.elapsed() < settle_time.min(2 * RECHECK_INTERVAL) {
         tokio::time::sleep(RECHECK_INTERVAL).await;
         tree_diff = diff_trees(nodes, progress).await?;
     }
@@ -75,8 +75,8 @@ pub(crate) async fn compare(
         return Ok(Comparison { root: tree_diff.root, ..Comparison::default() });
     }
     let mut pending = check_keys(nodes, tree_diff.keys).await?;
-    let first_check = Instant::now();
-    while !pending.is_empty() && first_check.elapsed() < settle_time {
+    let first_check_at = Instant::now();
+    while !pending.is_empty() && first_check_at.elapsed() < settle_time {
         tokio::time::sleep(RECHECK_INTERVAL).await;
         let count = pending.len();
         progress.update(PROGRESS_TOTAL, || {
@@ -84,12 +84,12 @@ pub(crate) async fn compare(
         });
         let keys = pending.iter().map(|item| item.difference.key.clone()).collect();
         let latest = check_keys(nodes, keys).await?;
-        pending = carry_over_timestamps(pending, latest);
+        pending = carry_over_unchanged_since(pending, latest);
     }
     let (mut differences, mut unstable_keys) = (Vec::new(), Vec::new());
     for item in pending {
         // A key that changed in the second half of `settle_time` may still have a write in flight.
-        if item.unchanged_since.duration_since(first_check) > settle_time / 2 {
+        if item.unchanged_since.duration_since(first_check_at) > settle_time / 2 {
             unstable_keys.push(item.difference.key);
         } else {
             differences.push(item.difference);
@@ -122,7 +122,7 @@ async fn check_keys(nodes: &[ComparedNode], keys: Vec<Key>) -> Result<Vec<Pendin
 
 /// Returns `later`, with `unchanged_since` copied from `earlier` for each unchanged difference. Both lists
 /// must be in the same order.
-fn carry_over_timestamps(
+fn carry_over_unchanged_since(
     earlier: Vec<PendingDifference>,
     mut later: Vec<PendingDifference>,
 ) -> Vec<PendingDifference> {
@@ -194,8 +194,8 @@ impl ComparisonReport {
     }
 
     /// Prints the report, and returns an error unless the nodes are equal. The error sets the exit code: 1 if
-    /// keys differ (`CliError::Differs`), or 2 if the comparison is inconclusive (`CliError::Refused`).
-    pub(crate) fn print_and_check(&self, json: bool) -> Result<(), CliError> {
+    /// keys differ (`CliError::CheckFailed`), or 2 if the comparison is inconclusive (`CliError::Refused`).
+    pub(crate) fn print_and_require_equal(&self, json: bool) -> Result<(), CliError> {
         if json {
             output::print_json(self)?;
         } else {
@@ -280,8 +280,7 @@ fn build_row(names: &[String], difference: KeyDifference) -> DifferenceRow {
 
 /// The maximum number of concurrent range requests to each node.
 const RANGE_CONCURRENCY: usize = 8;
-/// The progress bar's total, which represents the whole token space. A range whose path has eight hex digits
-/// counts as 1.
+/// The size of the whole token space in progress units. One unit is a range whose path has eight hex digits.
 pub(crate) const PROGRESS_TOTAL: u64 = 1 << 32;
 
 /// The result of one descent through the Merkle trees.

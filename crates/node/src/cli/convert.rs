@@ -79,7 +79,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         ));
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
-    // The conversion reports its progress in `token_fraction`, on a scale from 0 to 2^32.
+    // `copied_fraction` runs from 0 to 2^32.
     let (started, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
     let mut report_progress = |status: ConversionProgress| {
         progress.update(status.copied_fraction, || pluralize(status.rows, "row", "rows"))
@@ -119,9 +119,9 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
 /// Running as root and changing the owner of the files afterwards would not be enough. An interrupted run
 /// would leave files that belong to root, and the node could not remove them.
 fn restart_as_user(arguments: &ConvertArgs, uid: u32, gid: u32) -> std::io::Error {
-    // The new user may lack search permission on the parent directories of the data (such as systemd's
-    // /var/lib/private) or of the executable. Avoid both paths: enter the data directory now, and run the
-    // executable through /proc.
+    // The new user may lack permission to traverse the parent directories of the data (such as systemd's
+    // /var/lib/private) or of the executable. To avoid resolving either path later, enter the data directory
+    // now, and run the executable through /proc.
     if let Err(error) = std::env::set_current_dir(&arguments.data_dir) {
         return error;
     }

@@ -67,6 +67,7 @@ pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
         return delete_by_prefix(&remote, prefix, &arguments).await;
     }
     let key = keys::parse_key(arguments.key.as_deref().unwrap_or_default())?;
+    // `w` is the number of members that must store the delete before it is acknowledged.
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
     let remaining_siblings = remote.client.delete_with(&key, &options).await.map_err(explain_write)?.siblings;
@@ -101,23 +102,23 @@ async fn delete_by_prefix(
         &format!("This deletes {total} keys that start with '{encoded_prefix}'"),
     )?;
     let progress = Progress::new("deleting keys", total);
-    let mut deleted = 0;
+    let mut deleted_count = 0;
     loop {
         let batch = remote.client.delete_range(&range, arguments.all).await;
         let batch = batch.map_err(|error| match explain_write(error) {
             CliError::Failed(reason) => CliError::Failed(format!(
-                "{deleted} of {total} keys were deleted before an error: {}. Run the command again to continue",
+                "{deleted_count} of {total} keys were deleted before an error: {}. Run the command again to continue",
                 reason.trim_end_matches('.')
             )),
             other => other,
         })?;
-        deleted += batch.keys;
+        deleted_count += batch.keys;
         progress.add(batch.keys);
         let Some(next) = batch.next else { break };
         range.start = Some(next.as_bytes().to_vec());
     }
     drop(progress);
-    print_result(deleted, arguments)
+    print_result(deleted_count, arguments)
 }
 
 fn print_result(key_count: u64, arguments: &DeleteArgs) -> Result<(), CliError> {

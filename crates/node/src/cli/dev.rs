@@ -134,7 +134,7 @@ impl DevCluster {
     async fn supervise(&mut self) -> Result<(), CliError> {
         let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut all_ready, mut readiness) = (false, Box::pin(poll_readiness(self.addresses())));
+        let (mut all_ready, mut readiness_check) = (false, Box::pin(poll_readiness(self.addresses())));
         loop {
             tokio::select! {
                 () = self.signals.next() => return Ok(()),
@@ -145,12 +145,12 @@ impl DevCluster {
                     }
                     self.report_exit(&exit);
                 }
-                ready = &mut readiness, if !all_ready => {
+                ready = &mut readiness_check, if !all_ready => {
                     all_ready = ready;
                     if ready {
                         print_ignoring_errors(&ready_message(Screen::stdout(), &self.executable, &self.plans_and_pids()));
                     } else {
-                        readiness = Box::pin(poll_readiness(self.addresses()));
+                        readiness_check = Box::pin(poll_readiness(self.addresses()));
                     }
                 }
                 _ = tick.tick() => self.print_logs(),

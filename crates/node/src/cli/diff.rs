@@ -40,11 +40,10 @@ pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
     let mut identities = Vec::new();
     for target in [&arguments.first, &arguments.second] {
         let remote =
-            connect_to_node(&arguments.endpoints, target).await.map_err(CliError::with_diff_exit_code)?;
+            connect_to_node(&arguments.endpoints, target).await.map_err(CliError::into_inconclusive)?;
         // The empty path selects the root of the Merkle tree. The response also identifies the node and its
         // cluster.
-        let root =
-            remote.client.tree("").await.map_err(|error| CliError::from(error).with_diff_exit_code())?;
+        let root = remote.client.tree("").await.map_err(|error| CliError::from(error).into_inconclusive())?;
         identities.push((root.cluster, root.node_id));
         nodes.push(ComparedNode { name: root.node, remote });
     }
@@ -64,7 +63,7 @@ pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
     let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, arguments.json);
     let comparison = compare::compare(&nodes, arguments.settle_time, &mut progress).await?;
     drop(progress);
-    ComparisonReport::new(&nodes, comparison, Vec::new()).print_and_check(arguments.json)
+    ComparisonReport::new(&nodes, comparison, Vec::new()).print_and_require_equal(arguments.json)
 }
 
 /// Connects to the node with the given name, ID or address. A `target` that contains a colon is an address,

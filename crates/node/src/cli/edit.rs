@@ -103,7 +103,7 @@ async fn edit_and_write(
     let text = draft.run_editor().await?;
     let Some(value) = original.value_to_write(text)? else { return Ok(None) };
     let options = original.put_options(Timestamp::now())?;
-    // While the editor ran, Ctrl-C was meant for the editor. From here on it cancels the write.
+    // Ctrl-C was ignored while the editor ran. From here on it cancels the write.
     tokio::select! {
         written = remote.client.put_with(key, value, &options) => written.map(Some).map_err(explain_write),
         () = draft.wait_for_interrupt() => Err(CliError::Failed(

@@ -21,7 +21,7 @@ use crate::settings::{self, Settings};
 const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The request timeout for a node that was looked up by name or ID.
-const NAMED_NODE_TIMEOUT: Duration = Duration::from_secs(5);
+const TARGET_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The environment variable that holds an access token.
 pub(super) const ACCESS_TOKEN_VARIABLE: &str = "MANGROVE_TOKEN";
@@ -168,7 +168,7 @@ impl EndpointArgs {
         }
         let Some((remote, view)) = fallback else { return Err(last_error) };
         let (member, address) = (find_member(&view, name_or_id)?, member_http_address(&view, name_or_id)?);
-        let target = remote.connect_to_peer(&address, NAMED_NODE_TIMEOUT)?;
+        let target = remote.connect_to_peer(&address, TARGET_NODE_TIMEOUT)?;
         // Check which node responded. If every machine serves HTTP on 127.0.0.1, the member's advertised
         // address reaches the node on this machine instead.
         let responder = target.client.cluster().await?.node;
@@ -255,8 +255,8 @@ fn timeout_options(timeout: Duration) -> ClientOptions {
 /// A client, plus the options needed to connect to other nodes of the same cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct RemoteClient {
-    /// Convert the error of a read with `?`. Convert the error of a write with
-    /// [`command::explain::explain_write`], which warns that the write may have been applied.
+    /// The underlying client. Callers can convert a read error with `?`. They should convert a write error
+    /// with [`command::explain::explain_write`], which warns that the write may have been applied.
     pub(crate) client: Client,
     options: ClientOptions,
 }
@@ -273,6 +273,7 @@ impl RemoteClient {
     fn local(options: ClientOptions) -> Result<Self, CliError> {
         let LocalNode { endpoint, certificate } = discover_local_node()?;
         let Some(certificate) = certificate else { return Self::new(&[endpoint], options) };
+        // `of_node` creates a client that trusts this node's own certificate.
         let client = Client::of_node(&endpoint, &certificate, options.clone());
         Ok(Self { client: client.map_err(|error| CliError::Refused(error.to_string()))?, options })
     }
@@ -280,8 +281,8 @@ impl RemoteClient {
     /// Returns a client for another node of the same cluster, using the same credentials.
     pub(crate) fn connect_to_peer(&self, address: &str, timeout: Duration) -> Result<Self, CliError> {
         let ClientOptions { token: access_token, authorities: ca_certificates, .. } = self.options.clone();
-        // If the user chose HTTPS and the peer uses plain HTTP, omit the access token so that it is not sent
-        // unencrypted.
+        // // If the user chose HTTPS and the peer uses plain HTTP, omit the access token. It would otherwise
+        // be sent unencrypted.
         let access_token =
             access_token.filter(|_| !self.client.is_secure() || address.starts_with("https://"));
         Self::new(

@@ -62,18 +62,18 @@ fn confirmation_prompt(
 ) -> Result<String, CliError> {
     let name_or_id = &arguments.member;
     let member = endpoint::find_member(view, name_or_id)?;
-    let queried_name = sanitize(&view.node.name);
+    let queried_node_name = sanitize(&view.node.name);
     let (state, data_loss) = if member.id == view.node.id {
         ("the queried node itself".to_owned(), "it will leave without handing over its data".to_owned())
     } else {
         let data_loss = match &member.last_identical {
             Some(at) => format!(
-                "it was last verified in sync with {queried_name} {}, and later writes that it has not replicated will be lost",
+                "it was last verified in sync with {queried_node_name} {}, and later writes that it has not replicated will be lost",
                 format_time_and_age(at, now)
             ),
             None => {
                 format!(
-                    "it was never verified in sync with {queried_name}, and writes that it has not replicated will be lost"
+                    "it was never verified in sync with {queried_node_name}, and writes that it has not replicated will be lost"
                 )
             }
         };
@@ -85,7 +85,8 @@ fn confirmation_prompt(
 }
 
 fn result_message(evicted: &Evicted) -> String {
-    let agreement_note = match (evicted.promised, evicted.needed) {
+    // `promised` is the number of members that voted for the eviction, and `needed` is the required majority.
+    let votes_note = match (evicted.promised, evicted.needed) {
         (Some(agreed), Some(needed)) => format!(" {agreed} members agreed, and {needed} were needed."),
         _ if evicted.forced => " No other member was consulted.".to_owned(),
         _ => String::new(),
@@ -93,7 +94,7 @@ fn result_message(evicted: &Evicted) -> String {
     let last_sync = evicted.last_identical.as_ref();
     let last_sync_note =
         last_sync.map_or_else(String::new, |at| format!(" It was last verified in sync at {at}."));
-    sanitize(&format!("{}{agreement_note}{last_sync_note}", evicted.detail))
+    sanitize(&format!("{}{votes_note}{last_sync_note}", evicted.detail))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use std::time::Instant;
 use clap::Args;
 use client::{ImportOptions, KeyRange, Listed, Listing, Row, Show};
 use command::explain;
-use command::output_file::{OutputFile, is_read_once, is_stdout};
+use command::output_file::{OutputFile, is_readable_only_once, is_stdout};
 use command::progress::StatusLine;
 use futures_util::StreamExt;
 use model::{
@@ -174,7 +174,7 @@ pub(crate) struct ExportFile {
     path: PathBuf,
     input: Box<dyn Read>,
     /// The size of the file, or 0 if it is unknown.
-    pub(crate) bytes: u64,
+    pub(crate) size_bytes: u64,
     pub(crate) header: ExportHeader,
     reader: ExportReader,
     buffer: Vec<u8>,
@@ -219,7 +219,7 @@ impl ExportFile {
             reader.resume_at(offset);
             input = Box::new(file);
         }
-        Ok(Self { path: path.into(), input, bytes, header, reader, buffer })
+        Ok(Self { path: path.into(), input, size_bytes: bytes, header, reader, buffer })
     }
 
     /// Returns the byte offset of the next entry.
@@ -230,11 +230,11 @@ impl ExportFile {
     /// Returns the next entry or the trailer, and `None` after the trailer.
     pub(crate) fn next_item(&mut self) -> Result<Option<ExportItem>, CliError> {
         loop {
-            let entries = self.reader.entry_count();
+            let intact_entry_count = self.reader.entry_count();
             if let Some(item) = self
                 .reader
                 .read()
-                .map_err(|format_error| corrupt_file_error(&self.path, format_error, entries))?
+                .map_err(|format_error| corrupt_file_error(&self.path, format_error, intact_entry_count))?
             {
                 return Ok(Some(item));
             }
@@ -243,11 +243,9 @@ impl ExportFile {
                     CliError::Failed(format!("{} cannot be read: {error}", self.path.display()))
                 })?;
             if !has_more {
-                return self
-                    .reader
-                    .finish()
-                    .map(|()| None)
-                    .map_err(|format_error| corrupt_file_error(&self.path, format_error, entries));
+                return self.reader.finish().map(|()| None).map_err(|format_error| {
+                    corrupt_file_error(&self.path, format_error, intact_entry_count)
+                });
             }
         }
     }
@@ -268,7 +266,7 @@ fn fill_reader(reader: &mut ExportReader, input: &mut dyn Read, buffer: &mut [u8
     }
 }
 
-fn corrupt_file_error(path: &Path, format_error: ExportFormatError, entries: u64) -> CliError {
+fn corrupt_file_error(path: &Path, format_error: ExportFormatError, intact_entry_count: u64) -> CliError {
     let hint = match format_error.next_frame_offset {
         Some(next_offset) => {
             format!(
@@ -278,7 +276,7 @@ fn corrupt_file_error(path: &Path, format_error: ExportFormatError, entries: u64
         None => "; look for another copy of it".to_owned(),
     };
     CliError::Failed(format!(
-        "{}: {format_error}; the {entries} preceding entries are intact{hint}",
+        "{}: {format_error}; the {intact_entry_count} preceding entries are intact{hint}",
         path.display()
     ))
 }
@@ -312,13 +310,13 @@ struct VerifyReport {
 }
 
 async fn verify(path: &Path, json: bool, endpoints: &EndpointArgs) -> Result<(), CliError> {
-    if is_read_once(path) {
+    if is_readable_only_once(path) {
         return Err(CliError::Refused(
             "--verify reads the export twice: specify a file, not a pipe".to_owned(),
         ));
     }
-    let remote = endpoints.connect_to_first_ready().await.map_err(CliError::with_diff_exit_code)?;
-    let report = compare_with_cluster(&remote, path, json).await.map_err(CliError::with_diff_exit_code)?;
+    let remote = endpoints.connect_to_first_ready().await.map_err(CliError::into_inconclusive)?;
+    let report = compare_with_cluster(&remote, path, json).await.map_err(CliError::into_inconclusive)?;
     if json {
         output::print_json(&report)?;
     } else {
@@ -334,7 +332,8 @@ async fn compare_with_cluster(
     path: &Path,
     json: bool,
 ) -> Result<VerifyReport, CliError> {
-    let (is_prefix_export, cluster, trailer) = scan_export(path, json)?;
+    // The trailer at the end of the file has the Merkle root and the range hashes at the time of the export.
+    let (is_prefix_export, cluster, trailer) = read_export_metadata(path, json)?;
     // The empty path selects the root of the Merkle tree.
     let root = remote.client.tree("").await?;
     let is_same_cluster = root.cluster == cluster;
@@ -354,6 +353,7 @@ async fn compare_with_cluster(
     } else {
         vec![true; EXPORT_RANGE_COUNT]
     };
+    // `bring_back` would restore deleted values. Without it, the dry run counts them as deleted.
     let mode = ImportMode::Merge(ImportOptions { bring_back: false, dry_run: true });
     // The first byte of a token is the index of its range.
     let is_in_changed_range =
@@ -381,9 +381,12 @@ async fn compare_with_cluster(
 }
 
 /// Reads the whole file. Returns whether the export covers only a prefix, its cluster ID, and its trailer.
-fn scan_export(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportTrailer), CliError> {
+fn read_export_metadata(
+    path: &Path,
+    json: bool,
+) -> Result<(bool, model::ClusterId, ExportTrailer), CliError> {
     let mut file = ExportFile::open(path, None)?;
-    let mut progress = StatusLine::new(file.bytes, json);
+    let mut progress = StatusLine::new(file.size_bytes, json);
     let mut trailer = ExportTrailer::default();
     while let Some(item) = file.next_item()? {
         if let ExportItem::Trailer(item_trailer) = item {
@@ -487,6 +490,7 @@ async fn export_to_directory(
             let (reason, files) = (explain::error_message(error, false), summary.files);
             CliError::Failed(format!("the export was interrupted after {files} files: {reason}"))
         })?;
+        // `Listed` holds one key with its metadata and value.
         let Row::Item(Listed { key, value: Some(value), siblings, .. }) = row else { continue };
         let name = key.as_bytes().get(prefix.len()..).unwrap_or_default();
         match writer.write(name, &value).map_err(write_error)? {

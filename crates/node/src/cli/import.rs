@@ -104,13 +104,13 @@ async fn import_files(
     let (started, mut remaining) = (Instant::now(), scan.files.len());
     let mut summary = DirectoryImportSummary { skipped: scan.skipped, ..DirectoryImportSummary::default() };
     let mut progress =
-        FileProgress::new(scan.files.len() as u64, scan.files.iter().map(|file| file.bytes).sum());
+        FileProgress::new(scan.files.len() as u64, scan.files.iter().map(|file| file.size_bytes).sum());
     let mut outcomes = futures_util::stream::iter(scan.files)
         .map(|file| async move { (from_directory::import_file(target, &file).await, file) })
         .buffer_unordered(jobs);
     let mut consecutive_failures = 0;
     while let Some((outcome, file)) = outcomes.next().await {
-        progress.advance(file.bytes);
+        progress.advance(file.size_bytes);
         remaining -= 1;
         consecutive_failures =
             if matches!(outcome, FileOutcome::Failed(_)) { consecutive_failures + 1 } else { 0 };
@@ -129,9 +129,9 @@ async fn import_files(
 #[derive(Debug, Default)]
 struct DirectoryImportSummary {
     /// The number of files whose content is now stored under their keys.
-    files: u64,
+    imported_files: u64,
     /// The number of those files that the cluster already had.
-    unchanged: u64,
+    unchanged_files: u64,
     bytes: u64,
     elapsed: Duration,
     skipped: Vec<SkippedPath>,
@@ -166,12 +166,12 @@ impl DirectoryImportSummary {
     fn record(&mut self, file: SourceFile, outcome: FileOutcome) {
         match outcome {
             FileOutcome::Written(bytes) => {
-                self.files += 1;
+                self.imported_files += 1;
                 self.bytes += bytes;
             }
             FileOutcome::Unchanged(bytes) => {
-                self.files += 1;
-                self.unchanged += 1;
+                self.imported_files += 1;
+                self.unchanged_files += 1;
                 self.bytes += bytes;
             }
             FileOutcome::Skipped(reason) => self.skipped.push(SkippedPath { path: file.path, reason }),
@@ -185,8 +185,8 @@ impl DirectoryImportSummary {
             error: error.clone(),
         });
         DirectoryImportView {
-            files: self.files,
-            unchanged: self.unchanged,
+            files: self.imported_files,
+            unchanged: self.unchanged_files,
             bytes: self.bytes,
             seconds: self.elapsed.as_secs_f64(),
             skipped: self.skipped.iter().map(SkippedPath::to_view).collect(),
@@ -197,10 +197,10 @@ impl DirectoryImportSummary {
     }
 
     fn render(&self, screen: Screen) -> String {
-        let unchanged_suffix = unchanged_note(self.unchanged);
+        let unchanged_suffix = unchanged_note(self.unchanged_files);
         let line = format!(
             "imported {}, {}, in {:.1} s{unchanged_suffix}",
-            pluralize(self.files, "file", "files"),
+            pluralize(self.imported_files, "file", "files"),
             format_bytes(self.bytes),
             self.elapsed.as_secs_f64()
         );
@@ -295,25 +295,25 @@ const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 struct FileProgress {
     bar: Option<ProgressBar>,
     total_files: u64,
-    completed: u64,
+    processed_files: u64,
     last_printed: Instant,
 }
 
 impl FileProgress {
     fn new(files: u64, bytes: u64) -> Self {
         let bar = std::io::stderr().is_terminal().then(|| progress_bar(bytes));
-        Self { bar, total_files: files, completed: 0, last_printed: Instant::now() }
+        Self { bar, total_files: files, processed_files: 0, last_printed: Instant::now() }
     }
 
     /// Records one processed file. `bytes` is its size at the time of the scan.
     fn advance(&mut self, bytes: u64) {
-        self.completed += 1;
+        self.processed_files += 1;
         if let Some(bar) = &self.bar {
             bar.inc(bytes);
-            bar.set_message(format!("{} of {} files", self.completed, self.total_files));
+            bar.set_message(format!("{} of {} files", self.processed_files, self.total_files));
         } else if self.last_printed.elapsed() >= PROGRESS_LINE_INTERVAL {
             self.last_printed = Instant::now();
-            output::print_stderr(&format!("{} of {} files", self.completed, self.total_files));
+            output::print_stderr(&format!("{} of {} files", self.processed_files, self.total_files));
         }
     }
 
@@ -492,8 +492,9 @@ mod tests {
         (status, [(header::CONTENT_TYPE, "application/problem+json")], document.to_string()).into_response()
     }
 
-    /// Records a PUT, unless the body selects an error. A body over 100 bytes gets 413, and `refused`
-    /// gets 409. `later` gets 503 on the first attempt, which is recorded under the key `asked`.
+    /// Records a PUT, or returns an error that depends on the body. A body over 100 bytes gets 413, and the
+    /// body `refused` gets 409. The body `later` gets 503 on its first attempt. The handler remembers that
+    /// attempt under the key `asked`.
     async fn handle_put(
         State(received): State<ReceivedPuts>,
         uri: Uri,
@@ -541,7 +542,7 @@ mod tests {
         let files: [(&str, &[u8]); 4] =
             [("a b.json", b"{}"), ("deep/er/c%d", b"\x00\xff"), ("empty", b""), ("busy", b"later")];
         let summary = run_import(&remote, &files).await;
-        assert_eq!((summary.files, summary.bytes), (4, 9));
+        assert_eq!((summary.imported_files, summary.bytes), (4, 9));
         assert!(summary.skipped.is_empty() && summary.failed.is_empty());
         let mut received = received.lock().unwrap();
         assert!(received.remove("asked").is_some());
@@ -560,7 +561,7 @@ mod tests {
         let (remote, _) = fake_node().await;
         let summary =
             run_import(&remote, &[("large", &[b'x'; 101]), ("no", b"refused"), ("yes", b"1")]).await;
-        assert_eq!(summary.files, 1);
+        assert_eq!(summary.imported_files, 1);
         assert_eq!(
             summary.skipped.iter().map(|item| &item.reason).collect::<Vec<_>>(),
             [&SkipReason::TooLarge]
@@ -574,12 +575,12 @@ mod tests {
     #[test]
     fn summary_lists_imported_skipped_and_failed_files() {
         let summary = DirectoryImportSummary {
-            files: 2,
+            imported_files: 2,
             bytes: 2048,
             elapsed: Duration::from_millis(1_230),
             skipped: vec![SkippedPath { path: "/etc/link".into(), reason: SkipReason::Symlink }],
             failed: vec![("/etc/x".into(), "resolve them first".into())],
-            unchanged: 1,
+            unchanged_files: 1,
             not_attempted: 3,
         };
         insta::assert_snapshot!(summary.render(Screen::PLAIN), @r"

@@ -4,7 +4,7 @@
 //! input for another. Only `%` is special, and every other byte is literal.
 //!
 //! Keys and values may start with a hyphen, so they must be distinguished from options. Parse errors never
-//! repeat the VALUE argument or a secret, because other people can see terminals and logs.
+//! include a secret or the VALUE argument of `put`, because other people can see terminals and logs.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -35,7 +35,7 @@ pub(crate) fn parse_prefix(argument: &OsStr) -> Result<Vec<u8>, CliError> {
     percent_decode(argument)
 }
 
-/// Percent-encodes bytes for display. Unlike a `Key`, they can have any length.
+/// Percent-encodes a byte string for display. It need not be a valid `Key`, so it can have any length.
 pub(crate) fn percent_encode(bytes: &[u8]) -> String {
     let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
     let mut text = String::with_capacity(bytes.len());
@@ -102,9 +102,9 @@ impl TypedValueParser for TextParser {
 fn option_name(argument: &OsStr) -> Option<String> {
     let argument = argument.to_string_lossy();
     let name = argument.split('=').next()?;
-    let letters = name.strip_prefix("--").or(name.strip_prefix('-'))?;
-    let looks_like_option = letters.starts_with(|first: char| first.is_ascii_alphabetic())
-        && letters.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let name_without_hyphens = name.strip_prefix("--").or(name.strip_prefix('-'))?;
+    let looks_like_option = name_without_hyphens.starts_with(|first: char| first.is_ascii_alphabetic())
+        && name_without_hyphens.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     looks_like_option.then(|| name.to_owned())
 }
 

@@ -43,8 +43,8 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     let remote = select_node(&arguments).await?;
     let view = remote.client.cluster().await?;
     let name = sanitize(&view.node.name);
-    let data_loss = if arguments.force { describe_data_loss(&remote).await } else { String::new() };
-    let prompt = format!("{name} will leave the cluster permanently{data_loss}");
+    let data_loss_warning = if arguments.force { describe_data_loss(&remote).await } else { String::new() };
+    let prompt = format!("{name} will leave the cluster permanently{data_loss_warning}");
     // `--yes` skips the prompt, but a forced leave should still show which data may be lost.
     if arguments.force && arguments.yes {
         output::print_stderr(&prompt);

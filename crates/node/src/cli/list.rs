@@ -68,7 +68,8 @@ pub(crate) struct ListArgs {
     endpoints: EndpointArgs,
 }
 
-/// The JSON output for one key: the fields of [`Listed`], except for the dot (the ID of the write).
+/// The JSON output for one key. It has the fields of [`Listed`] (a key with its metadata), except for the dot
+/// (the ID of the write).
 #[derive(Debug, Serialize)]
 struct KeyRow<'a> {
     /// The percent-encoded key.
@@ -99,8 +100,8 @@ pub(crate) async fn run(arguments: ListArgs) -> Result<(), CliError> {
     }
     let screen = Screen::stdout();
     let mut tree = TreePrinter::new(&listing.range.prefix);
-    // Printing can block indefinitely, for example in a pager. Fetch whole pages so that no response stream
-    // stays open meanwhile.
+    // Printing can block indefinitely, for example in a pager. Fetch whole pages, so that no response stream
+    // stays open while printing blocks.
     let mut pages = pin!(remote.client.list_pages(&listing));
     while let Some(rows) = pages.try_next().await? {
         if arguments.tree {
@@ -153,8 +154,8 @@ fn render_rows(screen: Screen, rows: Vec<Row>, arguments: &ListArgs) -> Result<S
     if arguments.long && screen.is_terminal {
         let mut header = vec!["key", "bytes", "written", "values", "content type", "expires"];
         header.extend(arguments.values.then_some("value"));
-        let row = |row: &Row| cells(row).into_iter().map(TableCell::plain).collect();
-        return Ok(screen.table(&header, rows.iter().map(row).collect()));
+        let table_row = |table_row: &Row| cells(table_row).into_iter().map(TableCell::plain).collect();
+        return Ok(screen.table(&header, rows.iter().map(table_row).collect()));
     }
     Ok(rows.iter().map(|row| cells(row).join("\t") + "\n").collect())
 }
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn prints_values_last() {
+    fn prints_value_in_last_column() {
         assert_eq!(list_output(&["--values"]), "etc/a%20b\ta\\nb\netc/d/\n");
         assert!(list_output(&["--values", "--long"]).contains("\t2026-01-03T00:00:00.000Z\ta\\nb\n"));
         assert!(list_output(&["--values", "--json"]).contains(",\"value\":\"YQpi\"}\n"));

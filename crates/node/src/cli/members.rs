@@ -66,7 +66,7 @@ pub(crate) async fn run(arguments: MembersArgs) -> Result<(), CliError> {
 }
 
 fn render_members(screen: Screen, rows: &[MemberRow]) -> String {
-    let cells = |row: &MemberRow| {
+    let render_row = |row: &MemberRow| {
         let unknown = || "?".to_owned();
         let texts = [
             row.name.clone(),
@@ -79,12 +79,12 @@ fn render_members(screen: Screen, rows: &[MemberRow]) -> String {
         texts.into_iter().map(|text| TableCell::plain(sanitize(&text))).collect()
     };
     let header = ["name", "id", "liveness", "http", "gossip", "version"];
-    screen.table(&header, rows.iter().map(cells).collect())
+    screen.table(&header, rows.iter().map(render_row).collect())
 }
 
 /// Renders one line for each former member.
 fn render_removed(removed: &[RemovedView], now: Timestamp) -> String {
-    let line = |removed: &RemovedView| {
+    let render_line = |removed: &RemovedView| {
         let at = removed.at.as_deref().map_or_else(|| "?".to_owned(), |at| format_time_and_age(at, now));
         let name = sanitize(&removed.name);
         let removal = if removed.by == removed.name {
@@ -94,7 +94,7 @@ fn render_removed(removed: &[RemovedView], now: Timestamp) -> String {
         };
         format!("{name} ({}) {removal}, {at}\n", removed.id)
     };
-    let lines: String = removed.iter().map(line).collect();
+    let lines: String = removed.iter().map(render_line).collect();
     if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 

@@ -82,6 +82,7 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
     let content_type = arguments.content_type.or(guessed_type.map(str::to_owned));
     let (context, ttl) = (arguments.context, arguments.ttl);
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
+    // `add` would keep the existing values as siblings. `w` is the write consistency level.
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
     let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write)?;
     if arguments.json {

@@ -162,8 +162,8 @@ impl SourceArgs {
         self.file.is_dir() && !known_files.iter().any(|name| self.file.join(name).exists())
     }
 
-    /// Returns the names of older quarantine files. A node renames its file if it is damaged or comes from
-    /// another cluster.
+    /// Returns the names of older quarantine files. A node renames a quarantine file that is damaged or comes
+    /// from another cluster.
     fn older_quarantine_files(&self) -> Vec<String> {
         let files = std::fs::read_dir(&self.file).into_iter().flatten().flatten();
         let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
@@ -177,7 +177,7 @@ impl SourceArgs {
 
 fn to_cli_error(error: &QuarantineError) -> CliError {
     CliError::Refused(match error {
-        QuarantineError::Damaged { values: 1.., .. } => {
+        QuarantineError::Damaged { intact_value_count: 1.., .. } => {
             format!("{error}; pass --up-to-damage to use the values before the damage")
         }
         QuarantineError::Damaged { .. } => {
@@ -436,8 +436,8 @@ async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<I
     })
 }
 
-/// Writes the values whose planned outcome is `Added`. If the node refuses a value, reports it and continues.
-/// Otherwise, every retry of the import would stop at that value.
+/// Writes the values whose planned outcome is `Added`. If the node refuses a value, this function reports the
+/// refusal and continues. If it stopped instead, every retry of the import would stop at the same value.
 async fn import_values(
     remote: &RemoteClient,
     items: &[QuarantinedValue],
@@ -481,7 +481,7 @@ fn plan_outcome(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
     let is_present = current.siblings.iter().any(|sibling| {
         let is_same_value = sibling.value == *item.sibling.value()
             && sibling.content_type.as_deref() == item.sibling.content_type();
-        sibling.dot == dot || (is_same_value && expires_no_earlier(item, sibling))
+        sibling.dot == dot || (is_same_value && lives_at_least_as_long(item, sibling))
     });
     match remaining_ttl(item) {
         _ if is_present => ImportOutcome::AlreadyPresent,
@@ -490,9 +490,9 @@ fn plan_outcome(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
     }
 }
 
-/// Returns whether `current` lives at least as long as the quarantined value would.
-fn expires_no_earlier(item: &QuarantinedValue, current: &client::Sibling) -> bool {
-    let Some(expires) = &current.expires else { return true };
+/// Returns whether `existing_sibling` lives at least as long as the quarantined value would.
+fn lives_at_least_as_long(item: &QuarantinedValue, existing_sibling: &client::Sibling) -> bool {
+    let Some(expires) = &existing_sibling.expires else { return true };
     let expires = expires.parse::<Timestamp>().ok().and_then(|at| u64::try_from(at.as_millisecond()).ok());
     match (item.sibling.expiry().time(), expires) {
         (Some(quarantined_expiry), Some(current_expiry)) => {

@@ -131,7 +131,8 @@ fn append_command(text: &mut String, command: &Command, level: usize, shared: &S
     }
 }
 
-/// Copies the long help (`--help`) of `option` into its short help (`-h`), whose layout is more compact.
+/// Copies the long help (`--help`) of `option` into its short help (`-h`). The page uses the layout of `-h`,
+/// which is more compact, but needs the full text.
 fn with_full_help(option: Arg) -> Arg {
     let help = option.get_long_help().or(option.get_help()).map(ToString::to_string).unwrap_or_default();
     let choices = option.get_possible_values();

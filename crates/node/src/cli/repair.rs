@@ -41,11 +41,11 @@ pub(crate) struct RepairArgs {
 
 pub(crate) async fn run(arguments: RepairArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
-    let initial_view = remote.client.repairs().await?;
+    let initial_repairs = remote.client.repairs().await?;
     let accepted_request = remote.client.repair(&arguments.peer).await.map_err(explain_write)?;
-    let running = initial_view.repairs.into_iter().filter(|session| session.outcome.is_none());
+    let running = initial_repairs.repairs.into_iter().filter(|session| session.outcome.is_none());
     let running: BTreeSet<String> = running.map(|session| session.id).collect();
-    let mut tracker = RepairTracker::new(&accepted_request, initial_view.node_id, running);
+    let mut tracker = RepairTracker::new(&accepted_request, initial_repairs.node_id, running);
     let mut progress = RepairProgress::new(arguments.json);
     let summary = wait_for_completion(&remote, &accepted_request, &mut tracker, &mut progress).await;
     progress.finish();
@@ -100,7 +100,7 @@ async fn wait_for_completion(
                 INACTIVITY_TIMEOUT.as_secs()
             )));
         }
-        // The node drops the request if the peer goes down or the node restarts. Repeating the request either
+        // The node drops the request if it restarts or if the peer goes down. Repeating the request either
         // starts the session or returns an error that explains the problem.
         if last_activity.elapsed() >= REQUEST_RETRY_INTERVAL
             && last_request.elapsed() >= REQUEST_RETRY_INTERVAL
@@ -194,8 +194,8 @@ pub(crate) struct RepairTracker {
     /// The time of the request by the node's clock. A session with the peer belongs to this repair if it
     /// started at or after this time.
     requested_at_ms: u64,
-    /// The IDs of the sessions that were already running at the time of the request. If one of them is with
-    /// the peer, it also belongs to this repair.
+    /// The IDs of the sessions that were already running at the time of the request. If such a session is
+    /// with the requested peer, it also belongs to this repair.
     already_running: BTreeSet<String>,
     /// The latest observed state of each session of this repair, by session ID.
     sessions: BTreeMap<String, RepairSession>,
@@ -204,7 +204,7 @@ pub(crate) struct RepairTracker {
 pub(crate) enum RepairState {
     /// No session of this repair is running, and the repair has not finished.
     Waiting {
-        /// The peer of another running session, which must finish first.
+        /// If a session with another peer must finish first, the name of that peer.
         blocked_by: Option<String>,
     },
     Running(Box<RepairSession>),

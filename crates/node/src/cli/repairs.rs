@@ -38,24 +38,28 @@ pub(crate) struct RepairsArgs {
 }
 
 pub(crate) async fn run(arguments: RepairsArgs) -> Result<(), CliError> {
-    let remote = arguments.endpoints.connect()?;
+    let node_client = arguments.endpoints.connect()?;
     let screen = Screen::stdout();
-    let view = remote.client.repairs().await?;
+    let view = node_client.client.repairs().await?;
     match (arguments.watch, arguments.json) {
         (false, true) => output::print_json(&view),
         (false, false) => output::print(render(screen, &view)),
-        (true, false) if screen.is_terminal => watch_terminal(&remote, screen, view).await,
-        (true, json) => watch_lines(&remote, view, json).await,
+        (true, false) if screen.is_terminal => watch_terminal(&node_client, screen, view).await,
+        (true, json) => watch_lines(&node_client, view, json).await,
     }
 }
 
 /// Redraws the screen on every poll. If a request fails, displays the error and keeps polling.
-async fn watch_terminal(remote: &RemoteClient, screen: Screen, initial: Repairs) -> Result<(), CliError> {
+async fn watch_terminal(
+    node_client: &RemoteClient,
+    screen: Screen,
+    initial: Repairs,
+) -> Result<(), CliError> {
     let mut text = render(screen, &initial);
     loop {
         output::print(format!("{CLEAR_SCREEN}{text}"))?;
         tokio::time::sleep(POLL_INTERVAL).await;
-        text = match remote.client.repairs().await {
+        text = match node_client.client.repairs().await {
             Ok(view) => render(screen, &view),
             Err(error) => screen.paint(Colour::Red, &explain::error_message(error, false)) + "\n",
         };
@@ -63,7 +67,7 @@ async fn watch_terminal(remote: &RemoteClient, screen: Screen, initial: Repairs)
 }
 
 /// Prints a line for each change, until the reader closes the output.
-async fn watch_lines(remote: &RemoteClient, initial: Repairs, json: bool) -> Result<(), CliError> {
+async fn watch_lines(node_client: &RemoteClient, initial: Repairs, json: bool) -> Result<(), CliError> {
     let mut tracker = ChangeTracker::new(&initial);
     if json {
         output::print(output::json_line(&initial)?)?;
@@ -72,7 +76,7 @@ async fn watch_lines(remote: &RemoteClient, initial: Repairs, json: bool) -> Res
     }
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let view = match remote.client.repairs().await {
+        let view = match node_client.client.repairs().await {
             Ok(view) => view,
             Err(error) => {
                 output::print_stderr(&explain::error_message(error, false));
@@ -194,8 +198,9 @@ fn describe_governor(view: &Repairs) -> String {
     }
 }
 
-/// Returns yellow while client latency throttles repair. `Foreground` means that the latency has risen.
-/// `Floor` means that it is still high although repair is at its minimum rate.
+/// Returns yellow while repair is throttled because of client latency. `brake` is the reason for the
+/// throttling. `Foreground` means that client latency has risen. `Floor` means that the latency is still high
+/// although repair is at its minimum rate.
 fn governor_colour(view: &Repairs) -> Colour {
     match view.governor.as_ref().map(|governor| governor.brake) {
         Some(Brake::Foreground | Brake::Floor) => Colour::Yellow,
@@ -246,7 +251,8 @@ fn initiator_name(session: &RepairSession, node_name: &str) -> String {
     sanitize(if session.initiated { node_name } else { &session.peer })
 }
 
-/// Returns the cells of the `method`, `found`, `sent`, `received` and `bytes` columns.
+/// Returns the cells of the `method`, `found`, `sent`, `received` and `bytes` columns. `found` counts
+/// differing keys, and `sent` and `received` count entries.
 fn transfer_cells(session: &RepairSession) -> [TableCell; 5] {
     let bytes = session.bytes_total();
     [
@@ -393,8 +399,8 @@ fn running_lines(view: &Repairs) -> String {
         .collect()
 }
 
-/// Returns the fields that cause a new line when they change. Elapsed time is left out, because it changes on
-/// every poll.
+/// Returns the fields that show a session's progress. `--watch` prints a line when one of them changes.
+/// Elapsed time is left out, because it changes on every poll.
 fn progress_fields(session: &RepairSession) -> impl PartialEq + use<> {
     let (sent, received) = (session.sent, session.received);
     (session.phase, session.outcome, session.method, session.found, sent, received)
@@ -459,6 +465,8 @@ pub(crate) mod tests {
             received: 20,
             bytes_sent: 40_000,
             bytes_received: 14_000,
+            // The bytes spent on finding the differences, the bytes spent on listing the differing keys, and
+            // the size of the missing data.
             bytes_find: 12_000,
             bytes_names: 9_000,
             bytes_ideal: 30_000,
@@ -506,7 +514,7 @@ pub(crate) mod tests {
 
     #[test]
     fn renders_running_and_recent_sessions_separately() {
-        let finding = RepairSession {
+        let searching_session = RepairSession {
             peer: "n3".into(),
             phase: RepairPhase::Finding,
             method: None,
@@ -526,7 +534,7 @@ pub(crate) mod tests {
         };
         let text = render(
             Screen::PLAIN,
-            &repairs_view(vec![running_session(), finding, finished_session(), failed]),
+            &repairs_view(vec![running_session(), searching_session, finished_session(), failed]),
         );
         insta::assert_snapshot!(text, @r"
         running  initiator  phase       method  found  sent  received  bytes     rate         progress                eta    reason

@@ -65,8 +65,8 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Raises the soft limit on open files to the hard limit. The soft limit is usually 1,024 to protect programs
-/// that call `select`. Mangrove never calls it.
+/// Raises the soft limit on open files to the hard limit. The soft limit is usually 1,024 because the
+/// `select` system call cannot handle more. Mangrove does not use `select`.
 fn raise_open_file_limit() {
     // 2^21 files are enough for the largest allowed `connections_max`. The number is finite because some
     // systems refuse an infinite soft limit.

@@ -134,6 +134,7 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
         return output::print_json(&created);
     }
     output::print(format!("{}\n", created.token))?;
+    // `view` holds the token's name and permissions.
     output::print_stderr(&format!(
         "{name} may {}; this is the only time that its token is shown",
         describe_permissions(&created.view)

@@ -13,7 +13,7 @@ use super::error::CliError;
 use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{MemberRow, collect_member_rows};
 
-/// Repair counts as stalled if members have differed for longer than this time plus
+/// Repair counts as stalled if the members' data has differed for too long. The limit is this base time, plus
 /// `DIVERGENCE_PER_MEMBER_MS` for each member.
 const DIVERGENCE_BASE_MS: u64 = 60_000;
 const DIVERGENCE_PER_MEMBER_MS: u64 = 3_000;
@@ -115,8 +115,10 @@ fn find_obstacles(
 ) -> Vec<String> {
     let mut obstacles: Vec<String> = rows.iter().filter_map(|row| member_obstacle(row, peer_views)).collect();
     let limit_ms = DIVERGENCE_BASE_MS + DIVERGENCE_PER_MEMBER_MS * rows.len() as u64;
-    if let Some(age) = view.difference_age_ms.filter(|age| *age > limit_ms) {
-        let seconds = age / 1_000;
+    if let Some(divergence_age_ms) =
+        view.difference_age_ms.filter(|divergence_age_ms| *divergence_age_ms > limit_ms)
+    {
+        let seconds = divergence_age_ms / 1_000;
         obstacles.push(format!("members may have differed for {seconds} s: see `mangrove status`"));
     }
     obstacles
@@ -149,18 +151,18 @@ fn member_obstacle(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) 
 
 fn render(screen: Screen, report: &UpgradeReport) -> String {
     let unknown = || "?".to_owned();
-    let cells = |member: &MemberVersion| {
+    let member_cells = |member: &MemberVersion| {
         let wire_versions =
             member.wire_versions.map_or_else(unknown, |[oldest, newest]| match oldest == newest {
                 true => newest.to_string(),
                 false => format!("{oldest} to {newest}"),
             });
         let ready = if member.ready { "yes" } else { "no" }.to_owned();
-        let cells =
+        let texts =
             [member.name.clone(), member.version.clone().unwrap_or_else(unknown), wire_versions, ready];
-        cells.iter().map(|text| TableCell::plain(sanitize(text))).collect()
+        texts.iter().map(|text| TableCell::plain(sanitize(text))).collect()
     };
-    let table =
-        screen.table(&["name", "version", "protocol", "ready"], report.members.iter().map(cells).collect());
+    let table = screen
+        .table(&["name", "version", "protocol", "ready"], report.members.iter().map(member_cells).collect());
     format!("{table}\nthis binary is version {} and uses protocol {}\n", report.version, report.wire_version)
 }

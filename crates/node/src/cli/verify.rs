@@ -30,16 +30,17 @@ pub(crate) struct VerifyArgs {
 }
 
 pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
-    let (remote, view) =
-        arguments.endpoints.connect_to_first_member().await.map_err(CliError::with_diff_exit_code)?;
-    if view.members.is_empty() {
+    let (remote, cluster_view) =
+        arguments.endpoints.connect_to_first_member().await.map_err(CliError::into_inconclusive)?;
+    if cluster_view.members.is_empty() {
         return Err(CliError::Refused(
             "the node is not a member of a cluster yet: try again, or use another node".into(),
         ));
     }
     let (mut nodes, mut skipped) = (Vec::new(), Vec::new());
-    let results = join_all(view.members.iter().map(|member| connect_to_member(&remote, member))).await;
-    for (member, result) in view.members.iter().zip(results) {
+    let results =
+        join_all(cluster_view.members.iter().map(|member| connect_to_member(&remote, member))).await;
+    for (member, result) in cluster_view.members.iter().zip(results) {
         match result {
             Ok(node) => nodes.push(node),
             Err(error) => {
@@ -54,7 +55,7 @@ pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
         _ => compare::compare(&nodes, arguments.settle_time, &mut progress).await?,
     };
     drop(progress);
-    ComparisonReport::new(&nodes, comparison, skipped).print_and_check(arguments.json)
+    ComparisonReport::new(&nodes, comparison, skipped).print_and_require_equal(arguments.json)
 }
 
 /// Connects to `member` and checks that it serves requests. A member that is still catching up fails this
@@ -66,7 +67,8 @@ async fn connect_to_member(
     let address = member.http.as_ref();
     let address = address.ok_or_else(|| CliError::Failed("its HTTP address is unknown".to_owned()))?;
     let remote = queried_node.connect_to_peer(address, REQUEST_TIMEOUT)?;
-    // The empty path selects the root of the Merkle tree.
+    // Request the root of the Merkle tree (the empty path). This shows that the member serves requests, and
+    // returns its node ID.
     let root = remote.client.tree("").await?;
     if root.node_id != member.id {
         return Err(CliError::Failed(format!("a different node ({}) responds at {address}", root.node_id)));

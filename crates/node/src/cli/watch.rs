@@ -54,6 +54,8 @@ struct EventRow<'a> {
     /// The key of a delete event.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
+    /// The key and metadata of a put event. `Listed` is the type in which a key listing returns the same
+    /// fields.
     #[serde(flatten)]
     put: Option<Listed>,
     /// The reason for a disconnect, or for a reset (a point at which changes may have been missed).
@@ -79,7 +81,8 @@ async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
     let options = WatchOptions { values: arguments.values, after: arguments.after.clone() };
     let mut events = arguments.endpoints.connect()?.client.watch(&prefix, options).await?;
     let screen = Screen::stdout();
-    // The watch is now active. A script that waits for this message before it writes misses no change.
+    // The watch is now active. A script can wait for this message before it writes, and the watch then
+    // reports all of its writes.
     if !arguments.json {
         output::print_stderr("watching; press Ctrl-C to stop");
     }
@@ -151,7 +154,7 @@ mod tests {
     use super::*;
 
     fn put_change() -> Change {
-        let listed = Listed {
+        let metadata = Listed {
             value: None,
             key: Key::new("a b").unwrap(),
             size: 3,
@@ -162,7 +165,7 @@ mod tests {
             siblings: 1,
             expires: None,
         };
-        Change::Put { listed, value: Some("x\ny".into()) }
+        Change::Put { listed: metadata, value: Some("x\ny".into()) }
     }
 
     #[test]

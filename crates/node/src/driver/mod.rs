@@ -9,7 +9,7 @@
 //! | `disk` | the node's files, and monitoring for low free space, damaged records and hung operations |
 //! | `security` | secrets and certificates, and reloading them |
 //! | `telemetry` | status, readiness, metrics and traces |
-//! | `replica` | the open store, and what is needed to read it |
+//! | `replica` | the open store, and the state that local reads need |
 //! | `state` | the state that these modules share |
 
 mod disk;
@@ -38,7 +38,7 @@ use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
 use model::{ContextTokenKey, WriterId};
 use replica::Replica;
-use runtime::clock::{IncarnationClock, SharedClock, Timeline, wall_ms};
+use runtime::clock::{IncarnationClock, MonotonicClock, SharedClock, wall_ms};
 use runtime::protocol::{ProtocolDriver, ProtocolOutput};
 use state::{ActiveMember, NodeIdentity, NodeState, WriteGate, initial_status};
 use storage::{Engine, Flusher};
@@ -53,8 +53,8 @@ use crate::settings::{Durability, FoundingPolicy, Settings};
 /// The capacity of the protocol thread's event channel. Request handlers and the task that polls the seeds
 /// send to it.
 const EVENT_QUEUE_CAPACITY: usize = 1_024;
-/// How long a shutdown waits for in-flight client writes. It then waits as long again for queued frames to be
-/// sent.
+/// How long a shutdown waits for in-flight client writes. The same limit then applies to sending the queued
+/// frames.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn random_bytes<const N: usize>() -> [u8; N] {
@@ -62,17 +62,17 @@ fn random_bytes<const N: usize>() -> [u8; N] {
 }
 
 /// Why an incarnation (one run of the node as a member) ended without an error.
-enum MemberExit {
+enum IncarnationExit {
     /// Shutdown was requested.
     Stopped,
     /// The node has left its cluster.
-    Left,
+    LeftCluster,
     /// The node was the only member of an empty cluster. It gave up that cluster in order to join the cluster
     /// of its seeds.
-    Dissolved,
+    ClusterDissolved,
     /// The store found a damaged record and closed, leaving this storage engine open. The next incarnation
     /// opens a new store on the same engine.
-    Damaged(Arc<dyn Engine>),
+    StoreDamaged(Arc<dyn Engine>),
 }
 
 /// The two stages of stopping a node.
@@ -190,7 +190,7 @@ impl Node {
         shutdown: &CancellationToken,
         draining: &CancellationToken,
     ) -> Result<(), FatalError> {
-        let (mut is_restart, mut reusable_engine) = (meta.is_some(), None);
+        let (mut is_process_restart, mut reusable_engine) = (meta.is_some(), None);
         loop {
             let member_meta = match meta.take() {
                 Some(member_meta) => member_meta,
@@ -204,35 +204,35 @@ impl Node {
                 }
             };
             match self
-                .run_member(
+                .run_incarnation(
                     member_meta,
                     reusable_engine.take(),
-                    is_restart,
+                    is_process_restart,
                     inbox,
                     StopSignals { shutdown, draining },
                 )
                 .await?
             {
-                MemberExit::Stopped => return Ok(()),
-                MemberExit::Left => {
+                IncarnationExit::Stopped => return Ok(()),
+                IncarnationExit::LeftCluster => {
                     tracing::info!(
                         "this node has left its cluster and is exiting; to join again, it needs an empty data directory"
                     );
                     return Ok(());
                 }
-                MemberExit::Dissolved => self.files.remove_cluster_data()?,
-                MemberExit::Damaged(released_engine) => {
+                IncarnationExit::ClusterDissolved => self.files.remove_cluster_data()?,
+                IncarnationExit::StoreDamaged(released_engine) => {
                     (meta, reusable_engine) = (self.files.load_meta()?, Some(released_engine))
                 }
             }
             // The restart checks apply only to the first incarnation of the process. They look for a second
             // process with this node's identity, and for seeds that belong to another cluster.
-            is_restart = false;
+            is_process_restart = false;
         }
     }
 
     fn save_meta(&self, meta: &Meta) -> Result<(), FatalError> {
-        self.files.save_meta(meta).map_err(|error| self.files.unusable_error(error))
+        self.files.save_meta(meta).map_err(|error| self.files.unusable_dir_error(error))
     }
 
     /// Returns a random writer ID for a new incarnation. The previous ID is reused only if a test has
@@ -246,34 +246,36 @@ impl Node {
 
     /// Runs one incarnation. `reusable_engine` is set if the previous incarnation ended because of a damaged
     /// record. `is_restart` is true if the process has just started with existing member metadata.
-    async fn run_member(
+    async fn run_incarnation(
         &self,
         meta: Meta,
         reusable_engine: Option<Arc<dyn Engine>>,
-        is_restart: bool,
+        is_process_restart: bool,
         inbox: &mut Inbox,
         stop_signals: StopSignals<'_>,
-    ) -> Result<MemberExit, FatalError> {
+    ) -> Result<IncarnationExit, FatalError> {
         let incarnation = self.next_writer_id(reusable_engine.is_some());
         let Some(opened) = self.open_store(meta, reusable_engine, stop_signals.shutdown).await? else {
-            return Ok(MemberExit::Stopped);
+            return Ok(IncarnationExit::Stopped);
         };
         let startup::open_store::OpenedStore { store, meta, open_started_ms } = opened;
         // Limit how much data the store accepts from peers, so that replication cannot fill the disk.
         disk::disk_space::init_peer_budget(&store, &self.files.engine_dir(), self.settings.disk_kept_free);
         let clock = IncarnationClock::new(&self.clock);
-        // The clock may first have to save its reservation, the upper bound on the timestamps that it issues.
+        // This can fail, because the clock must persist an upper bound (its *reservation*) before it issues
+        // timestamps.
         let start_timestamp = first_timestamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
-            .ok_or_else(|| self.files.unusable_error("the clock's reservation cannot be written"))?;
+            .ok_or_else(|| self.files.unusable_dir_error("the clock's reservation cannot be written"))?;
         let contact = self.join_request.contact(start_timestamp);
-        self.set_identity(&meta, incarnation, &contact, is_restart).await?;
+        self.set_identity(&meta, incarnation, &contact, is_process_restart).await?;
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (status_tx, status_rx) = watch::channel(initial_status(&meta));
         let flusher = Flusher::spawn(Arc::clone(&store))
             .map_err(|error| FatalError::Failed(format!("cannot start the flusher thread: {error}")))?;
         let scrubber =
             disk::damage::Scrubber::new(self.settings.scrub_bytes_per_second, &store, open_started_ms);
-        let (clock, timeline, limits) = (Arc::new(clock), Timeline::start(), self.node_state.limits);
+        let (clock, monotonic_clock, limits) =
+            (Arc::new(clock), MonotonicClock::start(), self.node_state.limits);
         let (serving_tx, serving_rx) = watch::channel(false);
         let watches_max = startup::connection_limits::from_settings(&self.settings).watches;
         let replica = Arc::new(Replica {
@@ -281,13 +283,13 @@ impl Node {
             digest_key: meta.digest_key.clone(),
             context_token_key: ContextTokenKey::derive(&meta.digest_key),
             store,
-            blocking: disk::blocking_limiter::BlockingLimiter::for_current_runtime(),
+            blocking_limiter: disk::blocking_limiter::BlockingLimiter::for_current_runtime(),
             flusher,
-            acknowledge_early: self.settings.durability == Durability::Interval,
+            acknowledges_before_flush: self.settings.durability == Durability::Interval,
             watches: service::watches::Watches::new(incarnation, watches_max),
             serving: serving_rx,
             clock: clock.clone(),
-            timeline,
+            monotonic_clock,
             rules: limits.rules,
         });
         let member = Arc::new(ActiveMember {
@@ -298,7 +300,7 @@ impl Node {
             transport: self.transport.clone(),
             events: events_tx,
             written_keys: runtime::written_keys::WrittenKeyQueue::default(),
-            timeline,
+            monotonic_clock,
             status: status_rx,
             write_gate: WriteGate::default(),
             pending_requests: Default::default(),
@@ -313,7 +315,8 @@ impl Node {
             .metrics
             .observe_flushes(&member.replica.store, self.node_state.watchdog.tracker(DiskOperation::Flush));
         service::watches::spawn_dispatcher(&member.replica, stop_signals.draining.clone());
-        let env = Env { now: member.timeline.now(), store: &member.replica.store, clock: &*member.clock };
+        let env =
+            Env { now: member.monotonic_clock.now(), store: &member.replica.store, clock: &*member.clock };
         let (core, initial_actions) = Core::start(self.core_config(), meta, contact, rand::random(), env);
         let protocol = ProtocolDriver {
             core,
@@ -327,21 +330,25 @@ impl Node {
             replica_spans: telemetry::traces::ReplicaSpans::default(),
             has_left: false,
         };
-        self.run_protocol(protocol, initial_actions, inbox, events_rx, is_restart, stop_signals).await
+        self.run_protocol(protocol, initial_actions, inbox, events_rx, is_process_restart, stop_signals).await
     }
 
-    /// Runs the protocol on a dedicated thread until the incarnation ends. It ends on shutdown, if the store
-    /// is damaged, if the node must switch to its seeds' cluster, if another process has this node's
-    /// identity, or if the thread exits.
+    /// Runs the protocol on a dedicated thread until the incarnation ends for one of these reasons:
+    ///
+    /// - The node shuts down.
+    /// - The store is damaged.
+    /// - The node must switch to its seeds' cluster.
+    /// - Another process has this node's identity.
+    /// - The thread exits.
     async fn run_protocol(
         &self,
         protocol: ProtocolDriver,
         initial_actions: Vec<gossip::core::Action>,
         inbox: &mut Inbox,
         events_rx: mpsc::Receiver<gossip::core::Event>,
-        is_restart: bool,
+        is_process_restart: bool,
         stop_signals: StopSignals<'_>,
-    ) -> Result<MemberExit, FatalError> {
+    ) -> Result<IncarnationExit, FatalError> {
         let StopSignals { shutdown, draining } = stop_signals;
         let member = Arc::clone(&protocol.member);
         self.node_state.set_member(Arc::clone(&member));
@@ -367,21 +374,21 @@ impl Node {
             })
             .map_err(|error| FatalError::Failed(format!("cannot start the protocol thread: {error}")))?;
         let exit = tokio::select! {
-            () = shutdown.cancelled() => Ok(MemberExit::Stopped),
-            engine = disk::damage::wait_until_damaged(&member) => Ok(MemberExit::Damaged(engine)),
-            dissolved = startup::bootstrap::wait_until_must_dissolve(self, &member, is_restart) => dissolved.map(|()| MemberExit::Dissolved),
+            () = shutdown.cancelled() => Ok(IncarnationExit::Stopped),
+            engine = disk::damage::wait_until_damaged(&member) => Ok(IncarnationExit::StoreDamaged(engine)),
+            dissolved = startup::bootstrap::wait_until_must_dissolve(self, &member, is_process_restart) => dissolved.map(|()| IncarnationExit::ClusterDissolved),
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),
-            result = &mut result_rx => return to_member_exit(result),
+            result = &mut result_rx => return to_incarnation_exit(result),
         };
         // In-flight client writes finish first, so that the protocol can still send them to other members.
-        if matches!(exit, Ok(MemberExit::Stopped)) {
+        if matches!(exit, Ok(IncarnationExit::Stopped)) {
             draining.cancel();
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, member.write_gate.close()).await;
         }
         stop.cancel();
         match result_rx.await {
             Ok(Ok(output)) => *inbox = output.inbox,
-            other => return to_member_exit(other),
+            other => return to_incarnation_exit(other),
         }
         exit
     }
@@ -407,11 +414,11 @@ impl Node {
 
 /// Converts the result of a protocol thread that exited on its own, because the node left its cluster or
 /// failed.
-fn to_member_exit(
+fn to_incarnation_exit(
     result: Result<Result<ProtocolOutput, String>, oneshot::error::RecvError>,
-) -> Result<MemberExit, FatalError> {
+) -> Result<IncarnationExit, FatalError> {
     match result {
-        Ok(Ok(ProtocolOutput { has_left: true, .. })) => Ok(MemberExit::Left),
+        Ok(Ok(ProtocolOutput { has_left: true, .. })) => Ok(IncarnationExit::LeftCluster),
         Ok(Err(reason)) => Err(FatalError::Failed(reason)),
         _ => Err(FatalError::Failed("the protocol thread exited".into())),
     }

@@ -16,7 +16,7 @@ use storage::{Flusher, Store, StoreError};
 use tokio::sync::watch;
 
 use super::disk::blocking_limiter::BlockingLimiter;
-use super::runtime::clock::Timeline;
+use super::runtime::clock::MonotonicClock;
 use super::service::store_error;
 use super::service::watches::Watches;
 
@@ -30,11 +30,11 @@ pub struct Replica {
     pub store: Arc<Store>,
     /// Runs store operations, which may block on the disk, without stalling all of the runtime's worker
     /// threads.
-    pub blocking: BlockingLimiter,
+    pub blocking_limiter: BlockingLimiter,
     /// Makes writes durable by group commit.
     pub flusher: Flusher,
     /// True if writes are acknowledged before they are durable (`--durability interval`).
-    pub acknowledge_early: bool,
+    pub acknowledges_before_flush: bool,
     /// The clients that are watching keys for changes.
     pub watches: Arc<Watches>,
     /// Whether the replica may serve watches. It is false if the store has stopped, or if the node is behind
@@ -43,7 +43,7 @@ pub struct Replica {
     /// Supplies the time that decides which values have expired. See `expiry_time`.
     pub clock: Arc<dyn TimeSource + Send + Sync>,
     /// Supplies the monotonic time that `clock` needs.
-    pub timeline: Timeline,
+    pub monotonic_clock: MonotonicClock,
     /// The protocol's safety rules, which tests can disable individually.
     pub rules: Rules,
 }
@@ -53,7 +53,7 @@ pub struct LocalRead {
     pub entry: Option<Entry>,
     /// The contents of the client's context token, if it sent one.
     pub client_context: Option<ClientContext>,
-    /// Whether `entry` is the result, or other members must take part.
+    /// Whether the node can answer with `entry`, or must first contact other members.
     pub plan: ReadPlan,
 }
 
@@ -63,10 +63,10 @@ impl Replica {
     }
 
     /// Returns the current time for deciding whether values have expired. This is normally the wall-clock
-    /// time. It is adjusted if the wall clock lags far behind the expiry horizon, the time up to which the
-    /// cluster removes expired values.
+    /// time. The cluster removes expired values up to a time called the *expiry horizon*. If the wall clock
+    /// lags far behind that horizon, the returned time is adjusted.
     pub fn expiry_time(&self) -> ExpiryTime {
-        self.clock.expiry_time(self.store.gc_bounds().horizon, self.timeline.now(), self.rules)
+        self.clock.expiry_time(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
     }
 
     pub fn read_coordinator(&self, time: ExpiryTime) -> ReadCoordinator {
@@ -74,11 +74,12 @@ impl Replica {
     }
 
     pub async fn read_entry(&self, key: &Key) -> Result<Option<Entry>, ServiceError> {
-        self.blocking.run(|| self.store.get(key)).await.map_err(|error| store_error(&error))
+        self.blocking_limiter.run(|| self.store.get(key)).await.map_err(|error| store_error(&error))
     }
 
-    /// Reads the local entry for a GET, and decides whether it suffices. See [`ReadCoordinator::plan`] for
-    /// `watermark` and `required_members`.
+    /// Reads the local entry for a GET, and decides whether it suffices (see [`ReadCoordinator::plan`]).
+    /// `watermark` is the time up to which every member has every write. `required_members` is the read
+    /// quorum.
     pub async fn read_local(
         &self,
         key: &Key,
@@ -100,7 +101,7 @@ impl Replica {
 
     /// Waits until every write that is currently visible to reads is durable.
     pub async fn wait_all_durable(&self) -> Result<(), StoreError> {
-        let written_seq = self.blocking.run(|| self.store.last_seq()).await;
+        let written_seq = self.blocking_limiter.run(|| self.store.last_seq()).await;
         self.flusher.wait_durable(written_seq).await
     }
 
@@ -130,18 +131,18 @@ mod tests {
             digest_key,
             flusher: Flusher::spawn(Arc::clone(&store)).unwrap(),
             store,
-            blocking: BlockingLimiter::for_current_runtime(),
-            acknowledge_early: false,
+            blocking_limiter: BlockingLimiter::for_current_runtime(),
+            acknowledges_before_flush: false,
             watches: Watches::new(WriterId(1), 1),
             serving: watch::channel(true).1,
             clock: Arc::new(IncarnationClock::new(&SharedClock::open(dir.join("clock")).unwrap())),
-            timeline: Timeline::start(),
+            monotonic_clock: MonotonicClock::start(),
             rules: Rules::default(),
         }
     }
 
     #[tokio::test]
-    async fn serves_get_without_a_member() {
+    async fn serves_get_on_non_member_node() {
         let dir = tempfile::tempdir().unwrap();
         let (replica, key) = (empty_replica(dir.path()), Key::new("k").unwrap());
         let dot = Dot { hlc: Hlc::new(10, 0), writer: WriterId(1) };
@@ -151,7 +152,8 @@ mod tests {
         let response = replica.get_response(&key, &entry, SiblingSelection::Winner, membership);
         let context_token = response.context.as_deref();
 
-        // The replica lacks the write that the token covers, which matters only above the watermark.
+        // The replica lacks the write in the context token. It must catch up only if that write is newer than
+        // the watermark.
         let read = replica.read_local(&key, context_token, Hlc::ZERO, 1).await.unwrap();
         assert_eq!(read.plan, ReadPlan::CatchUp);
         assert_eq!(read.client_context, Some(ClientContext::from_entry(&entry, membership.short_hash())));

@@ -1,7 +1,7 @@
 //! The state shared by the parts of a running node.
 //!
-//! `NodeState` lives as long as the process. It holds an `ActiveMember` once the node has found its cluster
-//! and opened its store.
+//! `NodeState` lives as long as the process. It holds an `ActiveMember` once the node belongs to a cluster
+//! and has opened its store.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -23,7 +23,7 @@ use super::disk::disk_space::DiskSpace;
 use super::disk::files::NodeFiles;
 use super::disk::watchdog::{OperationTracker, Watchdog};
 use super::replica::Replica;
-use super::runtime::clock::{IncarnationClock, Timeline};
+use super::runtime::clock::{IncarnationClock, MonotonicClock};
 use super::runtime::pending_requests::PendingRequests;
 use super::runtime::written_keys::WrittenKeyQueue;
 use super::service::drill::DrillController;
@@ -34,9 +34,9 @@ use super::telemetry::latency::LatencyTracker;
 use super::telemetry::metrics::MetricsCollector;
 use super::telemetry::traces::Tracer;
 
-/// The state of one incarnation (one run of the node as a member) that request handlers need.
+/// The state that request handlers need. Each incarnation (one run of the node as a member) has its own.
 pub struct ActiveMember {
-    /// The local copy of the data. Requests that only read it need no other field.
+    /// The local copy of the data. A request that only reads local data needs no other field.
     pub replica: Arc<Replica>,
     /// The random writer ID of this incarnation. It is part of the dot of every write that this node
     /// coordinates.
@@ -50,7 +50,7 @@ pub struct ActiveMember {
     /// The keys that clients have written. They wait here until the protocol sends them as rumors.
     pub written_keys: WrittenKeyQueue,
     /// Supplies the protocol's monotonic time.
-    pub timeline: Timeline,
+    pub monotonic_clock: MonotonicClock,
     /// The latest status published by the protocol thread.
     pub status: watch::Receiver<Status>,
     pub write_gate: WriteGate,
@@ -62,7 +62,8 @@ pub struct ActiveMember {
     pub peer_refusals: PeerRefusals,
     /// Seeds that belong to another cluster.
     pub foreign_seeds: ForeignSeeds,
-    /// Lets the watchdog detect a hang while a client write waits for the clock to save its timestamp limit.
+    /// Lets the watchdog detect a hung disk while a client write waits for the clock. The clock must persist
+    /// an upper bound on its timestamps before it can issue them.
     pub clock_save_tracker: OperationTracker,
     pub files: Arc<NodeFiles>,
 }
@@ -115,7 +116,7 @@ impl Drop for WritePermit<'_> {
 impl ActiveMember {
     /// Waits until the write `seq` is durable. With `--durability interval`, returns immediately.
     pub async fn wait_until_acknowledgeable(&self, seq: Seq) -> Result<(), StoreError> {
-        if self.replica.acknowledge_early {
+        if self.replica.acknowledges_before_flush {
             return Ok(());
         }
         self.replica.flusher.wait_durable(seq).await
@@ -163,7 +164,7 @@ pub struct NodeState {
     pub watchdog: Arc<Watchdog>,
     /// Records spans. `None` if tracing is disabled.
     pub tracer: Option<Arc<Tracer>>,
-    /// Runs drills, which isolate this node from its peers for a limited time, if the settings allow them.
+    /// Runs drills if the settings allow them. A drill isolates this node from its peers for a limited time.
     pub drills: DrillController,
     transport: Transport,
     phase: RwLock<Phase>,
@@ -216,7 +217,8 @@ impl NodeState {
         }
     }
 
-    /// Returns the hashes of the operator access tokens, which are derived from the cluster secrets.
+    /// Returns the hashes of the operator tokens. These are access tokens that are derived from the cluster
+    /// secrets.
     pub fn operator_token_hashes(&self) -> Vec<Hash> {
         self.transport.keys().map(|keys| keys.operator_token_hashes().to_vec()).unwrap_or_default()
     }
@@ -255,6 +257,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         cluster: meta.cluster,
         node: meta.node,
         name: meta.name.clone(),
+        // The node may lack data, so it answers 503.
         serving: ServingState::Behind,
         membership_version: meta.membership.version(),
         members: Vec::new(),
@@ -266,7 +269,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         removed: Arc::default(),
         governor: GovernorStatus::default(),
         repairs: Vec::new(),
-        equal_root_checks: 0,
+        equal_root_sessions: 0,
         session_outcomes: BTreeMap::new(),
         session_failures: BTreeMap::new(),
         totals: api::RepairTotals::default(),
@@ -275,7 +278,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         replicated_bound: ReplicatedBound::default(),
         has_complete_data: false,
         quarantine_pending: meta.quarantine_pending,
-        recovered_from_all_behind: false,
+        recovered_after_all_members_were_behind: false,
         store_error: None,
     }
 }

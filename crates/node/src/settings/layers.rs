@@ -92,8 +92,8 @@ impl LoadedSettings {
     }
 }
 
-/// Loads and validates the settings of a node. `flags` override the `MANGROVE_*` variables in `environment`,
-/// which override the TOML file `config`, which overrides the defaults.
+/// Loads and validates the settings of a node. In decreasing precedence, the sources are `flags`, the
+/// `MANGROVE_*` variables in `environment`, the TOML file `config_file`, and the defaults.
 ///
 /// # Errors
 /// Returns an error if the file is unreadable, a value is invalid, or the values are inconsistent.
@@ -275,19 +275,20 @@ impl Args for SettingFlags {
 }
 
 fn build_argument(setting: &'static Setting) -> Arg {
-    let default = match setting.describe_default() {
-        // A switch that works as a bare flag is off by default, so its help needs no default.
+    let default_note = match setting.describe_default() {
+        // A boolean flag that needs no value is off by default, so its help omits the default.
         _ if setting.allows_bare_flag() => String::new(),
         default => format!(" [default: {default}]"),
     };
     // The choices already appear in the value name, so the help does not repeat them.
-    let accepted = setting.accepted_values_help().filter(|_| setting.choices().is_empty());
-    let accepted = accepted.map(|accepted| format!(". {accepted}")).unwrap_or_default();
+    let accepted_values = setting.accepted_values_help().filter(|_| setting.choices().is_empty());
+    let accepted_values =
+        accepted_values.map(|accepted_values| format!(". {accepted_values}")).unwrap_or_default();
     let argument = Arg::new(setting.key)
         .long(setting.key.replace('_', "-"))
         .value_name(setting.value_name)
-        .help(format!("{}{default}", setting.summary))
-        .long_help(format!("{}{accepted}{default}", setting.summary))
+        .help(format!("{}{default_note}", setting.summary))
+        .long_help(format!("{}{accepted_values}{default_note}", setting.summary))
         .value_parser(ValueParser::new(SettingValueParser(setting)))
         // The choices already appear in the value name.
         .hide_possible_values(true)

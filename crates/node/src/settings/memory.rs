@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// The defaults on a machine with enough memory.
+/// The default memory for the cache and for request bodies, on a machine with enough memory.
 const DEFAULT_CACHE_BYTES: u64 = 256 << 20;
-const DEFAULT_BODY_BYTES: u64 = 256 << 20;
+const DEFAULT_BODY_MEMORY_BYTES: u64 = 256 << 20;
 /// The smallest sizes that work.
 pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
-pub(super) const BODY_BYTES_MIN: u64 = 72 << 20;
+pub(super) const BODY_MEMORY_BYTES_MIN: u64 = 72 << 20;
 
 /// Returns the default cache size, an eighth of the available memory.
 pub(super) fn default_cache_memory() -> u64 {
@@ -18,7 +18,7 @@ pub(super) fn default_cache_memory() -> u64 {
 
 /// Returns the default memory for request bodies, a quarter of the available memory.
 pub(super) fn default_body_memory() -> u64 {
-    memory_share(memory_limit(), 4, BODY_BYTES_MIN, DEFAULT_BODY_BYTES)
+    memory_share(memory_limit(), 4, BODY_MEMORY_BYTES_MIN, DEFAULT_BODY_MEMORY_BYTES)
 }
 
 /// Returns the memory available to this process. The result is cached, because every load of the settings
@@ -88,12 +88,12 @@ mod tests {
     #[test]
     fn uses_lowest_memory_limit_of_all_cgroups() {
         assert_eq!(limit_mib(&[]), Some(4096));
-        let unified = ("proc/self/cgroup", "0::/system.slice/mangrove.service\n");
+        let cgroup_v2 = ("proc/self/cgroup", "0::/system.slice/mangrove.service\n");
         let own_limit = "sys/fs/cgroup/system.slice/mangrove.service/memory.max";
-        assert_eq!(limit_mib(&[unified, (own_limit, "max\n")]), Some(4096));
-        assert_eq!(limit_mib(&[unified, (own_limit, "268435456\n")]), Some(256));
+        assert_eq!(limit_mib(&[cgroup_v2, (own_limit, "max\n")]), Some(4096));
+        assert_eq!(limit_mib(&[cgroup_v2, (own_limit, "268435456\n")]), Some(256));
         let slice_limit = ("sys/fs/cgroup/system.slice/memory.high", "134217728\n");
-        assert_eq!(limit_mib(&[unified, (own_limit, "268435456\n"), slice_limit]), Some(128));
+        assert_eq!(limit_mib(&[cgroup_v2, (own_limit, "268435456\n"), slice_limit]), Some(128));
         // These cases show the view from inside a container, with cgroup v2 and then v1.
         let container = ("proc/self/cgroup", "0::/\n");
         assert_eq!(limit_mib(&[container, ("sys/fs/cgroup/memory.max", "536870912")]), Some(512));

@@ -64,7 +64,8 @@ impl SettingGroup {
     }
 }
 
-/// The `value_name` of a switch (a boolean setting). Some settings append further choices to it.
+/// The `value_name` of a switch (a boolean setting). A switch with further choices has a `value_name` that
+/// starts with this text.
 pub(crate) const SWITCH_VALUE_NAME: &str = "on|off";
 
 /// The `value_name` of a secret setting. A secret can be set only through its environment variable, because

@@ -18,12 +18,12 @@ use super::values::{
 use super::{DEFAULT_GOSSIP_PORT, Durability, FoundingPolicy, LogFormat, Settings};
 use crate::secret::Secrets;
 
-/// The textual form of a setting whose field has the type `T`.
+/// The parser and formatter for a setting of type `T`.
 pub(super) struct Syntax<T> {
     /// The placeholder for the value in help text. If it contains `|`, it lists all accepted choices.
     pub(super) value_name: &'static str,
-    /// Parses the text, or returns `None` if it is invalid. In the `Settings` argument, the earlier rows of
-    /// the table are already parsed, so a parser can depend on them.
+    /// Parses the text, or returns `None` if it is invalid. Settings are parsed in the order of `table.rs`,
+    /// so a parser can read the earlier settings from its `Settings` argument.
     pub(super) parse: fn(&str, &Settings) -> Option<T>,
     /// Returns text that `parse` accepts, or `None` if the setting is unset.
     pub(super) format: fn(&T) -> Option<String>,
@@ -78,6 +78,7 @@ pub(super) const REPAIR_RATE: Syntax<Option<NonZeroU64>> = Syntax {
     format: |rate| rate.map(|rate| format_size(rate.get())),
 };
 
+/// The bytes per second that the scrub (the background check for damaged data) reads. 0 disables the scrub.
 pub(super) const SCRUB_RATE: Syntax<u64> =
     Syntax { parse: |text, _| parse_size(text).filter(|rate| *rate == 0 || *rate >= 64 << 10), ..SIZE };
 
@@ -143,7 +144,8 @@ pub(super) const SECRETS: Syntax<Option<Secrets>> = Syntax {
     format: |secrets| secrets.as_ref().map(|_| "(hidden)".to_owned()),
 };
 
-/// Whether a node may found (create) a new cluster: `on`, `off` or `together`.
+/// Whether a node may create ("found") a new cluster. With `together`, it does so only after all seeds have
+/// responded that they have no cluster either.
 pub(super) const FOUNDING_POLICY: Syntax<FoundingPolicy> = Syntax {
     value_name: "on|off|together",
     parse: |text, _| parse_founding_policy(text),

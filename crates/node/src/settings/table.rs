@@ -26,7 +26,7 @@ use gossip::rumor::FANOUT;
 use gossip::session::MethodPreference;
 use storage::EngineKind;
 
-use super::memory::{BODY_BYTES_MIN, CACHE_BYTES_MIN, default_body_memory, default_cache_memory};
+use super::memory::{BODY_MEMORY_BYTES_MIN, CACHE_BYTES_MIN, default_body_memory, default_cache_memory};
 use super::setting::{ImplicitDefault, Setting, SettingGroup};
 use super::syntax::{
     ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, FILE, FOUNDING_POLICY,
@@ -384,7 +384,7 @@ define_settings! {
             summary: "Memory for all request bodies together; when it is full, requests get 503",
             details: "Large responses that clients read slowly may use the same amount again.",
             syntax: SIZE,
-            range: BODY_BYTES_MIN..=1 << 40,
+            range: BODY_MEMORY_BYTES_MIN..=1 << 40,
             expected: "a size from 72MiB, which one import may need, to 1024GiB",
             default: default_body_memory(),
             default_help: "a quarter of the memory available to the process, 72MiB to 256MiB",
@@ -447,9 +447,9 @@ define_settings! {
             summary: "The limit on repair traffic in bytes per second, sent and received combined",
             details: "All sessions share the limit.",
             syntax: REPAIR_RATE,
-            // The minimum rate meets two requirements. One session must be able to transfer the largest value
-            // while it shares the rate with another session. Each frame must also arrive well before the
-            // peer's idle timeout.
+            // The minimum rate (128 KiB/s) is high enough for two things. A repair session can transfer the
+            // largest value while it shares the rate with another session. Each frame also arrives well
+            // before the peer's idle timeout.
             expected: "a size (per second) of 128KiB or more, like 8MiB; leave it out for no limit",
             default: None,
             default_help: "no limit",
@@ -473,6 +473,7 @@ define_settings! {
             default: 2 << 20,
         }
 
+        // To "forget" a delete is to garbage-collect its tombstone.
         forget_deletes: bool {
             summary: "Remove the tombstones of deleted keys once every member has them",
             details: "Set it to the same value on all nodes. `off` keeps a tombstone for every deleted key \
@@ -484,8 +485,8 @@ define_settings! {
         forget_grace: Duration {
             summary: "How long a tombstone stays on disk after its removal from the Merkle tree",
             syntax: DURATION,
-            // The minimum exceeds the maximum duration of a repair session. A session first offers an entry
-            // and sends it later, so the entry must not be removed in between.
+            // The minimum exceeds the maximum duration of a repair session. A session first announces an
+            // entry to the peer and reads it from disk later, so the tombstone must still be on disk then.
             range: 6 * MINUTE..=7 * DAY,
             expected: "a duration from 6m to 7d",
             default: Duration::from_secs(600),

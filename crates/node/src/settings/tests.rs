@@ -46,6 +46,7 @@ fn defaults_are_valid_and_use_loopback() {
     assert_eq!(settings, Settings::default());
     assert_eq!(settings.http.to_string(), "127.0.0.1:7710");
     assert_eq!(settings.gossip.to_string(), "127.0.0.1:7711");
+    // `forget_deletes` enables the garbage collection of tombstones.
     assert_eq!((settings.durability, settings.forget_deletes), (Durability::Fsync, true));
 }
 
@@ -116,9 +117,10 @@ fn sample_file_lists_every_setting_at_its_default() {
         assert!(limit.take().is_some());
     }
     assert_eq!(settings.engine.take(), Some(EngineKind::Sled));
-    // `disk_kept_free` is the minimum free disk space below which the node refuses new values.
+    // The node rejects new values when the free disk space is below `disk_kept_free`.
     assert_eq!(settings.disk_kept_free.take(), Some(256 << 20));
     assert_eq!(settings.otlp_endpoint.take().as_deref(), Some("http://127.0.0.1:4318"));
+    // `http_names` lists the host names by which clients reach this node.
     assert_eq!(std::mem::take(&mut settings.http_names), ["store.example"]);
     assert_eq!(settings.repair_max_bytes_per_second.take().map(NonZeroU64::get), Some(8 << 20));
     let default = Settings::default();
@@ -232,7 +234,7 @@ fn accepts_bom_crlf_and_utf16() {
 }
 
 #[test]
-fn invalid_value_error_names_source_and_expected_format() {
+fn error_for_invalid_value_includes_source_and_expected_format() {
     assert_eq!(
         load_error(&SettingFlags::from_pairs(&[("repair_interval", "10")]), &[]),
         "--repair-interval is \"10\", but it must be a duration from 10ms to 1h, with its unit"
@@ -275,8 +277,8 @@ fn paths_strip_quotes_expand_tilde_and_reject_dollar_references() {
 fn loads_http_settings_without_validating_other_settings() {
     let dir = tempfile::tempdir().unwrap();
     let path = write_config(dir.path(), "http = '0.0.0.0:1'\nhttp_cert = '/c'\n");
-    // These settings would fail a full validation. That is not an error here, because the running node may
-    // have received the missing settings as flags.
+    // These settings would fail a full validation: `http_key` is missing, for example. That is not an error
+    // here, because the running node may have received the missing settings as flags.
     let result = load_http_settings(
         environment(&[("MANGROVE_HTTP", "10.0.0.1:2"), ("MANGROVE_FANOUT", "x")]),
         Some(&path),
@@ -287,13 +289,13 @@ fn loads_http_settings_without_validating_other_settings() {
 }
 
 #[test]
-fn missing_file_error_names_path() {
+fn error_for_missing_file_includes_path() {
     let error = load(&SettingFlags::default(), [], Some(Path::new("/no/such.toml"))).unwrap_err().to_string();
     assert!(error.starts_with("the settings file /no/such.toml cannot be read"), "{error}");
 }
 
 #[test]
-fn non_loopback_address_needs_protection_and_advertised_host() {
+fn non_loopback_address_requires_auth_and_advertised_host() {
     let wildcard_gossip = ("gossip", "0.0.0.0:7711");
     assert_eq!(
         load_error(&SettingFlags::from_pairs(&[wildcard_gossip]), &[]),

@@ -221,9 +221,9 @@ impl TypedValueParser for PathArgParser {
     type Value = PathBuf;
 
     fn parse_ref(&self, command: &Command, argument: Option<&Arg>, value: &OsStr) -> Result<PathBuf, Error> {
-        // An empty environment variable counts as unset. Quotes are stripped only if the option can come from
-        // an environment variable. Otherwise the shell has already processed the value, so any remaining
-        // quotes are part of the path.
+        // If the option has an environment variable, the value may not have passed through a shell. An empty
+        // value then counts as unset, and quotes are stripped. For any other option, the shell has already
+        // removed its quotes, so the remaining ones are part of the path.
         let has_env_var = argument.is_some_and(|argument| argument.get_env().is_some());
         if has_env_var && value.is_empty() {
             return Ok(PathBuf::new());
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn expands_quotes_and_tilde_like_shell() {
+    fn expands_quotes_and_tilde_as_a_shell_does() {
         let home = std::env::home_dir().unwrap();
         for (text, path) in [
             ("/srv/x", PathBuf::from("/srv/x")),

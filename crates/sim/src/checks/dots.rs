@@ -62,13 +62,13 @@ impl World {
         }
     }
 
-    /// Returns whether `dot` is at or below a watermark that the node cannot know of. Peers treat such a
-    /// write as already replaced, so it is expected to be lost.
+    /// Returns whether `dot` is at or below a watermark that the writing node had no way to learn. Peers
+    /// treat such a write as already replaced, so the checks expect it to be lost.
     ///
     /// This happens if the node was restored from an old backup and its clock is also slow. It also happens
     /// if every disk that stored the highest watermark was restored from a backup. That watermark still has
     /// an effect, because clients may hold context tokens from before the restore.
-    pub(crate) fn is_below_unknown_watermark(&self, host: HostId, dot: Dot) -> bool {
+    pub(crate) fn is_below_watermark_unknown_to_node(&self, host: HostId, dot: Dot) -> bool {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
             return false;
         };
@@ -79,9 +79,9 @@ impl World {
                 && (is_above_stored_watermarks || self.may_have_stale_watermark(&local_meta)))
     }
 
-    /// Returns whether the node was restored from a backup and `dot` is at or below a time that the node had
-    /// already published to its peers. A slow clock can cause this. The peers may still advance the watermark
-    /// to the published time, which is then at or above the dot.
+    /// Returns whether the node was restored from a backup and has reused a time that it had already
+    /// *published*. By publishing a time, a node tells its peers that it will write nothing at or below it,
+    /// so they may advance the watermark that far. A slow clock can make a restored node break this promise.
     fn reuses_published_time(&self, local_meta: &Meta, dot: Dot) -> bool {
         let last_published_at = self.ledger.published_times.get(&(local_meta.cluster, local_meta.node));
         self.ledger.ever_restored_nodes.contains(&local_meta.node)
@@ -93,7 +93,8 @@ impl World {
     fn may_have_stale_watermark(&self, local_meta: &Meta) -> bool {
         let is_up_to_date =
             || local_meta.stability.watermark >= self.stored_gc_bounds(local_meta.cluster, None).watermark;
-        // `unvalidated_limit` is set from a node's start until a repair session has checked its disk.
+        // `unvalidated_limit` is set from a node's start until a repair session confirms that its disk is not
+        // an old backup.
         self.ledger.restored_with_stale_watermark.contains(&local_meta.node)
             && (local_meta.stability.unvalidated_limit.is_some() || !is_up_to_date())
     }
@@ -101,7 +102,7 @@ impl World {
     /// Returns the watermark that the host's new dots must exceed. This is the highest watermark of any node
     /// that lists the host as a member.
     ///
-    /// A restored node only has to exceed its own watermark until it has learned the current one. The writes
+    /// Until a restored node has learned the current watermark, it only has to exceed its own. The writes
     /// that it accepts in the meantime may be quarantined (moved from the store to a separate file).
     fn watermark_to_exceed(&self, host: HostId, cluster: ClusterId, dot: Dot) -> Hlc {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
@@ -119,7 +120,7 @@ impl World {
     /// Records that the host was restored from a backup. The node may now reuse timestamps, but never writer
     /// ids.
     pub(crate) fn record_restore(&mut self, host: HostId) {
-        let node = self.hosts.get(&host).and_then(|h| h.disk.files.borrow().node);
+        let node = self.hosts.get(&host).and_then(|h| h.disk.files.borrow().node_id);
         if let Some(node) = node {
             self.ledger.last_hlc_by_node.remove(&node);
             self.ledger.unvalidated_restored_nodes.insert(node);
@@ -135,10 +136,10 @@ impl World {
 // acknowledged write.
 
 impl World {
-    /// Checks a key that a simulation step may have changed, and updates `observed`, the checks' own copy of
-    /// the store. Call [`World::check_root`] after the step's last key.
+    /// Checks a key that a simulation step may have changed. Also updates `observed`, a copy of the store
+    /// that the simulator keeps for its checks. Call [`World::check_root`] after the step's last key.
     pub(crate) fn check_key(&mut self, host: HostId, key: &Key) {
-        if self.has_corruption(host, Some(key)) {
+        if self.has_undetected_corruption(host, Some(key)) {
             return;
         }
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
@@ -164,9 +165,9 @@ impl World {
         member.observed.tombstone_count += tombstone_count(new);
         member.observed.tombstone_count -= tombstone_count(old);
         let cluster = member.cluster;
-        // A context may shrink only when garbage collection removes the entry: either all of its values have
-        // expired (the horizon is the time up to which expired values can be removed), or it was a collected
-        // tombstone.
+        // A context may shrink only when garbage collection removes the entry. That happens if the entry is a
+        // collected tombstone, or if all of its values expired by the *horizon*, the time up to which expired
+        // values can be removed.
         let is_collectable = |entry: &Entry| {
             entry.is_fully_expired_at(horizon)
                 || (current.is_none() && is_collected_tombstone(entry, watermark))
@@ -195,11 +196,11 @@ impl World {
         }
         self.record_acquired_writes(host, key, &context_of(previous.as_ref()), &context_of(current.as_ref()));
         self.check_purged(host, key, previous.as_ref(), current.as_ref());
-        let components = current.as_ref().map_or(0, |entry| entry.context().writer_count());
-        if components > limits.context_writers_max * 2 {
+        let writer_count = current.as_ref().map_or(0, |entry| entry.context().writer_count());
+        if writer_count > limits.context_writers_max * 2 {
             self.record_check(
                 "dots",
-                Err(format!("{host} holds a context of {components} components for {key}")),
+                Err(format!("{host} holds a context of {writer_count} components for {key}")),
             );
         }
     }
@@ -227,12 +228,13 @@ impl World {
         write: &LedgerWrite,
     ) -> bool {
         // The membership may have garbage-collected the id of a removed node, so the ledger is consulted too.
-        let is_pruned = |node| {
+        let is_removed_and_collected = |node| {
             membership.gc_cutoff() > Hlc::ZERO
                 && membership.addition(node).is_none()
                 && self.ledger.removed_nodes.contains(&node)
         };
-        let is_removed = |node: NodeId| membership.removals().any(|(id, _)| id == node) || is_pruned(node);
+        let is_removed =
+            |node: NodeId| membership.removals().any(|(id, _)| id == node) || is_removed_and_collected(node);
         let any_host_matches = |matches_meta: &dyn Fn(&Meta) -> bool,
                                 matches_entry: &dyn Fn(&Entry) -> bool| {
             self.hosts.values().any(|host| match host.member() {
@@ -279,7 +281,8 @@ impl World {
     }
 }
 
-/// Verifies that the ledger accounts for every dot that the entry's context covers, and for every sibling.
+/// Verifies an entry against the ledger. Every sibling must be a write that a client made. If the context
+/// covers a write that is not a sibling, there must be a valid reason for its absence.
 pub(crate) fn verify_coverage(
     ledger: &Ledger,
     cluster: ClusterId,
@@ -301,10 +304,10 @@ pub(crate) fn verify_coverage(
         // destroyed it. A settled write has expired or was replaced, so a node need not have any trace of it.
         let is_accounted_for = !context.covers(dot)
             || write.value_hash.is_none()
-            || write.is_exempt()
+            || write.is_exempt_from_checks()
             || ledger.is_expired(write)
             || write.replaced_by.iter().any(|successor| context.covers(*successor))
-            || ledger.is_settled(dot, watermark, &covers)
+            || ledger.may_have_left_no_trace(dot, watermark, &covers)
             || is_only_outside_cluster(dot, write);
         if !is_accounted_for {
             return Err(format!(
@@ -313,6 +316,7 @@ pub(crate) fn verify_coverage(
             ));
         }
     }
-    let unknown = entry.siblings().iter().find(|sibling| !ledger.writes.contains_key(&sibling.dot()));
-    unknown.map_or(Ok(()), |sibling| Err(format!("has {} for {key}, which no client wrote", sibling.dot())))
+    let unknown_sibling = entry.siblings().iter().find(|sibling| !ledger.writes.contains_key(&sibling.dot()));
+    unknown_sibling
+        .map_or(Ok(()), |sibling| Err(format!("has {} for {key}, which no client wrote", sibling.dot())))
 }

@@ -1,14 +1,15 @@
-//! Checks that no acknowledged write is lost. A write must be on as many disks as its client was told. It
-//! must not be quarantined (moved from the store to a separate file) while the cluster must still serve it.
+//! Checks that no acknowledged write is lost. A write must be on at least as many disks as the response to
+//! its client claimed. A write that the cluster should still serve must not be quarantined (moved from the
+//! store to a separate file).
 //!
-//! This file also records in the ledger, the simulator's record of every write, which writes a fault
-//! destroys. The checks no longer require those writes.
+//! The *ledger* is the simulator's record of every write. If a fault destroys a write, this file marks it as
+//! lost in the ledger, and the checks no longer require it.
 //!
 //! - A *dot* is the unique id of a write. An entry's context *covers* the dots that the entry has seen.
 //! - The *watermark* is the time up to which every member knows every write, so older tombstones can be
 //!   garbage-collected. The *horizon* is the time up to which expired values can be removed.
-//! - A write is *settled* if no node needs to keep a trace of it, for example because it has expired or a
-//!   garbage-collected delete replaced it.
+//! - A write is *settled* if no node needs to keep a trace of it. For example, the write has expired, or it
+//!   was deleted and the tombstone was garbage-collected.
 //! - A write is *exempt* from the checks if it was destroyed by faults, quarantined, or removed by a delete
 //!   that has no dot of its own.
 
@@ -64,13 +65,13 @@ pub(crate) fn durable_entry(host: &Host, key: &Key) -> Option<Entry> {
 type EntriesByKey = BTreeMap<(ClusterId, Key), Vec<Entry>>;
 
 /// Returns whether the context of the key's entry covers `dot` on any of the disks.
-fn any_covers(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot) -> bool {
+fn any_disk_covers(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot) -> bool {
     let entries = disks.get(&(cluster, key.clone()));
     entries.is_some_and(|entries_for_key| entries_for_key.iter().any(|entry| entry.context().covers(dot)))
 }
 
 /// Returns whether any of the disks has the value of the write `dot`.
-fn any_has_sibling(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot) -> bool {
+fn any_disk_has_value(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot) -> bool {
     let entries = disks.get(&(cluster, key.clone()));
     entries.is_some_and(|entries_for_key| entries_for_key.iter().any(|entry| entry.sibling(dot).is_some()))
 }
@@ -88,8 +89,8 @@ impl World {
         Ok(disks)
     }
 
-    /// Returns the highest watermark that the cluster has ever persisted. Tombstones that were
-    /// garbage-collected at that watermark do not return, even if the disk that stored the watermark is lost.
+    /// Returns the highest watermark that the cluster has ever persisted. It counts even if the disk that
+    /// stored it is lost, because the tombstones below it have already been garbage-collected.
     pub(crate) fn max_watermark(&self, cluster: ClusterId) -> Hlc {
         self.ledger.max_watermarks.get(&cluster).copied().unwrap_or(Hlc::ZERO)
     }
@@ -108,12 +109,13 @@ impl World {
     }
 
     /// Checks that every acknowledged write is on some disk, is settled or is exempt.
-    pub(crate) fn check_acknowledged(&mut self) {
+    pub(crate) fn check_acknowledged_writes_survive(&mut self) {
         let result = self.entries_on_disks(None).and_then(|disks| {
-            let must_be_durable = |write: &LedgerWrite| write.acknowledged && !write.is_exempt();
+            let must_be_durable = |write: &LedgerWrite| write.acknowledged && !write.is_exempt_from_checks();
             for (dot, write) in self.ledger.writes.iter().filter(|(_, write)| must_be_durable(write)) {
-                let covers = |dot| any_covers(&disks, write.cluster, &write.key, dot);
-                let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &covers);
+                let covers = |dot| any_disk_covers(&disks, write.cluster, &write.key, dot);
+                let is_settled =
+                    || self.ledger.may_have_left_no_trace(*dot, self.max_watermark(write.cluster), &covers);
                 if !covers(*dot) && !is_settled() {
                     let (host, key) = (write.host, &write.key);
                     return Err(format!(
@@ -126,20 +128,21 @@ impl World {
         self.record_check("acknowledged", result);
     }
 
-    /// Records that a leaving node has handed off its data, so its disk no longer counts as a copy.
+    /// Records that a leaving node has handed over its data, so its disk no longer counts as a copy.
     ///
     /// A fault may have corrupted the recipient's record of a write, or destroyed the recipient's disk. The
     /// leaving node cannot know that, so such a write is marked as lost and is not a violation.
-    pub(crate) fn record_handoff(&mut self, host: HostId) {
+    pub(crate) fn record_handover(&mut self, host: HostId) {
         if let Some(host) = self.hosts.get_mut(&host) {
             host.has_handed_over = true;
         }
         let Ok(disks) = self.entries_on_disks(None) else { return };
-        let is_on_disk = |dot: &Dot, write: &LedgerWrite| any_covers(&disks, write.cluster, &write.key, *dot);
+        let is_on_disk =
+            |dot: &Dot, write: &LedgerWrite| any_disk_covers(&disks, write.cluster, &write.key, *dot);
         let is_corrupted_somewhere = |write: &LedgerWrite| {
-            self.hosts
-                .iter()
-                .any(|(id, host)| !host.has_handed_over && self.has_corruption(*id, Some(&write.key)))
+            self.hosts.iter().any(|(id, host)| {
+                !host.has_handed_over && self.has_undetected_corruption(*id, Some(&write.key))
+            })
         };
         let dots = self.ledger.writes.iter().filter(|(dot, write)| {
             !is_on_disk(dot, write) && (write.lost_a_copy || is_corrupted_somewhere(write))
@@ -150,15 +153,15 @@ impl World {
                 write.lost = true;
             }
         }
-        self.check_acknowledged();
+        self.check_acknowledged_writes_survive();
     }
 
-    /// Marks the unacknowledged writes of a crashed host as lost if no disk has them. A later watermark may
-    /// then cover their dots.
+    /// Marks the unacknowledged writes of a crashed host as lost if no disk has them. The watermark is then
+    /// allowed to advance past these writes, although no member has them.
     pub(crate) fn record_unflushed_loss(&mut self, host: HostId) {
         let Ok(disks) = self.entries_on_disks(None) else { return };
         for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, w)| w.host == host && !w.acknowledged) {
-            write.lost |= !any_covers(&disks, write.cluster, &write.key, *dot);
+            write.lost |= !any_disk_covers(&disks, write.cluster, &write.key, *dot);
         }
     }
 
@@ -173,13 +176,14 @@ impl World {
         let Some((cluster, node)) = sim_host.stored_meta().map(|meta| (meta.cluster, meta.node)) else {
             return;
         };
-        // A context covers every dot up to a timestamp, called its floor. The members' contexts may therefore
+        // A context implicitly covers every dot up to some timestamp. The members' contexts may therefore
         // cover a write that only a removed member has. For such a write, only the value itself (a sibling)
         // counts as a copy.
         let is_removed = self.ledger.removed_nodes.contains(&node);
         let mut context = Context::default();
         let entries =
             durable_entries(sim_host).ok().flatten().map(|(_, entries)| entries).unwrap_or_default();
+        // `observed` is the checker's copy of the store, which includes unflushed writes.
         let observed = sim_host.member().and_then(|member| member.observed.entries.get(key));
         for entry in entries.get(key).into_iter().chain(observed) {
             context.merge(entry.context());
@@ -192,13 +196,14 @@ impl World {
             if let Some(write) = self.ledger.writes.get_mut(&dot).filter(|write| was_in_record(write)) {
                 write.lost_a_copy = true;
                 let is_on_other_disk = match is_removed && write.node == node {
-                    true => any_has_sibling(&other_disks, cluster, key, dot),
-                    false => any_covers(&other_disks, cluster, key, dot),
+                    true => any_disk_has_value(&other_disks, cluster, key, dot),
+                    false => any_disk_covers(&other_disks, cluster, key, dot),
                 };
                 write.lost |= !is_on_other_disk;
             }
         }
-        // The key's writes may now be lost, so recovering nodes are no longer required to have them.
+        // A node that started without its data must regain `required_dots` before it serves clients. Drop
+        // this requirement for the key, because its writes may now be lost.
         for member in self.hosts.values_mut().filter_map(Host::member_mut) {
             member.observed.required_dots.remove(key);
         }
@@ -206,7 +211,7 @@ impl World {
 
     /// Returns whether the host has an undetected corrupted record for `key`, or for any key if `key` is
     /// `None`.
-    pub(crate) fn has_corruption(&self, host: HostId, key: Option<&Key>) -> bool {
+    pub(crate) fn has_undetected_corruption(&self, host: HostId, key: Option<&Key>) -> bool {
         let Some(disk) = self.hosts.get(&host).map(|host| &host.disk) else { return false };
         let Some(engine) = &disk.engine else { return false };
         let corrupted = disk.corrupted_keys_in(engine);
@@ -218,7 +223,7 @@ impl World {
 
     /// Handles the loss of the host's disk if no other disk has the cluster's highest watermark or horizon.
     ///
-    /// Only these bounds tell the nodes that a write was garbage-collected. Once the bounds are lost,
+    /// The nodes need these bounds to recognize a write that was garbage-collected. Once the bounds are lost,
     /// replaced values are allowed to reappear. A garbage-collected write is marked as lost unless a context
     /// on another disk covers it.
     fn record_gc_bounds_loss(&mut self, host: HostId, other_disks: &EntriesByKey) {
@@ -240,7 +245,7 @@ impl World {
                 write.expiry.is_expired_at(horizon) && !write.expiry.is_expired_at(remaining_bounds.horizon);
             let was_collected =
                 expired_only_by_lost_horizon || (watermark_regressed && dot.hlc > remaining_bounds.watermark);
-            write.lost |= was_collected && !any_covers(other_disks, cluster, &write.key, *dot);
+            write.lost |= was_collected && !any_disk_covers(other_disks, cluster, &write.key, *dot);
         }
     }
 
@@ -252,7 +257,7 @@ impl World {
             let Some(write) = self.ledger.writes.get_mut(&dot).filter(|write| write.lost_a_copy) else {
                 continue;
             };
-            write.lost |= !any_covers(&other_disks, write.cluster, &write.key, dot);
+            write.lost |= !any_disk_covers(&other_disks, write.cluster, &write.key, dot);
         }
     }
 
@@ -299,13 +304,13 @@ impl World {
                 && write.lost_a_copy
                 && write.value_hash.is_some()
                 && write.replaced_by.is_empty()
-                && !any_has_sibling(&other_disks, write.cluster, &write.key, dot);
+                && !any_disk_has_value(&other_disks, write.cluster, &write.key, dot);
             write.lost_a_copy = true;
             write.lost |= !survives || was_last_copy;
         }
         self.record_gc_bounds_loss(host, &other_disks);
-        // Writes that every member had may now be lost, so recovering nodes are no longer required to have
-        // them.
+        // A node that started without its data must regain `required_dots` before it serves clients. Drop
+        // this requirement, because those writes may now be lost.
         for host in self.hosts.values_mut() {
             if let Some(member) = host.member_mut() {
                 member.observed.required_dots.clear();
@@ -321,25 +326,25 @@ impl World {
 #[derive(Debug)]
 pub(crate) struct ReplicationExpectation {
     dot: Dot,
-    required_members: HowMany,
-    baseline: ClusterBaseline,
+    quorum: HowMany,
+    start_state: RequestStartState,
 }
 
 /// The state of the cluster at the start of a quorum request: the members that the coordinator knows, and the
 /// number of disks or records lost so far. The checks compare it with the state at the end, to detect changes
 /// during the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ClusterBaseline {
+pub(crate) struct RequestStartState {
     pub(crate) membership: BTreeSet<NodeId>,
     data_loss_count: u64,
 }
 
 impl World {
-    /// Returns the baseline for a request that starts now at this host.
-    pub(crate) fn current_baseline(&self, host: HostId) -> Option<ClusterBaseline> {
+    /// Captures the state for a request that starts now at this host.
+    pub(crate) fn capture_request_start_state(&self, host: HostId) -> Option<RequestStartState> {
         let member = self.hosts.get(&host)?.member()?;
         let membership = member.core.meta().membership.members().collect();
-        Some(ClusterBaseline { membership, data_loss_count: self.ledger.data_loss_count })
+        Some(RequestStartState { membership, data_loss_count: self.ledger.data_loss_count })
     }
 
     /// Returns the durable entries of `key` on the disks of the given members.
@@ -372,27 +377,28 @@ impl World {
         &self,
         host: HostId,
         dot: Dot,
-        required_members: HowMany,
+        quorum: HowMany,
         data_loss_count: u64,
     ) -> Option<ReplicationExpectation> {
         Some(ReplicationExpectation {
             dot,
-            required_members,
-            baseline: ClusterBaseline { data_loss_count, ..self.current_baseline(host)? },
+            quorum,
+            start_state: RequestStartState { data_loss_count, ..self.capture_request_start_state(host)? },
         })
     }
 
     /// Checks the number of copies that the coordinator reports to a client against the disks.
-    pub(crate) fn check_copies(
+    pub(crate) fn check_reported_replica_count(
         &mut self,
         host: HostId,
         key: &Key,
         expectation: &ReplicationExpectation,
         outcome: Result<(), QuorumError>,
     ) {
-        let ReplicationExpectation { dot, required_members, baseline } = expectation;
-        let Some(current) =
-            self.current_baseline(host).filter(|current| current.data_loss_count == baseline.data_loss_count)
+        let ReplicationExpectation { dot, quorum, start_state } = expectation;
+        let Some(current) = self
+            .capture_request_start_state(host)
+            .filter(|current| current.data_loss_count == start_state.data_loss_count)
         else {
             return;
         };
@@ -409,7 +415,7 @@ impl World {
         // Consider only the nodes that were members throughout the request. The coordinator did not count
         // members that joined later, and the disk of a member that has left no longer counts as a copy.
         let members_throughout_request: BTreeSet<NodeId> =
-            baseline.membership.intersection(&current.membership).copied().collect();
+            start_state.membership.intersection(&current.membership).copied().collect();
         // Skip the check if a member was removed without the coordinator's knowledge, because the coordinator
         // may have counted its disk. A member that the coordinator knows to be leaving was not counted.
         let Some(member) = self.hosts.get(&host).and_then(Host::member) else { return };
@@ -419,14 +425,15 @@ impl World {
             return;
         }
         let reported_copies = match outcome {
-            Ok(()) => required_members.of(members_throughout_request.len()),
+            Ok(()) => quorum.of(members_throughout_request.len()),
             Err(QuorumError::TooFewResponses(count)) => count,
             Err(_) => return,
         };
         let entries = self.durable_entries_on_members(host, &(&members_throughout_request - &removed), key);
         let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, *dot)).count();
         let Some(write) = self.ledger.writes.get(dot) else { return };
-        let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &|_| false);
+        let is_settled =
+            || self.ledger.may_have_left_no_trace(*dot, self.max_watermark(write.cluster), &|_| false);
         // The coordinator's quarantine file counts as a copy.
         let copies = copies + usize::from(write.quarantined);
         let result = if copies >= reported_copies || is_settled() {
@@ -494,11 +501,12 @@ impl World {
         let is_surviving = |dot, successor: &LedgerWrite| {
             (successor.acknowledged || !successor.lost) && !self.only_on_removed_members(dot)
         };
-        // A settled write may always be quarantined. Every member already knew of its replacement, so it does
-        // not matter which nodes still have that replacement.
-        let is_settled = || self.ledger.is_settled(dot, self.max_watermark(write.cluster), &|_| false);
+        // A settled write may always be quarantined. Every member has already seen the write that replaced
+        // it, so it does not matter which nodes still store that later write.
+        let is_settled =
+            || self.ledger.may_have_left_no_trace(dot, self.max_watermark(write.cluster), &|_| false);
         !write.acknowledged
-            || write.is_exempt()
+            || write.is_exempt_from_checks()
             || write.may_resurrect
             || self.ledger.is_replaced(write, &is_surviving)
             || self.ledger.is_expired(write)

@@ -1,8 +1,9 @@
 //! Checks membership changes. To evict a member, a node needs persisted votes (promises, as in Paxos) from a
 //! majority of the members. A member must not admit a node under a name that it knows to be in use.
 //!
-//! The watermark is the time up to which every member knows every write, so older tombstones can be
-//! garbage-collected. The horizon is the time up to which expired values can be removed.
+//! The *watermark* is the time up to which every member has every write, so older tombstones can be
+//! garbage-collected. The *horizon* is the time up to which expired values can be removed. A deleted value
+//! that reappears is *resurrected*.
 //!
 //! Violations are reported under the check name `roster`, which means the membership.
 
@@ -29,8 +30,8 @@ impl World {
         }
         let previously_removed = self.ledger.removed_nodes.clone();
         self.ledger.removed_nodes.extend(current.membership.removals().map(|(id, _)| id));
-        // A node is unvalidated from its start until a repair session has checked its disk, which could be a
-        // restored backup.
+        // After a start, a node's disk could be a restored backup. The node is *unvalidated* until a repair
+        // session has checked the disk. `unvalidated_limit` is `Some` during that time.
         let was_unvalidated = previous.is_some_and(|previous| previous.stability.unvalidated_limit.is_some());
         let became_validated = current.stability.unvalidated_limit.is_none() && was_unvalidated;
         if became_validated {
@@ -47,7 +48,7 @@ impl World {
         let horizon = self.ledger.max_horizons.entry(current.cluster).or_default();
         *horizon = current.stability.horizon.max(*horizon);
         self.check_membership_version(host, current);
-        self.check_vector(host, previous.filter(|previous| previous.node == current.node), current);
+        self.check_summary_vector(host, previous.filter(|previous| previous.node == current.node), current);
         let Some(previous) =
             previous.filter(|previous| previous.cluster == current.cluster && previous.node == current.node)
         else {
@@ -55,22 +56,24 @@ impl World {
         };
         self.allow_resurrection_if_all_were_behind(previous, current);
         self.check_watermark(host, previous, current);
-        // A node must have dropped all deleted values by the time it becomes up to date. That is when it is
-        // validated, when it catches up, or when an orphan learns the cluster's watermark. An orphan is a
-        // node that was admitted by a member that the others then removed.
+        // A node must have dropped all deleted values by the time it becomes up to date. It becomes up to
+        // date in one of three ways: it is validated, it catches up, or it is an orphan and learns the
+        // cluster's watermark. An *orphan* is a node whose introducer (the member that admitted it) was later
+        // removed, so the other members may not have waited for it.
         let orphan_learned_watermark = self.is_orphan(previous, current.stability.watermark);
         if became_validated || (current.caught_up && !previous.caught_up) || orphan_learned_watermark {
             self.check_no_resurrected_keys(host);
         }
         let local_node = current.node;
-        // Only a node that announces its own departure has handed off its data. A restored node that learns
-        // of its earlier departure has not handed off the writes that it accepted since the restore.
+        // A node has handed off its data only if it is announcing its own, unforced leave. A restored node
+        // may instead learn that it left earlier. Such a node has not handed off the writes that it accepted
+        // since the restore.
         let leaving = self.hosts.get(&host).and_then(|host| host.member()?.core.leaving_status());
         if leaving == Some(LeavingStatus::Announcing)
             && previous.membership.contains(local_node)
             && !self.ledger.forced_removals.contains(&(local_node, local_node))
         {
-            self.record_handoff(host);
+            self.record_handover(host);
         }
         self.check_removals(host, &previously_removed, previous, current);
         self.check_pruned_members(host, &previously_removed, previous, current);
@@ -93,9 +96,9 @@ impl World {
             // already checked.
             let is_new_removal =
                 previous.membership.contains(removed_node) && !previously_removed.contains(&removed_node);
-            // Skip a node whose addition has just arrived with a time at or below the watermark. Its writes
-            // could be mistaken for replaced writes, so it is removed without promises
-            // (`Rule::RemoveLateAdditions`).
+            // One kind of removal needs no promises (`Rule::RemoveLateAdditions`). A node may learn of a new
+            // member whose addition time is already at or below the watermark. That member's writes could be
+            // mistaken for replaced ones, so the node removes it immediately.
             let is_added_below_watermark = |meta: &Meta| {
                 let addition = meta.membership.addition(removed_node);
                 addition.is_some_and(|addition| addition.added_at <= current.stability.watermark)
@@ -118,7 +121,8 @@ impl World {
         current: &Meta,
     ) {
         let pruned = previous.membership.members().filter(|id| current.membership.addition(*id).is_none());
-        // A removal by `GC_SENTINEL` was inferred from another node's garbage-collected membership.
+        // A node can infer a removal when an ID is missing from a peer's garbage-collected membership. It
+        // then records `GC_SENTINEL` as the remover.
         let inferred_removals = current
             .membership
             .removals()
@@ -174,14 +178,14 @@ impl World {
     }
 
     /// Checks that a membership version always identifies the same set of members. Nodes compute the
-    /// watermark from each other's progress reports (publications), and use the version to tell whether a
+    /// watermark from each other's progress reports (publications). They use the version to tell whether a
     /// report refers to the same members.
     fn check_membership_version(&mut self, host: HostId, current: &Meta) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         // This reads the core's current state, because the persisted metadata can be slightly older.
         let (version, membership) = (member.core.membership_version(), &member.core.meta().membership);
-        let fingerprint = (version, membership.id_count(), membership.removals().count());
-        if self.ledger.last_checked_memberships.insert(host, fingerprint) == Some(fingerprint) {
+        let membership_summary = (version, membership.id_count(), membership.removals().count());
+        if self.ledger.last_checked_memberships.insert(host, membership_summary) == Some(membership_summary) {
             return;
         }
         let member_set_hash = membership.version();
@@ -211,8 +215,9 @@ impl World {
         };
         let established: Vec<&NodeId> = members.iter().filter(is_established).collect();
         let established_promise_count = established.iter().filter(|id| has_promised(id)).count();
-        // An addition at or below the watermark is always known to all members, but a later addition can be
-        // too. A majority of the members that are known to all is therefore also accepted.
+        // `established` may miss some members: an addition above the watermark can also be known to all
+        // members. The check therefore also accepts a majority of the members that the ledger shows to be
+        // known to all.
         let is_known_to_all = |id: &&NodeId| {
             members.iter().all(|member| self.ledger.known_member_pairs.contains(&(*member, **id)))
         };

@@ -4,8 +4,8 @@
 //! The table uses these terms:
 //!
 //! - A *dot* is the unique id of a write. An entry's *context* is the set of dots that the entry has seen.
-//! - A *summary vector* has one time per member. The node has all data that the member had at that time. The
-//!   earliest of these times is the node's *stable time*.
+//! - A node's *summary vector* has one time per member. The node has all data that the member had at that
+//!   time. The earliest of these times is the node's *stable time*.
 //! - The *watermark* is the time up to which every member knows every write.
 //! - A *quarantined* write was moved from the store to a separate file.
 //! - A *promise* is a member's persisted vote for an eviction.
@@ -93,10 +93,10 @@ impl World {
     pub fn check_all(&mut self) -> Result<(), Violation> {
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.check_store(host);
-            self.check_full_vector(host);
+            self.check_whole_summary_vector(host);
             self.check_no_resurrected_keys(host);
         }
-        self.check_acknowledged();
+        self.check_acknowledged_writes_survive();
         self.violation.clone().map_or(Ok(()), Err)
     }
 }
@@ -275,10 +275,10 @@ mod tests {
         let mut world = two_member_world();
         let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
         let expectation = world.replication_expectation(HOST, dot, HowMany::All, 0).unwrap();
-        world.check_copies(HOST, &key(1), &expectation, Ok(()));
+        world.check_reported_replica_count(HOST, &key(1), &expectation, Ok(()));
         assert_eq!(violation_text(&world), "");
         let expectation = world.replication_expectation(HOST, dot, HowMany::default(), 0).unwrap();
-        world.check_copies(HOST, &key(1), &expectation, Err(QuorumError::TooFewResponses(3)));
+        world.check_reported_replica_count(HOST, &key(1), &expectation, Err(QuorumError::TooFewResponses(3)));
         assert!(
             violation_text(&world).contains("reported that 3 members store"),
             "{}",
@@ -304,8 +304,8 @@ mod tests {
     fn detects_two_successful_writes_with_same_precondition() {
         for condition in [
             Condition::IfNoneMatch,
-            Condition::IfMatch { with_token: false },
-            Condition::IfMatch { with_token: true },
+            Condition::IfMatch { with_context_token: false },
+            Condition::IfMatch { with_context_token: true },
         ] {
             let mut world = two_member_world();
             let key = key(u16::from(condition != Condition::IfNoneMatch));

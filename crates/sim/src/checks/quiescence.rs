@@ -1,9 +1,10 @@
 //! Checks the liveness properties at the end of a run. After all faults have ended, the members must
 //! converge, no replaced value may have reappeared, and tombstones must be garbage-collected.
 //!
-//! The watermark is the time up to which every member knows every write, so older tombstones can be
-//! garbage-collected. A node is behind if it may lack data, and it does not serve clients until it has caught
-//! up. A dot is the unique id of a write.
+//! The *watermark* is the time up to which every member has every write, so older tombstones can be
+//! garbage-collected. A node is *behind* if it may lack data, and it does not serve clients until it has
+//! caught up. A *dot* is the unique ID of a write. The *ledger* is the simulator's record of every write. A
+//! write is *lost* if faults destroyed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -29,7 +30,7 @@ pub const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(420);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to keep waiting if a node appears to be blocked permanently. It may still recover, because two
 /// nodes that do not know each other can meet through their seeds.
-const BLOCKED_TIMEOUT: Duration = Duration::from_secs(90);
+const BLOCKED_NODE_WAIT: Duration = Duration::from_secs(90);
 
 /// The extent to which the members have converged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,13 +49,13 @@ impl World {
     pub fn run_until_quiescent(&mut self) -> Result<(), Violation> {
         self.end_all_faults();
         let (started_at, deadline) = (self.now, self.now + CONVERGENCE_TIMEOUT);
-        let mut targets = None;
+        let mut gc_targets = None;
         loop {
             self.run_for(POLL_INTERVAL)?;
             // A node that was down when the faults ended has not been scrubbed (scanned for corrupted
             // records) yet.
             for id in self.hosts.keys().copied().collect::<Vec<_>>() {
-                if self.has_corruption(id, None) {
+                if self.has_undetected_corruption(id, None) {
                     self.scrub(id);
                     self.recover_corrupted_stores();
                 }
@@ -66,8 +67,8 @@ impl World {
             };
             let convergence = self.convergence();
             let seems_blocked = convergence == Ok(Convergence::ExceptBlockedNodes);
-            match convergence.and_then(|_| verify_gc(self, &mut targets)) {
-                Ok(()) if seems_blocked && self.now < started_at + BLOCKED_TIMEOUT => {}
+            match convergence.and_then(|_| verify_gc(self, &mut gc_targets)) {
+                Ok(()) if seems_blocked && self.now < started_at + BLOCKED_NODE_WAIT => {}
                 Ok(()) => break,
                 Err(reason) if self.now >= deadline => {
                     self.record_check(
@@ -94,7 +95,7 @@ impl World {
             match &host.state {
                 HostState::Down => return Err(format!("{id} is down")),
                 HostState::Bootstrap(_) => {
-                    self.verify_may_stay_bootstrapping(*id, host)?;
+                    self.verify_reason_for_not_joining(*id, host)?;
                     any_bootstrapping = true;
                 }
                 HostState::Member(member) => {
@@ -163,8 +164,8 @@ impl World {
                 || (other.membership.contains(meta.node) && other.membership.contains(other.node))
         };
         let any_caught_up = metas.iter().any(|other| other.caught_up && is_member(other));
-        let any_missing = meta.membership.members().any(|id| !metas.iter().any(|other| other.node == id));
-        any_missing && !any_caught_up
+        let any_member_lost = meta.membership.members().any(|id| !metas.iter().any(|other| other.node == id));
+        any_member_lost && !any_caught_up
     }
 
     /// Returns whether a leaving node can never hand off its data, because every other member is leaving or
@@ -172,21 +173,21 @@ impl World {
     fn has_no_handoff_target(&self, meta: &Meta) -> bool {
         // A member also counts as lost if it has exited, or if two clusters admitted it concurrently and it
         // joined the other cluster.
-        let belongs_to_node = |other: &Meta, id| other.node == id && other.cluster == meta.cluster;
+        let is_meta_of = |other: &Meta, id| other.node == id && other.cluster == meta.cluster;
         let active_metas = || {
             self.hosts
                 .values()
                 .filter(|host| host.permanent_exit_reason.is_none())
                 .filter_map(Host::stored_meta)
         };
-        let is_missing = |id: NodeId| !active_metas().any(|other| belongs_to_node(&other, id));
+        let is_missing = |id: NodeId| !active_metas().any(|other| is_meta_of(&other, id));
         meta.membership.members().all(|id| meta.membership.is_leaving(id) || is_missing(id))
     }
 
     /// Verifies that there is a valid reason why the node has not joined a cluster. For example, a running
-    /// member may already have its name. A lost member may also have its name, while too few members remain
-    /// to evict that member.
-    fn verify_may_stay_bootstrapping(&self, id: HostId, host: &Host) -> Result<(), String> {
+    /// member may already have the node's name. Or a permanently lost member has the name, and too few
+    /// members remain to evict that member.
+    fn verify_reason_for_not_joining(&self, id: HostId, host: &Host) -> Result<(), String> {
         // The node cannot discover a member if all of its seeds have exited or are bootstrapping too.
         let seeds = host.settings.seeds.iter().filter_map(|seed| self.hosts.get(&self.net.resolve(seed)?));
         let (exited, others): (Vec<&Host>, Vec<&Host>) =
@@ -194,12 +195,12 @@ impl World {
         if !exited.is_empty() && others.iter().all(|seed| seed.stored_meta().is_none()) {
             return Ok(());
         }
-        let mut any_member = false;
+        let mut any_member_running = false;
         let seeds = host.settings.seeds.iter();
         let seed_nodes: BTreeSet<NodeId> =
             seeds.filter_map(|seed| Some(self.hosts.get(&self.net.resolve(seed)?)?.member()?.node)).collect();
         // Whether any seed could admit the node, if necessary by evicting the owner of its name.
-        let mut seed_can_admit = false;
+        let mut any_seed_can_admit = false;
         let members = || self.hosts.values().filter_map(|other| Some(other.member()?.core.meta()));
         for core in self.hosts.values().filter_map(|other| Some(&other.member()?.core)) {
             let meta = core.meta();
@@ -212,48 +213,50 @@ impl World {
             // The node was removed from the cluster and then restored from a backup that predates its
             // admission. It reports that it was removed, and waits for an operator to clear its data
             // directory.
-            let node = host.disk.files.borrow().node;
+            let node = host.disk.files.borrow().node_id;
             if node.is_some_and(|node| meta.membership.may_have_been_removed(node)) {
                 return Ok(());
             }
-            any_member = true;
+            any_member_running = true;
             let name_owners = meta.membership.all_by_name(&host.settings.name);
-            // Find the members that could vote for an eviction run by `meta.node`. A member does not vote for
-            // a node that it has promised to evict. If the node that requested that promise has lost its
-            // disk, the promise remains until an operator asks another member to evict. A node that two
-            // clusters admitted does not vote either if it joined the other cluster.
+            // Find the members that could vote for an eviction run by `meta.node`. Two kinds of member
+            // cannot. The first has promised to evict `meta.node` itself. If the node that requested the
+            // promise has lost its disk, the promise remains until an operator retries the eviction on
+            // another member. The second was admitted by two clusters and joined the other one.
             let potential_voters = members().filter(|other| {
                 other.cluster == meta.cluster && !other.promises.has_promised_to_remove(meta.node)
             });
             let potential_voters: BTreeSet<NodeId> = potential_voters.map(|other| other.node).collect();
-            // An eviction also needs a majority of the established members, whose addition all members know
-            // (`Rule::EvictionNeedsEstablishedMajority`).
+            // An eviction also needs a majority of the *established* members
+            // (`Rule::EvictionNeedsEstablishedMajority`). A member is established if all members know of it,
+            // which is certain once the watermark has passed its addition.
             let watermark = meta.stability.watermark;
-            let is_established =
+            let is_added_by_watermark =
                 |id: &NodeId| meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
             // A member that was added after the watermark can be established too, if repair sessions have
             // shown that all members know it.
-            let is_known_to_all = |id: &NodeId| is_established(id) || core.established_members().contains(id);
+            let is_established =
+                |id: &NodeId| is_added_by_watermark(id) || core.established_members().contains(id);
             let has_majority = |voters: Vec<NodeId>| {
                 voters.is_empty()
                     || voters.iter().filter(|id| potential_voters.contains(id)).count() > voters.len() / 2
             };
             let can_evict = has_majority(meta.membership.members().collect())
-                && has_majority(meta.membership.members().filter(is_established).collect());
+                && has_majority(meta.membership.members().filter(is_added_by_watermark).collect());
             let is_name_in_use = name_owners.iter().any(|owner| members().any(|other| other.node == *owner));
             if is_name_in_use || (!name_owners.is_empty() && !can_evict) {
                 return Ok(());
             }
             let can_admit = name_owners.is_empty()
-                || has_majority(meta.membership.members().filter(is_known_to_all).collect());
+                || has_majority(meta.membership.members().filter(is_established).collect());
             // A removed member admits no nodes.
-            seed_can_admit |=
+            any_seed_can_admit |=
                 can_admit && seed_nodes.contains(&meta.node) && meta.membership.contains(meta.node);
         }
-        if any_member && !seed_nodes.is_empty() && !seed_can_admit {
+        if any_member_running && !seed_nodes.is_empty() && !any_seed_can_admit {
             return Ok(());
         }
-        Err(if any_member {
+        Err(if any_member_running {
             format!("{id} was never admitted")
         } else {
             format!("{id} found no member to admit it")
@@ -271,7 +274,8 @@ impl World {
             for (dot, write) in &self.ledger.writes {
                 // An exempt write may be missing, for example because a fault destroyed it. A write without a
                 // hash is a delete.
-                let is_required = write.acknowledged && !write.is_exempt() && write.value_hash.is_some();
+                let is_required =
+                    write.acknowledged && !write.is_exempt_from_checks() && write.value_hash.is_some();
                 if !is_required
                     || write.cluster != member.cluster
                     || self.only_on_removed_members(*dot)
@@ -285,9 +289,10 @@ impl World {
                     write.replaced_by.iter().any(|successor| entry.context().covers(*successor))
                 });
                 let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
-                // A settled write has expired or was replaced, so a node need not have any trace of it.
-                let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(member.cluster), &covers);
-                if !is_present && !is_replaced && !is_settled() {
+                // A node need not have any trace of a write that has expired or was replaced.
+                let may_have_left_no_trace =
+                    || self.ledger.may_have_left_no_trace(*dot, self.max_watermark(member.cluster), &covers);
+                if !is_present && !is_replaced && !may_have_left_no_trace() {
                     return Err(format!("{dot} of {} was acknowledged but is missing at {id}", write.key));
                 }
             }
@@ -299,7 +304,7 @@ impl World {
                     entry.siblings().iter().find(|sibling| is_resurrected(sibling.dot()))
                 {
                     let (dot, key) = (resurrected.dot(), &delete.key);
-                    if self.delete_must_hold(delete) {
+                    if self.must_stay_deleted(delete) {
                         return Err(format!(
                             "{dot} of {key} was deleted at {} but is present at {id}",
                             delete.host
@@ -313,14 +318,14 @@ impl World {
 
     /// Returns whether a delete must still be in effect. Returns false if faults destroyed all copies of the
     /// delete, or if only removed members have it.
-    fn delete_must_hold(&self, delete: &crate::ledger::AckedDelete) -> bool {
+    fn must_stay_deleted(&self, delete: &crate::ledger::AckedDelete) -> bool {
         delete.deleted_dots.iter().all(|deleted| {
             let Some(write) = self.ledger.writes.get(deleted) else { return true };
             let successors = write.replaced_by.iter();
-            let deletes: Vec<_> =
+            let successor_writes: Vec<_> =
                 successors.filter_map(|dot| Some((dot, self.ledger.writes.get(dot)?))).collect();
-            deletes.is_empty()
-                || deletes.iter().any(|(dot, successor)| {
+            successor_writes.is_empty()
+                || successor_writes.iter().any(|(dot, successor)| {
                     successor.acknowledged && !successor.lost && !self.only_on_removed_members(**dot)
                 })
         })
@@ -343,8 +348,8 @@ impl World {
             for (key, sibling) in
                 entries.flat_map(|(key, entry)| entry.siblings().iter().map(move |s| (key, s)))
             {
-                // Skip a value that is both lost and expired. The client that replaced it may have seen a
-                // time after the expiry, and so considered the value gone already.
+                // Skip a value that is marked as lost and has also expired. The client that overwrote it may
+                // have considered it expired already, so the overwrite need not have removed it.
                 let must_stay_replaced = |write: &&LedgerWrite| {
                     !(write.may_resurrect || write.lost && self.ledger.is_expired(write))
                 };
@@ -379,11 +384,11 @@ impl World {
     /// Expired values are ignored. A node that was restored from an old backup may still have an expired
     /// value after it has applied the delete.
     pub(crate) fn is_write_applied(&self, entry: &Entry, dot: Dot) -> bool {
-        let is_replaced = |sibling: &Sibling| {
+        let is_replaced_by_write = |sibling: &Sibling| {
             let write = self.ledger.writes.get(&sibling.dot());
             write.is_some_and(|write| write.replaced_by.contains(&dot) && !self.ledger.is_expired(write))
         };
-        entry.context().covers(dot) && !entry.siblings().iter().any(is_replaced)
+        entry.context().covers(dot) && !entry.siblings().iter().any(is_replaced_by_write)
     }
 
     /// Returns whether only removed members have the write. They retain it for operators to inspect.
@@ -419,7 +424,7 @@ impl World {
 
 /// A hybrid logical clock counts as stalled if it is this far ahead of the node's wall clock. Its timestamps
 /// will then not advance before the check times out.
-const STALLED_CLOCK_LAG_MS: u64 = 30_000;
+const STALLED_CLOCK_LEAD_MS: u64 = 30_000;
 /// The check waits for tombstones to be purged only if the grace period is at most this long.
 const AWAITED_PURGE_GRACE_MAX: Duration = Duration::from_secs(30);
 
@@ -444,15 +449,16 @@ impl World {
                 continue;
             };
             let is_stalled =
-                next_timestamp.millis() > host.wall_clock.unix_ms(self.now) + STALLED_CLOCK_LAG_MS;
+                next_timestamp.millis() > host.wall_clock.unix_ms(self.now) + STALLED_CLOCK_LEAD_MS;
             let host_target = match (is_stalled, self.ledger.ever_restored_nodes.contains(&member.node)) {
                 (false, _) => Hlc::new(floor_to_step(next_timestamp).millis() + STEP_MS, 0),
                 (true, false) => Hlc::new(floor_to_step(next_timestamp).millis(), 0),
-                // Before it was restored from a backup, this node reported a later time to its peers. They
-                // wait for its clock to reach that time again, which takes longer than this check runs.
+                // Before it was restored from a backup, this node reported a later time to its peers. The
+                // peers wait for its clock to reach that time again, which takes longer than this check's
+                // timeout.
                 (true, true) => Hlc::ZERO,
             };
-            let host_target = host_target.min(self.step_after_last_change(member.cluster));
+            let host_target = host_target.min(self.watermark_step_after_last_change(member.cluster));
             let target = watermarks.entry(member.cluster).or_insert(host_target);
             *target = host_target.min(*target);
         }
@@ -461,7 +467,7 @@ impl World {
 
     /// Returns the first watermark step after the cluster's latest write or member addition. An idle cluster
     /// advances its watermark only slowly beyond that step.
-    fn step_after_last_change(&self, cluster: ClusterId) -> Hlc {
+    fn watermark_step_after_last_change(&self, cluster: ClusterId) -> Hlc {
         let last_change = |member: &Member| {
             let write_times = member.observed.entries.values().map(|entry| entry.context().max_timestamp());
             write_times
@@ -483,16 +489,16 @@ impl World {
         self.serving_members().map(|(_, _, member)| (member.cluster, member.node)).collect()
     }
 
-    /// Returns the clusters whose watermark cannot advance until an operator evicts a member. Such a member
-    /// is permanently lost, or created its own cluster after it was admitted, or was admitted by two clusters
-    /// at the same time.
+    /// Returns the clusters whose watermark cannot advance until an operator evicts a member that will never
+    /// serve. That member is permanently lost, or created its own cluster after it was admitted, or was
+    /// admitted by two clusters at the same time.
     fn gc_blocked_clusters(&self) -> BTreeSet<ClusterId> {
         let serving_nodes = self.serving_nodes();
         let is_blocked = |member: &Member| {
             let meta = member.core.meta();
-            // If a node's disk may be a backup from when it was the only member, the node waits to hear from
-            // other members. That wait is longer than this check runs.
-            let awaits_other_members = meta.stability.maybe_solo_since.is_some();
+            // A node that started as the only member may run on an old backup, so it waits to hear from other
+            // members. That wait is longer than this check's timeout.
+            let awaits_other_members = meta.stability.sole_member_since.is_some();
             awaits_other_members
                 || meta.membership.members().any(|id| !serving_nodes.contains(&(member.cluster, id)))
         };
@@ -633,7 +639,7 @@ mod tests {
     /// A node that was restored from an old backup can apply a delete and still keep an old value that has
     /// already expired on the other members. The delete must count as applied.
     #[test]
-    fn expired_sibling_does_not_hide_delete() {
+    fn delete_counts_as_applied_despite_expired_sibling() {
         let (mut world, host) = (World::new(&SimConfig::default()), HostId(1));
         world.add_preformed_cluster(3).unwrap();
         world.run_for(Duration::from_secs(8)).unwrap();

@@ -4,21 +4,25 @@
 //! A write may legitimately be missing in two cases. It is *settled* if it has expired, or if a later write
 //! or garbage collection has removed it. It is *exempt* if it was lost to a fault, quarantined, or removed by
 //! a delete that created no dot.
+//!
+//! The *ledger* is the simulator's record of all writes. The *watermark* is the time up to which tombstones
+//! have been garbage-collected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::coordinator;
 use model::{ClientContext, Dot, Entry, Hlc, Key, Preconditions};
 
-use super::durability::{ClusterBaseline, durable_entries};
+use super::durability::{RequestStartState, durable_entries};
 use crate::client::OpRequest;
 use crate::host::{HostId, context_of};
 use crate::ledger::{AckedDelete, LedgerWrite};
 use crate::world::World;
 
-// The check named `knowing` applies to a node that started without its data. Before it serves a read or a
-// delete, it must have every write that all other members had at its start. The check also verifies that a
-// node has recorded each delete that it acknowledges.
+// The check named `knowing` verifies that a node has caught up before it serves clients. If a node started
+// without its data, it must first get every write that all other members had when it started. Only then may
+// it serve a read or a delete. The check also verifies that a node has recorded each delete that it
+// acknowledges.
 
 impl World {
     /// Returns the dots that every other up-to-date member of the host's cluster has on its disk.
@@ -70,7 +74,8 @@ impl World {
         }
     }
 
-    /// Checks that the node has the required dots of `key` before it responds to a client.
+    /// Checks that the node has the required dots of `key` before it responds to a client. A dot is required
+    /// if all other members had it when the node started.
     pub(crate) fn check_caught_up(&mut self, host: HostId, key: &Key) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         // A sole member has no peer to catch up with.
@@ -81,10 +86,11 @@ impl World {
         let Ok(entry) = member.store.get(key) else { return };
         let context = context_of(entry.as_ref());
         let covers = |dot| context.covers(dot);
-        let is_settled = |dot| self.ledger.is_settled(dot, self.max_watermark(member.cluster), &covers);
+        let is_settled =
+            |dot| self.ledger.may_have_left_no_trace(dot, self.max_watermark(member.cluster), &covers);
         // The required dots come from the members' contexts. A context covers all dots up to a certain time
         // (its floor), so the required dots can include writes that were lost.
-        let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt);
+        let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt_from_checks);
         let missing = required.iter().find(|dot| !covers(**dot) && !is_settled(**dot) && !is_exempt(dot));
         let result = missing.map_or(Ok(()), |dot| {
             Err(format!("{host} serves {key} without {dot}, which every member had when it started"))
@@ -106,23 +112,24 @@ impl World {
     }
 }
 
-// The check named `shown` applies to quorum reads. Suppose that a write was on so many disks at the start of
-// the read that every read quorum includes one of them. The response must then reflect that write or a write
-// that replaced it. With `w=quorum`, `r=quorum` and an unchanged membership, this includes every acknowledged
-// write.
+// The check named `shown` verifies that quorum reads are fresh. Suppose that a write was on so many disks at
+// the start of the read that every read quorum includes one of those disks. The response must then reflect
+// that write or a write that replaced it. With `w=quorum`, `r=quorum` and an unchanged membership, this
+// includes every acknowledged write.
 
 /// The writes that the response to a quorum read must reflect.
 #[derive(Debug)]
 pub(crate) struct ReadExpectation {
     dots: Vec<Dot>,
-    /// The member set and the data loss count at the start of the read.
-    baseline: Option<ClusterBaseline>,
+    /// The set of members and the number of data losses at the start of the read. If either changes during
+    /// the read, the check is skipped.
+    baseline: Option<RequestStartState>,
 }
 
 impl World {
     /// Computes the expectation for a read that starts now and needs `read_quorum` members.
     pub(crate) fn read_expectation(&self, host: HostId, key: &Key, read_quorum: usize) -> ReadExpectation {
-        let Some(baseline) = self.current_baseline(host) else {
+        let Some(baseline) = self.capture_request_start_state(host) else {
             return ReadExpectation { dots: Vec::new(), baseline: None };
         };
         let Some(cluster) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.cluster)
@@ -131,7 +138,7 @@ impl World {
         };
         let member_count = baseline.membership.len();
         let entries = self.durable_entries_on_members(host, &baseline.membership, key);
-        let overlaps_quorum = |dot: Dot| {
+        let is_in_every_read_quorum = |dot: Dot| {
             let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, dot)).count();
             copies + read_quorum > member_count
         };
@@ -148,7 +155,7 @@ impl World {
         let dots = self
             .ledger
             .writes_for_key(cluster, key)
-            .filter(|(dot, write)| acked_by_majority(write) || overlaps_quorum(*dot));
+            .filter(|(dot, write)| acked_by_majority(write) || is_in_every_read_quorum(*dot));
         ReadExpectation { dots: dots.map(|(dot, _)| dot).collect(), baseline: Some(baseline) }
     }
 
@@ -161,7 +168,7 @@ impl World {
         stored_entry: Option<&model::Entry>,
     ) {
         // The guarantee does not apply if the membership changed or data was lost during the read.
-        if expectation.baseline.is_none() || self.current_baseline(host) != expectation.baseline {
+        if expectation.baseline.is_none() || self.capture_request_start_state(host) != expectation.baseline {
             return;
         }
         let context = context_of(stored_entry);
@@ -169,8 +176,12 @@ impl World {
         let is_accounted_for = |dot: &Dot| {
             covers(*dot)
                 || self.ledger.writes.get(dot).is_none_or(|write| {
-                    write.is_exempt()
-                        || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &covers)
+                    write.is_exempt_from_checks()
+                        || self.ledger.may_have_left_no_trace(
+                            *dot,
+                            self.max_watermark(write.cluster),
+                            &covers,
+                        )
                 })
         };
         let missing = expectation.dots.iter().find(|dot| !is_accounted_for(dot));
@@ -183,8 +194,8 @@ impl World {
     }
 }
 
-// The check named `seen`: a read with a context token returns nothing older than the writes that the token
-// covers.
+// The check named `seen` verifies monotonic reads. A read with a context token must return nothing older than
+// the writes that the token covers.
 
 impl World {
     /// Checks the result of a read with a context token before it is returned to the client.
@@ -211,13 +222,16 @@ impl World {
         let covers = |dot| context.covers(dot);
         let watermark = self.max_watermark(member.cluster);
         let is_exempt = |dot: Dot, write: &LedgerWrite| {
-            write.is_exempt() || write.may_resurrect || self.only_on_removed_members(dot)
+            write.is_exempt_from_checks() || write.may_resurrect || self.only_on_removed_members(dot)
         };
         for (dot, write) in self.ledger.writes_for_key(member.cluster, key) {
             if !client_context.context().covers(dot) {
                 continue;
             }
-            if !covers(dot) && !self.ledger.is_settled(dot, watermark, &covers) && !is_exempt(dot, write) {
+            if !covers(dot)
+                && !self.ledger.may_have_left_no_trace(dot, watermark, &covers)
+                && !is_exempt(dot, write)
+            {
                 return Err(format!("{key} without {dot}, which its client has seen"));
             }
         }
@@ -230,9 +244,9 @@ impl World {
                 continue;
             };
             let client_saw_replacement = |replacement: &&Dot| {
-                let successor = self.ledger.writes.get(*replacement);
+                let replacing_write = self.ledger.writes.get(*replacement);
                 client_context.context().covers(**replacement)
-                    && successor.is_some_and(|successor| !is_exempt(**replacement, successor))
+                    && replacing_write.is_some_and(|successor| !is_exempt(**replacement, successor))
             };
             if let Some(replacement) = visible_write.replaced_by.iter().find(client_saw_replacement) {
                 let dot = sibling.dot();
@@ -245,9 +259,9 @@ impl World {
     }
 }
 
-// The check named `conditions`: only one of several writes with the same precondition succeeds at a node. An
-// `If-None-Match` write must not succeed while a value written at that node is live. An `If-Match` write must
-// be the first at that node to replace the matched siblings.
+// The check named `conditions` verifies that a node accepts only one of several writes with the same
+// precondition. An `If-None-Match` write must not succeed while a value written at that node is live. An
+// `If-Match` write must be the first at that node to replace the matched siblings.
 
 impl World {
     /// Checks that no earlier write at the same node invalidated the precondition of a write that succeeded.
@@ -263,13 +277,14 @@ impl World {
             self.live_value_written_at(host, key, dot)
         } else {
             let matched_dots = token.map(|token| token.returned_dots.clone()).unwrap_or_default();
-            let winner_of = |matched: &Dot| self.ledger.if_match_winners.get(&(host, *matched)).copied();
+            let winner_of =
+                |matched: &Dot| self.ledger.successful_if_match_writes.get(&(host, *matched)).copied();
             let conflicting_write = matched_dots
                 .iter()
                 .filter_map(winner_of)
                 .find(|winner| !self.may_have_no_live_value(host, *winner, dot));
             self.ledger
-                .if_match_winners
+                .successful_if_match_writes
                 .extend(matched_dots.into_iter().map(|matched| ((host, matched), dot)));
             conflicting_write
         };
@@ -300,7 +315,7 @@ impl World {
         let mut stack = vec![dot];
         while let Some(dot) = stack.pop() {
             let Some(write) = self.ledger.writes.get(&dot).filter(|_| dot != new_dot) else { continue };
-            let may_be_missing = write.is_exempt() || write.lost_a_copy || write.may_resurrect;
+            let may_be_missing = write.is_exempt_from_checks() || write.lost_a_copy || write.may_resurrect;
             if write.value_hash.is_none()
                 || may_be_missing
                 || write.expiry.is_expired_at(now)

@@ -3,8 +3,9 @@
 //!
 //! These terms are used (see `docs/internals/forgetting.md`):
 //!
-//! - A node's *summary vector* has one time, or *component*, per member. Nodes *publish* it periodically. A
-//!   node's *own component* is the time up to which it claims to have its own writes.
+//! - A node's *summary vector* has one *component* per member: the time up to which the node has that
+//!   member's data. Nodes *publish* (gossip) the vector periodically. A node's *own component* is the time up
+//!   to which it claims to have its own writes.
 //! - The *watermark* is the time up to which every member knows every write. Older tombstones can be purged.
 //! - The *expiry horizon* is the time up to which expired values can be removed.
 //! - A node is *behind* if it may lack data that the other members rely on. Otherwise it is *caught up*.
@@ -28,12 +29,12 @@ use crate::world::World;
 // had at time `t` on X's clock. Y's own component is checked in the same way, against the writes that Y had
 // when it published.
 //
-// The ledger keeps a history for each member, which records when the member acquired each write. When a
-// persisted component increases, only the writes that X acquired between the old and the new time are
-// checked.
+// The ledger (the simulator's record of all writes) keeps a history for each member, which records when the
+// member acquired each write. When a persisted component increases, only the writes that X acquired between
+// the old and the new time are checked.
 
-/// An item in a member's history: a write that the member's context covered, either as a sibling or as a
-/// replaced write.
+/// A write in a member's history. The member *acquires* a write when its context first covers the dot, even
+/// if the value has already been replaced.
 #[derive(Clone, Debug)]
 struct AcquiredWrite {
     /// The time on the member's clock at which it acquired the write.
@@ -78,11 +79,10 @@ impl World {
             return;
         }
         let history = self.ledger.histories.0.entry((cluster, node)).or_default();
-        // A restored node can reuse timestamps. The write is dated after the last publication anyway, because
-        // that publication did not include it.
+        // A restored node can reuse timestamps from before its last publication. That publication did not
+        // include the write, so the write must get a later time.
         let first_unpublished = history.last_published.next().unwrap_or(Hlc::MAX);
-        let last_acquired_at =
-            history.writes.last().map_or(Hlc::ZERO, |last_acquired_at| last_acquired_at.acquired_at);
+        let last_acquired_at = history.writes.last().map_or(Hlc::ZERO, |last_write| last_write.acquired_at);
         let acquired_at = next_timestamp.max(first_unpublished).max(last_acquired_at);
         history.writes.extend(dots.into_iter().map(|dot| AcquiredWrite {
             acquired_at,
@@ -95,26 +95,28 @@ impl World {
     /// Updates a member's history at the start of an incarnation, when the member may have lost writes. A
     /// lost write is removed from the history if the member acquired it after its last publication. Otherwise
     /// it stays, and its `lost_at` is set.
-    pub(super) fn truncate_history(&mut self, host: HostId) {
+    pub(super) fn record_lost_writes_in_history(&mut self, host: HostId) {
         let Some(sim_host) = self.hosts.get(&host) else { return };
         let Some(member) = sim_host.member() else { return };
+        // A node updates its *contact* (its address record) when it starts, so the contact's timestamp is the
+        // start time.
         let started_at = member.core.meta().membership.contact(member.node).map(|contact| contact.stamp);
         let Some(history) = self.ledger.histories.0.get_mut(&(member.cluster, member.node)) else { return };
         let (last_published, entries) = (history.last_published, &member.observed.entries);
         let is_still_stored =
             |acquired: &AcquiredWrite| context_of(entries.get(&acquired.key)).covers(acquired.dot);
         history.writes.retain(|acquired| acquired.acquired_at <= last_published || is_still_stored(acquired));
-        // The lost writes count as lost right after the last publication, or at the incarnation's first
-        // timestamp if that is earlier. It can be earlier if the clock was set back along with the disk, so
-        // that the new incarnation reuses old timestamps.
-        let end = last_published.next().into_iter().chain(started_at).min();
+        // Set the time of the loss to just after the last publication, or to the start of this incarnation if
+        // that is earlier. The start can be earlier if the clock was set back along with the disk, so that
+        // the new incarnation reuses old timestamps.
+        let lost_at = last_published.next().into_iter().chain(started_at).min();
         for acquired in history.writes.iter_mut().filter(|acquired| acquired.lost_at.is_none()) {
-            acquired.lost_at = if is_still_stored(acquired) { None } else { end };
+            acquired.lost_at = if is_still_stored(acquired) { None } else { lost_at };
         }
     }
 
     /// Checks the vector components that increased from the persisted metadata `previous` to `current`.
-    pub(super) fn check_vector(&mut self, host: HostId, previous: Option<&Meta>, current: &Meta) {
+    pub(super) fn check_summary_vector(&mut self, host: HostId, previous: Option<&Meta>, current: &Meta) {
         let local_node = current.node;
         let history_key = (current.cluster, local_node);
         let history = self.ledger.histories.0.entry(history_key).or_default();
@@ -151,8 +153,8 @@ impl World {
                 };
                 let entry = durable_entry(sim_host, &acquired.key);
                 // A node cannot be blamed for a corrupted record that it has not detected yet.
-                if !self.is_accounted_for(current, entry.as_ref(), acquired)
-                    && !self.has_corruption(host, Some(&acquired.key))
+                if !self.is_covered_or_may_be_missing(current, entry.as_ref(), acquired)
+                    && !self.has_undetected_corruption(host, Some(&acquired.key))
                 {
                     let holder = if node == local_node { "it" } else { "that member" };
                     let AcquiredWrite { dot, key, .. } = acquired;
@@ -168,10 +170,15 @@ impl World {
     }
 
     /// Returns whether `entry` covers the write, or the write may legitimately be missing.
-    fn is_accounted_for(&self, meta: &Meta, entry: Option<&Entry>, acquired: &AcquiredWrite) -> bool {
+    fn is_covered_or_may_be_missing(
+        &self,
+        meta: &Meta,
+        entry: Option<&Entry>,
+        acquired: &AcquiredWrite,
+    ) -> bool {
         let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
         // The cluster may continue without a write that only a removed or unknown member has.
-        let unreplicated =
+        let is_only_outside_cluster =
             |write: &LedgerWrite| self.exists_only_outside_cluster(&meta.membership, acquired.dot, write);
         covers(acquired.dot)
             || self.only_on_removed_members(acquired.dot)
@@ -179,14 +186,14 @@ impl World {
                 .ledger
                 .writes
                 .get(&acquired.dot)
-                .is_none_or(|write| write.is_exempt() || unreplicated(write))
-            || self.ledger.is_settled(acquired.dot, self.max_watermark(meta.cluster), &covers)
+                .is_none_or(|write| write.is_exempt_from_checks() || is_only_outside_cluster(write))
+            || self.ledger.may_have_left_no_trace(acquired.dot, self.max_watermark(meta.cluster), &covers)
     }
 
     /// Checks all components of the persisted vector, including those that were checked before.
-    pub(super) fn check_full_vector(&mut self, host: HostId) {
+    pub(super) fn check_whole_summary_vector(&mut self, host: HostId) {
         if let Some(meta) = self.hosts.get(&host).and_then(|h| h.stored_meta()) {
-            self.check_vector(host, None, &meta);
+            self.check_summary_vector(host, None, &meta);
         }
     }
 }
@@ -235,7 +242,10 @@ impl World {
             // Its writes may already be below the watermark, so it is removed when the partition ends and
             // must join again (`Rule::RemoveLateAdditions`).
             let is_unknown_writer = meta.membership.addition(write.node).is_none();
-            if !write.acknowledged || write.is_exempt() || write.cluster != meta.cluster || is_unknown_writer
+            if !write.acknowledged
+                || write.is_exempt_from_checks()
+                || write.cluster != meta.cluster
+                || is_unknown_writer
             {
                 continue;
             }
@@ -245,10 +255,10 @@ impl World {
             let is_known = covers(*dot)
                 // A delete counts as known if the node has none of the values that it deleted.
                 || (write.value_hash.is_none() && !self.has_value_replaced_by(member, *dot, key))
-                || (write.value_hash.is_some() && self.ledger.is_settled(*dot, to, &covers))
+                || (write.value_hash.is_some() && self.ledger.may_have_left_no_trace(*dot, to, &covers))
                 || self.exists_only_outside_cluster(&meta.membership, *dot, write)
                 || self.only_on_removed_members(*dot)
-                || self.has_corruption(host, Some(key))
+                || self.has_undetected_corruption(host, Some(key))
                 // A sole member keeps serving after it has lost data, because it has no peer to catch up
                 // with.
                 || (write.lost_a_copy && meta.membership.len() == 1);
@@ -268,8 +278,9 @@ impl World {
         let siblings = member.observed.entries.get(key).into_iter().flat_map(Entry::siblings);
         let mut sibling_writes = siblings.filter_map(|sibling| self.ledger.writes.get(&sibling.dot()));
         sibling_writes.any(|write| {
-            let is_allowed = write.is_exempt() || write.may_resurrect || self.ledger.is_expired(write);
-            write.replaced_by.contains(&dot) && !is_allowed
+            let may_remain =
+                write.is_exempt_from_checks() || write.may_resurrect || self.ledger.is_expired(write);
+            write.replaced_by.contains(&dot) && !may_remain
         })
     }
 }
@@ -279,9 +290,9 @@ impl World {
 // circulate forever.
 
 impl World {
-    /// Handles the change of a member's entry from `previous` to `current`. If a tombstone was purged,
-    /// records that. Checks that the change brings back no purged tombstone and no value that such a
-    /// tombstone deleted.
+    /// Handles the change of a member's entry from `previous` to `current`. Records a purged tombstone in the
+    /// ledger. Checks that the change restores neither a purged tombstone nor a value that such a tombstone
+    /// deleted.
     pub(super) fn check_purged(
         &mut self,
         host: HostId,
@@ -294,8 +305,9 @@ impl World {
         match (previous, current) {
             (Some(tombstone), None) if is_collected_tombstone(tombstone, watermark) => {
                 member.observed.purged_contexts.entry(key.clone()).or_default().merge(tombstone.context());
-                // A restored node can accept a delete below the cluster's watermark. That delete is lost when
-                // the node learns the watermark, so the values that it deleted may remain.
+                // A restored node can coordinate a delete whose timestamp is below the cluster's watermark.
+                // That delete is lost when the node learns the watermark, so the values that it deleted may
+                // remain.
                 let is_lost_delete = |(dot, write): (Dot, &LedgerWrite)| {
                     write.lost && write.value_hash.is_none() && tombstone.context().covers(dot)
                 };
@@ -355,8 +367,8 @@ impl World {
 
     /// Returns whether the host runs a member of `cluster` that is known to be up to date.
     ///
-    /// A restored node is not known to be up to date until a session with a member that kept running has
-    /// validated its disk. Until then, no other unvalidated node counts either, because it may have contacted
+    /// A restored node is not known to be up to date until it is validated by a member that kept running.
+    /// While such a node exists, other unvalidated nodes are excluded too, because they may have contacted
     /// only the restored node.
     fn is_caught_up_member(&self, host: &Host, cluster: ClusterId) -> bool {
         let Some(member) = host.member() else { return false };
@@ -384,9 +396,9 @@ fn verify_no_purged_sibling(
 }
 
 // The `expired` check: the horizon does not exceed the latest time that a majority of the members has
-// published. In a cluster of two, that is the earlier of the two times. There are two exceptions, in which
-// the horizon may advance with elapsed time: while one of two members is down, and after the clocks were
-// ahead. The check also verifies that no value has already expired when it is written.
+// published. In a cluster of two, that is the earlier of the two times. The horizon may also advance by the
+// elapsed time in two cases: while one of two members is down, and after clocks that were ahead have been
+// corrected. The check also verifies that no value has already expired when it is written.
 
 /// The granularity with which the horizon advances.
 const HORIZON_STEP: Duration = Duration::from_secs(10);
@@ -396,13 +408,14 @@ const HORIZON_STEP: Duration = Duration::from_secs(10);
 pub(crate) struct AgreedHorizon {
     /// The latest time that a majority of the members has published.
     majority_published: Hlc,
-    /// The starting point for extrapolating `majority_published` by elapsed time: an earlier value, and the
-    /// simulated time at which it was published. It is replaced when a new value exceeds the extrapolation.
+    /// An earlier value of `majority_published`, and the simulated time at which it was published. The check
+    /// extrapolates from this pair by adding the elapsed time. A new value that exceeds the extrapolation
+    /// replaces the pair.
     published_anchor: (Hlc, Duration),
     /// The highest horizon that has passed the check on any member.
     pub(crate) horizon: Hlc,
-    /// The starting point for extrapolating the horizon by elapsed time: an earlier horizon, and the
-    /// simulated time at which it was persisted. It is replaced when a new horizon exceeds the extrapolation.
+    /// Like `published_anchor`, but for the horizon: an earlier horizon, and the simulated time at which it
+    /// was persisted.
     horizon_anchor: (Hlc, Duration),
 }
 
@@ -420,21 +433,22 @@ impl World {
         let majority_time = published_times.get(published_times.len() / 2).copied().unwrap_or_default();
         let agreed = self.ledger.agreed_horizons.entry(current.cluster).or_default();
         agreed.majority_published = agreed.majority_published.max(majority_time);
-        let (anchor_time, anchored_at) = agreed.published_anchor;
-        let extrapolated_ms = anchor_time.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64;
+        let (anchor_timestamp, anchored_at) = agreed.published_anchor;
+        let extrapolated_ms =
+            anchor_timestamp.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64;
         if majority_time.millis() > extrapolated_ms {
             agreed.published_anchor = (majority_time, self.now);
         }
-        let (horizon, justified_time) =
+        let (horizon, justified_horizon) =
             (current.stability.horizon, agreed.majority_published.max(agreed.horizon));
         let two_member_limit_ms =
             extrapolated_ms.max(majority_time.millis()) + HORIZON_STEP.as_millis() as u64;
-        let (anchor_time, anchored_at) = agreed.horizon_anchor;
+        let (anchor_timestamp, anchored_at) = agreed.horizon_anchor;
         // The extra millisecond allows for rounding, because hosts count whole milliseconds.
         let elapsed_limit_ms =
-            anchor_time.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64 + 1;
+            anchor_timestamp.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64 + 1;
         let is_two_member_advance = published_times.len() == 2 && horizon.millis() <= two_member_limit_ms;
-        let result = if horizon <= justified_time
+        let result = if horizon <= justified_horizon
             || is_two_member_advance
             || horizon.millis() <= elapsed_limit_ms
         {

@@ -4,8 +4,8 @@
 //! compare the store's root and counts with the totals of that copy. When a store is opened, and at the end
 //! of a run, they rebuild the whole tree from the stored entries.
 //!
-//! The tree excludes tombstones at or below the *watermark*, the time up to which every member has every
-//! write.
+//! The *watermark* is the time up to which every member has every write. A tombstone at or below it counts as
+//! *collected* (garbage-collected), and the tree excludes it.
 
 use merkle::{KEYS_PER_LEAF_MAX, LEAF_BITS_MIN, SnapshotReader, Tree, sketch_cell_count};
 use model::Entry;
@@ -18,9 +18,9 @@ use crate::ledger::LedgerWrite;
 use crate::world::World;
 
 impl World {
-    /// Compares the store's root and counts with the incrementally maintained totals.
+    /// Compares the store's root and counts with those of the observed state.
     pub(crate) fn check_root(&mut self, host: HostId) {
-        if self.has_corruption(host, None) {
+        if self.has_undetected_corruption(host, None) {
             return;
         }
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
@@ -30,7 +30,7 @@ impl World {
 
     /// Reads the whole store and compares it with the observed entries and with a rebuilt tree.
     pub(crate) fn check_store(&mut self, host: HostId) {
-        if self.has_corruption(host, None) {
+        if self.has_undetected_corruption(host, None) {
             return;
         }
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
@@ -44,6 +44,7 @@ impl World {
     /// Initializes the observed state from a newly opened store, and runs the full checks on it. `is_behind`
     /// is set if the node may lack data and must catch up before it serves.
     pub(crate) fn check_opened_store(&mut self, host: HostId, is_behind: bool) {
+        // A node that is behind must acquire these writes before it serves clients again.
         let required_dots =
             if is_behind { self.dots_common_to_all_members(host) } else { Default::default() };
         let Some(Ok(Some((_, entries)))) = self.hosts.get(&host).map(durable_entries) else { return };
@@ -56,14 +57,22 @@ impl World {
         let (cluster, membership) = (member.cluster, member.core.meta().membership.clone());
         let watermark = self.max_watermark(cluster);
         self.check_store(host);
-        self.truncate_history(host);
-        self.check_full_vector(host);
+        self.record_lost_writes_in_history(host);
+        self.check_whole_summary_vector(host);
         self.check_no_resurrected_keys(host);
+        // The ledger is the simulator's record of all client writes. It must account for every dot in every
+        // entry.
         for (key, entry) in entries {
-            let unreplicated =
+            let is_only_outside_cluster =
                 |dot, write: &LedgerWrite| self.exists_only_outside_cluster(&membership, dot, write);
-            let result =
-                super::dots::verify_coverage(&self.ledger, cluster, &key, &entry, watermark, &unreplicated);
+            let result = super::dots::verify_coverage(
+                &self.ledger,
+                cluster,
+                &key,
+                &entry,
+                watermark,
+                &is_only_outside_cluster,
+            );
             self.record_check(
                 "covered",
                 result.map_err(|reason| format!("after opening its store, {host} {reason}")),

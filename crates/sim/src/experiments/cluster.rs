@@ -1,5 +1,5 @@
 //! Measures how long writes take to reach every node, and how much traffic they cause. The experiment runs
-//! full nodes in the same environment as random runs, with all invariant checks.
+//! complete nodes, with the same simulated environment and invariant checks as the randomized fault tests.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,8 +76,10 @@ pub fn run(config: &ClusterConfig, progress: &mut dyn FnMut(f64)) -> Result<Clus
     let mut world = build_world(config, NetworkConfig::default());
     let violation = |world: &World, reason: String| {
         let (at, step) = (world.now, world.stats.steps);
+        // "crowd" is this experiment's label in violation reports and in the derivation of random seeds.
         Violation { check: "crowd", reason, at, step }
     };
+    // The nodes start with a prepared membership on disk, so they do not have to join.
     if let Err(error) = world.add_preformed_cluster(config.nodes) {
         return Err(violation(&world, error.to_string()));
     }
@@ -166,16 +168,16 @@ fn build_report(config: &ClusterConfig, world: &World, started_at: Duration) -> 
             arrival_count += 1;
         }
         let last_arrival = tracked.arrivals.last().map_or(tracked.started_at, |(at, _)| *at);
-        let since = if last_arrival >= partition_end {
+        let measured_from = if last_arrival >= partition_end {
             tracked.started_at.max(partition_end)
         } else {
             tracked.started_at
         };
-        convergence_times.push(last_arrival.saturating_sub(since));
+        convergence_times.push(last_arrival.saturating_sub(measured_from));
     }
     let elapsed = world.now.saturating_sub(started_at);
     let total = monitor.traffic.values().fold(TrafficCounters::default(), |sum, sent| TrafficCounters {
-        rumors: sum.rumors + sent.rumors,
+        rumor_frames: sum.rumor_frames + sent.rumor_frames,
         frames: sum.frames + sent.frames,
         datagrams: sum.datagrams + sent.datagrams,
         bytes: sum.bytes + sent.bytes,
@@ -187,7 +189,7 @@ fn build_report(config: &ClusterConfig, world: &World, started_at: Duration) -> 
         mean_convergence: convergence_times.iter().sum::<Duration>()
             / u32::try_from(convergence_times.len().max(1)).unwrap_or(1),
         max_convergence: convergence_times.into_iter().max().unwrap_or_default(),
-        max_rumors_sent: monitor.traffic.values().map(|sent| sent.rumors).max().unwrap_or(0),
+        max_rumors_sent: monitor.traffic.values().map(|sent| sent.rumor_frames).max().unwrap_or(0),
         datagram_rate: per_node_rate(total.datagrams),
         frame_rate: per_node_rate(total.frames),
         byte_rate: per_node_rate(total.bytes),

@@ -18,13 +18,13 @@ use crate::world::{EventQueue, RngSource};
 #[derive(Clone, Debug)]
 pub struct DetectionConfig {
     /// The number of members, from 2 to [`super::FULL_NODES_MAX`].
-    pub nodes: usize,
+    pub node_count: usize,
     /// The datagram loss rate, in thousandths.
     pub loss_permille: u32,
     /// The simulated duration of the first phase, in which no member crashes.
     pub duration: Duration,
     /// The number of crashes in the second phase. Members crash one at a time and then restart.
-    pub crashes: u32,
+    pub crash_count: u32,
     /// The configuration of the failure detector.
     pub liveness: LivenessConfig,
     /// The seed from which all randomness derives.
@@ -37,9 +37,9 @@ pub struct DetectionReport {
     /// The number of members multiplied by the duration of the phase without crashes.
     pub node_hours: f64,
     /// The number of periods during which at least one member considered a live member down.
-    pub false_positives: u64,
-    /// The number of times that any member marked a live member as down. Unlike `false_positives`, this
-    /// counts each observer separately.
+    pub false_positive_periods: u64,
+    /// The number of times that any member marked a live member as down. Unlike `false_positive_periods`,
+    /// this counts each observer separately.
     pub false_down_verdicts: u64,
     /// The number of times that any member marked another as suspect.
     pub suspicions: u64,
@@ -60,7 +60,7 @@ pub struct DetectionReport {
 impl DetectionReport {
     /// Returns the number of false positives per 1,000 node-hours.
     pub fn false_positives_per_thousand_hours(&self) -> f64 {
-        self.false_positives as f64 * 1_000.0 / self.node_hours.max(f64::MIN_POSITIVE)
+        self.false_positive_periods as f64 * 1_000.0 / self.node_hours.max(f64::MIN_POSITIVE)
     }
 }
 
@@ -79,18 +79,20 @@ struct DetectionSim {
     now: Duration,
     event_queue: EventQueue<SimEvent>,
     /// The failure detector of each node, or `None` while the node is crashed.
-    nodes: Vec<Option<Liveness>>,
+    detectors: Vec<Option<Liveness>>,
+    /// The time of each node's next scheduled timer event.
     timers: Vec<Option<Duration>>,
     /// For each node, the nodes that consider it down.
     marked_down_by: Vec<BTreeSet<usize>>,
     net: Network,
     rng: StdRng,
-    /// The failure detector epoch of the node that started last. Each start uses a higher one.
+    /// The epoch of the most recently started node. An epoch is part of a node's SWIM identity, and each
+    /// start uses a higher epoch.
     epoch: u64,
     liveness: LivenessConfig,
     datagrams_and_bytes_sent: (u64, u64),
     false_down_verdicts: u64,
-    false_positives: u64,
+    false_positive_periods: u64,
     suspicions: u64,
 }
 
@@ -98,17 +100,17 @@ struct DetectionSim {
 pub fn measure_detection(config: &DetectionConfig, progress: &mut dyn FnMut(f64)) -> DetectionReport {
     let mut sim = DetectionSim::new(config);
     sim.run_for(WARMUP);
-    (sim.datagrams_and_bytes_sent, sim.false_down_verdicts, sim.false_positives, sim.suspicions) =
+    (sim.datagrams_and_bytes_sent, sim.false_down_verdicts, sim.false_positive_periods, sim.suspicions) =
         ((0, 0), 0, 0, 0);
     let progress_steps = 100;
     for step in 0..progress_steps {
         sim.run_for(config.duration / progress_steps);
-        progress(f64::from(step + 1) / f64::from(progress_steps + config.crashes));
+        progress(f64::from(step + 1) / f64::from(progress_steps + config.crash_count));
     }
-    let node_seconds = config.nodes as f64 * config.duration.as_secs_f64();
+    let node_seconds = config.node_count as f64 * config.duration.as_secs_f64();
     let mut report = DetectionReport {
         node_hours: node_seconds / 3_600.0,
-        false_positives: sim.false_positives,
+        false_positive_periods: sim.false_positive_periods,
         false_down_verdicts: sim.false_down_verdicts,
         suspicions: sim.suspicions,
         datagram_rate: sim.datagrams_and_bytes_sent.0 as f64 / node_seconds.max(1.0),
@@ -116,7 +118,7 @@ pub fn measure_detection(config: &DetectionConfig, progress: &mut dyn FnMut(f64)
         ..DetectionReport::default()
     };
     let (mut first_detection_sum, mut full_detection_sum) = (Duration::ZERO, Duration::ZERO);
-    for crash in 0..config.crashes {
+    for crash in 0..config.crash_count {
         match sim.measure_crash() {
             Some((first_detection, full_detection)) => {
                 first_detection_sum += first_detection;
@@ -125,9 +127,9 @@ pub fn measure_detection(config: &DetectionConfig, progress: &mut dyn FnMut(f64)
             }
             None => report.undetected_crashes += 1,
         }
-        progress(f64::from(progress_steps + crash + 1) / f64::from(progress_steps + config.crashes));
+        progress(f64::from(progress_steps + crash + 1) / f64::from(progress_steps + config.crash_count));
     }
-    let detected = config.crashes.saturating_sub(report.undetected_crashes).max(1);
+    let detected = config.crash_count.saturating_sub(report.undetected_crashes).max(1);
     (report.mean_first_detection, report.mean_full_detection) =
         (first_detection_sum / detected, full_detection_sum / detected);
     report
@@ -140,37 +142,38 @@ impl DetectionSim {
         let mut sim = Self {
             now: Duration::ZERO,
             event_queue: EventQueue::default(),
-            nodes: (0..config.nodes).map(|_| None).collect(),
-            timers: vec![None; config.nodes],
-            marked_down_by: vec![BTreeSet::new(); config.nodes],
+            detectors: (0..config.node_count).map(|_| None).collect(),
+            timers: vec![None; config.node_count],
+            marked_down_by: vec![BTreeSet::new(); config.node_count],
             net: Network::with_rng_per_sender(network, rng_source),
+            // The label only selects the random stream. Changing it would change the results for every seed.
             rng: rng_source.derive("hearts", [0, 0]),
             epoch: 1,
             liveness: config.liveness.clone(),
             datagrams_and_bytes_sent: (0, 0),
             false_down_verdicts: 0,
-            false_positives: 0,
+            false_positive_periods: 0,
             suspicions: 0,
         };
-        for node in 0..config.nodes {
+        for node in 0..config.node_count {
             sim.now += Duration::from_millis(1);
             sim.start(node);
         }
         sim
     }
 
-    fn clock(&self) -> Now {
+    fn current_time(&self) -> Now {
         Now { mono: self.now, wall_ms: self.now.as_millis() as u64 }
     }
 
     fn start(&mut self, node: usize) {
         self.epoch += 1;
-        let (now, seed) = (self.clock(), self.rng.random());
+        let (now, seed) = (self.current_time(), self.rng.random());
         let mut detector = Liveness::new(node_id(node), CLUSTER, self.epoch, seed, self.liveness.clone());
-        for other in (0..self.nodes.len()).filter(|other| *other != node) {
+        for other in (0..self.detectors.len()).filter(|other| *other != node) {
             detector.add_member(now, node_id(other));
         }
-        if let Some(slot) = self.nodes.get_mut(node) {
+        if let Some(slot) = self.detectors.get_mut(node) {
             *slot = Some(detector);
         }
         self.process_output(node);
@@ -186,7 +189,7 @@ impl DetectionSim {
     }
 
     fn dispatch(&mut self, event: SimEvent) {
-        let now = self.clock();
+        let now = self.current_time();
         let node = match event {
             SimEvent::Timer { node } => {
                 let Some(timer) = self.timers.get_mut(node) else { return };
@@ -194,12 +197,12 @@ impl DetectionSim {
                     return;
                 }
                 *timer = None;
-                let Some(Some(detector)) = self.nodes.get_mut(node) else { return };
+                let Some(Some(detector)) = self.detectors.get_mut(node) else { return };
                 detector.poll_timers(now);
                 node
             }
             SimEvent::Datagram { to, bytes } => {
-                let Some(Some(detector)) = self.nodes.get_mut(to) else { return };
+                let Some(Some(detector)) = self.detectors.get_mut(to) else { return };
                 // A rejected packet does not change the detector's state.
                 let _ = detector.handle_packet(now, &bytes);
                 to
@@ -211,7 +214,7 @@ impl DetectionSim {
     /// Sends a node's outgoing datagrams, records the liveness changes that it reports, and schedules its
     /// next timer.
     fn process_output(&mut self, node: usize) {
-        let Some(Some(detector)) = self.nodes.get_mut(node) else { return };
+        let Some(Some(detector)) = self.detectors.get_mut(node) else { return };
         let (output, next_deadline) = (detector.take_output(), detector.next_deadline());
         for (to, bytes) in output.packets {
             self.datagrams_and_bytes_sent =
@@ -232,18 +235,18 @@ impl DetectionSim {
         }
     }
 
-    /// Records that `node` now considers `observed_node` to be in `state`.
-    fn record_verdict(&mut self, node: usize, observed_node: usize, state: LivenessState) {
-        let is_alive = self.nodes.get(observed_node).is_some_and(Option::is_some);
+    /// Records that `observer` now considers `observed_node` to be in `state`.
+    fn record_verdict(&mut self, observer: usize, observed_node: usize, state: LivenessState) {
+        let is_alive = self.detectors.get(observed_node).is_some_and(Option::is_some);
         let Some(marked_down_by) = self.marked_down_by.get_mut(observed_node) else { return };
         if state != LivenessState::Down {
-            marked_down_by.remove(&node);
+            marked_down_by.remove(&observer);
         }
         match state {
             LivenessState::Down => {
-                self.false_positives += u64::from(is_alive && marked_down_by.is_empty());
-                self.false_down_verdicts += u64::from(is_alive && marked_down_by.insert(node));
-                marked_down_by.insert(node);
+                self.false_positive_periods += u64::from(is_alive && marked_down_by.is_empty());
+                self.false_down_verdicts += u64::from(is_alive && marked_down_by.insert(observer));
+                marked_down_by.insert(observer);
             }
             LivenessState::Suspect => self.suspicions += 1,
             _ => {}
@@ -253,15 +256,15 @@ impl DetectionSim {
     /// Crashes a random node at a random time and later restarts it. Returns how long the first member and
     /// the last member took to detect the crash, or `None` if some member did not detect it.
     fn measure_crash(&mut self) -> Option<(Duration, Duration)> {
-        let node = self.rng.random_range(0..self.nodes.len());
+        let node = self.rng.random_range(0..self.detectors.len());
         let delay = Duration::from_micros(self.rng.random_range(0..1_000_000));
         self.run_for(delay);
         let crashed_at = self.now;
-        if let (Some(slot), Some(timer)) = (self.nodes.get_mut(node), self.timers.get_mut(node)) {
+        if let (Some(slot), Some(timer)) = (self.detectors.get_mut(node), self.timers.get_mut(node)) {
             (*slot, *timer) = (None, None);
         }
         // Datagrams in flight to the crashed node are dropped, but those that it already sent still arrive.
-        let others = self.nodes.len() - 1;
+        let others = self.detectors.len() - 1;
         let observers_aware_of_crash = |sim: &Self| sim.marked_down_by.get(node).map_or(0, BTreeSet::len);
         let (mut first_detection, mut full_detection) = (None, None);
         while full_detection.is_none() && self.now < crashed_at + DETECTION_TIMEOUT {

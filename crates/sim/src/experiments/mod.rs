@@ -7,7 +7,7 @@
 //! | [`demers`] | rumor mongering | the synchronous rounds of Demers et al. (1987) |
 //! | [`detection`] | the failure detector | a network with delay and loss |
 //! | [`cluster`] | full nodes, with protocol core and store | the full simulator |
-//! | [`story`] | four full nodes, reported round by round | the full simulator |
+//! | [`story`] | four full nodes, with a narrative of each round | the full simulator |
 
 pub mod cluster;
 pub mod demers;

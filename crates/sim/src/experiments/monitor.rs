@@ -1,4 +1,5 @@
-//! Collects traffic counters and the arrival times of writes during experiments with full nodes.
+//! Collects traffic counters and the arrival times of writes during experiments (simulations that measure the
+//! protocol). A *rumor* is a gossip message that spreads new writes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::host::HostId;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TrafficCounters {
     /// The number of frames that were rumors or rumor responses.
-    pub(crate) rumors: u64,
+    pub(crate) rumor_frames: u64,
     pub(crate) frames: u64,
     pub(crate) datagrams: u64,
     pub(crate) bytes: u64,
@@ -31,8 +32,8 @@ pub(crate) struct TrackedWrite {
 pub(crate) struct Monitor {
     pub(crate) writes: BTreeMap<Key, TrackedWrite>,
     pub(crate) traffic: BTreeMap<HostId, TrafficCounters>,
-    /// The log of rumors and arrivals. Only the `story` experiment, a narrated four-node demonstration,
-    /// enables it.
+    /// The log of rumors and arrivals, or `None` if it is disabled. Only the `story` experiment enables it.
+    /// That experiment describes, step by step, how a write spreads among four nodes.
     pub(crate) events: Option<Vec<StoryEvent>>,
 }
 
@@ -51,7 +52,7 @@ impl Monitor {
         let traffic = self.traffic.entry(host).or_default();
         traffic.frames += 1;
         traffic.bytes += bytes as u64;
-        traffic.rumors += u64::from(matches!(frame, Frame::Rumor(_) | Frame::RumorResponse { .. }));
+        traffic.rumor_frames += u64::from(matches!(frame, Frame::Rumor(_) | Frame::RumorResponse { .. }));
     }
 
     /// Records that a host sent a datagram.

@@ -1,5 +1,6 @@
-//! Creates a *preformed* cluster, whose members all start with the complete membership already on disk.
-//! Joining 1,000 nodes one by one would take a million messages, and the experiments do not measure joins.
+//! Creates a pre-formed cluster: its members start with the complete membership already on disk, so no node
+//! has to join. Joining 1,000 nodes one by one would take a million messages, and the simulator's experiments
+//! do not measure joins.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,23 +23,28 @@ const PER_PAIR_RNG_NODES_MAX: u16 = 64;
 const STARTUP_WINDOW: Duration = Duration::from_millis(500);
 
 impl World {
-    /// Adds hosts 1 to `nodes` as members of one cluster, and schedules them to start.
+    /// Adds hosts 1 to `node_count` as members of one cluster, and schedules them to start.
     ///
     /// # Errors
-    /// Returns an error if `nodes` exceeds the capacity of a membership.
-    pub(crate) fn add_preformed_cluster(&mut self, nodes: u16) -> Result<(), MembershipError> {
-        if nodes > PER_PAIR_RNG_NODES_MAX {
+    /// Returns an error if `node_count` exceeds the capacity of a membership.
+    pub(crate) fn add_preformed_cluster(&mut self, node_count: u16) -> Result<(), MembershipError> {
+        if node_count > PER_PAIR_RNG_NODES_MAX {
             self.net.use_rng_per_sender();
         }
         let mut rng = self.rng_source.derive("form", [0, 0]);
-        let ids: Vec<(HostId, NodeId)> = (1..=nodes).map(|n| (HostId(n), NodeId(rng.random()))).collect();
+        let ids: Vec<(HostId, NodeId)> =
+            (1..=node_count).map(|n| (HostId(n), NodeId(rng.random()))).collect();
         let membership = build_membership(&ids)?;
         let (cluster, digest_key) = (ClusterId(rng.random()), DigestKey(rng.random()));
         for (id, node) in ids {
             let name = format!("n{}", id.0);
             self.add_host(
                 id,
-                HostSettings { name: name.clone(), seeds: Vec::new(), can_found_despite_seeds: false },
+                HostSettings {
+                    name: name.clone(),
+                    seeds: Vec::new(),
+                    can_create_cluster_despite_seeds: false,
+                },
             );
             let meta = Meta {
                 node,
@@ -54,13 +60,13 @@ impl World {
                 quarantine_pending: false,
             };
             let Some(host) = self.hosts.get_mut(&id) else { continue };
-            host.is_preformed = true;
+            host.has_prepopulated_disk = true;
             host.disk.engine = Some(Arc::new(MemoryEngine::new()));
             let mut files = host.disk.files.borrow_mut();
-            (files.node, files.meta) = (Some(node), Some(MetaFile::new(Rc::new(meta))));
+            (files.node_id, files.meta) = (Some(node), Some(MetaFile::new(Rc::new(meta))));
             drop(files);
-            let at = STARTUP_WINDOW.mul_f64(rng.random_range(0.0..1.0));
-            self.event_queue.push(at, SimEvent::Start { host: id });
+            let start_time = STARTUP_WINDOW.mul_f64(rng.random_range(0.0..1.0));
+            self.event_queue.push(start_time, SimEvent::Start { host: id });
         }
         Ok(())
     }
@@ -114,9 +120,9 @@ mod tests {
         world.check_all().unwrap();
     }
 
-    /// At startup, every member must learn the new incarnation of every other member. The members must batch
-    /// these updates into occasional frames. They must neither send one frame per pair of members nor resend
-    /// the full membership repeatedly.
+    /// At startup, every member must learn the new incarnation (the ID of the current run) of every other
+    /// member. The members must batch these updates into a few frames. They must neither send one frame per
+    /// pair of members nor resend the full membership repeatedly.
     #[test]
     fn large_cluster_startup_traffic_is_bounded() {
         const NODES: u16 = 100;

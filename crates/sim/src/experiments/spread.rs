@@ -1,6 +1,6 @@
 //! Measures rumor mongering (gossiping recent writes) in isolation, on a network with delay and loss but
-//! without stores, sessions or connections. Rumors miss some nodes, which anti-entropy would repair. The
-//! missed fraction is the *residue*.
+//! without stores, sessions or connections. A rumor can miss some nodes. In a real cluster, anti-entropy
+//! would deliver the write to them. The fraction of missed nodes is the *residue*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -75,7 +75,7 @@ struct SpreadSim<'a> {
     live_nodes: Vec<NodeId>,
     arrivals: Vec<BTreeMap<u16, Arrival>>,
     messages_sent: Vec<u64>,
-    /// The number and the time of the write to each key.
+    /// For each key, the `write_number` of its write and the time of that write.
     writes: BTreeMap<Key, (u16, Duration)>,
     net: Network,
     rng: StdRng,
@@ -162,11 +162,11 @@ impl SpreadSim<'_> {
             let to = push.to.0.saturating_sub(1) as usize;
             self.rumors_sent += push.keys.len() as u64;
             self.max_informed_list_len = self.max_informed_list_len.max(push.informed.len());
-            let local_hops = |key| {
+            let hops_to_sender = |key| {
                 let (write_number, _) = self.writes.get(key)?;
                 Some(self.arrivals.get(node)?.get(write_number)?.hops)
             };
-            let hops = push.keys.iter().map(|key| local_hops(key).unwrap_or(0) + 1).collect();
+            let hops = push.keys.iter().map(|key| hops_to_sender(key).unwrap_or(0) + 1).collect();
             // Estimate the size of the encoded rumor.
             let bytes = 60 + push.keys.len() * 80 + push.informed.len() * 9;
             self.send(node, to, bytes, SimEvent::Rumor { from: node, to, push, hops });

@@ -1,7 +1,8 @@
-//! The textbook example of gossip, in which a file spreads from one server to three others.
+//! The *story* experiment: the textbook example of gossip, in which a file spreads from one server to three
+//! others.
 //!
-//! The example runs on four full nodes with a fanout of one. The links are so slow that transferring the file
-//! takes most of a round.
+//! The example runs on four complete simulated nodes with a fanout of one. The links are so slow that
+//! transferring the file takes most of a round.
 
 use std::time::Duration;
 
@@ -79,6 +80,7 @@ pub fn run_story(seed: u64) -> Result<Story, Violation> {
         let (at, step) = (world.now, world.stats.steps);
         Violation { check: "story", reason: reason.to_owned(), at, step }
     };
+    // The nodes start as members, so they do not have to join first.
     if let Err(error) = world.add_preformed_cluster(SERVERS) {
         return Err(violation(&world, &error.to_string()));
     }
@@ -115,9 +117,10 @@ impl World {
     fn all_verified_in_sync(&self, since: Duration) -> bool {
         self.hosts.values().all(|host| {
             let is_verified = |member: &crate::host::Member| {
-                let others = member.core.meta().membership.len().saturating_sub(1);
+                let peer_count = member.core.meta().membership.len().saturating_sub(1);
                 let since = host.wall_clock.unix_ms(since);
-                member.core.meta().last_identical_ms.values().filter(|at| **at > since).count() == others
+                // `last_identical_ms` holds the time at which each peer was last verified in sync.
+                member.core.meta().last_identical_ms.values().filter(|at| **at > since).count() == peer_count
             };
             host.member().is_some_and(is_verified)
         })
@@ -138,9 +141,10 @@ fn group_into_rounds(events: &[StoryEvent], started_at: Duration) -> Vec<Round> 
     let mut holders = vec![1];
     for (index, event) in events.iter().enumerate() {
         let StoryEvent::Rumor { at, from, to } = event else { continue };
-        // If the rumor was new to its receiver, the next event is a store on that host at the same time.
-        let is_matching_store = |next: &StoryEvent| matches!(next, StoryEvent::Stored { at: stored_at, host } if stored_at == at && host == to);
-        let is_new = events.get(index + 1).is_some_and(is_matching_store);
+        // If the rumor was new to its receiver, the next event shows that the receiver stored it at the same
+        // instant.
+        let is_stored_by_receiver = |next: &StoryEvent| matches!(next, StoryEvent::Stored { at: stored_at, host } if stored_at == at && host == to);
+        let is_new = events.get(index + 1).is_some_and(is_stored_by_receiver);
         if is_new {
             holders.push(to.0);
             holders.sort_unstable();

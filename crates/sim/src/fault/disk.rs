@@ -52,11 +52,14 @@ impl World {
         }
         let is_stopped = host.member().is_some_and(|member| member.store.stop_reason().is_some());
         if is_stopped {
+            // Kill only the process, so that all unflushed writes survive (1,000 per mille).
             self.crash(id, SurvivingWrites::Prefix(1_000), false);
         }
         self.schedule_restart(id, Duration::from_millis(500), false);
     }
 
+    /// Flips one bit in a stored record. `record_permille` selects the record by its position among all
+    /// records, in thousandths.
     pub(crate) fn inject_bit_rot(
         &mut self,
         id: HostId,
@@ -80,7 +83,7 @@ impl World {
     }
 
     fn corrupt_record(&mut self, id: HostId, raw_key: &[u8], bit: u32, key: &Key) {
-        if self.has_corruption(id, Some(key)) {
+        if self.has_undetected_corruption(id, Some(key)) {
             return;
         }
         self.trace.log(self.now, || format!("the record of {key} is corrupted on {id}"));
@@ -88,7 +91,7 @@ impl World {
         if let Some(host) = self.hosts.get_mut(&id) {
             host.disk.flip_bit(raw_key, bit);
         }
-        self.check_acknowledged();
+        self.check_acknowledged_writes_survive();
     }
 
     /// Scrubs the host's whole store to detect corrupted records.
@@ -99,19 +102,24 @@ impl World {
     }
 
     /// Cuts the host's power, applies `damage` to its disk, and schedules a restart.
-    pub(crate) fn lose_disk(&mut self, id: HostId, downtime: Duration, damage: impl FnOnce(&mut Disk)) {
+    pub(crate) fn crash_and_damage_disk(
+        &mut self,
+        id: HostId,
+        downtime: Duration,
+        damage: impl FnOnce(&mut Disk),
+    ) {
         self.crash(id, SurvivingWrites::Nothing, true);
         self.record_disk_loss(id);
         if let Some(host) = self.hosts.get_mut(&id) {
             damage(&mut host.disk);
-            // The checks ignore the disk of a node that has left. If it is restored from a backup taken
-            // before the leave, they must count its data again.
+            // The invariant checks ignore the disk of a node that has left and handed over its data. If
+            // `damage` restored a backup from before the leave, the checks must count that disk again.
             host.has_handed_over &= host.stored_meta().is_some_and(|meta| meta.has_left());
         }
         // A process that exited after a failed flush may have left unflushed writes in the disk's cache, and
         // these are now lost.
         self.record_unflushed_loss(id);
-        self.check_acknowledged();
+        self.check_acknowledged_writes_survive();
         self.schedule_restart(id, downtime, false);
     }
 }

@@ -32,9 +32,9 @@ pub(crate) enum Side {
 pub(crate) struct SimConnection {
     pub(crate) dialer: HostId,
     pub(crate) acceptor: HostId,
-    /// The epoch of the dialer's host at the time of the dial. A different epoch shows that the node has
-    /// restarted or stopped since. `acceptor_epoch` is the same for the acceptor, at the time of the
-    /// handshake.
+    /// The epoch of the dialer's host at the time of the dial. A host's *epoch* is a counter that changes
+    /// when its node stops or restarts. `acceptor_epoch` is the epoch of the acceptor's host at the time of
+    /// the handshake.
     pub(crate) dialer_epoch: u64,
     pub(crate) acceptor_epoch: u64,
     pub(crate) cluster: ClusterId,
@@ -42,7 +42,8 @@ pub(crate) struct SimConnection {
     pub(crate) dialer_incarnation: WriterId,
     pub(crate) acceptor_node: NodeId,
     pub(crate) acceptor_incarnation: Option<WriterId>,
-    /// Whether the dialer's core considers the connection open. `acceptor_open` is the same for the acceptor.
+    /// Whether the dialer's protocol state machine considers the connection open. `acceptor_open` is the same
+    /// for the acceptor.
     pub(crate) dialer_open: bool,
     pub(crate) acceptor_open: bool,
     /// The frames in transit, each with its arrival time.
@@ -51,7 +52,7 @@ pub(crate) struct SimConnection {
     pub(crate) last_arrival: Duration,
     /// The time at which delivery stalled.
     pub(crate) stalled_since: Option<Duration>,
-    /// Whether a [`SimEvent::ProgressReport`] is queued.
+    /// Whether a [`SimEvent::PartialFrameProgress`] is queued.
     pub(crate) progress_report_scheduled: bool,
     pub(crate) is_broken: bool,
     /// Whether the dialer has learned that the connection closed. `acceptor_notified` is the same for the
@@ -84,7 +85,7 @@ impl World {
     pub(crate) fn drain_queue(&mut self, host: HostId, peer: NodeId) {
         let (now, rules) = (self.now, self.core_config.rules);
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
-        let durable = member.flusher.durable_seq;
+        let durable_seq = member.flusher.durable_seq;
         let dial_at;
         let mut outgoing = Vec::new();
         let mut awaited_seq = None;
@@ -93,7 +94,7 @@ impl World {
             if let (Some(conn), true) = (outbound.conn, outbound.is_open) {
                 let generation = outbound.queue.generation();
                 loop {
-                    let batch = outbound.queue.take_batch(generation, durable, CAPABILITIES, rules);
+                    let batch = outbound.queue.take_batch(generation, durable_seq, CAPABILITIES, rules);
                     outbound.queue.mark_written(generation, &batch);
                     if batch.frames.is_empty() {
                         break;
@@ -148,7 +149,7 @@ impl World {
         self.schedule_progress_report(id);
     }
 
-    /// Restores the normal delays between two hosts, including the remaining delay of frames in flight.
+    /// Restores the normal delays between two hosts. Frames that are already in flight speed up too.
     pub(crate) fn end_slowdown(&mut self, a: HostId, b: HostId) {
         let (now, factor) = (self.now, self.net.slowdown(a, b));
         self.net.set_slowdown(a, b, 1);
@@ -179,8 +180,11 @@ impl World {
             return;
         }
         let frame_bytes = conn.in_flight.front().map_or(0, |(_, bytes)| bytes.len());
-        let should_stall =
-            self.net.stalls.get(&(from, to)).is_some_and(|max_frame_bytes| frame_bytes > *max_frame_bytes);
+        let should_stall = self
+            .net
+            .frame_size_limits
+            .get(&(from, to))
+            .is_some_and(|max_frame_bytes| frame_bytes > *max_frame_bytes);
         if (should_stall || self.net.is_partitioned(from, to)) && !conn.is_broken {
             conn.stalled_since = Some(now);
             return self
@@ -206,7 +210,7 @@ impl World {
         self.stats.frames += 1;
         match wire::decode(&bytes).map(Frame::into_unpacked) {
             Ok(frame) => {
-                self.trace.hash_bytes(now, to, "frame", &bytes);
+                self.trace.hash_message(now, to, "frame", &bytes);
                 if let Some(monitor) = self.monitor.as_mut().filter(|_| matches!(frame, Frame::Rumor(_))) {
                     monitor.record_rumor(now, from, to);
                 }
@@ -347,7 +351,7 @@ impl World {
             }
         }
         if is_open {
-            self.handle_core_event(host, Event::Disconnected { peer, dialed: side == Side::Dialer });
+            self.handle_core_event(host, Event::Disconnected { peer, is_outbound: side == Side::Dialer });
             self.drain_queue(host, peer);
         }
     }

@@ -1,5 +1,8 @@
 //! Connection setup, modelled on the production transport. The dialer sends a hello, and the acceptor replies
 //! with a welcome or refuses the connection.
+//!
+//! A host's *epoch* increases whenever its node starts or stops, so that events from before a restart can be
+//! dropped.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -71,15 +74,15 @@ impl World {
     /// Skips the backoff before the next dial attempt, because the peer changed its address or connected to
     /// this host.
     pub(crate) fn expedite_dial(&mut self, host: HostId, peer: NodeId) {
-        let (expedited_at, mut was_expedited) = (self.now + LOCAL_DELAY, false);
+        let (dial_at, mut was_expedited) = (self.now + LOCAL_DELAY, false);
         self.with_outbound(host, peer, |outbound| {
             outbound.backoff_until = Duration::ZERO;
             outbound.skip_backoff = outbound.next_dial_at.is_none();
-            was_expedited = outbound.next_dial_at.is_some_and(|at| at > expedited_at);
-            outbound.next_dial_at = outbound.next_dial_at.map(|at| at.min(expedited_at));
+            was_expedited = outbound.next_dial_at.is_some_and(|at| at > dial_at);
+            outbound.next_dial_at = outbound.next_dial_at.map(|at| at.min(dial_at));
         });
         if was_expedited {
-            self.event_queue.push(expedited_at, SimEvent::Dial { host, epoch: self.epoch_of(host), peer });
+            self.event_queue.push(dial_at, SimEvent::Dial { host, epoch: self.epoch_of(host), peer });
         }
     }
 
@@ -251,7 +254,7 @@ impl World {
             }
         });
         if queue_timed_out {
-            self.handle_core_event(host, Event::Disconnected { peer, dialed: true });
+            self.handle_core_event(host, Event::Disconnected { peer, is_outbound: true });
         }
         self.drain_queue(host, peer);
     }

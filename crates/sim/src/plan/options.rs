@@ -1,4 +1,5 @@
-//! Extends a random workload with quorums, preconditions, and reads that carry a context token.
+//! Extends a random workload with quorums, preconditions, and reads that carry a context token (a signed
+//! record of the writes that the client has seen).
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -11,12 +12,12 @@ use rand::{Rng, RngExt};
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
-/// The values of racing conditional writes start at this number, so that they differ from the values of other
+/// The first value that racing conditional writes use. It keeps their values distinct from those of other
 /// requests.
 const RACE_VALUES_START: u64 = 40_000;
 
-/// Does nothing in half of all runs. In the other runs, gives random options to half of the requests, and
-/// adds quorum requests and races between conditional writes.
+/// Gives random options to half of the requests, and adds quorum requests and races between conditional
+/// writes. Half of all simulation runs skip this step.
 pub(super) fn add_request_options(
     host_count: u16,
     end: Duration,
@@ -48,10 +49,10 @@ fn random_options(kind: OpKind, rng: &mut StdRng) -> RequestOptions {
     let condition = match rng.random_range(0..8) {
         _ if is_read => None,
         0 => Some(Condition::IfNoneMatch),
-        1 => Some(Condition::IfMatch { with_token: rng.random() }),
+        1 => Some(Condition::IfMatch { with_context_token: rng.random() }),
         _ => None,
     };
-    RequestOptions { members: quorum, timeout: random_timeout(rng), condition }
+    RequestOptions { quorum, timeout: random_timeout(rng), condition }
 }
 
 fn random_timeout(rng: &mut impl Rng) -> Duration {
@@ -70,15 +71,24 @@ fn conditional_write_race(
     let (host, key) = (HostId(rng.random_range(1..=host_count)), rng.random_range(0..8));
     let condition = match rng.random::<bool>() {
         true => Condition::IfNoneMatch,
-        false => Condition::IfMatch { with_token: rng.random() },
+        false => Condition::IfMatch { with_context_token: rng.random() },
     };
-    let token_index = (condition != Condition::IfNoneMatch).then_some(0);
-    let read = Op { host, key, kind: OpKind::GetAll, token_index: None, options: None };
+    let context_token_index = (condition != Condition::IfNoneMatch).then_some(0);
+    let read = Op { host, key_number: key, kind: OpKind::GetAll, context_token_index: None, options: None };
     let mut write = |value: u64| {
         let options =
             RequestOptions { condition: Some(condition), ..random_options(OpKind::Put(value), rng) };
         let at = start + Duration::from_micros(1 + rng.random_range(0..20_000));
-        (at, Op { host, key, kind: OpKind::Put(value), token_index, options: Some(options) })
+        (
+            at,
+            Op {
+                host,
+                key_number: key,
+                kind: OpKind::Put(value),
+                context_token_index,
+                options: Some(options),
+            },
+        )
     };
     let writes: Vec<_> = (first_value..first_value + 6).map(&mut write).collect();
     std::iter::once((start, read)).chain(writes).collect()
@@ -93,7 +103,7 @@ fn quorum_write_then_reads(host_count: u16, end: Duration, rng: &mut StdRng) -> 
         let host = HostId(rng.random_range(1..=host_count));
         (
             start + Duration::from_millis(delay_ms),
-            Op { host, key, kind, token_index: None, options: Some(options) },
+            Op { host, key_number: key, kind, context_token_index: None, options: Some(options) },
         )
     };
     let value = start.as_micros() as u64 + 1_000_000;

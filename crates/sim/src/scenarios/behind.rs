@@ -3,6 +3,8 @@
 //!
 //! The *watermark* is the time up to which every member has every write. A node's *summary vector* records,
 //! for each member, the time up to which the node has that member's data.
+//!
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n.
 
 use std::time::Duration;
 
@@ -86,14 +88,17 @@ fn lost_tombstone(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "value", None)?;
     world.run_for(secs(3))?;
+    // Host 3 misses the delete.
     partition_pairs(world, &[(1, 3), (2, 3)], secs(40));
     if let OpResult::Refused(reason) = world.delete(h(1), &key(1), None) {
         return world.scenario_error(&reason);
     }
     world.run_for(secs(40))?;
+    // Host 2 loses the tombstone while it can reach only host 3, which still has the value.
     partition_pairs(world, &[(1, 2), (1, 3)], secs(40));
     world.lose_record(h(2), &key(1))?;
     world.run_for(secs(40))?;
+    // Host 3 is cut off again, and hosts 1 and 2 reconnect.
     partition_pairs(world, &[(1, 3), (2, 3)], secs(50));
     world.run_for(secs(60))
 }
@@ -106,10 +111,12 @@ fn shared_digest_key(world: &mut World) -> Result<(), Violation> {
 
 fn record_lost_while_running(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
+    // The first write reaches only host 3.
     partition_pairs(world, &[(2, 3)], secs(40));
     partition_pairs(world, &[(1, 2)], secs(4));
     world.put_acked(h(1), 1, "first", None)?;
     world.run_for(secs(3))?;
+    // Host 1 loses the record. It can catch up only from host 2, which never had the write.
     partition_pairs(world, &[(1, 3)], secs(35));
     world.lose_record(h(1), &key(1))?;
     world.run_for(secs(2))?;
@@ -123,13 +130,13 @@ fn record_lost_while_running(world: &mut World) -> Result<(), Violation> {
 fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "replaced by both", None)?;
-    let (_, token) = world.read(h(1), 1, true)?;
-    world.put_acked(h(1), 1, "old", token.as_ref())?;
+    let (_, context_token) = world.read(h(1), 1, true)?;
+    world.put_acked(h(1), 1, "old", context_token.as_ref())?;
     for host in 1..=3 {
         world.wait_for_watermark_past_last_write(h(host))?;
     }
     let watermark = world.watermark_in_store(h(2));
-    world.join(h(4), "n4", &[h(1)], false);
+    world.add_and_start_host(h(4), "n4", &[h(1)], false);
     for _ in 0..100_000 {
         if world.watermark_in_store(h(4)) >= watermark {
             break;
@@ -145,7 +152,7 @@ fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
     // Write at every member, because at least one of them already knows the new node and will send it a
     // rumor.
     for host in 1..=3 {
-        world.put_acked(h(host), 1, "new", token.as_ref())?;
+        world.put_acked(h(host), 1, "new", context_token.as_ref())?;
     }
     world.run_for(secs(20))?;
     let (sibling_count, _) = world.read(h(4), 1, true)?;

@@ -3,6 +3,9 @@
 //! The *watermark* is the time up to which every member has every write. Members compute it from progress
 //! reports that they *publish* every ten seconds. A tombstone is garbage-collected once the watermark has
 //! passed it, and is purged from disk after a grace period.
+//!
+//! In the scripts, `h(1)` is host 1. Keys are given by number, so `put_acked(h(2), 1, ...)` writes key 1 at
+//! host 2. The last argument of `read` selects whether it returns all siblings.
 
 use std::time::Duration;
 
@@ -101,13 +104,14 @@ fn delete_of_old_value(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     world.put_acked(h(1), 1, "value", None)?;
     let write_time = world.last_write_time(h(1), 1);
-    let watermark_passed =
-        |world: &World| world.watermark(h(1)) > write_time && world.watermark(h(2)) > write_time;
+    let watermark_passed = |world: &World| {
+        world.watermark_in_core(h(1)) > write_time && world.watermark_in_core(h(2)) > write_time
+    };
     if !world.run_until(secs(60), watermark_passed)? {
         return world.scenario_error("the watermark did not pass the write");
     }
-    let previous_watermark = world.watermark(h(1));
-    world.run_until(secs(60), |world| world.watermark(h(1)) > previous_watermark)?;
+    let previous_watermark = world.watermark_in_core(h(1));
+    world.run_until(secs(60), |world| world.watermark_in_core(h(1)) > previous_watermark)?;
     world.inject(&Fault::Partition { group: vec![h(1)], one_way: false, duration: secs(12) });
     if let OpResult::Refused(reason) = world.delete(h(1), &key(1), None) {
         return world.scenario_error(&reason);
@@ -157,7 +161,7 @@ fn continuous_writes(world: &mut World) -> Result<(), Violation> {
         }
     }
     let watermark_passed =
-        world.watermark(h(1)) > first_write_time && world.watermark(h(2)) > first_write_time;
+        world.watermark_in_core(h(1)) > first_write_time && world.watermark_in_core(h(2)) > first_write_time;
     let elapsed_secs = (world.now() - started_at).as_secs();
     let result = if watermark_passed {
         Ok(())
@@ -177,7 +181,7 @@ fn advance_watermark_past_write(world: &mut World, key_number: u16) -> Result<()
     world.sync_all_pairs(&all_hosts)?;
     world.run_past_next_publication(secs(1))?;
     world.sync_all_pairs(&all_hosts)?;
-    if all_hosts.iter().all(|host| world.watermark(*host) > write_time) {
+    if all_hosts.iter().all(|host| world.watermark_in_core(*host) > write_time) {
         return Ok(());
     }
     world.scenario_error("the watermark did not pass a fully replicated write")
@@ -186,7 +190,7 @@ fn advance_watermark_past_write(world: &mut World, key_number: u16) -> Result<()
 fn rumor_from_restored_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "before", None)?;
-    let (_, token) = world.read(h(1), 1, false)?;
+    let (_, context_token) = world.read(h(1), 1, false)?;
     // The restart gives host 1 a new writer ID, so the token from the earlier read does not cover the next
     // write.
     world.inject(&Fault::Restart { host: h(1), downtime: Duration::from_millis(100), new_address: false });
@@ -210,14 +214,15 @@ fn rumor_from_restored_node(world: &mut World) -> Result<(), Violation> {
     world.wait_until_serving(&[h(3)])?;
     // The restored node reconnects, but without a session it does not learn the watermark.
     world.run_for(secs(1))?;
-    world.put_acked(h(3), 1, "beside", token.as_ref())?;
+    world.put_acked(h(3), 1, "beside", context_token.as_ref())?;
     world.run_for(secs(5))?;
     world.restart_with_automatic_sessions()
 }
 
 fn delayed_session_frame(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
-    // Host 3 misses the value, because a rumor waits at most five seconds for an unreachable member.
+    // Host 3 misses the value. A rumor is queued for an unreachable member for at most five seconds, and the
+    // partition lasts longer than that after the write.
     world.inject(&Fault::Partition { group: vec![h(3)], one_way: false, duration: secs(14) });
     world.run_for(secs(7))?;
     world.put_acked(h(1), 1, "value", None)?;
@@ -241,7 +246,7 @@ fn delayed_session_frame(world: &mut World) -> Result<(), Violation> {
     for (a, b) in [(2, 1), (2, 3), (2, 1), (2, 3), (2, 1), (2, 3)] {
         world.run_session(h(a), h(b))?;
     }
-    if world.watermark(h(3)) <= delete_time || delete_time.millis() == 0 {
+    if world.watermark_in_core(h(3)) <= delete_time || delete_time.millis() == 0 {
         return world.scenario_error("the watermark did not pass the delete in time");
     }
     world.run_for(secs(15))?;
@@ -269,7 +274,7 @@ fn delayed_rumor(world: &mut World) -> Result<(), Violation> {
     for (a, b) in [(3, 1), (3, 2), (3, 1), (3, 2), (3, 1), (3, 2)] {
         world.run_session(h(a), h(b))?;
     }
-    if [h(1), h(2), h(3)].iter().any(|host| world.watermark(*host) <= delete_time) {
+    if [h(1), h(2), h(3)].iter().any(|host| world.watermark_in_core(*host) <= delete_time) {
         return world.scenario_error("the watermark did not pass the delete in time");
     }
     world.run_for(secs(12))?;

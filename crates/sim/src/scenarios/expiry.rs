@@ -168,14 +168,14 @@ fn majority_of_clocks_briefly_ahead(world: &mut World) -> Result<(), Violation> 
 fn founder_clock_one_year_ahead(world: &mut World) -> Result<(), Violation> {
     world.add_host(
         h(1),
-        HostSettings { name: "n1".into(), seeds: Vec::new(), can_found_despite_seeds: false },
+        HostSettings { name: "n1".into(), seeds: Vec::new(), can_create_cluster_despite_seeds: false },
     );
     world.inject(&Fault::ClockJump { host: h(1), delta_ms: YEAR_MS });
     world.start(h(1));
     world.run_for(secs(15))?;
     world.inject(&Fault::ClockJump { host: h(1), delta_ms: -YEAR_MS });
-    world.join(h(2), "n2", &[h(1)], false);
-    world.join(h(3), "n3", &[h(1)], false);
+    world.add_and_start_host(h(2), "n2", &[h(1)], false);
+    world.add_and_start_host(h(3), "n3", &[h(1)], false);
     world.wait_until_serving(&[h(1), h(2), h(3)])?;
     world.run_for(secs(45))?;
     world.put_acked_with_ttl(h(2), 1, "for five seconds", secs(5))?;

@@ -8,8 +8,8 @@
 //!   watermark.
 //! - A member's *addition* is the record of its admission, and its *introducer* is the member that admitted
 //!   it.
-//! - An *orphan* is a node whose introducer admitted it during a partition and was then evicted by the rest
-//!   of the cluster.
+//! - An *orphan* is a new node that joined during a partition, and whose introducer was then evicted by the
+//!   members on the other side.
 
 use gossip::core::ServingState;
 use gossip::meta::Meta;
@@ -47,7 +47,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 watermark passes the time of the addition. If the new node remained a member, their next \
                 writes would replace its writes without having seen them.",
         configure: with_gc,
-        script: orphan_meets_cluster,
+        script: orphan_reaches_cluster_after_partition,
     },
     Scenario {
         rule: Rule::NeverReadmitMember,
@@ -80,7 +80,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 which does not know of its eviction. If that node trusted the token's watermark, the client \
                 would overwrite a value that it never saw.",
         configure: with_gc,
-        script: token_used_at_removed_member,
+        script: context_token_used_at_removed_member,
     },
 ];
 
@@ -137,7 +137,8 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "value", None)?;
     world.run_for(secs(25))?;
-    // Host 3's timestamps stop advancing for a minute, while those of the other hosts continue.
+    // // Set host 3's clock back. Timestamps never decrease, so its timestamps stand still for a minute while
+    // those of the other hosts advance.
     world.inject(&Fault::ClockJump { host: h(3), delta_ms: -60_000 });
     world.run_for(secs(10))?;
     world.put_acked(h(1), 2, "an idle member would not publish", None)?;
@@ -149,6 +150,7 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
         other => return world.scenario_error(&format!("the delete was not accepted: {other:?}")),
     };
     world.run_for(secs(6))?;
+    // `read` returns the number of values and the context token.
     if world.read(h(2), 1, true)?.0 > 0 {
         return world.scenario_error("host 2 did not receive the delete");
     }
@@ -205,7 +207,7 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
     world.start_cluster(3)?;
     world.wait_for_watermark_past_additions(&[h(1), h(2), h(3)])?;
     world.inject(&partition(&[1, 4], secs(90)));
-    world.join(h(4), "n4", seeds, false);
+    world.add_and_start_host(h(4), "n4", seeds, false);
     world.wait_until_serving(&[h(4)])?;
     world.put_acked(h(4), 1, "under their floors", None)?;
     world.run_for(secs(10))?;
@@ -235,7 +237,7 @@ fn write_to_orphan_key(world: &mut World, orphan: NodeId) -> Result<(), Violatio
     world.run_for(secs(30))
 }
 
-fn orphan_meets_cluster(world: &mut World) -> Result<(), Violation> {
+fn orphan_reaches_cluster_after_partition(world: &mut World) -> Result<(), Violation> {
     let orphan = create_orphan(world, &[h(1)])?;
     world.run_for(secs(10))?;
     write_to_orphan_key(world, orphan)
@@ -257,7 +259,7 @@ fn majority_of_new_members(world: &mut World) -> Result<(), Violation> {
     world.wait_for_watermark_past_additions(&[h(1), h(2), h(3)])?;
     world.inject(&partition(&[1, 4, 5], secs(40)));
     for id in [4, 5] {
-        world.join(h(id), &format!("n{id}"), &[h(1)], false);
+        world.add_and_start_host(h(id), &format!("n{id}"), &[h(1)], false);
     }
     world.wait_until_serving(&[h(4), h(5)])?;
     world.run_for(secs(8))?;
@@ -297,9 +299,9 @@ fn two_nodes_leave_concurrently(world: &mut World) -> Result<(), Violation> {
     world.scenario_error("the nodes did not leave")
 }
 
-fn token_used_at_removed_member(world: &mut World) -> Result<(), Violation> {
-    let token = world.token_covering_unreplicated_write()?;
-    world.put_acked(h(2), 1, "over what was shown", Some(&token))?;
+fn context_token_used_at_removed_member(world: &mut World) -> Result<(), Violation> {
+    let context_token = world.context_token_covering_unreplicated_write()?;
+    world.put_acked(h(2), 1, "over what was shown", Some(&context_token))?;
     world.run_for(secs(30))
 }
 
@@ -307,7 +309,7 @@ impl World {
     /// Partitions host 2 and writes a value there. The other members then evict host 2, which does not learn
     /// of its eviction. Returns a context token from host 1. The token's floor covers that write, although
     /// host 1 never received it.
-    fn token_covering_unreplicated_write(&mut self) -> Result<ClientToken, Violation> {
+    fn context_token_covering_unreplicated_write(&mut self) -> Result<ClientToken, Violation> {
         self.start_cluster(3)?;
         self.put_acked(h(1), 1, "known to all", None)?;
         self.wait_for_watermark_past_additions(&[h(1), h(2), h(3)])?;
@@ -328,8 +330,8 @@ impl World {
         }
         self.put_acked(h(1), 1, "known to two", None)?;
         self.run_for(secs(1))?;
-        let (_, token) = self.read(h(1), 1, true)?;
-        token.map_or_else(|| self.scenario_error("the read returned no context token"), Ok)
+        let (_, context_token) = self.read(h(1), 1, true)?;
+        context_token.map_or_else(|| self.scenario_error("the read returned no context token"), Ok)
     }
 }
 
@@ -339,31 +341,31 @@ mod tests {
     use crate::host::HostSettings;
     use crate::world::seed_name;
 
-    /// Host 2 force-evicts the other members, and its watermark then advances independently of theirs. It
-    /// must therefore not trust the floor of a token that they issued, even if its own watermark has passed
-    /// that floor.
+    /// Host 2 force-evicts the other members. From then on, its watermark says nothing about their
+    /// watermarks. Host 2 must therefore not trust the floor of a context token from an evicted member, even
+    /// if its own watermark has passed that floor.
     #[test]
-    fn foreign_token_after_forced_eviction_keeps_unseen_value() {
+    fn context_token_from_force_evicted_member_does_not_overwrite_unseen_value() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
         with_gc(&mut config);
         let mut world = World::new(&config);
         let mut scenario = || {
-            let token = world.token_covering_unreplicated_write()?;
+            let context_token = world.context_token_covering_unreplicated_write()?;
             for target in [h(1), h(3)] {
                 world.inject(&Fault::Evict { host: h(2), target, force: true });
             }
             world.run_for(secs(10))?;
-            world.put_acked(h(2), 1, "over what was shown", Some(&token))?;
+            world.put_acked(h(2), 1, "over what was shown", Some(&context_token))?;
             assert_eq!(world.read(h(2), 1, true)?.0, 2, "the unseen value must survive");
             Ok::<_, Violation>(())
         };
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Regression test for seed 700049931. A node is admitted but cannot persist its membership, because its
-    /// disk is full. Its introducer then starts to leave. A leaving member normally rejects join requests. It
-    /// must accept this one, because the node is already a member and is the only one that can take over the
-    /// data.
+    /// Regression test for random seed 700049931. A new node is admitted but cannot persist its membership,
+    /// because its disk is full. Its introducer then starts to leave, and the new node sends a second join
+    /// request. A leaving member normally rejects join requests. The introducer must accept this request,
+    /// because the new node is already a member and no other member can take over the data.
     #[test]
     fn leaving_member_readmits_node_that_failed_to_persist_join() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
@@ -375,7 +377,7 @@ mod tests {
                 HostSettings {
                     name: "n2".into(),
                     seeds: vec![seed_name(h(1))],
-                    can_found_despite_seeds: false,
+                    can_create_cluster_despite_seeds: false,
                 },
             );
             world.inject(&Fault::DiskFull { host: h(2), duration: secs(30) });
@@ -407,7 +409,7 @@ mod tests {
                 world.inject(&Fault::Leave { host, force: false });
             }
             world.run_for(secs(5))?;
-            world.join(h(3), "n3", &[h(1), h(2)], false);
+            world.add_and_start_host(h(3), "n3", &[h(1), h(2)], false);
             world.wait_until_serving(&[h(3)])?;
             world.wait_until("hosts 1 and 2 have left", |world| {
                 [h(1), h(2)]

@@ -21,7 +21,7 @@ impl World {
         self.run_for(secs(12))?;
         self.inject(&Fault::BackUp { host: h(1) });
         self.inject(&Fault::BackUp { host: h(2) });
-        self.join(h(3), "n3", &[h(1)], false);
+        self.add_and_start_host(h(3), "n3", &[h(1)], false);
         self.wait_until_serving(&[h(3)])?;
         self.put_acked(h(3), 1, "forgotten by two", None)?;
         let write_time = self.last_write_time(h(3), 1);
@@ -42,11 +42,11 @@ fn restored_members_remove_newer_member_after_one_minute_of_silence() {
     let write_time = world.restore_two_hosts_from_old_backups(secs(150)).unwrap();
     world.run_for(secs(140)).unwrap();
     // The watermark should have advanced without host 3.
-    assert!(world.watermark(h(1)) >= write_time, "the watermark still waits for host 3");
+    assert!(world.watermark_in_core(h(1)) >= write_time, "the watermark still waits for host 3");
     world.run_for(secs(60)).unwrap();
-    // Hosts 1 and 2 do not know host 3, and their watermark has passed the time at which it joined, so they
-    // remove it. Host 3 was verified in sync with them before the restore, so it assumes that they still have
-    // its write.
+    // Hosts 1 and 2 do not know host 3, although their watermark has passed the time at which it joined. They
+    // therefore treat it as removed. Host 3 was verified in sync with them before the restore, so it wrongly
+    // assumes that they still have its write.
     let third_member = world.hosts.get(&h(3)).and_then(|host| host.member()).unwrap();
     assert_eq!(
         third_member.status.as_ref().map(|status| status.serving.clone()),
@@ -59,8 +59,8 @@ fn restored_members_remove_newer_member_after_one_minute_of_silence() {
     );
 }
 
-/// The restored node's new write has a timestamp below the other members' watermark, so they treat it as
-/// overwritten long ago.
+/// The restored node's clock is slow, so its new write gets a timestamp below the other members' watermark.
+/// Those members then assume that they have already seen the write and that it was overwritten.
 #[test]
 fn restored_node_with_slow_clock_loses_new_writes() {
     let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
@@ -75,6 +75,6 @@ fn restored_node_with_slow_clock_loses_new_writes() {
     world.run_for(secs(5)).unwrap();
     assert!(matches!(world.put(h(3), &key(1), "too late".into(), None), OpResult::Written(Some(_))));
     world.run_for(secs(40)).unwrap();
-    assert_eq!((world.stats().lost, world.last_write_time(h(1), 1)), (1, Hlc::ZERO));
+    assert_eq!((world.stats().lost_writes, world.last_write_time(h(1), 1)), (1, Hlc::ZERO));
     world.check_all().unwrap();
 }

@@ -71,8 +71,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 fn mutual_eviction(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
-    world.join(h(3), "n2", &[h(1)], false);
-    world.join(h(4), "n1", &[h(2)], false);
+    world.add_and_start_host(h(3), "n2", &[h(1)], false);
+    world.add_and_start_host(h(4), "n1", &[h(2)], false);
     world.inject(&Fault::Partition { group: vec![h(1), h(3)], one_way: false, duration: secs(20) });
     world.run_for(secs(15))?;
     world.put_acked(h(1), 1, "one", None)?;
@@ -85,7 +85,7 @@ fn two_founders(world: &mut World) -> Result<(), Violation> {
         let settings = HostSettings {
             name: format!("n{id}"),
             seeds: vec![seed_name(h(other))],
-            can_found_despite_seeds: true,
+            can_create_cluster_despite_seeds: true,
         };
         world.add_host(h(id), settings);
     }
@@ -97,9 +97,10 @@ fn two_founders(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), 1, "one", None)?;
     world.put_acked(h(2), 1, "two", None)?;
     world.run_for(secs(20))?;
-    // Each cluster's watermark (the time up to which its members have every write) has long passed the other
-    // cluster's write. If the clusters merged, one value would look as if it had been replaced, and would be
-    // moved to a quarantine file.
+    // A cluster's *watermark* is the time up to which all of its members have every write. By now, each
+    // cluster's watermark is later than the other cluster's write. If the clusters merged, a member would
+    // receive a value that it lacks although the value is older than its watermark. It would conclude that
+    // the value had been replaced, and the value would be moved to a quarantine file.
     for (id, value) in both.iter().zip(["one", "two"]) {
         let result = world.get(*id, &key(1), true);
         if !matches!(&result, OpResult::Read(values, _) if *values == [value]) {
@@ -116,7 +117,7 @@ fn read_at_joining_node(world: &mut World) -> Result<(), Violation> {
         world.put_acked(h(1), key_number, "value", None)?;
     }
     world.run_for(secs(3))?;
-    world.join(h(3), "n3", &[h(1)], false);
+    world.add_and_start_host(h(3), "n3", &[h(1)], false);
     for _ in 0..40_000 {
         world.run_for(Duration::from_micros(50))?;
         // The read may be refused. If it succeeds, the invariant checks verify its result.
@@ -139,17 +140,19 @@ fn wiped_member_rejoins(world: &mut World) -> Result<(), Violation> {
 
 fn second_node_with_same_name(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
-    world.join(h(4), "n3", &[h(1)], false);
+    world.add_and_start_host(h(4), "n3", &[h(1)], false);
     world.inject(&Fault::Partition { group: vec![h(1), h(4)], one_way: false, duration: secs(20) });
     world.run_for(secs(15))?;
     world.put_acked(h(3), 1, "value", None)?;
     world.run_for(secs(10))
 }
 
-/// Two members lose their disks in quick succession. Replacing the second must not wait for the watermark
-/// (the time up to which every member has every write) to pass the first replacement. The watermark cannot
-/// advance while the second member's old ID is down. It advances in a ten-second cycle, so the test tries
-/// every offset in that cycle.
+/// Two members lose their disks in quick succession. The second member must be able to rejoin without waiting
+/// for the *watermark*, the time up to which every member has every write. The watermark cannot advance while
+/// that member's old ID is down, so such a wait would never end.
+///
+/// The watermark normally advances every ten seconds, so the test tries each of the ten offsets in that
+/// cycle.
 #[test]
 fn second_wiped_member_rejoins_soon_after_first() {
     for extra_secs in 0..10 {
@@ -197,14 +200,14 @@ fn low_id_pruning_threshold(config: &mut SimConfig) {
 }
 
 impl World {
-    /// Adds hosts without starting them. A partition applies only to hosts that exist when it is injected, so
-    /// hosts that start during one must be added first.
+    /// Adds hosts without starting them. A partition applies only to the hosts that exist when it is
+    /// injected. A host that will start during a partition must therefore be added beforehand.
     fn add_stopped_hosts(&mut self, host_numbers: impl IntoIterator<Item = u16>) {
         for id in host_numbers {
             let seeds = vec![seed_name(h(1))];
             self.add_host(
                 h(id),
-                HostSettings { name: format!("n{id}"), seeds, can_found_despite_seeds: false },
+                HostSettings { name: format!("n{id}"), seeds, can_create_cluster_despite_seeds: false },
             );
         }
     }
@@ -232,7 +235,7 @@ fn join_during_id_pruning(world: &mut World) -> Result<(), Violation> {
         world.join_and_leave(h(id))?;
     }
     world.inject(&Fault::Partition { group: [h(3), h(8)].into(), one_way: false, duration: secs(90) });
-    world.join(h(8), "n8", &[h(3)], false);
+    world.add_and_start_host(h(8), "n8", &[h(3)], false);
     world.wait_until_serving(&[h(8)])?;
     world.put_acked(h(8), 1, "of one that few know", None)?;
     for id in 6..=7 {
@@ -262,7 +265,7 @@ mod tests {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
         world.start_cluster(3).unwrap();
         write_with_datagrams_dropped(&mut world, hosts, directions).unwrap();
-        world.join(h(4), "n4", &[h(1)], false);
+        world.add_and_start_host(h(4), "n4", &[h(1)], false);
         world.wait_until_serving(&[h(4)]).unwrap();
         world.put_acked(h(4), 3, "three", None).unwrap();
         world.run_until_quiescent().unwrap();
@@ -372,8 +375,8 @@ mod tests {
         /// Starts one cluster on hosts 1 to 3 and another on hosts 4 and 5, and writes a key to each.
         fn start_two_clusters(&mut self) -> Result<(), Violation> {
             self.start_cluster(3)?;
-            self.join(h(4), "n4", &[], false);
-            self.join(h(5), "n5", &[h(4)], false);
+            self.add_and_start_host(h(4), "n4", &[], false);
+            self.add_and_start_host(h(5), "n5", &[h(4)], false);
             self.wait_until_serving(&[h(4), h(5)])?;
             self.put_acked(h(1), 1, "one", None)?;
             self.put_acked(h(4), 1, "other", None)?;

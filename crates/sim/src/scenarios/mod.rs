@@ -4,7 +4,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `deletes` | tombstones, and the ways in which deleted values could reappear |
-//! | `vectors` | the watermark (a time up to which every member has every write) and its inputs |
+//! | `vectors` | the watermark (a time up to which every member has every write), and the summary vectors from which it is computed |
 //! | `writes` | client writes and their replication |
 //! | `expiry` | values with a TTL, and when they may be removed |
 //! | `behind` | nodes that may lack data because they lost a record or have just joined |
@@ -116,9 +116,12 @@ impl World {
 
     /// Adds a host with the given node name and seeds, and starts it. If `can_found` is set, the node may
     /// create a new cluster even though it has seeds.
-    fn join(&mut self, id: HostId, name: &str, seeds: &[HostId], can_found: bool) {
+    fn add_and_start_host(&mut self, id: HostId, name: &str, seeds: &[HostId], can_found: bool) {
         let seeds = seeds.iter().map(|seed| seed_name(*seed)).collect();
-        self.add_host(id, HostSettings { name: name.to_owned(), seeds, can_found_despite_seeds: can_found });
+        self.add_host(
+            id,
+            HostSettings { name: name.to_owned(), seeds, can_create_cluster_despite_seeds: can_found },
+        );
         self.start(id);
     }
 
@@ -126,7 +129,7 @@ impl World {
     fn start_cluster(&mut self, count: u16) -> Result<(), Violation> {
         for id in 1..=count {
             let seeds: Vec<HostId> = if id == 1 { Vec::new() } else { vec![h(1)] };
-            self.join(h(id), &format!("n{id}"), &seeds, false);
+            self.add_and_start_host(h(id), &format!("n{id}"), &seeds, false);
         }
         let all_hosts: Vec<HostId> = (1..=count).map(h).collect();
         self.wait_until_serving(&all_hosts)?;
@@ -220,13 +223,13 @@ impl World {
         host: HostId,
         put: impl FnOnce(&mut World) -> OpResult,
     ) -> Result<(), Violation> {
-        let acked_before = self.stats().acknowledged;
+        let acked_before = self.stats().acknowledged_writes;
         let result = put(self);
         if let OpResult::Refused(reason) = result {
             return self.scenario_error(&format!("{host} refused a write: {reason}"));
         }
         self.run_for(Duration::from_millis(20))?;
-        if self.stats().acknowledged > acked_before {
+        if self.stats().acknowledged_writes > acked_before {
             Ok(())
         } else {
             self.scenario_error("a write was not acknowledged")
@@ -257,8 +260,8 @@ fn manual_sessions(config: &mut SimConfig) {
 impl World {
     /// Requests a session between two members and waits until they are verified in sync.
     fn run_session(&mut self, initiator: HostId, responder: HostId) -> Result<(), Violation> {
-        // This value combines the times at which each side last verified that the other is in sync. It
-        // changes when a new session completes.
+        // The fingerprint combines two times, one per side: when that side last verified that the other is in
+        // sync. It changes when a new session completes.
         let verification_fingerprint = |world: &Self| -> Option<u64> {
             let (a, b) = (world.hosts.get(&initiator)?.member()?, world.hosts.get(&responder)?.member()?);
             Some(
@@ -283,7 +286,7 @@ impl World {
     }
 
     /// Runs a session between every pair of hosts. It does so twice, so that each member's summary vector
-    /// reaches all the others. The vector tells them which writes that member has.
+    /// reaches all the others. A *summary vector* states which writes a member has.
     fn sync_all_pairs(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         for _ in 0..2 {
             for (index, initiator) in hosts.iter().enumerate() {
@@ -295,15 +298,15 @@ impl World {
         Ok(())
     }
 
-    /// Runs until `extra` after the members next publish their summary vectors. They publish at every
-    /// multiple of ten seconds.
-    fn run_past_next_publication(&mut self, extra: Duration) -> Result<(), Violation> {
+    /// Runs past the next time at which the members publish (gossip) their summary vectors, and then for
+    /// another `margin`. They publish at every multiple of ten seconds.
+    fn run_past_next_publication(&mut self, margin: Duration) -> Result<(), Violation> {
         let offset = Duration::from_nanos((self.now().as_nanos() % 10_000_000_000) as u64);
-        self.run_for(secs(10) - offset + extra)
+        self.run_for(secs(10) - offset + margin)
     }
 
     /// Returns the watermark that the host's protocol core has computed.
-    fn watermark(&self, host: HostId) -> model::Hlc {
+    fn watermark_in_core(&self, host: HostId) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|h| h.member());
         member.map_or(model::Hlc::ZERO, |member| member.core.meta().stability.watermark)
     }

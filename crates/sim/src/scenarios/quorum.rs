@@ -1,4 +1,6 @@
 //! Scenarios for reads and writes that wait for several members.
+//!
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -70,12 +72,14 @@ impl World {
     fn read_and_wait(
         &mut self,
         host: HostId,
-        token: Option<&ClientToken>,
+        context_token: Option<&ClientToken>,
         options: RequestOptions,
     ) -> Result<(), Violation> {
         let key = key(1);
-        let result =
-            self.get_with_options(OpRequest { host, key: &key, token, options: Some(options) }, true);
+        let result = self.get_with_options(
+            OpRequest { host, key: &key, token: context_token, options: Some(options) },
+            true,
+        );
         if let OpResult::Refused(reason) | OpResult::RequirementUnmet(reason) = result {
             return self.scenario_error(&reason);
         }
@@ -110,11 +114,11 @@ fn read_from_both_members(world: &mut World) -> Result<(), Violation> {
 fn read_with_token_at_lagging_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     world.put_acked(h(1), 1, "value", None)?;
-    let (_, token) = world.read(h(1), 1, true)?;
-    if token.is_none() || world.has_record(h(2), &key(1)) {
+    let (_, context_token) = world.read(h(1), 1, true)?;
+    if context_token.is_none() || world.has_record(h(2), &key(1)) {
         return world.scenario_error("there is no context token, or host 2 already has the value");
     }
-    world.read_and_wait(h(2), token.as_ref(), RequestOptions::new(HowMany::default()))?;
+    world.read_and_wait(h(2), context_token.as_ref(), RequestOptions::new(HowMany::default()))?;
     if world.has_record(h(2), &key(1)) {
         Ok(())
     } else {

@@ -20,7 +20,8 @@ const SATELLITE: ThrottledLink =
 const ONE_MBIT: ThrottledLink =
     ThrottledLink { bytes_per_second: 125_000, round_trip: Duration::from_millis(20), loss_permille: 0 };
 
-fn running_cluster(members: u16, fanout: usize) -> World {
+/// Starts a cluster. A `fanout` of 0 disables rumors, so that writes spread only by repair.
+fn start_cluster_with_fanout(members: u16, fanout: usize) -> World {
     let mut config = SimConfig { seed: 1, ..SimConfig::default() };
     config.core.fanout = fanout;
     config.limits.value_bytes_max = gossip::coordinator::VALUE_BYTES_HARD_MAX;
@@ -39,7 +40,7 @@ impl World {
     }
 
     /// Writes a 20 kB value to each key in `0..key_count`.
-    fn write_keys(&mut self, host: HostId, key_count: u16) {
+    fn write_20kb_values(&mut self, host: HostId, key_count: u16) {
         for key_number in 0..key_count {
             assert!(matches!(
                 self.put(host, &key(key_number), vec![7; 20_000].into(), None),
@@ -83,7 +84,7 @@ fn large_values_replicate_over_satellite_link_near_line_rate() {
     for (bytes, fanout, loss_permille) in
         [(100_000, 4, 0), (1 << 20, 4, 0), (1 << 20, 0, 20), (16 << 20, 4, 0)]
     {
-        let mut world = running_cluster(2, fanout);
+        let mut world = start_cluster_with_fanout(2, fanout);
         world.throttle(1, 2, ThrottledLink { loss_permille, ..SATELLITE });
         world.put_acked(h(1), 1, &"v".repeat(bytes), None).unwrap();
         // Allow the transfer time at line rate, plus 25% and 45 seconds.
@@ -97,7 +98,7 @@ fn large_values_replicate_over_satellite_link_near_line_rate() {
 
 #[test]
 fn member_stays_alive_while_repair_delays_heartbeats() {
-    let mut world = running_cluster(2, 0);
+    let mut world = start_cluster_with_fanout(2, 0);
     world.throttle(1, 2, SATELLITE);
     world.put_acked(h(1), 1, &"v".repeat(1 << 20), None).unwrap();
     let sees_down = |world: &World, host| {
@@ -113,9 +114,9 @@ fn member_stays_alive_while_repair_delays_heartbeats() {
 
 #[test]
 fn repair_survives_paused_peer() {
-    let mut world = running_cluster(2, 0);
+    let mut world = start_cluster_with_fanout(2, 0);
     world.throttle(1, 2, ONE_MBIT);
-    world.write_keys(h(1), 100);
+    world.write_20kb_values(h(1), 100);
     assert!(world.run_until(secs(20), |world| world.key_count(h(2)) > 0).unwrap());
     world.inject(&Fault::Pause { host: h(2), duration: secs(8) });
     assert!(world.run_until(secs(60), |world| world.key_count(h(2)) == 100).unwrap());
@@ -127,7 +128,7 @@ fn repair_survives_paused_peer() {
 #[test]
 fn slow_peers_do_not_block_repair_of_fast_peer() {
     for slow_peer_count in [1, 5] {
-        let mut world = running_cluster(slow_peer_count + 2, 0);
+        let mut world = start_cluster_with_fanout(slow_peer_count + 2, 0);
         let peers: Vec<u16> = (2..slow_peer_count + 3).collect();
         world.inject(&partition(&peers, secs(8)));
         world.inject(&Fault::PartitionPair { a: h(1), b: h(2), duration: secs(20) });
@@ -136,7 +137,7 @@ fn slow_peers_do_not_block_repair_of_fast_peer() {
                 world.throttle(slow_host, other_host, ThrottledLink { bytes_per_second: 20_000, ..ONE_MBIT })
             });
         }
-        world.write_keys(h(1), 300);
+        world.write_20kb_values(h(1), 300);
         world.run_for(secs(19)).unwrap();
         assert!(
             world.run_until(secs(30), |world| world.key_count(h(2)) == 300).unwrap(),
@@ -157,22 +158,22 @@ fn slow_peers_do_not_block_repair_of_fast_peer() {
 
 #[test]
 fn joining_node_switches_from_slow_peer_to_fast_peer() {
-    let mut world = running_cluster(2, 4);
-    world.write_keys(h(1), 300);
+    let mut world = start_cluster_with_fanout(2, 4);
+    world.write_20kb_values(h(1), 300);
     world.throttle(1, 3, SATELLITE);
     world.inject(&Fault::PartitionPair { a: h(2), b: h(3), duration: secs(20) });
-    world.join(h(3), "n3", &[h(1)], false);
+    world.add_and_start_host(h(3), "n3", &[h(1)], false);
     world.run_for(secs(20)).unwrap();
     assert!(world.status(h(3)).repairs.iter().any(|repair| repair.peer == "n1" && repair.outcome.is_none()));
     assert!(world.run_until(secs(30), |world| world.status(h(3)).serving == ServingState::Ready).unwrap());
     assert_eq!(world.key_count(h(3)), 300);
 }
 
-/// A restart interrupts the first repair, and the second one takes minutes. Its traffic must count as an
-/// exchange with the peer, even though no session completes.
+/// A restart interrupts the first repair, and the second repair takes minutes. The traffic of the second
+/// repair must count as contact with the peer, even though no session has completed.
 #[test]
 fn repair_in_progress_keeps_node_from_appearing_isolated() {
-    let mut world = running_cluster(2, 0);
+    let mut world = start_cluster_with_fanout(2, 0);
     world.throttle(1, 2, SATELLITE);
     world.put_acked(h(1), 1, &"v".repeat(4 << 20), None).unwrap();
     world.run_for(secs(20)).unwrap();
@@ -186,13 +187,13 @@ fn repair_in_progress_keeps_node_from_appearing_isolated() {
     assert!(!world.run_until(secs(200), is_isolated).unwrap());
 }
 
-/// Host 3 starts repairs from both peers and then preempts (ends early) one of them. Neither peer may count
-/// that as a failed session.
+/// Host 3 starts a repair with each of its two peers, and then preempts (ends early) one of the repairs.
+/// Neither peer may count that as a failed session.
 #[test]
-fn preempted_repair_is_not_counted_as_failure_by_sender() {
-    let mut world = running_cluster(3, 4);
+fn sender_does_not_count_preempted_repair_as_failure() {
+    let mut world = start_cluster_with_fanout(3, 4);
     world.inject(&partition(&[3], secs(10)));
-    world.write_keys(h(1), 300);
+    world.write_20kb_values(h(1), 300);
     (1..=2).for_each(|host| world.throttle(host, 3, ONE_MBIT));
     assert!(world.run_until(secs(20), |world| world.key_count(h(3)) > 0).unwrap());
     let failures = |world: &World| [1, 2].map(|host| world.status(h(host)).session_failures.clone());
@@ -206,14 +207,14 @@ fn preempted_repair_is_not_counted_as_failure_by_sender() {
     assert_eq!(failures(&world), failures_before);
 }
 
-/// Hosts 2 and 3 are restored from backups, and only host 3's backup has the deleted values. They start a
-/// repair with each other before they learn from host 1 that the tombstones have been garbage-collected.
+/// Hosts 2 and 3 are restored from backups, and only host 3's backup has the deleted values. The two hosts
+/// start a repair with each other before host 1 tells them that the tombstones have been garbage-collected.
 #[test]
 fn slow_repair_between_restored_nodes_resurrects_nothing() {
-    let mut world = running_cluster(3, 4);
+    let mut world = start_cluster_with_fanout(3, 4);
     world.run_for(secs(20)).unwrap();
     world.inject(&Fault::BackUp { host: h(2) });
-    world.write_keys(h(1), 300);
+    world.write_20kb_values(h(1), 300);
     world.run_for(secs(20)).unwrap();
     world.inject(&Fault::BackUp { host: h(3) });
     (0..300).for_each(|key_number| drop(world.delete(h(1), &key(key_number), None)));
@@ -231,9 +232,9 @@ fn slow_repair_between_restored_nodes_resurrects_nothing() {
 
 #[test]
 fn reports_failing_sessions_until_one_completes() {
-    let mut world = running_cluster(2, 0);
+    let mut world = start_cluster_with_fanout(2, 0);
     world.inject(&Fault::StallConnections { a: h(1), b: h(2), max_frame_bytes: 1_400, duration: secs(200) });
-    world.write_keys(h(1), 1);
+    world.write_20kb_values(h(1), 1);
     world.run_for(secs(60)).unwrap();
     assert!(!world.run_until(secs(130), |world| world.repair_stalled_for(h(2)).is_none()).unwrap());
     let error = world.status(h(2)).majority_repair.last_error.clone().unwrap();
@@ -249,7 +250,7 @@ fn reports_failing_sessions_until_one_completes() {
 
 #[test]
 fn only_minority_reports_stalled_repair() {
-    let mut world = running_cluster(5, 4);
+    let mut world = start_cluster_with_fanout(5, 4);
     let stalled_hosts = |world: &World| {
         (1..=5).filter(|host| world.repair_stalled_for(h(*host)).is_some()).collect::<Vec<_>>()
     };
@@ -264,10 +265,10 @@ fn only_minority_reports_stalled_repair() {
 }
 
 #[test]
-fn member_with_hung_disk_delays_no_peer_and_catches_up() {
-    let mut world = running_cluster(3, 0);
+fn hung_disk_does_not_delay_peers_and_its_member_catches_up() {
+    let mut world = start_cluster_with_fanout(3, 0);
     world.inject(&Fault::HungDisk { host: h(3), duration: secs(90) });
-    world.write_keys(h(1), 10);
+    world.write_20kb_values(h(1), 10);
     assert!(world.run_until(secs(15), |world| world.key_count(h(2)) == 10).unwrap());
     world.run_for(secs(90)).unwrap();
     world.run_until_quiescent().unwrap();
@@ -276,8 +277,8 @@ fn member_with_hung_disk_delays_no_peer_and_catches_up() {
 
 #[test]
 fn member_with_full_disk_accepts_only_deletes_and_catches_up() {
-    let mut world = running_cluster(3, 4);
-    world.write_keys(h(1), 2);
+    let mut world = start_cluster_with_fanout(3, 4);
+    world.write_20kb_values(h(1), 2);
     world.inject(&Fault::NoSpaceForPeers { host: h(3), duration: secs(120) });
     world.put_acked(h(1), 2, "does not fit", None).unwrap();
     world.delete(h(1), &key(0), None);
@@ -296,7 +297,7 @@ fn member_with_full_disk_accepts_only_deletes_and_catches_up() {
 
 #[test]
 fn evicted_member_refuses_writes_after_restart() {
-    let mut world = running_cluster(3, 4);
+    let mut world = start_cluster_with_fanout(3, 4);
     world.run_for(secs(30)).unwrap();
     world.inject(&Fault::Restart { host: h(3), downtime: secs(20), new_address: false });
     world.run_for(secs(10)).unwrap();
@@ -311,7 +312,7 @@ fn evicted_member_refuses_writes_after_restart() {
 
 #[test]
 fn member_restarted_during_partition_serves_after_two_seconds() {
-    let mut world = running_cluster(3, 4);
+    let mut world = start_cluster_with_fanout(3, 4);
     world.inject(&partition(&[3], FOREVER));
     world.inject(&Fault::Restart { host: h(3), downtime: secs(1), new_address: false });
     world.run_for(Duration::from_millis(2_900)).unwrap();
@@ -322,11 +323,12 @@ fn member_restarted_during_partition_serves_after_two_seconds() {
 
 #[test]
 fn idle_member_stays_in_sync_and_rarely_writes_metadata() {
-    let mut world = running_cluster(3, 4);
+    let mut world = start_cluster_with_fanout(3, 4);
     world.put_acked(h(1), 1, "v", None).unwrap();
     world.run_for(secs(20)).unwrap();
     assert_eq!(world.count_meta_writes(h(2), secs(240)), 0);
     let now_ms = world.hosts[&h(2)].wall_clock.unix_ms(world.now());
+    // `converged_ms` is the time up to which all members are known to be in sync.
     assert!(world.status(h(2)).converged_ms.is_some_and(|at| now_ms - at < 30_000));
     assert!(world.count_meta_writes(h(2), secs(900)) <= 15);
 }
@@ -335,7 +337,7 @@ fn idle_member_stays_in_sync_and_rarely_writes_metadata() {
 /// returns.
 #[test]
 fn uncollected_tombstones_cause_no_metadata_writes() {
-    let mut world = running_cluster(3, 4);
+    let mut world = start_cluster_with_fanout(3, 4);
     world.put_acked(h(1), 1, "v", None).unwrap();
     world.inject(&Fault::Restart { host: h(3), downtime: secs(280), new_address: false });
     world.delete(h(1), &key(1), None);
@@ -345,11 +347,11 @@ fn uncollected_tombstones_cause_no_metadata_writes() {
     assert!(world.run_until(secs(60), |world| tombstones(world) == 0).unwrap());
 }
 
-/// Host 3 is restored from a backup that contains a deleted value. It must never serve that value, and must
-/// move it to its quarantine file.
+/// Host 3 is restored from a backup that contains a deleted value. It must never serve that value. It must
+/// move the value to its quarantine file, where an operator can inspect it.
 #[test]
 fn restored_member_quarantines_value_whose_tombstone_was_purged() {
-    let mut world = running_cluster(3, 4);
+    let mut world = start_cluster_with_fanout(3, 4);
     world.put_acked(h(1), 1, "v", None).unwrap();
     world.run_for(secs(200)).unwrap();
     world.inject(&Fault::BackUp { host: h(3) });
@@ -366,7 +368,7 @@ fn restored_member_quarantines_value_whose_tombstone_was_purged() {
 
 #[test]
 fn idle_cluster_purges_expired_value() {
-    let mut world = running_cluster(3, 4);
+    let mut world = start_cluster_with_fanout(3, 4);
     world.put_with_ttl(h(1), &key(1), "v".into(), Some(secs(100)), None);
     world.run_for(secs(99)).unwrap();
     assert!(world.run_until(secs(30), |world| (1..=3).all(|host| world.key_count(h(host)) == 0)).unwrap());

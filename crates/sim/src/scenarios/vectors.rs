@@ -4,8 +4,8 @@
 //! member's data. Each node *publishes* its vector periodically. The *watermark* is the minimum over all
 //! vectors, so every member has every write up to that time.
 //!
-//! A node cannot tell a restart from a restore. After every start it is therefore *unvalidated*, until a
-//! session with a peer shows that its disk is not an old backup.
+//! A node cannot tell whether it was only restarted or was restored from a backup. After every start it is
+//! therefore *unvalidated*, until a session with a peer shows that its disk is not an old backup.
 
 use std::time::Duration;
 
@@ -93,7 +93,10 @@ fn join_with_slow_clock(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), 1, "value", None)?;
     world.run_for(secs(25))?;
     let seeds = vec![seed_name(h(1))];
-    world.add_host(h(3), HostSettings { name: "n3".to_owned(), seeds, can_found_despite_seeds: false });
+    world.add_host(
+        h(3),
+        HostSettings { name: "n3".to_owned(), seeds, can_create_cluster_despite_seeds: false },
+    );
     world.inject(&Fault::ClockJump { host: h(3), delta_ms: -3_600_000 });
     world.start(h(3));
     world.wait_until_serving(&[h(3)])?;
@@ -107,7 +110,10 @@ fn concurrent_joins(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(15))?;
     for (id, seed) in [(3, 1), (4, 2)] {
         let seeds = vec![seed_name(h(seed))];
-        world.add_host(h(id), HostSettings { name: format!("n{id}"), seeds, can_found_despite_seeds: false });
+        world.add_host(
+            h(id),
+            HostSettings { name: format!("n{id}"), seeds, can_create_cluster_despite_seeds: false },
+        );
     }
     world.inject(&Fault::Partition { group: vec![h(1), h(3)], one_way: false, duration: secs(8) });
     world.start(h(3));
@@ -139,7 +145,7 @@ fn restored_node_with_complete_vector(world: &mut World) -> Result<(), Violation
     world.sync_all_pairs(&all_hosts)?;
     world.run_past_next_publication(secs(1))?;
     world.sync_all_pairs(&all_hosts)?;
-    if world.watermark(h(1)) < write_time {
+    if world.watermark_in_core(h(1)) < write_time {
         return world.scenario_error("the watermark did not pass the write");
     }
     world.inject(&Fault::Restore { host: h(2), downtime: Duration::from_millis(100) });
@@ -149,8 +155,9 @@ fn restored_node_with_complete_vector(world: &mut World) -> Result<(), Violation
     world.run_for(Duration::from_millis(150))?;
     world.handle_core_event(h(2), Event::RepairRequest { peer });
     // The node serves immediately if the rule is disabled, and otherwise once it has caught up.
-    let is_serving_with_new_watermark =
-        |world: &World| world.watermark(h(2)) >= write_time && world.refusal_reason(h(2), true).is_none();
+    let is_serving_with_new_watermark = |world: &World| {
+        world.watermark_in_core(h(2)) >= write_time && world.refusal_reason(h(2), true).is_none()
+    };
     if !world.run_until(secs(5), is_serving_with_new_watermark)? {
         return world.scenario_error("the restored node did not start serving");
     }
@@ -171,8 +178,8 @@ fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation
     world.inject(&Fault::Restore { host: h(3), downtime: Duration::from_millis(100) });
     world.run_for(secs(2))?;
     world.run_past_next_publication(secs(1))?;
-    // Host 3's disk is validated by host 1, which also lacks the write. Host 3 then gets the write back from
-    // host 2.
+    // // The sessions with host 1 validate host 3's disk, because host 1 also lacks the write. Host 3 then
+    // gets the write back from host 2.
     world.run_session(h(3), h(1))?;
     world.run_session(h(3), h(1))?;
     world.run_session(h(3), h(2))?;
@@ -182,8 +189,9 @@ fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation
     };
     world.handle_core_event(h(1), Event::RepairRequest { peer });
     // Host 1 overwrites the key as soon as it receives the write or its watermark passes the write.
-    let should_overwrite =
-        |world: &World| world.watermark(h(1)) >= write_time || world.last_write_time(h(1), 1) >= write_time;
+    let should_overwrite = |world: &World| {
+        world.watermark_in_core(h(1)) >= write_time || world.last_write_time(h(1), 1) >= write_time
+    };
     world.run_until(secs(5), should_overwrite)?;
     world.put_acked(h(1), 1, "after", None)?;
     world.run_for(secs(1))?;
@@ -222,11 +230,11 @@ mod tests {
             }
             world.put_acked(h(2), 1, "under its old times", None)?;
             let write_time = world.last_write_time(h(2), 1);
-            // After this wait every member has published again. Host 2's own publication must not advance its
-            // watermark.
+            // // After this wait, every member has published its vector again. Host 2's new vector must not
+            // move host 2's watermark past the write.
             world.run_past_next_publication(secs(1))?;
             world.run_past_next_publication(secs(1))?;
-            assert!(world.watermark(h(2)) < write_time, "the watermark passed an unreplicated write");
+            assert!(world.watermark_in_core(h(2)) < write_time, "the watermark passed an unreplicated write");
             world.run_session(h(2), h(1))?;
             world.restart_with_automatic_sessions()
         };
@@ -234,8 +242,8 @@ mod tests {
     }
 
     /// Hosts 1 and 2 are restored from backups taken before host 3 joined, and host 3 is briefly unreachable.
-    /// Hosts 1 and 2 appear to be the whole cluster. They must still wait for unknown members before they
-    /// validate each other's disks.
+    /// Hosts 1 and 2 believe that they are the whole cluster. They must still wait before they validate each
+    /// other's disks, in case a member is missing from their backups.
     #[test]
     fn restored_members_wait_for_member_that_joined_after_backup() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
@@ -243,7 +251,7 @@ mod tests {
             let write_time = world.restore_two_hosts_from_old_backups(secs(40))?;
             world.run_for(secs(38))?;
             assert!(
-                world.watermark(h(1)) < write_time && world.watermark(h(2)) < write_time,
+                world.watermark_in_core(h(1)) < write_time && world.watermark_in_core(h(2)) < write_time,
                 "the watermark passed a write that only h3 has"
             );
             world.run_for(secs(40))?;
@@ -269,16 +277,16 @@ mod tests {
             world.inject(&Fault::BackUp { host: h(1) });
             world.put_acked(h(1), 1, "forgotten", None)?;
             let write_time = world.last_write_time(h(1), 1);
-            world.join(h(2), "n2", &[h(1)], false);
+            world.add_and_start_host(h(2), "n2", &[h(1)], false);
             world.wait_until_serving(&[h(2)])?;
             world.run_for(secs(2))?;
             world.inject(&Fault::Pause { host: h(2), duration: secs(60) });
             world.inject(&Fault::Restore { host: h(1), downtime: Duration::from_millis(100) });
-            world.join(h(3), "n3", &[h(1)], false);
+            world.add_and_start_host(h(3), "n3", &[h(1)], false);
             world.wait_until_serving(&[h(1), h(3)])?;
             world.run_for(secs(30))?;
             assert!(
-                world.watermark(h(1)) < write_time && world.watermark(h(3)) < write_time,
+                world.watermark_in_core(h(1)) < write_time && world.watermark_in_core(h(3)) < write_time,
                 "the watermark passed a write that only h2 has"
             );
             world.run_for(secs(40))?;

@@ -2,6 +2,9 @@
 //!
 //! A *dot* identifies a write by its writer ID and timestamp. A *sketch* is a compact encoding of a set of
 //! digests (a rateless IBLT), from which two nodes can compute their differences.
+//!
+//! In the scripts, `h(1)` is host 1. Keys are given by number, so `put_acked(h(2), 1, ...)` writes key 1 at
+//! host 2. The last argument of `read` selects whether it returns all siblings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -92,12 +95,12 @@ fn create_two_siblings(world: &mut World) -> Result<(), Violation> {
 
 fn overwrite_after_partial_read(world: &mut World) -> Result<(), Violation> {
     create_two_siblings(world)?;
-    let (value_count, token) = world.read(h(1), 1, false)?;
+    let (value_count, context_token) = world.read(h(1), 1, false)?;
     if value_count != 1 {
         return world.scenario_error("expected a plain read to return one value");
     }
-    if let Some(token) = token {
-        world.put_acked(h(1), 1, "three", Some(&token))?;
+    if let Some(context_token) = context_token {
+        world.put_acked(h(1), 1, "three", Some(&context_token))?;
     }
     let (sibling_count, _) = world.read(h(2), 1, true)?;
     if sibling_count == 2 { Ok(()) } else { world.scenario_error("expected two siblings") }
@@ -107,17 +110,17 @@ fn merge_exceeds_sibling_limit(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     world.put_acked(h(1), 1, "base", None)?;
     world.run_for(secs(2))?;
-    let tokens = [world.read(h(1), 1, true)?.1, world.read(h(2), 1, true)?.1];
+    let context_tokens = [world.read(h(1), 1, true)?.1, world.read(h(2), 1, true)?.1];
     world.inject(&partition(&[1], secs(6)));
-    for (host, token) in [h(1), h(2)].into_iter().zip(&tokens) {
+    for (host, context_token) in [h(1), h(2)].into_iter().zip(&context_tokens) {
         for write_number in 0..40 {
-            world.put_acked(host, 1, &format!("{host} {write_number}"), token.as_ref())?;
+            world.put_acked(host, 1, &format!("{host} {write_number}"), context_token.as_ref())?;
         }
     }
     world.run_for(secs(8))?;
     // Hosts 1 and 2 may each have received only the other side's 40 siblings. A new member must receive all
     // 80 in one entry, which exceeds the limit.
-    world.join(h(3), "n3", &[h(1)], false);
+    world.add_and_start_host(h(3), "n3", &[h(1)], false);
     world.run_for(secs(4))
 }
 
@@ -184,9 +187,11 @@ fn delete_arrives_before_value(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     world.inject(&partition(&[1], secs(3)));
     world.put_acked(h(1), 1, "value", None)?;
-    let (_, token) = world.read(h(1), 1, false)?;
-    let Some(token) = token else { return world.scenario_error("the read returned no context token") };
-    if let OpResult::Refused(reason) = world.delete(h(2), &key(1), Some(&token)) {
+    let (_, context_token) = world.read(h(1), 1, false)?;
+    let Some(context_token) = context_token else {
+        return world.scenario_error("the read returned no context token");
+    };
+    if let OpResult::Refused(reason) = world.delete(h(2), &key(1), Some(&context_token)) {
         return world.scenario_error(&reason);
     }
     world.run_for(secs(10))?;
@@ -199,13 +204,14 @@ mod tests {
     use super::*;
     use crate::SurvivingWrites;
 
-    /// Enough keys to exceed a session's initial flow-control credit. This delays the session's closing
-    /// frame, which makes the receiver wait for its pending merges.
+    /// Enough keys to exceed a session's initial flow-control credit. The sender must then wait for more
+    /// credit, which delays the session's closing frame. That frame would make the receiver wait for its
+    /// pending merges.
     const KEY_COUNT: u16 = 1_800;
 
     fn pending_merge_ids(world: &World) -> Vec<u64> {
         let member = world.hosts.get(&h(2)).and_then(|host| host.member());
-        member.into_iter().flat_map(|member| &member.pending_merges).map(|(op, _)| *op).collect()
+        member.into_iter().flat_map(|member| &member.pending_merges).map(|(merge_id, _)| *merge_id).collect()
     }
 
     /// Tests a repair that spans many frames, whose merges complete out of order. Random runs rarely cover

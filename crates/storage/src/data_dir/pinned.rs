@@ -13,43 +13,44 @@ use std::path::{Path, PathBuf};
 
 const PROC_FD_DIR: &str = "/proc/self/fd";
 
-/// An open directory. Paths derived from it are valid until it is dropped.
+/// An open directory. Paths under `path()` stay valid until the `PinnedDir` is dropped.
 #[derive(Debug)]
 pub(crate) struct PinnedDir {
     /// The path at which the next startup would look for the directory.
     original_path: PathBuf,
     /// The path through `/proc/self/fd`, or the ordinary path if that is unavailable.
-    path: PathBuf,
+    pinned_path: PathBuf,
     /// The device ID and the inode number.
-    id: (u64, u64),
+    device_and_inode: (u64, u64),
     _handle: File,
 }
 
 impl PinnedDir {
     pub(crate) fn open(dir: &Path) -> io::Result<PinnedDir> {
         let handle = File::open(dir)?;
-        let id = file_id(&handle.metadata()?);
-        let is_same_dir =
-            |path: &PathBuf| fs::metadata(path).is_ok_and(|metadata| self::file_id(&metadata) == id);
+        let device_and_inode = file_id(&handle.metadata()?);
+        let is_same_dir = |path: &PathBuf| {
+            fs::metadata(path).is_ok_and(|metadata| self::file_id(&metadata) == device_and_inode)
+        };
         let fd_path = Path::new(PROC_FD_DIR).join(handle.as_raw_fd().to_string());
-        // The absolute path is unusable if this user lacks search permission on an ancestor of the working
-        // directory.
+        // Keep `dir` as given if the absolute path does not resolve. That happens if this user lacks search
+        // permission on an ancestor of the working directory.
         let original_path = std::path::absolute(dir).ok().filter(is_same_dir).unwrap_or_else(|| dir.into());
-        let path = Some(fd_path).filter(is_same_dir).unwrap_or_else(|| dir.into());
-        Ok(PinnedDir { original_path, path, id, _handle: handle })
+        let pinned_path = Some(fd_path).filter(is_same_dir).unwrap_or_else(|| dir.into());
+        Ok(PinnedDir { original_path, pinned_path, device_and_inode, _handle: handle })
     }
 
     /// Returns the path to use for all file operations in the directory.
     pub(crate) fn path(&self) -> &Path {
-        &self.path
+        &self.pinned_path
     }
 
     /// Returns an explanation if the original path no longer resolves to this directory. An unrelated I/O
-    /// error, such as a permission error, proves nothing and is ignored.
+    /// error, such as a permission error, does not show that the path changed, so it is ignored.
     pub(crate) fn path_change_reason(&self) -> Option<&'static str> {
         match fs::metadata(&self.original_path) {
-            Ok(metadata) if file_id(&metadata) == self.id => None,
-            Ok(metadata) if metadata.dev() != self.id.0 => {
+            Ok(metadata) if file_id(&metadata) == self.device_and_inode => None,
+            Ok(metadata) if metadata.dev() != self.device_and_inode.0 => {
                 Some("now leads to another file system: a volume was mounted or unmounted, or a link was changed")
             }
             Ok(_) => Some("now leads to another directory: it was replaced, or another one was mounted over it"),

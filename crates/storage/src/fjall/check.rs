@@ -1,7 +1,8 @@
 //! Checks fjall's files for damage before fjall opens them.
 //!
-//! A *table* is an SSTable, and a *journal* is a write-ahead log. A *flush* here is a call of
-//! `Engine::flush`. Each flush writes its number, the *flush count*, to every LSM tree.
+//! A *table* is an SSTable, a *journal* is a write-ahead log, and a *tree* is an LSM tree. A *flush* here is
+//! a call of `Engine::flush`, not a memtable flush. Each flush writes its number, the *flush count*, to every
+//! tree.
 //!
 //! fjall mishandles several kinds of damage:
 //!
@@ -23,7 +24,7 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 use super::FLUSH_COUNT_KEY;
 use crate::data_dir::display_path;
 
-/// The number of trees, including fjall's internal tree that lists the others.
+/// The number of LSM trees. Tree 0 is internal to fjall and lists the others.
 const TREE_COUNT: usize = 4;
 /// The size of a table's trailer: a magic number (4 bytes), two 1-byte fields, a checksum (16), and the
 /// offset (8) and length (8) of the table of contents.
@@ -115,8 +116,9 @@ pub(super) struct JournalScan {
     /// The number of bytes after `valid_end`, up to the last nonzero byte. Trailing zeros are ignored because
     /// journals are preallocated.
     pub(super) trailing_bytes: u64,
-    /// Whether the scan stopped at a batch with an untrustworthy sequence number. A crash never causes this.
-    pub(super) out_of_order: bool,
+    /// Whether the scan stopped at a sequence number that is too large or out of order. A crash never causes
+    /// this.
+    pub(super) has_bad_sequence: bool,
     /// The numbers of the first and the last flush before `valid_end`.
     flush_range: Option<(u64, u64)>,
 }
@@ -133,23 +135,23 @@ pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
     let mut previous: Option<(u64, usize, JournalScan)> = None;
     for (index, file) in files.iter().enumerate() {
         let (mut reader, mut scan) = (JournalReader::new(file, 0)?, JournalScan::default());
-        while let Some(JournalBatch { sequence, flush_count: flush }) = reader.read_batch()? {
+        while let Some(JournalBatch { sequence, flush_count: batch_flush_count }) = reader.read_batch()? {
             if sequence > SEQUENCE_MAX {
-                scan.out_of_order = true;
+                scan.has_bad_sequence = true;
                 break;
             }
             if let Some((_, journal_index, previous_scan)) =
                 previous.take().filter(|(previous_sequence, ..)| *previous_sequence >= sequence)
             {
-                scan.out_of_order = true;
+                scan.has_bad_sequence = true;
                 // Discard the previous batch too. It is either in an earlier journal or in the current one.
                 *scans.get_mut(journal_index).unwrap_or(&mut scan) =
-                    JournalScan { out_of_order: true, ..previous_scan };
+                    JournalScan { has_bad_sequence: true, ..previous_scan };
                 break;
             }
             previous = Some((sequence, index, scan));
             scan.valid_end = reader.offset;
-            if let Some(flush_count) = flush {
+            if let Some(flush_count) = batch_flush_count {
                 scan.flush_range =
                     Some((scan.flush_range.map_or(flush_count, |(first, _)| first), flush_count));
             }
@@ -165,8 +167,8 @@ pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
 /// Returns the highest flush number that is missing before or between the journals, or 0 if none is missing.
 ///
 /// fjall removes a journal once the tables contain all of its writes, so missing flushes are normal. However,
-/// fjall does not notice if a journal is lost earlier. The caller therefore checks that the tables contain
-/// the returned flush.
+/// fjall does not notice if a journal is lost before its writes have reached the tables. The caller therefore
+/// checks that the tables contain the returned flush.
 pub(super) fn last_missing_flush(scans: &[JournalScan]) -> u64 {
     let (mut last_missing, mut expected_flush) = (0, 0);
     for (first, last) in scans.iter().filter_map(|scan| scan.flush_range) {

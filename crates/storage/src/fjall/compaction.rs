@@ -1,7 +1,7 @@
 //! Performs the maintenance and compaction that fjall does not start by itself.
 //!
-//! Here a *table* is an SSTable and a *merge* is an LSM compaction. A *version* of an LSM tree is the set of
-//! its tables at one point in time.
+//! Here a *tree* is an LSM tree, a *table* is an SSTable and a *merge* is an LSM compaction. A *version* of a
+//! tree is the set of its tables at one point in time.
 //!
 //! fjall flushes memtables, merges tables and deletes obsolete tables only in response to writes. Deletes are
 //! too small to trigger that work, and a node with a full disk accepts no other writes. The only merge that
@@ -20,13 +20,13 @@ use crate::chunks::{EncodedValue, decode_value};
 use crate::engine::{DiskUsage, MaintenanceContext};
 use crate::reserve::free_bytes;
 
-/// The `indexes` tree is fully merged once enough keys have been removed from the key index: at least this
-/// many, and at least 1/`REMOVED_INDEX_KEYS_DIVISOR` of the tree's rows.
+/// Keys that are removed from the key index trigger a full merge of the `indexes` tree. Their number must
+/// reach both this minimum and the tree's row count divided by `REMOVED_INDEX_KEYS_DIVISOR`.
 const REMOVED_INDEX_KEYS_MIN: u64 = 4_096;
 const REMOVED_INDEX_KEYS_DIVISOR: u64 = 64;
 /// The maximum amount of live data for a full merge, unless disk space is low. A full merge blocks the tree's
 /// other merges, and eventually its writers.
-const OPTIONAL_MERGE_BYTES_MAX: u64 = 1 << 30;
+const NON_URGENT_MERGE_BYTES_MAX: u64 = 1 << 30;
 /// The approximate size of a row in a table, excluding its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 24;
 /// fjall recomputes which versions are still in use only after this many snapshots have been closed.
@@ -79,10 +79,10 @@ impl OpenDatabase {
     }
 
     /// Fully merges all trees. Returns false if the live data does not fit in the free space, or if it
-    /// exceeds `OPTIONAL_MERGE_BYTES_MAX` and disk space is not low.
+    /// exceeds `NON_URGENT_MERGE_BYTES_MAX` and disk space is not low.
     pub(super) fn compact_trees(&self, maintenance: &MaintenanceContext<'_>) -> fjall::Result<bool> {
         let is_feasible = |live_bytes: u64| {
-            (maintenance.disk_is_low || live_bytes <= OPTIONAL_MERGE_BYTES_MAX)
+            (maintenance.disk_is_low || live_bytes <= NON_URGENT_MERGE_BYTES_MAX)
                 && self.has_space_for(self.space_needed_for_merge(live_bytes))
         };
         if !is_feasible(self.table_bytes() + self.memtable_bytes()) && !is_feasible(self.live_bytes()?) {
@@ -108,9 +108,9 @@ impl OpenDatabase {
         self.release_old_versions()
     }
 
-    /// Fully merges a tree on a helper thread. The merge first waits for fjall's own merges, and may need the
-    /// disk space of the tables that they make obsolete. The calling thread therefore keeps deleting obsolete
-    /// tables in the meantime.
+    /// Fully merges a tree on a helper thread, while the calling thread keeps deleting obsolete tables. The
+    /// full merge first waits for fjall's own merges. Those make tables obsolete, and the full merge may need
+    /// that disk space.
     fn merge_tree(&self, tree: &Keyspace) -> fjall::Result<()> {
         thread::scope(|scope| {
             let merge =
@@ -156,7 +156,8 @@ impl OpenDatabase {
     pub(super) fn release_old_versions(&self) -> fjall::Result<()> {
         let (sequence, snapshots) = (&self.db.supervisor.seqno, &self.db.supervisor.snapshot_tracker);
         // fjall releases a version once the next version's sequence number is safe to garbage-collect. The
-        // safe number stays one below the latest published number, so publish a new one.
+        // highest safe number is always one below the latest published number. Publishing a new number
+        // therefore makes the current one safe.
         snapshots.publish(sequence.next());
         // Close enough snapshots to make fjall recompute the safe number.
         for _ in 0..SNAPSHOTS_PER_VERSION_GC {
@@ -172,7 +173,7 @@ impl OpenDatabase {
     /// Returns whether work that needs `bytes` of free space can start. Returns false while a merge is paused
     /// for lack of space, because the paused merge holds a lock that a full merge needs.
     fn has_space_for(&self, bytes: u64) -> bool {
-        !self.gate.has_paused_merge() && free_bytes(&self.dir) >= bytes + FREE_BYTES_MIN
+        !self.merge_gate.has_paused_merge() && free_bytes(&self.dir) >= bytes + FREE_BYTES_MIN
     }
 
     pub(super) fn table_bytes(&self) -> u64 {
@@ -199,7 +200,7 @@ impl OpenDatabase {
             let (key, encoded) = row.into_inner()?;
             let overhead = key.len() as u64 + ROW_OVERHEAD_BYTES;
             bytes += overhead + encoded.len() as u64;
-            if let Some(EncodedValue::Chunked(header)) = decode_value(&encoded) {
+            if let Some(EncodedValue::Large(header)) = decode_value(&encoded) {
                 bytes += overhead + header.len;
             }
         }

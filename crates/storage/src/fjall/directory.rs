@@ -1,8 +1,9 @@
 //! Creates fjall's directory atomically, checks it before fjall opens it, and copies it for recovery.
 //!
-//! A *table* is an SSTable, a *merge* is an LSM compaction, and a *journal* is a write-ahead log. Each call
-//! of `Engine::flush` writes its number, the *flush count*, to the journal, so a gap in these numbers reveals
-//! a missing journal.
+//! A *table* is an SSTable, a *merge* is an LSM compaction, a *journal* is a write-ahead log, and a *tree* is
+//! a fjall keyspace (one LSM tree). Calls of `Engine::flush` are numbered. Each call writes its number, the
+//! *flush count*, to the journal, so a gap in these numbers reveals a missing journal. The file `mark` stores
+//! the last flush count and a flag for failed writes.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
@@ -33,8 +34,8 @@ const WORKER_THREADS: usize = 1 + TREE_NAMES.len();
 /// The maximum number of open table files. fjall's default of 900 exceeds the node's budget of file
 /// descriptors.
 const OPEN_TABLES_MAX: usize = 128;
-/// The name of a file that recovery adds to its copy of a damaged directory. It stores the highest flush
-/// number that is known to be missing, so that the same loss is not reported again.
+/// Recovery adds a file with this name to its copy of a damaged directory. The file stores the highest flush
+/// count that is known to be missing, so that the same loss is not reported again.
 const REPORTED_GAP_FILE: &str = "reported-gap";
 const REPORTED_GAP_VERSION: u32 = 1;
 
@@ -59,10 +60,10 @@ pub(super) fn create(dir: &Path) -> fjall::Result<()> {
 
 /// Checks the directory and prepares it for fjall to open. The inner error describes any damage.
 ///
-/// The journals are synced, and their page cache is dropped if a write has failed (see `crash_cleanup`). A
-/// torn write at the end of the newest journal is truncated. A crash cannot tear data that was already
-/// synced. Invalid data therefore counts as damage if it is in an older journal, or if it precedes the last
-/// known flush.
+/// This syncs the journals, and drops their page cache if a write has failed (see `crash_cleanup`). It then
+/// truncates a torn write at the end of the newest journal. A crash cannot tear data that was already synced.
+/// Invalid data therefore counts as damage if it is in an older journal, or if it precedes the last known
+/// flush.
 ///
 /// The directory lock is held throughout, because another process or a recently dropped engine may still be
 /// writing.
@@ -87,8 +88,8 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
     // the flag again before each journal.
     let has_failed = failure_flag.is_set()?;
     let (file_numbers, mut files) = (journal_numbers(dir)?, Vec::new());
-    for number in &file_numbers {
-        let file = OpenOptions::new().read(true).write(true).open(journal_path(dir, *number))?;
+    for journal_number in &file_numbers {
+        let file = OpenOptions::new().read(true).write(true).open(journal_path(dir, *journal_number))?;
         if has_failed {
             failure_flag.set()?;
         }
@@ -102,22 +103,24 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
     }
     let scans = check::scan_journals(&files)?;
     // Build the bytes that the last known flush wrote to the journal: the key length, the value length twice,
-    // the key and the value. If they appear after invalid data, that data had been synced.
+    // the key and the value. If these bytes appear after invalid data, that data was synced, so it is damage
+    // and not a torn write.
     let (_, flush_count) = FlushMarker::open(&dir.join("mark"))?;
-    let flush_record =
+    let last_flush_bytes =
         [&[1, 0, 8, 0, 0, 0, 8, 0, 0, 0][..], &FLUSH_COUNT_KEY, &flush_count.to_be_bytes()].concat();
-    // Find the newest journal with data. An empty journal may follow it, if fjall failed to switch to that
-    // one.
+    // Find the newest journal with data. It may not be the last file: fjall may have created another journal
+    // and then failed to switch to it.
     let newest_journal = scans.iter().rposition(|scan| scan.valid_end > 0).unwrap_or(0);
     for (index, ((number, file), scan)) in file_numbers.iter().zip(&files).zip(&scans).enumerate() {
-        let JournalScan { valid_end: end, trailing_bytes, out_of_order, .. } = *scan;
+        let JournalScan { valid_end: end, trailing_bytes, has_bad_sequence: out_of_order, .. } = *scan;
         if out_of_order {
             return Ok(Err(format!(
                 "the journal {number}.jnl is damaged at {end}: a sequence number is out of order"
             )));
         }
         if trailing_bytes > 0
-            && (index < newest_journal || check::contains_bytes(file, end, trailing_bytes, &flush_record)?)
+            && (index < newest_journal
+                || check::contains_bytes(file, end, trailing_bytes, &last_flush_bytes)?)
         {
             return Ok(Err(format!("the journal {number}.jnl is damaged at {end}")));
         }
@@ -132,7 +135,8 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
     Ok(Ok(failure_flag))
 }
 
-/// Checks that every flush that is missing from the journals has been written to the tables.
+/// Checks that the tables contain every flush that is missing from the journals. fjall deletes a journal only
+/// after writing it to the tables, so any other missing flush means that a journal was lost.
 fn check_no_journal_is_lost(dir: &Path, scans: &[JournalScan]) -> fjall::Result<Result<(), String>> {
     let last_missing_flush = check::last_missing_flush(scans);
     let reported_gap_file = small_file::load(&dir.join(REPORTED_GAP_FILE)).ok().flatten();

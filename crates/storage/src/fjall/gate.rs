@@ -18,8 +18,9 @@ use crate::reserve::free_bytes;
 
 /// Merges and memtable flushes must leave this much free space for the journal (the write-ahead log).
 pub(super) const FREE_BYTES_MIN: u64 = 4 << 20;
-/// A paused merge resumes once this much space is free. The value exceeds the size of the node's reserve
-/// file, so that releasing the reserve does not resume a merge. That space is meant for deletes.
+/// A paused merge resumes once this much space is free. The node has a preallocated reserve file, which it
+/// releases so that deletes can run on a full disk. This value exceeds the size of that file, so that a merge
+/// does not resume and use up the released space.
 pub(super) const RESUME_FREE_BYTES: u64 = 40 << 20;
 /// A merge checks the free space each time that it has written this many bytes.
 const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
@@ -34,12 +35,12 @@ pub(super) struct MergeGate(Arc<GateState>);
 struct GateState {
     dir: PathBuf,
     paused_merges: AtomicUsize,
-    closed: AtomicBool,
+    disabled: AtomicBool,
 }
 
 impl MergeGate {
     pub(super) fn new(dir: &Path) -> MergeGate {
-        MergeGate(Arc::new(GateState { dir: dir.into(), paused_merges: 0.into(), closed: false.into() }))
+        MergeGate(Arc::new(GateState { dir: dir.into(), paused_merges: 0.into(), disabled: false.into() }))
     }
 
     /// Returns the compaction filter factories that install the gate in every tree. Pass them to the database
@@ -55,21 +56,21 @@ impl MergeGate {
 
     /// Disables the gate: paused merges fail, and no merge pauses again. Call this before dropping the
     /// database, which waits for its merges.
-    pub(super) fn close(&self) {
-        self.0.closed.store(true, Ordering::Relaxed);
+    pub(super) fn disable(&self) {
+        self.0.disabled.store(true, Ordering::Relaxed);
     }
 
     fn wait_for_space(&self, bytes: u64) -> io::Result<()> {
-        let GateState { dir, paused_merges, closed } = &*self.0;
-        // A closed gate means that there are no more writes to keep space for, so the merge may run until the
-        // disk is full.
-        if closed.load(Ordering::Relaxed) || free_bytes(dir) >= FREE_BYTES_MIN + bytes {
+        let GateState { dir, paused_merges, disabled } = &*self.0;
+        // The gate is disabled only when the database closes. No more writes need space then, so the merge
+        // may run until the disk is full.
+        if disabled.load(Ordering::Relaxed) || free_bytes(dir) >= FREE_BYTES_MIN + bytes {
             return Ok(());
         }
         tracing::warn!("the disk is full: a merge of tables is paused until there is space");
         paused_merges.fetch_add(1, Ordering::Relaxed);
         while free_bytes(dir) < RESUME_FREE_BYTES + bytes {
-            if closed.load(Ordering::Relaxed) {
+            if disabled.load(Ordering::Relaxed) {
                 return Err(io::Error::new(
                     io::ErrorKind::StorageFull,
                     "the engine closed during a paused merge",

@@ -25,9 +25,9 @@ const OPERATION: &str = "compact the closed store";
 /// With this much free space, every automatic merge fits on the disk.
 const AMPLE_FREE_BYTES: u64 = 4 << 30;
 /// The journals count as large if their size exceeds the free space divided by this number.
-const JOURNAL_DIVISOR: u64 = 4;
-/// A compaction must free at least 1/`FREED_SPACE_DIVISOR` of the size of the live data, and at least
-/// `FREED_BYTES_MIN`.
+const LARGE_JOURNAL_DIVISOR: u64 = 4;
+/// A compaction is worthwhile only if it frees at least 1/`FREED_SPACE_DIVISOR` of the size of the live data,
+/// and at least `FREED_BYTES_MIN`.
 const FREED_SPACE_DIVISOR: u64 = 8;
 const FREED_BYTES_MIN: u64 = 1 << 20;
 /// The extra space allowed for LSM tombstones and table indexes.
@@ -61,9 +61,11 @@ fn run_offline(
     step: fn(&OpenDatabase) -> fjall::Result<bool>,
 ) -> Result<bool, OpenError> {
     let (database, data_loss) = OpenDatabase::open(dir, options, WorkerThreads::Disabled)?;
-    // The gate normally pauses a merge that runs out of space. Close it, so that the merge fails instead.
-    database.gate.close();
-    // Losses and errors need no handling here, because the regular open detects them again.
+    // The merge gate normally pauses a merge that runs out of space. Disable the gate, so that the merge
+    // fails instead.
+    database.merge_gate.disable();
+    // Data loss and errors need no handling here. The database is opened normally afterwards, which detects
+    // them again.
     Ok(data_loss.is_none()
         && warn_on_error(catch_panic(OPERATION, || {
             step(&database).map_err(|error| to_engine_error(OPERATION, error))
@@ -79,11 +81,11 @@ fn warn_on_error(result: Result<bool, EngineError>) -> bool {
 impl OpenDatabase {
     /// Returns whether an offline compaction would free space that an online compaction cannot.
     pub(super) fn needs_offline_compaction(&self) -> fjall::Result<bool> {
-        Ok((self.gate.has_paused_merge() || has_large_journals(&self.dir)) && self.can_shrink()?)
+        Ok((self.merge_gate.has_paused_merge() || has_large_journals(&self.dir)) && self.can_shrink()?)
     }
 
-    /// Returns whether an offline compaction fits on the disk and frees enough space. The output of an
-    /// unfinished merge counts as free space, because opening the database removes it.
+    /// Returns whether an offline compaction fits on the disk and frees enough space. The output files of an
+    /// unfinished merge count as free space, because opening the database deletes them.
     fn can_shrink(&self) -> fjall::Result<bool> {
         let (table_bytes, live_bytes) = (self.table_bytes(), self.live_bytes()?);
         let free = free_bytes(&self.dir).saturating_add(self.table_file_bytes().saturating_sub(table_bytes));
@@ -134,7 +136,7 @@ fn replace_journals(dir: &Path) -> io::Result<()> {
 }
 
 fn has_large_journals(dir: &Path) -> bool {
-    journal_bytes(dir) >= (free_bytes(dir) / JOURNAL_DIVISOR).max(FREED_BYTES_MIN)
+    journal_bytes(dir) >= (free_bytes(dir) / LARGE_JOURNAL_DIVISOR).max(FREED_BYTES_MIN)
 }
 
 /// Returns the disk space that the journals use. It is computed from the block count, because journals are

@@ -1,4 +1,4 @@
-//! Syncs the journal (fjall's write-ahead log) and rotates memtables in the background, and applies
+//! Syncs the journal (fjall's write-ahead log) and rotates memtables in the background. Also applies
 //! backpressure to writes. Rotating a memtable seals it and queues it to be written to disk.
 //!
 //! By default, fjall rotates a memtable as soon as it is full, and blocks all writes while it syncs the
@@ -25,8 +25,8 @@ use crate::sync_thread::SyncThread;
 /// `SyncThread`.
 const SYNC_WINDOW_BYTES: i64 = 4 << 20;
 /// The bounds on the size of a memtable.
-const MEMTABLE_BYTES: std::ops::RangeInclusive<u64> = (4 << 20)..=(64 << 20);
-/// The size of a memtable is the cache size divided by this number, clamped to `MEMTABLE_BYTES`.
+const MEMTABLE_BYTES_RANGE: std::ops::RangeInclusive<u64> = (4 << 20)..=(64 << 20);
+/// The size of a memtable is the cache size divided by this number, clamped to `MEMTABLE_BYTES_RANGE`.
 const MEMTABLE_CACHE_DIVISOR: u64 = 16;
 /// Rotation waits while a tree has this many sealed memtables. fjall itself stalls writes at four.
 const SEALED_MEMTABLES_MAX: usize = 2;
@@ -97,7 +97,7 @@ impl Drop for WritePacer {
 
 /// Returns the memtable size limit for a given cache size.
 pub(super) fn memtable_size_limit(cache_bytes: u64) -> u64 {
-    (cache_bytes / MEMTABLE_CACHE_DIVISOR).clamp(*MEMTABLE_BYTES.start(), *MEMTABLE_BYTES.end())
+    (cache_bytes / MEMTABLE_CACHE_DIVISOR).clamp(*MEMTABLE_BYTES_RANGE.start(), *MEMTABLE_BYTES_RANGE.end())
 }
 
 /// Rotates the tree's memtable if it is full. First waits until the backlog of flushes and merges is within
@@ -108,10 +108,10 @@ fn rotate_memtable_if_full(
     memtable_limit: u64,
     should_abort: &dyn Fn() -> bool,
 ) -> io::Result<()> {
-    let bytes = tree.tree.active_memtable().size();
-    // A memtable that does not fit on the disk stays in memory. It cannot grow without limit, because every
-    // write also goes to the journal and needs disk space there.
-    if bytes < memtable_limit || free_bytes(&journal.dir) < bytes + FREE_BYTES_MIN {
+    let memtable_bytes = tree.tree.active_memtable().size();
+    // // A memtable that does not fit on the disk stays in memory. The memtable cannot grow without limit,
+    // because every write also goes to the journal and therefore fails once the disk is full.
+    if memtable_bytes < memtable_limit || free_bytes(&journal.dir) < memtable_bytes + FREE_BYTES_MIN {
         return Ok(());
     }
     // The backlog is a pair: the number of sealed memtables and the number of runs in level 0.
@@ -182,13 +182,13 @@ impl Journal {
         self.flush_to_os()?;
         // Finding the newest file can fail if the process runs out of file descriptors. That is not a disk
         // failure, so errors here are not stored in `failure`.
-        let number =
+        let newest_number =
             journal_numbers(&self.dir)?.pop().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         let previous_journal = match &sync_state.newest {
-            Some((open_number, _)) if *open_number == number => None,
+            Some((open_number, _)) if *open_number == newest_number => None,
             _ => {
-                let file = File::open(journal_path(&self.dir, number))?;
-                sync_state.newest.replace((number, file))
+                let file = File::open(journal_path(&self.dir, newest_number))?;
+                sync_state.newest.replace((newest_number, file))
             }
         };
         // fjall syncs each journal before it switches to the next. If the switch fails, fjall keeps writing

@@ -17,9 +17,9 @@ use crate::engine::{
     catch_panic, damaged_error,
 };
 
-const OPERATION: &str = "reopen the engine";
-/// The maximum number of times that a reopen tries to take the write lock, which is free only when no other
-/// call is in progress.
+const REOPEN_OPERATION: &str = "reopen the engine";
+/// How many times a reopen tries to take the write lock. The lock is free only when no other call is in
+/// progress.
 const LOCK_ATTEMPTS_MAX: u32 = 5_000;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 
@@ -38,13 +38,16 @@ impl fmt::Debug for FjallEngine {
 }
 
 impl FjallEngine {
-    /// Opens or creates the engine in `dir`, which must contain nothing else. A damaged directory is moved
-    /// aside, never deleted, and is replaced by its readable data or by an empty engine (see
-    /// [`crate::EngineKind::replace`]).
+    /// Opens or creates the engine in `dir`, which must contain nothing else. If the directory is damaged,
+    /// this renames it and never deletes it. The new directory contains the data that was still readable, or
+    /// is empty (see [`crate::EngineKind::replace`]).
     ///
     /// # Errors
-    /// Returns an error, and leaves the directory unchanged, if it is locked or not writable, if the disk is
-    /// faulty or full, or if no data is readable and `options` does not allow an empty replacement.
+    /// Returns an error, and leaves the directory unchanged, in these cases:
+    ///
+    /// - The directory is locked or not writable.
+    /// - The disk is faulty or full.
+    /// - No data is readable, and `options` does not allow an empty replacement.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<OpenedEngine<FjallEngine>, EngineError> {
         disk_engine::open(dir, options)
     }
@@ -61,18 +64,19 @@ impl FjallEngine {
     fn reopen(&self) -> Result<bool, EngineError> {
         let Some(mut database) = self.lock_exclusively() else { return Ok(false) };
         database.as_ref().map_err(Clone::clone)?.flush()?;
-        // The assignment drops the database, which must be closed before the directory is opened again.
-        *database = Err(EngineError::io(OPERATION, &io::ErrorKind::Interrupted.into()));
+        // The database must be closed before the directory is opened again. Assigning a placeholder error
+        // drops it.
+        *database = Err(EngineError::io(REOPEN_OPERATION, &io::ErrorKind::Interrupted.into()));
         *database = match disk_engine::open_with_retry::<FjallEngine>(&self.dir, &self.options) {
             Ok((reopened, None)) => reopened.database.into_inner().unwrap_or_else(PoisonError::into_inner),
-            Ok((_, Some(data_loss))) => Err(damaged_error(OPERATION, &data_loss)),
-            Err(error) => Err(error.into_error(OPERATION)),
+            Ok((_, Some(data_loss))) => Err(damaged_error(REOPEN_OPERATION, &data_loss)),
+            Err(error) => Err(error.into_error(REOPEN_OPERATION)),
         };
         database.as_ref().map(|_| true).map_err(Clone::clone)
     }
 
-    /// Polls for the write lock. Blocking on the lock would stall new readers, and could deadlock if a
-    /// current reader is waiting for one of them.
+    /// Polls for the write lock. A blocking attempt would make new readers queue behind it. That could
+    /// deadlock, because a reader that holds the lock may be waiting for a queued reader.
     fn lock_exclusively(&self) -> Option<RwLockWriteGuard<'_, Result<OpenDatabase, EngineError>>> {
         (0..LOCK_ATTEMPTS_MAX)
             .find_map(|_| self.database.try_write().map_err(|_| thread::sleep(LOCK_RETRY_DELAY)).ok())
@@ -108,8 +112,8 @@ impl Engine for FjallEngine {
         self.with_database(|database| database.get(space, key))
     }
 
-    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_database(|database| database.get_small(space, key))
+    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.with_database(|database| database.get_inline_or_prefix(space, key))
     }
 
     fn range(
@@ -156,7 +160,7 @@ impl Engine for FjallEngine {
 
     /// fjall can lose writes silently: its recovery does not notice a missing journal, and no checksum covers
     /// the sequence number of a batch.
-    fn may_leave_gaps(&self) -> bool {
+    fn may_lose_writes_out_of_order(&self) -> bool {
         true
     }
 
@@ -175,8 +179,8 @@ impl Engine for FjallEngine {
 
     fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
         let needs_reopen = |database: &OpenDatabase| {
-            catch_panic(OPERATION, || {
-                database.needs_offline_compaction().map_err(|error| to_engine_error(OPERATION, error))
+            catch_panic(REOPEN_OPERATION, || {
+                database.needs_offline_compaction().map_err(|error| to_engine_error(REOPEN_OPERATION, error))
             })
         };
         if maintenance.disk_is_low && self.with_database(needs_reopen)? && self.reopen()? {

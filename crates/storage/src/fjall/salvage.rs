@@ -1,10 +1,10 @@
-//! Recovers from damage that only a merge (an LSM compaction) encounters.
+//! Recovers from damage that normal reads never encounter, but that makes a merge (an LSM compaction) fail.
 //!
-//! Unlike a normal read, a merge also reads overwritten and deleted values. If one of them is damaged, fjall
-//! rejects all writes, reports the cause only in the log, and retries the same merge on every open. The
-//! engine therefore creates a marker file after any failure, which makes the next open verify every table
-//! (SSTable). If a table is damaged but all live rows are readable, these rows are copied to a new directory
-//! and no data is lost.
+//! Unlike a normal read, a merge also reads overwritten and deleted values. If such a value is damaged, fjall
+//! rejects all writes and retries the same merge on every open. It reports the cause only in a log message,
+//! so the engine cannot tell this failure from others. The engine therefore creates a marker file after any
+//! failure, which makes the next open verify every table (SSTable). If a table is damaged but all live rows
+//! are readable, the engine copies these rows to a new directory and loses no data.
 
 use std::fs::{self, File};
 use std::io;
@@ -71,15 +71,16 @@ fn scan_tables(trees: &Trees) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// Copies the live rows of a directory that failed verification into the empty directory `to`. Returns false,
-/// and leaves `to` empty, if no verification was requested or if live rows are damaged.
-pub(super) fn copy_live_rows(dir: &Path, to: &Path) -> io::Result<bool> {
+/// Copies the live rows of a directory that failed verification into the empty directory `target_dir`.
+/// Returns false, and leaves `target_dir` empty, if no verification was requested or if live rows are
+/// damaged.
+pub(super) fn copy_live_rows(dir: &Path, target_dir: &Path) -> io::Result<bool> {
     if !dir.join(VERIFY_MARKER_FILE).exists() {
         return Ok(false);
     }
     let options = EngineOptions { cache_bytes: 64 << 20, ..EngineOptions::default() };
     let result = OpenDatabase::open(dir, &options, WorkerThreads::Disabled).and_then(|(source, _)| {
-        let (target, _) = OpenDatabase::open(to, &options, WorkerThreads::Enabled)?;
+        let (target, _) = OpenDatabase::open(target_dir, &options, WorkerThreads::Enabled)?;
         Space::ALL
             .into_iter()
             .try_for_each(|space| copy_space(&source, &target, space))
@@ -90,8 +91,8 @@ pub(super) fn copy_live_rows(dir: &Path, to: &Path) -> io::Result<bool> {
         Ok(()) => Ok(true),
         Err(OpenError::External(error)) => Err(io::Error::other(error)),
         Err(OpenError::Damaged(_)) => {
-            ignore_not_found(fs::remove_dir_all(to))?;
-            fs::create_dir(to).map(|()| false)
+            ignore_not_found(fs::remove_dir_all(target_dir))?;
+            fs::create_dir(target_dir).map(|()| false)
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tracks a lower bound on the first key of a space (keyspace), so that scans can skip deleted rows.
+//! Tracks a lower bound on the first key of a keyspace, so that scans can skip deleted rows.
 //!
 //! The expiry and tombstone indexes are consumed from the front like queues. Their deleted rows remain as LSM
 //! tombstones until the tables are merged, and every scan from the start would otherwise iterate over all of
@@ -6,7 +6,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A lower bound on the keys of one space.
+/// A lower bound on the keys of one keyspace.
 #[derive(Debug, Default)]
 pub(super) struct ScanStart(Mutex<ScanStartState>);
 
@@ -36,8 +36,8 @@ impl ScanStart {
         }
     }
 
-    /// Registers a scan from the start of the space, and returns its start key and its ID. Must be called
-    /// before the scan reads any row.
+    /// Registers a scan from the start of the keyspace, and returns the scan's start key and ID. Must be
+    /// called before the scan reads any row.
     pub(super) fn start_scan(&self) -> (Vec<u8>, u64) {
         let mut state = self.lock();
         state.scan_count += 1;

@@ -14,8 +14,8 @@ const VALUES_PER_LEAF: usize = 16;
 /// sled splits its cache into 256 shards, and updates the size of a shard only after every 64 accesses. Up to
 /// 16,384 pages, of up to a third of a megabyte each, could therefore stay in memory regardless of the cache
 /// size. To force earlier updates, this type follows each read or write with extra lookups of the same key.
-/// The more bytes were loaded, the more lookups it issues. The memory that sled has not yet counted is then
-/// about equal to the cache size.
+/// The more bytes were loaded, the more lookups it issues. This limits the memory that sled has not yet
+/// counted to about the configured cache size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CacheAccounting {
     /// One extra lookup is issued per this many loaded bytes.
@@ -23,10 +23,10 @@ pub(crate) struct CacheAccounting {
 }
 
 impl CacheAccounting {
-    /// Creates the accounting for a cache of `bytes` bytes.
-    pub(super) fn for_cache(bytes: u64) -> Self {
+    /// Creates the accounting for a cache of `cache_bytes` bytes.
+    pub(super) fn for_cache(cache_bytes: u64) -> Self {
         Self {
-            bytes_per_extra_lookup: usize::try_from(bytes / UNACCOUNTED_ACCESSES_MAX)
+            bytes_per_extra_lookup: usize::try_from(cache_bytes / UNACCOUNTED_ACCESSES_MAX)
                 .unwrap_or(usize::MAX)
                 .max(512),
         }
@@ -34,12 +34,12 @@ impl CacheAccounting {
 
     /// Returns a tracker for a sequence of reads or writes in key order.
     pub(super) fn start_scan(self) -> AccessTracker {
-        AccessTracker { accounting: self, bytes: 0 }
+        AccessTracker { accounting: self, bytes_since_lookup: 0 }
     }
 
     /// Records a point read or write of a value of `bytes` bytes, which loads a whole leaf.
     pub(super) fn record_access(self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
-        self.start_scan().add(tree, key, bytes.saturating_mul(VALUES_PER_LEAF))
+        self.start_scan().record_load(tree, key, bytes.saturating_mul(VALUES_PER_LEAF))
     }
 }
 
@@ -47,17 +47,18 @@ impl CacheAccounting {
 #[derive(Debug)]
 pub(crate) struct AccessTracker {
     accounting: CacheAccounting,
-    bytes: usize,
+    bytes_since_lookup: usize,
 }
 
 impl AccessTracker {
     /// Records that `bytes` bytes were loaded for `key`, and issues the lookups that are due.
-    pub(super) fn add(&mut self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
-        self.bytes = self.bytes.saturating_add(bytes);
-        for _ in 0..(self.bytes / self.accounting.bytes_per_extra_lookup).min(ACCESS_BATCH_SIZE) {
+    pub(super) fn record_load(&mut self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
+        self.bytes_since_lookup = self.bytes_since_lookup.saturating_add(bytes);
+        for _ in 0..(self.bytes_since_lookup / self.accounting.bytes_per_extra_lookup).min(ACCESS_BATCH_SIZE)
+        {
             tree.contains_key(key)?;
         }
-        self.bytes %= self.accounting.bytes_per_extra_lookup;
+        self.bytes_since_lookup %= self.accounting.bytes_per_extra_lookup;
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! Reclaims the space of removed values in sled's file while the database is open.
 //!
-//! sled has no compaction API, but its normal operation includes the necessary steps:
+//! sled stores *pages* (B-tree nodes) in a log, and divides its file into fixed-size *segments*. It has no
+//! compaction API, but its normal operation includes the necessary steps:
 //!
 //! - It writes to the lowest free segment, and truncates free segments at the end of the file.
 //! - It rewrites a page after ten changes.
@@ -11,8 +12,8 @@
 //! keys.
 //!
 //! The file shrinks reliably only if little live data is left. Once half of the segments are free, sled keeps
-//! moving the pages that it has just written, and never reaches the pages at the end of the file. The free
-//! segments are then reported as reusable.
+//! moving the pages that it has just written, and never reaches the pages at the end of the file. In that
+//! case the file keeps its size, and the engine reports the free segments as reusable space.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -29,11 +30,11 @@ const SEGMENT: u64 = SEGMENT_BYTES as u64;
 /// disk: the file size divided by this number, plus `HEADROOM_BYTES`.
 const HEADROOM_DIVISOR: u64 = 4;
 const HEADROOM_BYTES: u64 = 5 * SEGMENT;
-/// A compaction runs only if it makes at least 1/`GAIN_DIVISOR` of the file reusable.
-const GAIN_DIVISOR: u64 = 16;
+/// A compaction runs only if it makes at least 1/`MIN_RECLAIM_DIVISOR` of the file reusable.
+const MIN_RECLAIM_DIVISOR: u64 = 16;
 /// A compaction can shrink the file only if the live data is at most this large. Shrinking may take several
 /// passes.
-const SHRINKABLE_BYTES_MAX: u64 = 16 << 20;
+const SHRINKABLE_LIVE_BYTES_MAX: u64 = 16 << 20;
 const PASSES_MAX: usize = 3;
 /// The number of changes after which sled rewrites a page.
 const CHANGES_PER_REWRITE: usize = 10;
@@ -41,12 +42,12 @@ const CHANGES_PER_REWRITE: usize = 10;
 const ROWS_PER_REWRITE: usize = 6;
 /// A freed segment is truncated once the log has advanced by this many segments.
 const TRUNCATION_LAG_SEGMENTS: u64 = 3;
-/// Each round of `drain_segments` moves one page per this many bytes of the file, and stops early after
-/// writing [`ROUND_BYTES_MAX`].
+/// Each round of `drain_segments` moves one page per this many bytes of the file.
 const FILE_BYTES_PER_MOVE: u64 = 32 << 10;
+/// A round of moving pages stops early after writing this many bytes.
 const ROUND_BYTES_MAX: u64 = 8 * SEGMENT;
-/// When disk space is low, maintenance moves one extra page each time that other writes have appended this
-/// many bytes to the log.
+/// When disk space is low, maintenance moves one page for every this many bytes that other writes have
+/// appended to the log.
 const APPENDED_BYTES_PER_MOVE: u64 = 2 << 10;
 /// If at most 1/`SPARSE_DIVISOR` of the file is live, a compaction can run in the file's free segments and
 /// needs no extra disk space.
@@ -98,7 +99,7 @@ impl SledEngine {
     ) {
         let removed = previous.and_then(decode_value).map_or(0, |encoded| match encoded {
             EncodedValue::Inline(value) => row_bytes(key, value.len() as u64),
-            EncodedValue::Chunked(header) => row_bytes(key, header.len),
+            EncodedValue::Large(header) => row_bytes(key, header.len),
         });
         let added = value_bytes.map_or(0, |bytes| row_bytes(key, bytes as u64));
         self.live_growth_bytes.fetch_add(added.cast_signed() - removed.cast_signed(), Ordering::Relaxed);
@@ -106,12 +107,13 @@ impl SledEngine {
 
     pub(super) fn measure_disk_usage(&self) -> DiskUsage {
         let file_bytes = self.file_bytes();
-        let mut estimate = self.live_estimate.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut estimate = self.live_data_estimate.lock().unwrap_or_else(PoisonError::into_inner);
         estimate.take_if(|estimate| file_bytes > estimate.file_bytes);
-        // Space that was freed since the last pass counts as reusable only after another pass.
-        let grown = self.live_growth_bytes.load(Ordering::Relaxed).max(0).cast_unsigned();
+        // Ignore a net decrease of the live data. That space counts as reusable only after another compaction
+        // pass.
+        let live_growth_bytes = self.live_growth_bytes.load(Ordering::Relaxed).max(0).cast_unsigned();
         let reusable = estimate.map_or(0, |estimate| {
-            file_bytes.saturating_sub(compacted_bytes_max(estimate.live_bytes + grown))
+            file_bytes.saturating_sub(compacted_bytes_max(estimate.live_bytes + live_growth_bytes))
         });
         DiskUsage { stored: file_bytes, headroom: file_bytes / HEADROOM_DIVISOR + HEADROOM_BYTES, reusable }
     }
@@ -121,27 +123,30 @@ impl SledEngine {
     pub(super) fn compact_file(&self, maintenance: &MaintenanceContext<'_>) -> sled::Result<bool> {
         // A compaction that stops halfway leaves the file larger than before. It therefore starts only if it
         // is expected to fit on the disk and to free enough space.
-        let (free, file_bytes) = (free_bytes(&self.dir), self.file_bytes());
+        let (disk_free_bytes, file_bytes) = (free_bytes(&self.dir), self.file_bytes());
         let is_feasible = |live: u64| {
-            (free >= compaction_growth_bytes(live) + free_bytes_to_keep(live)
+            (disk_free_bytes >= compaction_growth_bytes(live) + free_bytes_to_keep(live)
                 || live <= file_bytes / SPARSE_DIVISOR)
-                && compacted_bytes_max(live) + file_bytes / GAIN_DIVISOR <= file_bytes
-                && (maintenance.disk_is_low || live <= SHRINKABLE_BYTES_MAX)
+                && compacted_bytes_max(live) + file_bytes / MIN_RECLAIM_DIVISOR <= file_bytes
+                && (maintenance.disk_is_low || live <= SHRINKABLE_LIVE_BYTES_MAX)
         };
         let Some(live) =
             self.count_live_bytes(&|live| is_feasible(live) && (maintenance.should_continue)())?
         else {
             return Ok(false);
         };
-        let passes = if live <= SHRINKABLE_BYTES_MAX { PASSES_MAX } else { 1 };
-        self.run_compaction(maintenance, free_bytes_to_keep(live).min(free / 2), |compaction| {
+        let passes = if live <= SHRINKABLE_LIVE_BYTES_MAX { PASSES_MAX } else { 1 };
+        self.run_compaction(maintenance, free_bytes_to_keep(live).min(disk_free_bytes / 2), |compaction| {
             compaction.run(passes)
         })
     }
 
     /// When disk space is low, drains sparse segments in proportion to the other writes. Without this, sled's
     /// own cleanup cannot keep up with small writes such as deletes, and the file grows.
-    pub(super) fn drain_on_low_disk(&self, maintenance: &MaintenanceContext<'_>) -> sled::Result<()> {
+    pub(super) fn reclaim_segments_if_disk_is_low(
+        &self,
+        maintenance: &MaintenanceContext<'_>,
+    ) -> sled::Result<()> {
         let appended_bytes = self.log.end_offset.load(Ordering::Relaxed)
             - self.last_maintenance_offset.load(Ordering::Relaxed);
         let appended_bytes = appended_bytes.max(0).cast_unsigned();
@@ -160,21 +165,24 @@ impl SledEngine {
     }
 
     /// Runs `work` as a compaction. Returns false if the compaction was cancelled, or if the free disk space
-    /// fell below `free_min`.
+    /// fell below `disk_free_bytes_min`.
     fn run_compaction(
         &self,
         maintenance: &MaintenanceContext<'_>,
-        free_min: u64,
+        disk_free_bytes_min: u64,
         work: impl FnOnce(&mut Compaction<'_>) -> Result<(), CompactionError>,
     ) -> sled::Result<bool> {
-        let free_min = free_min.max(FREE_BYTES_MIN);
+        let disk_free_bytes_min = disk_free_bytes_min.max(FREE_BYTES_MIN);
+        // While sled may truncate segments, the log must sync all earlier segments before it writes a new
+        // one.
         self.log.truncation_risk_end.store(i64::MAX, Ordering::Relaxed);
-        let result = work(&mut Compaction { engine: self, maintenance, free_min, last_check_offset: 0 });
+        let result =
+            work(&mut Compaction { engine: self, maintenance, disk_free_bytes_min, last_check_offset: 0 });
         self.last_maintenance_offset.store(self.log.end_offset.load(Ordering::Relaxed), Ordering::Relaxed);
         // The segments that the compaction has drained are truncated during the next few writes.
-        let truncate_until = self.log.end_offset.load(Ordering::Relaxed)
+        let truncation_risk_end = self.log.end_offset.load(Ordering::Relaxed)
             + ((TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT).cast_signed();
-        self.log.truncation_risk_end.store(truncate_until, Ordering::Relaxed);
+        self.log.truncation_risk_end.store(truncation_risk_end, Ordering::Relaxed);
         match result {
             Ok(()) => Ok(true),
             Err(CompactionError::Stopped) => Ok(false),
@@ -182,14 +190,15 @@ impl SledEngine {
         }
     }
 
-    /// Returns the size of the live data, or `None` as soon as `should_continue` rejects the running total.
+    /// Returns the size of the live data. Calls `should_continue` periodically with the running total, and
+    /// returns `None` if it returns false.
     fn count_live_bytes(&self, should_continue: &dyn Fn(u64) -> bool) -> sled::Result<Option<u64>> {
         let (mut live, mut live_at_last_check) = (0, 0);
         for tree in self.trees() {
-            let mut tracker = self.cache_accounting.start_scan();
+            let mut cache_tracker = self.cache_accounting.start_scan();
             for row in tree {
                 let (key, value) = row?;
-                tracker.add(tree, &key, value.len())?;
+                cache_tracker.record_load(tree, &key, value.len())?;
                 live += row_bytes(&key, value.len() as u64);
                 if live - live_at_last_check >= CHECK_INTERVAL_BYTES && !should_continue(live) {
                     return Ok(None);
@@ -210,8 +219,8 @@ impl SledEngine {
     }
 }
 
-/// Returns an upper bound on the file space that `live` bytes occupy after a compaction. A compaction leaves
-/// every segment more than half live.
+/// Returns an upper bound on the file space that `live` bytes of data occupy after a compaction. After a
+/// compaction, live data fills more than half of every segment.
 fn compacted_bytes_max(live: u64) -> u64 {
     2 * live + (TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT
 }
@@ -232,7 +241,7 @@ struct Compaction<'a> {
     engine: &'a SledEngine,
     maintenance: &'a MaintenanceContext<'a>,
     /// The compaction stops when less than this is free, so that deletes still fit.
-    free_min: u64,
+    disk_free_bytes_min: u64,
     /// The end of the log at the last check.
     last_check_offset: u64,
 }
@@ -245,7 +254,7 @@ impl Compaction<'_> {
             let live_bytes = self.rewrite_pages(pass)?;
             let drain_result = self.drain_segments();
             let file_bytes = self.engine.file_bytes();
-            *self.engine.live_estimate.lock().unwrap_or_else(PoisonError::into_inner) =
+            *self.engine.live_data_estimate.lock().unwrap_or_else(PoisonError::into_inner) =
                 Some(LiveDataEstimate { live_bytes, file_bytes });
             drain_result?;
             if file_bytes <= compacted_bytes_max(live_bytes) {
@@ -260,12 +269,12 @@ impl Compaction<'_> {
     fn rewrite_pages(&mut self, pass: usize) -> Result<u64, CompactionError> {
         let (engine, mut live) = (self.engine, 0);
         for tree in engine.trees() {
-            let mut tracker = engine.cache_accounting.start_scan();
+            let mut cache_tracker = engine.cache_accounting.start_scan();
             // The rows are numbered from a different start in each pass, so that each pass selects different
             // rows.
             for (row, row_number) in tree.iter().zip(2 * pass..) {
                 let (key, value) = row?;
-                tracker.add(tree, &key, value.len())?;
+                cache_tracker.record_load(tree, &key, value.len())?;
                 live += row_bytes(&key, value.len() as u64);
                 if row_number.is_multiple_of(ROWS_PER_REWRITE) {
                     // Appending a zero byte gives a key that sorts directly after this row and is normally
@@ -298,7 +307,8 @@ impl Compaction<'_> {
     fn move_pages(&mut self, pages: u64) -> Result<(), CompactionError> {
         let (meta, start_offset) = (&self.engine.meta, self.throttle_and_check()?);
         for _ in 0..pages {
-            // The `meta` page is tiny, so almost all of the write is the other page that sled moves with it.
+            // Each rewrite also moves one page out of a sparse segment. Rewrite the `meta` page, because it
+            // is tiny and adds almost nothing to the write.
             if self.rewrite_page(meta, &[])? - start_offset > ROUND_BYTES_MAX {
                 break;
             }
@@ -317,11 +327,13 @@ impl Compaction<'_> {
     /// Waits for the background sync if necessary, and checks whether the compaction may continue. Returns
     /// the end offset of the log.
     fn throttle_and_check(&mut self) -> Result<u64, CompactionError> {
-        self.engine.log.throttle()?;
+        self.engine.log.wait_for_required_syncs()?;
         let end = self.engine.log.end_offset.load(Ordering::Relaxed).cast_unsigned();
         if end - self.last_check_offset >= CHECK_INTERVAL_BYTES {
             self.last_check_offset = end;
-            if free_bytes(&self.engine.dir) < self.free_min || !(self.maintenance.should_continue)() {
+            if free_bytes(&self.engine.dir) < self.disk_free_bytes_min
+                || !(self.maintenance.should_continue)()
+            {
                 return Err(CompactionError::Stopped);
             }
         }

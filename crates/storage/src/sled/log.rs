@@ -14,8 +14,9 @@ use crate::marker::FlushMarker;
 use crate::small_file::{sync_dir, sync_files_in, sync_parent};
 use crate::sync_thread::SyncThread;
 
-/// The segment size as a log offset.
-const SEGMENT: i64 = SEGMENT_BYTES as i64;
+/// The size of a log segment, as an `i64` like sled's log offsets. The sync thread calls a segment a
+/// *window*.
+const SEGMENT_LEN: i64 = SEGMENT_BYTES as i64;
 /// The number of writes between checks of the log's end offset. The number is small because one write may
 /// append a page or two, and a page can take up to a sixth of a segment.
 const WRITES_PER_SYNC_CHECK: u64 = 4;
@@ -38,10 +39,11 @@ pub(crate) struct SledLog {
     write_count: AtomicU64,
     /// The end of the log at the last check.
     pub(super) end_offset: AtomicI64,
-    /// Until the log reaches this offset, a compaction may cause sled to truncate its file. If the pages of
-    /// an old segment were moved to segment N, sled truncates the old segment as soon as segment N + 1
-    /// starts. Below this offset, a new segment is therefore written only after *all* earlier segments are
-    /// synced.
+    /// The log offset at which a compaction can no longer make sled truncate its file.
+    ///
+    /// If a compaction moved the pages of an old segment to segment N, sled truncates the old segment as soon
+    /// as segment N + 1 starts. Segment N must be durable by then. Below this offset, a new segment is
+    /// therefore written only after *all* earlier segments are synced.
     pub(super) truncation_risk_end: AtomicI64,
 }
 
@@ -51,7 +53,8 @@ impl SledLog {
     pub(super) fn start(dir: &Path, db: &Db) -> ::sled::Result<SledLog> {
         // The thread gets its own file handle, because the OS reports a writeback error once per handle.
         let (file, thread_db, end) = (File::open(dir.join("db"))?, db.clone(), log_end_offset(db)?);
-        let sync_thread = SyncThread::start(SEGMENT, end, move |offset| {
+        let sync_thread = SyncThread::start(SEGMENT_LEN, end, move |offset| {
+            // `make_stable` makes sled write its buffers to the file, up to this offset.
             thread_db.context.pagecache.log.make_stable(offset - 1)?;
             file.sync_data()
         })?;
@@ -68,13 +71,13 @@ impl SledLog {
     /// lags too far.
     pub(super) fn record_write(&self) -> ::sled::Result<()> {
         if self.write_count.fetch_add(1, Ordering::Relaxed).is_multiple_of(WRITES_PER_SYNC_CHECK) {
-            self.throttle()?;
+            self.wait_for_required_syncs()?;
         }
         Ok(())
     }
 
     /// Finds the end of the log, and waits for the syncs that must precede a write at that offset.
-    pub(super) fn throttle(&self) -> ::sled::Result<()> {
+    pub(super) fn wait_for_required_syncs(&self) -> ::sled::Result<()> {
         let end = log_end_offset(&self.db)?;
         self.end_offset.fetch_max(end, Ordering::Relaxed);
         self.sync_thread.advance_to(end)?;
@@ -101,7 +104,7 @@ impl SledLog {
         self.sync_thread.wait_until_synced(if end < self.truncation_risk_end.load(Ordering::Relaxed) {
             segment_start
         } else {
-            segment_start - SEGMENT
+            segment_start - SEGMENT_LEN
         })?;
         self.db.context.pagecache.log.make_stable(end)?;
         flush_state.sync()?;
@@ -117,12 +120,12 @@ fn log_end_offset(db: &Db) -> ::sled::Result<i64> {
     Ok(entry.abort()?.0)
 }
 
-/// The state that makes sled's flush durable: separate handles for syncing its files, and the flush count
-/// that detects lost writes.
+/// The state for making a flush durable: separate handles for syncing sled's files, and the flush count. The
+/// count is stored both in the engine and in a marker file, so a comparison detects lost writes.
 #[derive(Debug)]
 pub(super) struct FlushState {
-    log: File,
-    blobs: PathBuf,
+    log_file: File,
+    blobs_dir: PathBuf,
     synced_blobs: BTreeSet<OsString>,
     marker: FlushMarker,
     flush_count: u64,
@@ -131,13 +134,16 @@ pub(super) struct FlushState {
 impl FlushState {
     /// Syncs all files that sled wrote while opening, and their directories. Also returns the number of
     /// completed flushes according to the marker file.
-    pub(super) fn open(dir: &Path, log: PathBuf, blobs: PathBuf) -> io::Result<(FlushState, u64)> {
-        let log = File::open(log)?;
+    pub(super) fn open(dir: &Path, log_path: PathBuf, blobs_dir: PathBuf) -> io::Result<(FlushState, u64)> {
+        let log_file = File::open(log_path)?;
         let (marker, flush_count) = FlushMarker::open(&dir.join("mark"))?;
-        sync_files_in(&blobs)?;
+        sync_files_in(&blobs_dir)?;
         sync_files_in(dir)?;
         sync_parent(dir)?;
-        Ok((FlushState { log, blobs, synced_blobs: BTreeSet::new(), marker, flush_count }, flush_count))
+        Ok((
+            FlushState { log_file, blobs_dir, synced_blobs: BTreeSet::new(), marker, flush_count },
+            flush_count,
+        ))
     }
 
     /// Raises the flush count to the count that is stored in the engine, if that is higher.
@@ -153,7 +159,7 @@ impl FlushState {
     /// Blocks until everything that sled has written is on stable storage.
     fn sync(&mut self) -> io::Result<()> {
         self.sync_blobs()?;
-        self.log.sync_data()
+        self.log_file.sync_data()
     }
 
     /// Records that flush number `flush_count` is durable.
@@ -162,11 +168,11 @@ impl FlushState {
         self.marker.set(flush_count)
     }
 
-    /// Syncs any new blob files. Pages should be too small to become blobs, but any blob that appears must be
-    /// durable.
+    /// Syncs any new *blobs*, the separate files in which sled stores oversized pages. Pages should be too
+    /// small to become blobs, but any blob that appears must be durable.
     fn sync_blobs(&mut self) -> io::Result<()> {
         let mut current_blobs = BTreeSet::new();
-        for blob in fs::read_dir(&self.blobs)? {
+        for blob in fs::read_dir(&self.blobs_dir)? {
             let blob = blob?;
             if !self.synced_blobs.contains(&blob.file_name()) {
                 tracing::warn!(blob = %blob.path().display(), "sled stored an oversized page in a blob file");
@@ -178,7 +184,7 @@ impl FlushState {
             current_blobs.insert(blob.file_name());
         }
         if !current_blobs.is_subset(&self.synced_blobs) {
-            sync_dir(&self.blobs)?;
+            sync_dir(&self.blobs_dir)?;
         }
         self.synced_blobs = current_blobs;
         Ok(())

@@ -19,7 +19,7 @@ impl Default for PeerBudget {
 impl Store {
     /// Sets the remaining budget: the number of bytes that [`Store::admit_from_peer`] may still admit.
     pub fn set_peer_budget(&self, bytes: u64) {
-        self.peer_budget.0.store(bytes, Ordering::Relaxed);
+        self.peer_data_budget.0.store(bytes, Ordering::Relaxed);
     }
 
     /// Charges an entry from another member to the budget, and returns whether it fits. A tombstone is always
@@ -29,6 +29,6 @@ impl Store {
         let spend =
             |remaining: u64| remaining.checked_sub((key.as_bytes().len() + entry.estimated_size()) as u64);
         entry.siblings().is_empty()
-            || self.peer_budget.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
+            || self.peer_data_budget.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
     }
 }

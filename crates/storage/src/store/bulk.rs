@@ -27,8 +27,8 @@ pub struct RangePage {
 }
 
 impl Store {
-    /// Reads and verifies the current entries whose tokens are in `first..=last`, starting after the key
-    /// `after`.
+    /// Reads and verifies the current entries whose tokens are in `first_token..=last_token`, starting after
+    /// the key `after`.
     ///
     /// The page ends as soon as it has `bytes_max` bytes of keys and records, or `rows_max` rows. It may
     /// therefore exceed `bytes_max` by one entry. It has at least one row unless no entries remain, even if a
@@ -44,21 +44,22 @@ impl Store {
     pub fn read_range(
         &self,
         after: Option<&Key>,
-        first: u64,
-        last: u64,
+        first_token: u64,
+        last_token: u64,
         bytes_max: usize,
         rows_max: usize,
     ) -> Result<RangePage, StoreError> {
         let mut page = RangePage { rows: Vec::new(), has_more: false };
-        let after = after.map(|key| (key.token().0, key)).filter(|(token, _)| *token >= first);
-        if first.max(after.map_or(0, |(token, _)| token)) > last {
+        let after = after.map(|key| (key.token().0, key)).filter(|(token, _)| *token >= first_token);
+        if first_token.max(after.map_or(0, |(token, _)| token)) > last_token {
             return Ok(page);
         }
-        let after_key = after.map(|(token, key)| record::engine_key(token, key.as_bytes()));
-        let first_key = record::token_lower_bound(first);
-        let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);
+        let after_engine_key = after.map(|(token, key)| record::engine_key(token, key.as_bytes()));
+        let first_engine_key = record::token_lower_bound(first_token);
+        let from =
+            after_engine_key.as_deref().map_or(Bound::Included(&first_engine_key[..]), Bound::Excluded);
         let mut buf = [0; 8];
-        let to = record::token_upper_bound(last, &mut buf);
+        let to = record::token_upper_bound(last_token, &mut buf);
         let (mut bytes, mut first_error) = (0, None);
         let mut visit = |engine_key: &[u8], value: &[u8]| {
             match self.decode_scanned_record(engine_key, value) {

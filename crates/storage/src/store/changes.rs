@@ -1,5 +1,5 @@
-//! The store's interface to the change log, a bounded in-memory list of recently changed keys that watches
-//! read.
+//! The store's interface to the change log, a bounded in-memory list of recently changed keys. Watch requests
+//! read from that log.
 
 use super::txn::WriteTxn;
 use super::{Seq, Store};
@@ -7,8 +7,8 @@ use crate::change_log::ChangedKeys;
 
 impl Store {
     /// Returns up to `limit` keys whose values changed after `seq`, oldest first. Returns `None` if the
-    /// bounded change log no longer reaches back to `seq`. Writes that changed only an entry's context are
-    /// not logged. The changes may not be durable yet.
+    /// bounded change log no longer reaches back to `seq`. The log omits writes that changed only an entry's
+    /// causal context. The changes may not be durable yet.
     ///
     /// If `notify_if_empty` is set and the result is empty, the next change invokes the [`Store::on_change`]
     /// callback once.
@@ -23,9 +23,9 @@ impl Store {
         self.change_log.last_seq()
     }
 
-    /// Sets the callback that `changes_after` triggers with `notify_if_empty`, replacing any previous
-    /// callback. The callback runs under the store's write lock, so it must be fast and must not call the
-    /// store.
+    /// Sets the change callback, replacing any previous one. The next change invokes it after a call to
+    /// `changes_after` with `notify_if_empty` has returned no keys. The callback runs under the store's write
+    /// lock, so it must be fast and must not call the store.
     pub fn on_change(&self, callback: Box<dyn Fn() + Send + Sync>) {
         self.change_log.set_change_callback(callback);
     }

@@ -115,6 +115,7 @@ impl Store {
         let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.lock_for_write()?;
         state.closed = true;
+        // The key index (the ordered list of keys) is written lazily. Complete it before saving the marker.
         while self.has_deferred_index_keys() {
             self.write_deferred_index_keys(&mut state)?;
         }

@@ -3,8 +3,8 @@
 //! A store *stops* when it reads a damaged record: it rejects all further writes. If the engine itself has
 //! not failed, the store can be reopened without the damaged records, which other members then restore.
 //!
-//! The Merkle tree is not repaired in place. That would need the digest that the tree contains for the
-//! record, and the record's header, which stores that digest, may be damaged too. Other records may also be
+//! The Merkle tree is not repaired in place. Removing a record from the tree requires the record's original
+//! digest. That digest is stored in the record's header, which may be damaged too. Other records may also be
 //! damaged, so reopening the store verifies all of them.
 
 use std::ops::{Bound, ControlFlow};
@@ -45,7 +45,7 @@ pub struct DamagedRecord {
 pub enum DataLoss<'a> {
     /// A batch of damaged records. More batches may follow.
     Damaged(&'a [DamagedRecord]),
-    /// Records are missing, and their keys are unknown.
+    /// The checksum of all records shows that some are missing. Their keys are unknown.
     Gap,
 }
 
@@ -112,8 +112,8 @@ impl Store {
         self.stop_for_damage(reason)
     }
 
-    /// Like `stop`, but for a damaged record or index row. The engine is not marked as failed, so recovery
-    /// remains possible.
+    /// Like `stop_for_failure`, but for a damaged record or index row. The engine is not marked as failed, so
+    /// recovery remains possible.
     pub(super) fn stop_for_damage(&self, reason: &str) -> StoreError {
         let first_reason = self.stop_state.reason.get_or_init(|| {
             tracing::error!(reason, "the store stops writing");

@@ -45,7 +45,8 @@ pub enum StoreError {
     FlusherStopped,
 }
 
-/// An error from a [`super::LossHandler`]. Each variant contains the handler's own error.
+/// An error from a [`super::LossHandler`], which the store calls when it drops damaged records. Each variant
+/// contains the handler's own error.
 #[derive(Debug, Clone, Error)]
 pub enum LossHandlerError {
     /// The handler could not durably record that the node has lost data.

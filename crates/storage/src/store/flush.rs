@@ -45,8 +45,8 @@ impl Store {
         let _ = self.flush_observer.0.set(callback);
     }
 
-    /// Sets the callback that the first write after [`Store::try_enter_idle`] invokes, replacing any previous
-    /// callback. The callback must not call the store.
+    /// Sets the callback that wakes the flusher, replacing any previous one. The first write after
+    /// [`Store::try_enter_idle`] invokes it. The callback must not call the store.
     pub(crate) fn on_write_after_idle(&self, callback: WriteCallback) {
         *self.idle_signal.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
     }
@@ -54,12 +54,13 @@ impl Store {
     /// Returns true if there is nothing to flush, so that the flusher may sleep. The next write then invokes
     /// the `on_write_after_idle` callback.
     pub(crate) fn try_enter_idle(&self) -> bool {
-        // This thread sets `armed` and then reads `flush_due_seq`, whereas a writer sets `flush_due_seq` and then reads
-        // `armed`. With `SeqCst` ordering at least one of them sees the other's update, so no wakeup is lost.
-        self.idle_signal.armed.store(true, Ordering::SeqCst);
+        // This thread sets `is_flusher_idle` and then reads `flush_due_seq`. A writer does the reverse: it
+        // sets `flush_due_seq` and then reads `is_flusher_idle`. With `SeqCst` ordering, at least one of them
+        // sees the other's update, so no wakeup is lost.
+        self.idle_signal.is_flusher_idle.store(true, Ordering::SeqCst);
         let is_idle = Seq(self.idle_signal.flush_due_seq.load(Ordering::SeqCst)) <= self.durable_seq();
         if !is_idle {
-            self.idle_signal.armed.store(false, Ordering::SeqCst);
+            self.idle_signal.is_flusher_idle.store(false, Ordering::SeqCst);
         }
         is_idle
     }
@@ -112,7 +113,7 @@ pub(crate) type WriteCallback = Box<dyn Fn() + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct IdleSignal {
     /// Whether the flusher is idle, so that the next write must invoke the callback.
-    armed: AtomicBool,
+    is_flusher_idle: AtomicBool,
     /// The sequence number of the last write that must be flushed even if no caller waits for it.
     pub(super) flush_due_seq: AtomicU64,
     callback: Mutex<Option<WriteCallback>>,
@@ -120,7 +121,7 @@ pub(crate) struct IdleSignal {
 
 impl fmt::Debug for IdleSignal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("IdleSignal").field("armed", &self.armed).finish_non_exhaustive()
+        formatter.debug_struct("IdleSignal").field("armed", &self.is_flusher_idle).finish_non_exhaustive()
     }
 }
 
@@ -128,8 +129,8 @@ impl IdleSignal {
     /// Records that the write `seq` needs a flush, and wakes the flusher if it is idle.
     pub(super) fn notify_write(&self, seq: Seq) {
         self.flush_due_seq.store(seq.0, Ordering::SeqCst);
-        if self.armed.load(Ordering::SeqCst)
-            && self.armed.swap(false, Ordering::SeqCst)
+        if self.is_flusher_idle.load(Ordering::SeqCst)
+            && self.is_flusher_idle.swap(false, Ordering::SeqCst)
             && let Some(callback) = &*self.callback.lock().unwrap_or_else(PoisonError::into_inner)
         {
             callback();
@@ -148,7 +149,7 @@ mod tests {
     use crate::{GcBounds, MemoryEngine};
 
     #[test]
-    fn large_merge_is_flushed_only_after_small_write_or_after_its_index_keys_are_written() {
+    fn large_merge_defers_flush_until_small_write_or_key_index_catches_up() {
         let store =
             Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
                 .unwrap();
@@ -160,7 +161,8 @@ mod tests {
             Some(model::Sibling::new(dot, "v".into(), None, model::Expiry::NEVER)),
         );
         let rows: Vec<_> = (0..1_000).map(|n| (Key::new(n.to_string()).unwrap(), entry.clone())).collect();
-        // A large merge defers its key index writes and schedules no flush. A small merge schedules a flush.
+        // A merge of many entries defers its updates to the key index (the ordered list of keys) and
+        // schedules no flush. A small merge schedules a flush.
         store.merge(&rows[1..500]).unwrap();
         assert!(store.try_enter_idle() && store.durable_seq() < store.last_seq());
         store.merge(&rows[..1]).unwrap();

@@ -4,11 +4,12 @@
 //!
 //! 1. A tombstone is *collected* once it is at or below the *watermark*, the time up to which every member
 //!    knows every write. This removes it from the Merkle tree, the sketch (the table that peers use to find
-//!    differences) and the counts. The *GC cursor* records how far collection has progressed.
+//!    differences) and the entry counts. The *GC cursor* records how far collection has progressed.
 //! 2. It is *purged* from disk after a grace period. Until then, merges still see it.
 //!
 //! Expired values are removed in a single phase, once their expiry time is at or below the *horizon*. The
-//! horizon is the time up to which the cluster agrees that values have expired.
+//! horizon is the time up to which the cluster agrees that values have expired. The watermark and the horizon
+//! together are the *GC bounds*.
 
 use std::fmt;
 use std::ops::Bound;
@@ -36,7 +37,7 @@ pub struct GcProgress {
     pub trimmed: u64,
     /// The number of tombstones that were removed from the tree, the sketch and the counts.
     pub collected: u64,
-    /// The sequence number that must be durable for this work to be durable.
+    /// This work is durable once the store has flushed up to this sequence number.
     pub seq: Seq,
 }
 
@@ -89,8 +90,8 @@ impl Store {
     ///
     /// The bounds never decrease, so passing lower bounds has no effect. Merges use the new bounds
     /// immediately, even before collection is done (see [`Store::merge`]). A merge may then deliver a
-    /// tombstone that is below the watermark but ahead of the GC cursor. That tombstone enters the tree, and
-    /// is collected when the cursor reaches it.
+    /// tombstone that is below the watermark, but that the GC cursor has not reached yet. That tombstone
+    /// enters the tree, and is collected when the cursor reaches it.
     ///
     /// The caller must persist the bounds first, so that the next [`Store::open`] does not receive lower
     /// bounds.
@@ -119,9 +120,9 @@ impl Store {
     /// Runs the second phase of garbage collection: removes collected tombstones from disk if their time is
     /// at or below `up_to`. A call processes at most `limit` tombstones. A limit of 0 is treated as 1.
     ///
-    /// Merges no longer see purged tombstones, so a delayed copy of a deleted value could restore it. The
-    /// caller must therefore wait until the grace period is over. It must also wait for the end of every
-    /// anti-entropy session that was open when the tombstones were collected.
+    /// Merges no longer see purged tombstones, so a delayed copy of a deleted value could bring the value
+    /// back. The caller must therefore wait until the grace period is over. It must also wait for the end of
+    /// every anti-entropy session that was open when the tombstones were collected.
     ///
     /// # Errors
     /// Returns an error if the store fails or is closed. Part of the work may have been done.
@@ -152,8 +153,8 @@ impl Store {
         self.lock().stats.tombstone_stats
     }
 
-    /// Returns whether the store contains a value that has expired at `now` but has not been removed yet,
-    /// because the horizon has not passed it.
+    /// Returns whether the store still contains a value that has expired at `now`. Such a value stays until
+    /// the horizon passes its expiry time.
     ///
     /// # Errors
     /// Returns an error if the expiry index cannot be read. The store then stops: it rejects all further
@@ -189,8 +190,8 @@ impl Store {
             }
             if loaded.entry.is_fully_expired_at(horizon) {
                 progress.expired += 1;
-                // If the value has already expired by the local clock, the change log has already reported
-                // that. The removal must not be reported a second time.
+                // The change log, which feeds watches, reports a value as soon as it expires by the local
+                // clock. If that has happened, the removal must not be reported a second time.
                 let already_in_change_log =
                     loaded.entry.siblings().len() == 1 && self.expiry_notifier.is_in_change_log(*time);
                 let previous = if already_in_change_log { previous.without_siblings() } else { *previous };
@@ -238,9 +239,9 @@ impl Store {
         let rows =
             self.read_index_rows(Space::Tombstones, from.as_ref().map(|row| &**row), watermark, rows_max)?;
         let row_count = rows.len();
-        let last_row_if_more =
+        let last_row_of_full_batch =
             rows.last().filter(|_| row_count == rows_max).and_then(|row| decode_index_row(row));
-        let next_cursor = last_row_if_more.map_or(GcCursor::up_to(watermark), |(time, engine_key)| {
+        let next_cursor = last_row_of_full_batch.map_or(GcCursor::up_to(watermark), |(time, engine_key)| {
             GcCursor { time, last_key: Some(engine_key.into()) }
         });
         let mut txn = WriteTxn::with_capacity(row_count);
@@ -373,8 +374,8 @@ impl ExpiryNotifier {
         expiry.as_u64() <= self.logged_up_to.load(Ordering::SeqCst)
     }
 
-    /// Invokes the callback once if a newly written expiry is earlier than the one that the listener is
-    /// waiting for.
+    /// Invokes the callback if `expiry` is earlier than the next known expiry. Further notifications are then
+    /// disabled until the next call of `log_expired_keys`.
     pub(super) fn notify_if_earlier(&self, expiry: Hlc) {
         if expiry.as_u64() < self.next_known_expiry.load(Ordering::SeqCst)
             && self.next_known_expiry.swap(0, Ordering::SeqCst) > 0

@@ -10,8 +10,8 @@ pub struct GcBounds {
     /// The time up to which every member knows every write. A tombstone is no longer needed once all
     /// timestamps in its context are at or below this time.
     pub watermark: Hlc,
-    /// The time up to which the cluster agrees that values have expired. Values that expire at or before this
-    /// time can be removed from disk.
+    /// The expiry horizon. All members agree that this time has passed, so values that expire at or before it
+    /// can be removed from disk.
     pub horizon: Hlc,
 }
 
@@ -46,8 +46,8 @@ impl AtomicGcBounds {
 }
 
 /// The progress of tombstone collection, which removes tombstones from the Merkle tree. Tombstones are
-/// collected in order of time and then of engine key (their key on disk). A tombstone is in the tree if and
-/// only if this cursor has not passed it.
+/// collected in order of time, and tombstones with equal times in order of their key on disk (the *engine
+/// key*). A tombstone is in the tree if and only if this cursor has not passed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct GcCursor {
     pub(super) time: Hlc,

@@ -1,9 +1,10 @@
 //! Defers writes to the key index (the ordered index of live keys), and repairs that index after a crash.
 //!
-//! A repair session delivers keys in the order of their tokens (hash positions). For the key index that order
-//! is random, so an index row costs as much to write as its record. A large merge therefore buffers its index
-//! keys in memory, where listings can see them. They are written later, in key order. Flushes do not wait for
-//! deferred keys, because the next start can rebuild them from the records.
+//! A repair session delivers keys in the order of their tokens (hash positions). In the key index, these are
+//! random inserts, so writing an index row costs as much as writing its record. When the store merges many
+//! entries from a peer, it therefore buffers their index keys in memory, where listings can see them. It
+//! writes them later, in key order. Flushes do not wait for deferred keys, because the next start can rebuild
+//! them from the records.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -40,7 +41,7 @@ fn memory_cost(index_key: &[u8]) -> usize {
 pub(super) struct DeferredIndexKeys {
     set: Mutex<DeferredKeySet>,
     /// The estimated memory usage of the set. If it is 0, readers skip the lock.
-    bytes: AtomicUsize,
+    memory_bytes: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -57,21 +58,21 @@ impl DeferredIndexKeys {
         self.set.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::SeqCst)
+    fn memory_bytes(&self) -> usize {
+        self.memory_bytes.load(Ordering::SeqCst)
     }
 
     pub(super) fn add<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let mut set = self.lock();
         let added = keys.filter(|index_key| set.keys.insert(IndexKey::from_slice(index_key)));
-        self.bytes.fetch_add(added.map(memory_cost).sum(), Ordering::SeqCst);
+        self.memory_bytes.fetch_add(added.map(memory_cost).sum(), Ordering::SeqCst);
     }
 
     pub(super) fn remove<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        if self.bytes() > 0 {
+        if self.memory_bytes() > 0 {
             let mut set = self.lock();
             let removed = keys.filter(|index_key| set.keys.remove(*index_key));
-            self.bytes.fetch_sub(removed.map(memory_cost).sum(), Ordering::SeqCst);
+            self.memory_bytes.fetch_sub(removed.map(memory_cost).sum(), Ordering::SeqCst);
         }
     }
 
@@ -86,7 +87,7 @@ impl DeferredIndexKeys {
         reverse: bool,
         limit: usize,
     ) -> Vec<Key> {
-        if self.bytes() == 0 || is_empty_range(from, to) {
+        if self.memory_bytes() == 0 || is_empty_range(from, to) {
             return Vec::new();
         }
         let set = self.lock();
@@ -112,12 +113,12 @@ impl Store {
     /// Returns whether there are deferred index keys for [`Store::maintain`] to write.
     #[must_use]
     pub fn has_deferred_index_keys(&self) -> bool {
-        self.deferred_index_keys.bytes() > 0
+        self.deferred_index_keys.memory_bytes() > 0
     }
 
     /// Writes deferred keys until they fit within the memory limit, releasing the write lock between steps.
     pub(super) fn write_excess_index_keys(&self) -> Result<(), StoreError> {
-        while self.deferred_index_keys.bytes() > DEFERRED_INDEX_BYTES_MAX {
+        while self.deferred_index_keys.memory_bytes() > DEFERRED_INDEX_BYTES_MAX {
             self.write_deferred_index_keys(&mut *self.lock_for_write()?)?;
         }
         Ok(())
@@ -127,6 +128,7 @@ impl Store {
         let keys = self.deferred_index_keys.next_batch();
         let mut batch = Batch::with_capacity(keys.len() + 1);
         if let Some(checksum) = &mut state.checksum {
+            // The batch changes no records, so its checksum checkpoint lists no changes.
             checksum.write_checkpoint(&mut batch, std::iter::empty());
         }
         for index_key in &keys {

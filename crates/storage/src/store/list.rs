@@ -1,10 +1,11 @@
 //! Lists live keys in ascending or descending order, optionally grouping them by common prefix, as S3 does.
 //!
-//! The key index is the ordered index of live keys (keys that have a value). Large merges buffer their
-//! additions to it in memory, as *deferred* keys. While the store is open, the index and the deferred keys
-//! together contain exactly the live keys: every transaction updates them, and opening the store repairs the
-//! index after a crash. A keys-only listing therefore reads no records, unless the store contains expired
-//! values.
+//! The key index is the ordered index of live keys (keys that have a value). When a repair delivers many
+//! entries, the store buffers the new index keys in memory, as *deferred* keys.
+//!
+//! While the store is open, the index and the deferred keys together contain exactly the live keys. Every
+//! transaction updates them, and opening the store repairs the index after a crash. A keys-only listing
+//! therefore reads no records, unless the store contains expired values.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -44,9 +45,9 @@ pub struct ListingQuery {
     pub include_entries: bool,
     /// The current time. Keys whose values have all expired at this time are omitted.
     pub now: Hlc,
-    /// Whether to list the cluster's internal keys, such as those that store access tokens, instead of user
-    /// keys.
-    pub reserved: bool,
+    /// Whether to list the cluster's reserved keys instead of user keys. Reserved keys store internal data,
+    /// such as access tokens.
+    pub list_reserved_keys: bool,
 }
 
 /// One row of a listing.
@@ -76,7 +77,7 @@ pub(crate) struct ListCursor<'a> {
     /// The most recently returned common prefix.
     last_common_prefix: Option<Key>,
     /// In a reverse listing, the last key or common prefix that was returned or skipped.
-    last_passed: Option<Key>,
+    last_visited: Option<Key>,
 }
 
 impl Store {
@@ -100,21 +101,22 @@ impl Store {
             if query.delimiter.is_empty() { KEYS_PER_READ_MAX } else { KEYS_PER_DELIMITED_READ_MAX };
         let mut page = ListingPage { rows: Vec::new(), next: None };
         let mut cursor = ListCursor::new(query);
-        let (mut bytes, mut scanned) = (0, 0);
+        let (mut bytes, mut scanned_keys) = (0, 0);
         loop {
-            let remaining = rows_max.saturating_sub(page.rows.len()).saturating_add(1);
-            let keys = self.read_key_index(&cursor, remaining.clamp(KEYS_PER_READ_MIN, keys_per_read))?;
-            let Some(last) = keys.last().cloned() else { return Ok(page) };
+            // One extra key shows whether there is a next page.
+            let keys_needed = rows_max.saturating_sub(page.rows.len()).saturating_add(1);
+            let keys = self.read_key_index(&cursor, keys_needed.clamp(KEYS_PER_READ_MIN, keys_per_read))?;
+            let Some(last_key) = keys.last().cloned() else { return Ok(page) };
             let needs_entries = query.include_entries || self.may_have_hidden_keys(query.now)?;
             for key in keys {
-                if cursor.is_under_last_common_prefix(&key) || key.is_reserved() != query.reserved {
+                if cursor.is_under_last_common_prefix(&key) || key.is_reserved() != query.list_reserved_keys {
                     continue;
                 }
-                scanned += 1;
-                let scan_limit_reached = scanned > KEYS_SCANNED_PER_PAGE_MAX;
+                scanned_keys += 1;
+                let scan_limit_reached = scanned_keys > KEYS_SCANNED_PER_PAGE_MAX;
                 let entry = if needs_entries { self.visible_entry(&key, query.now)? } else { None };
                 if needs_entries && entry.is_none() && !scan_limit_reached {
-                    cursor.mark_passed(&key);
+                    cursor.mark_visited(&key);
                     continue;
                 }
                 if scan_limit_reached || page.rows.len() == rows_max || bytes >= bytes_max {
@@ -124,7 +126,7 @@ impl Store {
                 bytes += entry.as_ref().map_or(0, |entry| entry.estimated_size() + key.as_bytes().len());
                 page.rows.push(cursor.emit_row(key, entry.filter(|_| query.include_entries)));
             }
-            if !cursor.advance_past(&last) {
+            if !cursor.advance_past(&last_key) {
                 return Ok(page);
             }
         }
@@ -136,6 +138,7 @@ impl Store {
         if self.stop_reason().is_some() {
             return Ok(true);
         }
+        // An expired value stays in the key index until it is removed.
         Ok(!self.read_index_rows(Space::Expiry, Bound::Unbounded, now, 1)?.is_empty())
     }
 
@@ -217,7 +220,7 @@ impl<'a> ListCursor<'a> {
             from: Bound::Included(start.clone()),
             to: end.map_or(Bound::Unbounded, Bound::Excluded),
             last_common_prefix: None,
-            last_passed: None,
+            last_visited: None,
         }
     }
 
@@ -225,21 +228,21 @@ impl<'a> ListCursor<'a> {
         self.last_common_prefix.as_ref().is_some_and(|common_prefix| has_prefix(key, common_prefix))
     }
 
-    fn mark_passed(&mut self, key: &Key) {
+    fn mark_visited(&mut self, key: &Key) {
         if self.query.reverse {
-            self.last_passed = Some(key.clone());
+            self.last_visited = Some(key.clone());
         }
     }
 
-    /// Converts a key into its row, and records that the listing has passed it.
+    /// Converts a key into its row, and marks it as visited.
     fn emit_row(&mut self, key: Key, entry: Option<Entry>) -> ListingRow {
         match common_prefix_of(&key, self.query) {
             None => {
-                self.mark_passed(&key);
+                self.mark_visited(&key);
                 ListingRow::Key(key, entry)
             }
             Some(common_prefix) => {
-                self.mark_passed(&common_prefix);
+                self.mark_visited(&common_prefix);
                 self.last_common_prefix = Some(common_prefix.clone());
                 ListingRow::CommonPrefix(common_prefix)
             }
@@ -247,28 +250,27 @@ impl<'a> ListCursor<'a> {
     }
 
     /// Returns the key at which the next page resumes. `key` is the first key that this page does not
-    /// include. A reverse listing resumes at an exclusive bound, so it uses the last key that it has passed
-    /// instead.
+    /// include. A reverse listing resumes at an exclusive bound, so it returns the last visited key instead.
     fn continuation_key(&self, key: Key) -> Key {
-        if self.query.reverse { self.last_passed.clone().unwrap_or(key) } else { key }
+        if self.query.reverse { self.last_visited.clone().unwrap_or(key) } else { key }
     }
 
-    /// Moves the cursor past `last`. If the listing has returned a common prefix of `last`, also skips all
-    /// other keys under that prefix. Returns false if no key can follow.
-    fn advance_past(&mut self, last: &Key) -> bool {
+    /// Moves the cursor past `last_key`. If the listing has returned a common prefix of `last_key`, also
+    /// skips all other keys under that prefix. Returns false if no key can follow.
+    fn advance_past(&mut self, last_key: &Key) -> bool {
         let common_prefix = self
             .last_common_prefix
             .as_ref()
-            .filter(|common_prefix| has_prefix(last, common_prefix))
+            .filter(|common_prefix| has_prefix(last_key, common_prefix))
             .map(Key::as_bytes);
         match (self.query.reverse, common_prefix) {
-            (false, None) => self.from = Bound::Excluded(last.as_bytes().to_vec()),
+            (false, None) => self.from = Bound::Excluded(last_key.as_bytes().to_vec()),
             (false, Some(common_prefix)) => match prefix_successor(common_prefix) {
                 Some(next) => self.from = Bound::Included(next),
                 None => return false,
             },
             (true, common_prefix) => {
-                self.to = Bound::Excluded(common_prefix.unwrap_or(last.as_bytes()).to_vec())
+                self.to = Bound::Excluded(common_prefix.unwrap_or(last_key.as_bytes()).to_vec())
             }
         }
         true

@@ -9,18 +9,18 @@ use std::ops::{Bound, ControlFlow};
 use super::{GcCursor, Store, StoreError, StoreState, record};
 use crate::engine::{Space, ValuePart};
 
-/// The number of entries that a write processes while the tree is resizing. The key count must double before
-/// the tree needs to grow again, so with any value above one, a resize finishes before the next is due.
-/// Processing an entry costs about as much as the write's own bookkeeping.
+/// The minimum number of entries that a write processes while the tree is resizing. The key count must double
+/// before the tree needs to grow again. So if each write processes more than one entry, a resize finishes
+/// before the next is due. Processing an entry costs about as much as the write's own bookkeeping.
 const RESIZE_ENTRIES_PER_WRITE: usize = 8;
 /// The maximum number of entries that one transaction processes while the tree is resizing.
 const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
 /// The number of entries that one call of [`Store::maintain`] processes while the tree is resizing.
 pub(super) const RESIZE_ENTRIES_PER_STEP: usize = 512;
 
-/// Returns the size of the resize step that follows a transaction with `writes` changes.
-pub(super) fn resize_entries_per_txn(writes: usize) -> usize {
-    (writes * 4).clamp(RESIZE_ENTRIES_PER_WRITE, RESIZE_ENTRIES_PER_TXN_MAX)
+/// Returns how many entries the resize processes after a transaction with `write_count` changes.
+pub(super) fn resize_entries_per_txn(write_count: usize) -> usize {
+    (write_count * 4).clamp(RESIZE_ENTRIES_PER_WRITE, RESIZE_ENTRIES_PER_TXN_MAX)
 }
 
 /// A page of `(token, digest)` pairs in token order, and the token at which the next page starts, if any.
@@ -30,9 +30,11 @@ impl Store {
     /// Runs one bounded step of background work, and returns whether more work remains. Call this when the
     /// node is idle.
     ///
-    /// A step either resizes the tree or writes key index rows that a large merge has deferred. It takes well
-    /// under a millisecond if the pages are cached. Writing the last deferred row schedules the flush of that
-    /// merge. The merge is flushed earlier only if another write or a waiting caller needs a flush.
+    /// A step either resizes the tree or updates the key index. It takes well under a millisecond if the
+    /// pages are cached.
+    ///
+    /// A large merge of entries from a peer defers its key index updates to these steps. The merge is flushed
+    /// after the last of those updates, unless another write or a waiting caller needs a flush sooner.
     ///
     /// # Errors
     /// Returns an error if the store has stopped (rejects writes after a failure). The step also stops the
@@ -48,8 +50,9 @@ impl Store {
         Ok(true)
     }
 
-    /// Announces that `entry_count` entries are about to be merged, so that an empty store can size its tree
-    /// in advance. Otherwise every growth step would read all entries again. Pass 0 when the merge is over.
+    /// Announces that `entry_count` entries are about to arrive from a peer, so that an empty store can size
+    /// its tree in advance. Otherwise the tree would grow several times, and read all entries each time. Pass
+    /// 0 when the transfer is over.
     pub fn set_expected_entries(&self, entry_count: u64) {
         self.lock().tree.set_expected_keys(entry_count);
     }
@@ -76,18 +79,18 @@ impl Store {
         Ok(!finished || state.tree.should_grow() || (can_shrink && state.tree.should_shrink()))
     }
 
-    /// Reads the digests of about `limit` entries, starting at `token`. Skips tombstones that garbage
+    /// Reads the digests of about `limit` entries, starting at `start_token`. Skips tombstones that garbage
     /// collection has removed from the tree.
     fn read_digests_from(
         &self,
-        token: u64,
+        start_token: u64,
         limit: usize,
         gc_cursor: &GcCursor,
     ) -> Result<DigestPage, StoreError> {
         let mut digests: Vec<(u64, u128)> = Vec::with_capacity(limit);
         let (mut next_token, mut found_truncated_record, mut row_count, mut last_token) =
             (None, false, 0, None);
-        let from = record::token_lower_bound(token);
+        let from = record::token_lower_bound(start_token);
         let mut visit = |key: &[u8], value: &[u8]| {
             let (Some((token, _)), Some(header)) =
                 (record::split_engine_key(key), record::decode_header(value))

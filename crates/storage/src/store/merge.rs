@@ -13,12 +13,13 @@ use crate::store::txn::{PreviousRecord, WriteTxn};
 use crate::store::{GcCursor, LoadedRecord, Seq, Store, StoreError, Version};
 
 /// The maximum number of entries per transaction. A client's write may have to wait for one transaction.
-const ROWS_PER_TXN: usize = 128;
+const ENTRIES_PER_TXN: usize = 128;
 /// The approximate maximum size of the entries in one transaction. A single entry may exceed it.
 const BYTES_PER_TXN: usize = 256 << 10;
-/// A batch with at least this many entries defers its key index writes (see the `key_index` module).
+/// A batch with at least this many entries defers its updates to the ordered index of keys (see the
+/// `key_index` module).
 const DEFER_KEY_INDEX_ENTRIES_MIN: usize = 256;
-/// The maximum number of misses (reads of absent keys) that `Lookahead` lets pass between two seeks.
+/// The maximum number of misses (reads of absent keys) between two seeks of `Lookahead`.
 const LOOKAHEAD_BACKOFF_MAX: u32 = 64;
 
 /// The result of merging a batch.
@@ -67,12 +68,12 @@ impl Store {
     /// the write lock is held once. Entries for the same key are merged in batch order. The fastest input is
     /// a batch of hundreds of entries in token order.
     ///
-    /// Garbage is filtered out by two times. The *horizon* is the time up to which the cluster agrees that
-    /// values have expired. The *watermark* is the time up to which every member knows every write.
+    /// Two timestamps decide what counts as garbage. The *horizon* is the time up to which the cluster agrees
+    /// that values have expired. The *watermark* is the time up to which every member knows every write.
     ///
     /// - Siblings that expire at or before the horizon are dropped.
-    /// - A fully expired entry is ignored if the key has no stored entry. If the key has one, the context of
-    ///   the expired entry is still merged, because it identifies the writes that were replaced.
+    /// - An entry in which every write has expired is ignored if the key has no stored entry. Otherwise its
+    ///   causal context is still merged, because the context identifies the writes that were replaced.
     /// - A tombstone whose context is at or below the watermark is stored, but not added to the Merkle tree.
     ///
     /// # Errors
@@ -144,17 +145,19 @@ impl Store {
         Ok(dot_collisions)
     }
 
-    /// Reads the stored record of each key before the lock is taken.
+    /// Reads the stored record of each key before the lock is taken. Each record comes with a counter of
+    /// writes, which later shows whether a write has made the record stale. A large record is not read, and
+    /// is returned as `None`.
     fn prefetch(
         &self,
         groups: &[&[IncomingEntry<'_>]],
     ) -> Result<Vec<(Version, Option<LoadedRecord>)>, StoreError> {
         self.ensure_not_stopped()?;
         let keys = groups.iter().filter_map(|group| group.first());
-        // Load the version counters of all keys before the first read. One seek can show that many later keys
-        // are absent, and a counter must be loaded before the read that it validates.
+        // Each counter must be loaded before its key is read. One seek can serve as the read of many later
+        // keys, by showing that they are absent. So load all counters before the first read.
         let mut prefetched: Vec<_> =
-            keys.clone().map(|first| (self.versions.get(first.token), None)).collect();
+            keys.clone().map(|first| (self.write_counters.get(first.token), None)).collect();
         let mut lookahead = Lookahead::default();
         for (position, (first, (_, loaded))) in (1..).zip(keys.zip(&mut prefetched)) {
             *loaded = self.read_with_lookahead(
@@ -191,6 +194,7 @@ impl Store {
             }
             let without_expired = remote.without_expired(horizon);
             let entry = without_expired.as_ref().unwrap_or(remote.entry);
+            // `digest` is `None` while the key has no entry.
             let outcome = if digest.is_some() {
                 current.to_mut().merge(entry)
             } else if entry.is_fully_expired_at(horizon) {
@@ -287,7 +291,7 @@ fn next_chunk_len(batch: &[(Key, Entry)]) -> usize {
         bytes += key.as_bytes().len() + entry.estimated_size();
         bytes_before_entry < BYTES_PER_TXN
     };
-    batch.iter().take(ROWS_PER_TXN).take_while(fits).count()
+    batch.iter().take(ENTRIES_PER_TXN).take_while(fits).count()
 }
 
 /// Avoids reads of absent keys. After a *miss* (a read that finds no record), a seek finds the next stored

@@ -16,7 +16,7 @@
 //! |---|---|
 //! | `txn` | write transactions, which update records, indexes, the tree, counters and snapshots together |
 //! | `merge` | merging batches of entries from other nodes |
-//! | `versions` | detecting whether a record changed after it was read outside the lock |
+//! | `versions` | detecting whether a record has changed since a writer read it outside the lock |
 //! | `record` | the encoding of entries in the engine |
 //! | `damage` | stopping the store, removing damaged records, and scrubbing |
 //! | `open`, `open_report` | opening a store, and the report of what was found |
@@ -30,7 +30,7 @@
 //! | `bulk`, `list` | bulk reads of entries, and listings of live keys |
 //! | `key_index` | deferred writes to the key index, and its repair after a crash |
 //! | `gc`, `gc_bounds` | garbage collection of tombstones and expired values |
-//! | `budget` | the limit on data from other members when the disk is nearly full |
+//! | `budget` | the limit on data accepted from other members when the disk is nearly full |
 //! | `reclaim` | the scheduling of compactions |
 
 mod budget;
@@ -75,7 +75,7 @@ use maintenance::{RESIZE_ENTRIES_PER_STEP, resize_entries_per_txn};
 pub use merge::BatchMergeOutcome;
 use merkle::{RangeDigest, Tree, TreeSnapshot};
 use model::{DigestKey, Entry, Key};
-pub use open_report::{DAMAGED_LISTED_MAX, DamagedRecordInfo, GapStatus, OpenReport, ReadFailure};
+pub use open_report::{DamagedRecordInfo, GapStatus, LISTED_DAMAGED_RECORDS_MAX, OpenReport, ReadFailure};
 use reclaim::ChurnCounters;
 pub use reclaim::{CompactionScheduler, DiskState};
 pub use scan::read_all;
@@ -102,7 +102,7 @@ pub struct Seq(pub u64);
 pub struct EntryCounts {
     /// The number of entries that have at least one sibling, even an expired one.
     pub keys: u64,
-    /// The number of tombstones that the watermark has not passed yet.
+    /// The number of tombstones that are newer than the watermark, and so not yet garbage-collected.
     pub tombstones: u64,
 }
 
@@ -111,8 +111,8 @@ pub struct EntryCounts {
 pub struct UpdateOutcome {
     /// The stored entry after the update.
     pub entry: Entry,
-    /// The sequence number that must be durable before the caller responds. It also covers the data that the
-    /// update read, even if nothing was written.
+    /// The sequence number that must be durable before the caller responds. This applies even if nothing was
+    /// written, because the entry that the update read may not be durable yet.
     pub seq: Seq,
     /// Whether anything was written.
     pub changed: bool,
@@ -164,7 +164,7 @@ pub struct Store {
     engine: Arc<dyn Engine>,
     digest_key: DigestKey,
     state: Mutex<StoreState>,
-    versions: StripedVersions,
+    write_counters: StripedVersions,
     last_seq: AtomicU64,
     durable_seq: AtomicU64,
     idle_signal: IdleSignal,
@@ -175,7 +175,7 @@ pub struct Store {
     gc_bounds: AtomicGcBounds,
     change_log: SharedChangeLog,
     churn: ChurnCounters,
-    peer_budget: budget::PeerBudget,
+    peer_data_budget: budget::PeerBudget,
     expiry_notifier: ExpiryNotifier,
     deferred_index_keys: DeferredIndexKeys,
     open_report: OpenReport,
@@ -213,28 +213,28 @@ impl Store {
 
     /// Atomically reads, modifies and writes the entry of a key.
     ///
-    /// `decide` receives the current entry, which is blank if the key has none, and returns the new entry.
-    /// `Ok(None)` leaves the entry unchanged, and a blank entry removes the record. `decide` runs in the
-    /// critical section, so it must not call the store.
+    /// `compute_new_entry` receives the current entry, which is blank if the key has none, and returns the
+    /// new entry. `Ok(None)` leaves the entry unchanged, and a blank entry removes the record. The closure
+    /// runs in the critical section, so it must not call the store.
     ///
     /// # Errors
-    /// Returns the error from `decide` or from the store. Nothing has changed, unless the store has stopped.
-    /// In that case the write may or may not be present after a restart.
+    /// Returns the error from the closure or from the store. Nothing has changed, unless the store has
+    /// stopped. In that case the write may or may not be present after a restart.
     pub fn update<E>(
         &self,
         key: &Key,
-        decide: impl FnOnce(Entry) -> Result<Option<Entry>, E>,
+        compute_new_entry: impl FnOnce(Entry) -> Result<Option<Entry>, E>,
     ) -> Result<UpdateOutcome, UpdateError<E>> {
         self.ensure_not_stopped()?;
         let token = key.token().0;
         let engine_key = record::engine_key(token, key.as_bytes());
-        let prefetched_version = self.versions.get(token);
+        let prefetched_version = self.write_counters.get(token);
         let prefetched = self.read_small_record(key, &engine_key)?;
         let mut state = self.lock_for_write()?;
         let loaded = self.reload_if_stale(key, token, &engine_key, prefetched_version, prefetched)?;
         let previous = PreviousRecord::new(&loaded, &engine_key, &state.gc_cursor);
         let unchanged = |entry| UpdateOutcome { entry, seq: self.last_assigned_seq(), changed: false };
-        let Some(new_entry) = decide(loaded.entry).map_err(UpdateError::Rejected)? else {
+        let Some(new_entry) = compute_new_entry(loaded.entry).map_err(UpdateError::Rejected)? else {
             return Ok(unchanged(self.read_record(key, &engine_key)?.entry));
         };
         match self.replace_record(&mut state, key, token, &engine_key, previous, &new_entry)? {
@@ -262,9 +262,9 @@ impl Store {
         self.lock().tree.root()
     }
 
-    /// Returns the sequence number of the last write. Everything that was read before this call is durable
-    /// once that number is durable. The call waits for a write in progress, because a read can see a write
-    /// before the write has a sequence number.
+    /// Returns the sequence number of the last write. Once that write is durable, so is everything that was
+    /// read before this call. A read can see a write before the write has a sequence number, so this call
+    /// waits for any write in progress.
     #[must_use]
     pub fn last_seq(&self) -> Seq {
         let _write_lock = self.lock();
@@ -344,9 +344,9 @@ impl Store {
     }
 
     /// Like `read_record`, but returns `None` for a large record. Writers call this before they take the
-    /// lock, and each waiting writer would otherwise hold a copy of a large record in memory.
+    /// lock. If it returned large records, each writer would hold one in memory while it waits for the lock.
     fn read_small_record(&self, key: &Key, engine_key: &[u8]) -> Result<Option<LoadedRecord>, StoreError> {
-        match self.engine.get_small(Space::Entries, engine_key) {
+        match self.engine.get_inline_or_prefix(Space::Entries, engine_key) {
             // For a large record, the engine returns either a prefix of exactly this length or, if the record
             // is still in memory, all of it.
             Ok(Some(value)) if value.len() == INLINE_PREFIX_BYTES || value.len() > INLINE_BYTES_MAX => {
@@ -384,7 +384,7 @@ impl Store {
         prefetched: Option<LoadedRecord>,
     ) -> Result<LoadedRecord, StoreError> {
         match prefetched {
-            Some(loaded) if prefetched_version == self.versions.get(token) => Ok(loaded),
+            Some(loaded) if prefetched_version == self.write_counters.get(token) => Ok(loaded),
             _ => self.read_record(key, engine_key),
         }
     }

@@ -10,7 +10,7 @@ use model::DigestKey;
 
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
 use super::damage::{DAMAGED_REMOVED_MAX, DataLoss, LossHandler, remove_damaged_records};
-use super::scan::{OpenScanResult, ScanMode, scan_all};
+use super::scan::{ScanMode, StartupScanResult, scan_all};
 use super::{
     AtomicGcBounds, GapStatus, GcBounds, GcCursor, Seq, Store, StoreError, StoreState, StripedVersions,
     key_index, record, txn,
@@ -38,9 +38,10 @@ impl Store {
     /// periodically with the number of entries read so far.
     ///
     /// After a clean stop (see [`Store::record_clean_stop`]) the scan reads only the digests, which must add
-    /// up to the saved root. If the engine can silently lose writes, the scan also checks the key index.
-    /// Without a clean stop, or if these checks fail, the scan verifies each record. It then compares the sum
-    /// of the digests with the stored checksum, and checks the indexes against the entries.
+    /// up to the saved root. If the engine can silently lose writes, the scan also checks the key index (the
+    /// ordered list of keys). Without a clean stop, or if these checks fail, the scan verifies each record.
+    /// It then compares the sum of the digests with the stored checksum, and checks the indexes against the
+    /// entries.
     ///
     /// `gc_bounds` must be the bounds that the node has persisted. The store opens as if
     /// [`Store::advance_gc`] had run up to those bounds: expired values are removed, and obsolete tombstones
@@ -64,7 +65,7 @@ impl Store {
     /// Like [`Store::open`], but passes damaged records to `on_loss` and removes them, so that the store
     /// accepts writes.
     ///
-    /// The caller must start a new incarnation of the node, with a new writer ID, before the first write. It
+    /// Before the first write, the caller must start a new incarnation of the node, with a new writer ID. It
     /// must also restore the lost data from other members. Nothing is removed if more than
     /// [`DAMAGED_REMOVED_MAX`] records are damaged or the engine cannot read all of its data.
     ///
@@ -89,7 +90,7 @@ impl Store {
         on_loss: Option<LossHandler<'_>>,
     ) -> Result<Store, StoreError> {
         let (mut scan_result, gc_cursor) = load_records(&*engine, &digest_key, gc_bounds, progress);
-        progress(scan_result.report.entries);
+        progress(scan_result.report.intact_record_count);
         scan_result.report.wrong_digest_key = scan_result.has_wrong_digest_key(&*engine, &digest_key);
         if let Some(on_loss) = on_loss.filter(|_| !scan_result.report.wrong_digest_key) {
             scan_result.remove_damaged(&*engine, on_loss)?;
@@ -97,18 +98,22 @@ impl Store {
         let mut checksum = Checksum::for_engine(&*engine, scan_result.checksum);
         let damage_reason = scan_result.report.damage_reason();
         if damage_reason.is_none() {
-            if scan_result.report.verified {
+            if scan_result.report.fully_verified {
                 scan_result.rebuild_key_index_if_needed(&*engine, &digest_key)?;
                 scan_result.rebuild_time_indexes_if_needed(&*engine, &digest_key)?;
             }
             reset_metadata(&*engine, &digest_key, checksum.as_mut())?;
         }
-        let OpenScanResult { tree, stats, report, .. } = scan_result;
-        tracing::info!(entries = report.entries, verified = report.verified, "the store is open");
+        let StartupScanResult { tree, stats, report, .. } = scan_result;
+        tracing::info!(
+            entries = report.intact_record_count,
+            verified = report.fully_verified,
+            "the store is open"
+        );
         let store = Store {
             engine,
             digest_key,
-            versions: StripedVersions::new(),
+            write_counters: StripedVersions::new(),
             state: Mutex::new(StoreState {
                 tree,
                 stats,
@@ -129,7 +134,7 @@ impl Store {
             expiry_notifier: Default::default(),
             change_log: Default::default(),
             churn: Default::default(),
-            peer_budget: Default::default(),
+            peer_data_budget: Default::default(),
             open_report: report,
         };
         match damage_reason {
@@ -168,8 +173,9 @@ fn estimate_entries(engine: &dyn Engine) -> u64 {
     sampled.saturating_mul(256)
 }
 
-/// Scans all records and checks that they match the store's last known contents. Also returns the GC cursor
-/// that was used to build the tree. Tombstones that the cursor has passed are left out of the tree.
+/// Scans all records and checks that they match the store's last known contents. Also returns the *GC cursor*
+/// that was used to build the tree. The cursor marks how far garbage collection has progressed, and the
+/// tombstones before it are left out of the tree.
 ///
 /// The fast path reads only digests. It requires a clean stop marker, and the marker's GC cursor must not be
 /// beyond the watermark (the time up to which tombstones may be garbage-collected). The cursor is beyond the
@@ -179,7 +185,8 @@ fn load_records(
     digest_key: &DigestKey,
     gc_bounds: GcBounds,
     progress: &mut dyn FnMut(u64),
-) -> (OpenScanResult, GcCursor) {
+) -> (StartupScanResult, GcCursor) {
+    // Without a clean stop marker, there is nothing to mismatch.
     let mut matches_clean_stop = true;
     if let Some(clean_stop) = CleanStopMarker::read(engine, digest_key) {
         let tree = Tree::with_capacity(clean_stop.root.count);
@@ -187,10 +194,10 @@ fn load_records(
             scan_all(engine, digest_key, ScanMode::DigestsOnly, tree, &clean_stop.gc_cursor, progress);
         matches_clean_stop =
             scan_result.tree.root() == clean_stop.root && scan_result.report.damaged_count == 0;
-        let key_index_intact =
-            !engine.may_leave_gaps() || scan_result.actual.key_index == scan_result.expected.key_index;
+        let key_index_intact = !engine.may_lose_writes_out_of_order()
+            || scan_result.stored_fingerprints.key_index == scan_result.expected_fingerprints.key_index;
         if matches_clean_stop && key_index_intact && clean_stop.gc_cursor.time <= gc_bounds.watermark {
-            return (OpenScanResult { stats: clean_stop.stats, ..scan_result }, clean_stop.gc_cursor);
+            return (StartupScanResult { stats: clean_stop.stats, ..scan_result }, clean_stop.gc_cursor);
         }
         tracing::warn!("the store does not match its clean stop marker; verifying every record");
     }
@@ -199,8 +206,9 @@ fn load_records(
     let mut scan_result = scan_all(engine, digest_key, ScanMode::Verify, tree, &gc_cursor, progress);
     // Damaged records already count as data loss, and would explain any checksum mismatch.
     if scan_result.report.damaged_count == 0 {
-        match checksum::is_valid_sum(engine, scan_result.checksum) {
+        match checksum::matches_checkpoint(engine, scan_result.checksum) {
             Ok(true) if matches_clean_stop => {}
+            // A *gap*: every record is intact, but some writes are missing.
             Ok(_) => scan_result.report.gap = Some(GapStatus::Detected),
             Err(error) => scan_result.report.record_read_failure(&[], &error),
         }
@@ -217,14 +225,15 @@ fn has_matching_identity(engine: &dyn Engine, digest_key: &DigestKey) -> Result<
     Ok(engine.get(Space::Metadata, IDENTITY_KEY)?.is_some_and(|stored| stored == identity_hash(digest_key)))
 }
 
-impl OpenScanResult {
-    /// See [`super::OpenReport::wrong_digest_key`]. In a store with few records, a matching identity row
-    /// shows that the digest key is correct, and the mismatches then count as damage.
+impl StartupScanResult {
+    /// Returns whether the store was written with a different digest key (see
+    /// [`super::OpenReport::wrong_digest_key`]). In a store with few records, a matching identity row shows
+    /// that the digest key is correct. The mismatches then count as damage.
     fn has_wrong_digest_key(&self, engine: &dyn Engine, digest_key: &DigestKey) -> bool {
         let mismatches =
             self.damaged_records.iter().filter(|(_, reason)| reason == record::DIGEST_MISMATCH).count()
                 as u64;
-        let records = self.report.entries + self.damaged_records.len() as u64;
+        let records = self.report.intact_record_count + self.damaged_records.len() as u64;
         let mostly_mismatched =
             mismatches > 0 && mismatches * 100 >= records * WRONG_DIGEST_KEY_MISMATCH_PERCENT;
         mostly_mismatched
@@ -245,25 +254,26 @@ impl OpenScanResult {
             self.report.gap = Some(GapStatus::Reported);
         }
         remove_damaged_records(engine, &damaged, on_loss)?;
-        self.report.damaged_removed_count = damaged.len() as u64;
+        self.report.removed_damaged_count = damaged.len() as u64;
         Ok(())
     }
 
-    /// Repairs the key index if its fingerprint differs from that of the live keys. A crash can leave stale
-    /// rows in the index. It also loses the rows that a large merge had buffered in memory.
+    /// Repairs the key index if its fingerprint (a hash of its rows) differs from the one computed from the
+    /// records. A crash can leave stale rows in the index. A crash also loses the rows that a large merge of
+    /// entries from a peer had buffered in memory.
     fn rebuild_key_index_if_needed(
         &mut self,
         engine: &dyn Engine,
         digest_key: &DigestKey,
     ) -> Result<(), StoreError> {
-        if self.actual.key_index == self.expected.key_index {
+        if self.stored_fingerprints.key_index == self.expected_fingerprints.key_index {
             return Ok(());
         }
-        (self.report.index_keys_removed, self.report.index_keys_added) =
-            key_index::rebuild_key_index(engine, digest_key, self.report.entries)?;
+        (self.report.key_index_rows_removed, self.report.key_index_rows_added) =
+            key_index::rebuild_key_index(engine, digest_key, self.report.intact_record_count)?;
         tracing::warn!(
-            removed = self.report.index_keys_removed,
-            added = self.report.index_keys_added,
+            removed = self.report.key_index_rows_removed,
+            added = self.report.key_index_rows_added,
             "names were put right"
         );
         Ok(())
@@ -276,7 +286,7 @@ impl OpenScanResult {
         engine: &dyn Engine,
         digest_key: &DigestKey,
     ) -> Result<(), StoreError> {
-        if self.actual.time_indexes == self.expected.time_indexes {
+        if self.stored_fingerprints.time_indexes == self.expected_fingerprints.time_indexes {
             return Ok(());
         }
         let (removed, added) = txn::rebuild_time_indexes(engine, digest_key)?;
@@ -296,7 +306,7 @@ fn reset_metadata(
     let mut batch = Batch::new();
     match checksum {
         Some(checksum) => checksum.write_checkpoint(&mut batch, std::iter::empty()),
-        // A checksum may have been copied here by a conversion from another engine.
+        // This engine needs no checksum, but a conversion from another engine may have copied one here.
         None => checksum::remove_checkpoint(engine, &mut batch)?,
     }
     if engine.get(Space::Metadata, CLEAN_STOP_KEY)?.is_some() {

@@ -7,25 +7,26 @@ use super::record;
 use crate::engine::EngineError;
 
 /// The maximum number of damaged records that an open report lists. The report counts all of them.
-pub const DAMAGED_LISTED_MAX: usize = 100;
+pub const LISTED_DAMAGED_RECORDS_MAX: usize = 100;
 
 /// The results of the scan that opened a store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenReport {
     /// The number of intact records.
-    pub entries: u64,
-    /// Whether every record was verified against its digest and the indexes were checked against the entries.
-    /// If false, the last shutdown was clean, and the digests added up to the Merkle root that was saved at
-    /// that shutdown.
-    pub verified: bool,
-    /// The first damaged records. The store rejects writes unless all damaged records were removed.
+    pub intact_record_count: u64,
+    /// Whether the scan verified every record against its digest, and checked the indexes against the
+    /// entries. The scan skips these checks after a clean shutdown, if the stored digests add up to the
+    /// Merkle root that the shutdown saved.
+    pub fully_verified: bool,
+    /// The first damaged records, up to the limit for listing. The store rejects writes unless all damaged
+    /// records were removed.
     pub damaged_records: Vec<DamagedRecordInfo>,
     /// The total number of damaged records, including unlisted ones. If the engine fails during the scan, the
     /// unreadable remainder counts as one record.
     pub damaged_count: u64,
     /// The number of damaged records that [`super::Store::open_with_recovery`] saved and removed. It removes
     /// either all of them or none.
-    pub damaged_removed_count: u64,
+    pub removed_damaged_count: u64,
     /// Whether nearly all records are well formed but fail their digest check. This means that the digest key
     /// (the secret key for record digests) belongs to a different store. In that case the store rejects
     /// writes and no records are removed.
@@ -34,14 +35,15 @@ pub struct OpenReport {
     pub gap: Option<GapStatus>,
     /// The engine error that ended the scan early, if any.
     pub read_failure: Option<ReadFailure>,
-    /// The number of stale key index rows that were removed. A crash can leave such rows.
-    pub index_keys_removed: u64,
-    /// The number of missing key index rows that were added. Such rows were either lost, or still buffered in
-    /// memory when the process crashed.
-    pub index_keys_added: u64,
-    /// The number of stale expiry and tombstone index rows that were removed. A crash can leave such rows.
+    /// The number of stale rows that were removed from the key index. A crash can leave such rows.
+    pub key_index_rows_removed: u64,
+    /// The number of missing rows that were added to the key index. Such rows were either lost, or still
+    /// buffered in memory when the process crashed.
+    pub key_index_rows_added: u64,
+    /// The number of stale rows that were removed from the time indexes, which order expiring values and
+    /// tombstones by time. A crash can leave such rows.
     pub time_index_rows_removed: u64,
-    /// The number of missing expiry and tombstone index rows that were added. A crash never causes this, so a
+    /// The number of missing rows that were added to the time indexes. A crash never causes this, so a
     /// nonzero count indicates data loss.
     pub time_index_rows_added: u64,
 }
@@ -84,7 +86,7 @@ impl OpenReport {
     /// Returns whether the store has no unhandled data loss and can therefore accept writes.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.damaged_removed_count == self.damaged_count && self.gap != Some(GapStatus::Detected)
+        self.removed_damaged_count == self.damaged_count && self.gap != Some(GapStatus::Detected)
     }
 
     /// Returns a description of the damage that prevents writes, if there is any.
@@ -106,7 +108,7 @@ impl OpenReport {
 
     pub(super) fn add_damaged_record(&mut self, engine_key: &[u8], reason: String) {
         self.damaged_count += 1;
-        if self.damaged_records.len() < DAMAGED_LISTED_MAX {
+        if self.damaged_records.len() < LISTED_DAMAGED_RECORDS_MAX {
             let location = match record::decode_engine_key(engine_key) {
                 Ok((_, key)) => key.to_string(),
                 Err(_) => model::hex::hex(engine_key),

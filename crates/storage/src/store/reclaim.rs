@@ -9,21 +9,21 @@ use super::{Store, StoreError};
 use crate::engine::{DiskUsage, EngineError, MaintenanceContext};
 use crate::reserve::Reserve;
 
-/// Compaction runs only after enough data has been deleted or replaced: `1 / REPLACED_DIVISOR` of the stored
-/// bytes, and at least `REPLACED_BYTES_MIN` bytes.
-const REPLACED_DIVISOR: u64 = 32;
+/// Compaction runs only after enough data has been deleted or replaced: `1 / REPLACED_FRACTION_DIVISOR` of
+/// the stored bytes, and at least `REPLACED_BYTES_MIN` bytes.
+const REPLACED_FRACTION_DIVISOR: u64 = 32;
 const REPLACED_BYTES_MIN: u64 = 256 << 10;
-/// Unless the disk is low, the live data must also have shrunk by `1 / SHRUNK_DIVISOR` of the stored bytes,
-/// and by at least `SHRUNK_BYTES_MIN` bytes.
-const SHRUNK_DIVISOR: u64 = 4;
+/// Unless disk space is low, the live data must also have shrunk by `1 / SHRUNK_FRACTION_DIVISOR` of the
+/// stored bytes, and by at least `SHRUNK_BYTES_MIN` bytes.
+const SHRUNK_FRACTION_DIVISOR: u64 = 4;
 const SHRUNK_BYTES_MIN: u64 = 16 << 20;
 /// An empty store takes at most this many bytes.
 const EMPTY_STORE_BYTES_MAX: u64 = 4 << 20;
 /// Maintenance waits for a pause in deletes, so that it does not rewrite data that is about to be deleted. It
 /// waits for at most this many steps (calls of `CompactionScheduler::step`).
 const POSTPONED_STEPS_MAX: u32 = 20;
-/// While disk space is low, an unfinished compaction is retried after this many steps. The backoff doubles
-/// each time, up to `RETRY_STEPS_MAX`.
+/// While disk space is low, a compaction that the engine declined is retried after this many steps. The
+/// backoff doubles each time, up to `RETRY_STEPS_MAX`.
 const RETRY_STEPS_MIN: u32 = 8;
 const RETRY_STEPS_MAX: u32 = 2_400;
 
@@ -63,12 +63,12 @@ pub struct CompactionScheduler {
     /// The number of bytes by which the live data has shrunk from its peak since the last compaction.
     shrunk_bytes: u64,
     postponed_steps: u32,
-    /// The free disk space in bytes when the engine declined the last compaction, because it would not fit or
-    /// would free too little.
-    free_when_declined: Option<u64>,
+    /// The free disk space at the last compaction attempt, if the engine declined that attempt. The engine
+    /// declines a compaction that would not fit or would free too little.
+    free_bytes_when_declined: Option<u64>,
     /// The number of steps since the last compaction attempt.
     steps_since_attempt: u32,
-    /// The number of steps after which an unfinished compaction is retried.
+    /// The number of steps after which a declined compaction is retried.
     retry_backoff_steps: u32,
 }
 
@@ -82,7 +82,7 @@ impl CompactionScheduler {
             replaced_bytes: replaced,
             shrunk_bytes: 0,
             postponed_steps: 0,
-            free_when_declined: None,
+            free_bytes_when_declined: None,
             steps_since_attempt: 0,
             retry_backoff_steps: 0,
         }
@@ -96,6 +96,7 @@ impl CompactionScheduler {
     /// Returns an error if the store is closed or has stopped after a failure. An engine failure during this
     /// call also stops the store.
     pub fn step(&mut self, store: &Store, disk: DiskState) -> Result<bool, StoreError> {
+        // Fail early if the store is closed or stopped.
         drop(store.lock_if_open()?);
         let (written, replaced) = store.churn.take();
         self.replaced_bytes = self.replaced_bytes.saturating_add(replaced);
@@ -132,7 +133,7 @@ impl CompactionScheduler {
         };
         // If the engine declined while disk space was not low, record 0 free bytes. The compaction is then
         // retried as soon as disk space becomes low.
-        self.free_when_declined = (!compacted).then_some(if disk.is_low { disk.free } else { 0 });
+        self.free_bytes_when_declined = (!compacted).then_some(if disk.is_low { disk.free } else { 0 });
         if compacted {
             self.shrunk_bytes = 0;
         }
@@ -140,17 +141,19 @@ impl CompactionScheduler {
     }
 
     fn is_compaction_due(&self, stored_bytes: u64, disk: DiskState) -> bool {
-        let is_worthwhile = self.replaced_bytes >= (stored_bytes / REPLACED_DIVISOR).max(REPLACED_BYTES_MIN);
+        let has_enough_garbage =
+            self.replaced_bytes >= (stored_bytes / REPLACED_FRACTION_DIVISOR).max(REPLACED_BYTES_MIN);
         if disk.is_low {
             let may_fit_now = |previous_free: u64| {
                 disk.free > previous_free.saturating_add((previous_free / 4).max(1 << 20))
             };
-            is_worthwhile
-                || self.free_when_declined.is_some_and(|previous_free| {
+            has_enough_garbage
+                || self.free_bytes_when_declined.is_some_and(|previous_free| {
                     may_fit_now(previous_free) || self.steps_since_attempt >= self.retry_backoff_steps
                 })
         } else {
-            is_worthwhile && self.shrunk_bytes >= (stored_bytes / SHRUNK_DIVISOR).max(SHRUNK_BYTES_MIN)
+            has_enough_garbage
+                && self.shrunk_bytes >= (stored_bytes / SHRUNK_FRACTION_DIVISOR).max(SHRUNK_BYTES_MIN)
         }
     }
 }

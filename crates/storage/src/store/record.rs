@@ -2,7 +2,7 @@
 //! key. A *record* is a fixed-size header followed by the encoded entry.
 //!
 //! The header's digest covers the key and the whole entry, so every full read verifies the record. The header
-//! can also be read alone, and contains everything that a comparison of token ranges needs.
+//! can also be read alone, which is enough to compare token ranges with a peer.
 
 use std::ops::Bound;
 
@@ -33,8 +33,8 @@ impl RecordHeader {
     }
 }
 
-/// Returns the newest timestamp in a tombstone's context, or `None` if the entry is not a tombstone. The
-/// tombstone is garbage-collected once every member knows every write up to this time.
+/// Returns the newest timestamp in a tombstone's causal context, or `None` if the entry is not a tombstone.
+/// The tombstone is garbage-collected once every member has every write up to this time.
 pub(super) fn tombstone_gc_time(entry: &Entry) -> Option<Hlc> {
     entry.is_tombstone().then(|| entry.context().max_timestamp().min(Hlc::from_u64(NO_GC_TIME - 1)))
 }

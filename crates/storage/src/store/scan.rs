@@ -1,6 +1,8 @@
 //! Full scans of an engine.
 //!
 //! The startup scan reads all entries and indexes once, on several threads if the engine benefits from that.
+//! It checks each index by comparing two *fingerprints* (order-independent checksums): one of the stored
+//! index, and one computed from the records.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -36,20 +38,20 @@ pub(super) enum ScanMode {
 }
 
 /// The result of scanning all entries.
-pub(super) struct OpenScanResult {
+pub(super) struct StartupScanResult {
     pub(super) tree: Tree,
     /// The checksum of all intact records.
     pub(super) checksum: u64,
-    /// The entry counters. A [`ScanMode::DigestsOnly`] scan leaves them at zero, and also leaves the
-    /// fingerprints of the time indexes at zero.
+    /// The entry counters. A [`ScanMode::DigestsOnly`] scan leaves them at zero.
     pub(super) stats: EntryStats,
     pub(super) report: OpenReport,
     /// The engine key of each damaged record and a description of its damage, sorted by engine key.
     pub(super) damaged_records: Vec<(Box<[u8]>, String)>,
-    /// The index fingerprints that were computed from the records.
-    pub(super) expected: IndexFingerprints,
+    /// The index fingerprints that were computed from the records. Only a `Verify` scan computes the
+    /// fingerprint of the time indexes.
+    pub(super) expected_fingerprints: IndexFingerprints,
     /// The fingerprints of the stored indexes.
-    pub(super) actual: IndexFingerprints,
+    pub(super) stored_fingerprints: IndexFingerprints,
 }
 
 #[derive(Debug, Default)]
@@ -64,12 +66,12 @@ pub(crate) struct IndexFingerprints {
 #[derive(Default)]
 struct ScanChunk {
     /// The number of intact records.
-    records: u64,
+    intact_record_count: u64,
     checksum: u64,
     /// The `(token, digest)` pairs of the records that belong in the tree.
     digests: Vec<(u64, u128)>,
     stats: EntryStats,
-    expected: IndexFingerprints,
+    expected_fingerprints: IndexFingerprints,
     /// The engine key of each damaged record and a description of its damage.
     damaged_records: Vec<(Box<[u8]>, String)>,
 }
@@ -93,9 +95,9 @@ struct Scanner<'a> {
     read_failed: AtomicBool,
 }
 
-/// Scans all entries into the empty Merkle `tree`. Tombstones that `gc_cursor` has passed are already
-/// garbage-collected, so they are left out. Calls `progress` periodically with the number of entries read so
-/// far.
+/// Scans all entries into the empty Merkle `tree`. `gc_cursor` marks how far garbage collection has
+/// progressed, and the tombstones before it are left out of the tree. Calls `progress` periodically with the
+/// number of entries read so far.
 pub(super) fn scan_all(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -103,17 +105,18 @@ pub(super) fn scan_all(
     tree: Tree,
     gc_cursor: &GcCursor,
     progress: &mut dyn FnMut(u64),
-) -> OpenScanResult {
-    let report = OpenReport { verified: mode == ScanMode::Verify, ..OpenReport::default() };
-    let (expected, actual) = (IndexFingerprints::default(), IndexFingerprints::default());
-    let mut scan_result = OpenScanResult {
+) -> StartupScanResult {
+    let report = OpenReport { fully_verified: mode == ScanMode::Verify, ..OpenReport::default() };
+    let (expected_fingerprints, stored_fingerprints) =
+        (IndexFingerprints::default(), IndexFingerprints::default());
+    let mut scan_result = StartupScanResult {
         tree,
         checksum: 0,
         stats: EntryStats::default(),
         report,
         damaged_records: Vec::new(),
-        expected,
-        actual,
+        expected_fingerprints,
+        stored_fingerprints,
     };
     let (next_slice, read_failed) = (AtomicUsize::new(0), AtomicBool::new(false));
     let scanner = Scanner { engine, digest_key, mode, gc_cursor, next_slice, read_failed };
@@ -122,9 +125,11 @@ pub(super) fn scan_all(
         ScanMessage::Entries(chunk) => {
             scan_result.merge_chunk(&chunk);
             scan_result.damaged_records.extend(chunk.damaged_records);
-            progress(scan_result.report.entries);
+            progress(scan_result.report.intact_record_count);
         }
-        ScanMessage::IndexFingerprints(actual) => scan_result.actual = actual,
+        ScanMessage::IndexFingerprints(stored_fingerprints) => {
+            scan_result.stored_fingerprints = stored_fingerprints
+        }
         ScanMessage::ReadFailed(engine_key, error) => {
             let earliest = read_failure.take().filter(|(earlier_key, _)| *earlier_key <= engine_key);
             read_failure = Some(earliest.unwrap_or((engine_key, error)));
@@ -160,30 +165,30 @@ pub(super) fn scan_all(
     scan_result
 }
 
-impl OpenScanResult {
+impl StartupScanResult {
     fn merge_chunk(&mut self, chunk: &ScanChunk) {
         for (token, digest) in &chunk.digests {
             self.tree.update(*token, None, Some(*digest));
         }
         self.checksum = self.checksum.wrapping_add(chunk.checksum);
-        self.report.entries += chunk.records;
+        self.report.intact_record_count += chunk.intact_record_count;
         self.stats.merge(&chunk.stats);
-        self.expected.key_index.merge(&chunk.expected.key_index);
-        self.expected.time_indexes.merge(&chunk.expected.time_indexes);
+        self.expected_fingerprints.key_index.merge(&chunk.expected_fingerprints.key_index);
+        self.expected_fingerprints.time_indexes.merge(&chunk.expected_fingerprints.time_indexes);
     }
 }
 
 impl Scanner<'_> {
-    /// Scans slices until none remain, a read fails or the receiver disconnects. One of the readers has
-    /// `with_fingerprints` set, and first fingerprints the stored indexes.
-    fn run(&self, with_fingerprints: bool, send: ScanSink<'_>) {
+    /// Scans slices until none remain, a read fails or the receiver disconnects. Exactly one reader has
+    /// `should_fingerprint_indexes` set. That reader first fingerprints the stored indexes.
+    fn run(&self, should_fingerprint_indexes: bool, send: ScanSink<'_>) {
         let fingerprint_message = || {
             self.index_fingerprints().map_or_else(
                 |error| ScanMessage::ReadFailed(Box::default(), error),
                 ScanMessage::IndexFingerprints,
             )
         };
-        if with_fingerprints && send(fingerprint_message()).is_err() {
+        if should_fingerprint_indexes && send(fingerprint_message()).is_err() {
             return;
         }
         while !self.read_failed.load(Ordering::Relaxed) {
@@ -209,7 +214,7 @@ impl Scanner<'_> {
             self.scan_record(engine_key, value, &mut chunk);
             last_key.clear();
             last_key.extend_from_slice(engine_key);
-            if chunk.records as usize + chunk.damaged_records.len() >= ENTRIES_PER_CHUNK {
+            if chunk.intact_record_count as usize + chunk.damaged_records.len() >= ENTRIES_PER_CHUNK {
                 disconnected = send(ScanMessage::Entries(std::mem::take(&mut chunk))).is_err();
             }
             if disconnected { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -240,7 +245,7 @@ impl Scanner<'_> {
             ScanMode::Verify => record::decode_engine_key(engine_key).and_then(|(token, key)| {
                 let (digest, entry) = record::decode(&key, value, self.digest_key)?;
                 let times = IndexTimes::from_entry(&entry);
-                times.add_to_fingerprint(&mut chunk.expected.time_indexes, token);
+                times.add_to_fingerprint(&mut chunk.expected_fingerprints.time_indexes, token);
                 let entry_state =
                     EntryState::new(digest, times.gc_time, engine_key, value.len(), self.gc_cursor);
                 chunk.stats.add(entry_state);
@@ -249,10 +254,10 @@ impl Scanner<'_> {
         };
         match decoded {
             Ok((token, digest, entry_state)) => {
-                chunk.checksum = chunk.checksum.wrapping_add(checksum::digest_term(Some(digest)));
-                chunk.records += 1;
+                chunk.checksum = chunk.checksum.wrapping_add(checksum::checksum_term(Some(digest)));
+                chunk.intact_record_count += 1;
                 if entry_state.is_live() {
-                    chunk.expected.key_index.add(token);
+                    chunk.expected_fingerprints.key_index.add(token);
                 }
                 chunk.digests.extend(entry_state.tree_digest().map(|digest| (token, digest)));
             }
@@ -266,7 +271,7 @@ impl Scanner<'_> {
                 key_index: self.key_index_fingerprint()?,
                 time_indexes: txn::time_index_fingerprint(self.engine)?,
             },
-            ScanMode::DigestsOnly if self.engine.may_leave_gaps() => {
+            ScanMode::DigestsOnly if self.engine.may_lose_writes_out_of_order() => {
                 IndexFingerprints { key_index: self.key_index_fingerprint()?, ..IndexFingerprints::default() }
             }
             ScanMode::DigestsOnly => IndexFingerprints::default(),
@@ -341,8 +346,8 @@ pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key,
     first_error.map_or(Ok(rows), |error| Err(error.into()))
 }
 
-/// Calls `visit` for each key of a space. Keys are read in pages and visited outside the engine's scan, so
-/// `visit` may call the engine.
+/// Calls `visit` for each key in `space`. This reads a page of keys and then visits them after the read has
+/// finished, so `visit` may call the engine.
 pub(super) fn for_each_key(
     engine: &dyn Engine,
     space: Space,

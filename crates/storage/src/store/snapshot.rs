@@ -2,7 +2,8 @@
 //!
 //! A snapshot copies no entries. It remembers the old digests of the keys that have changed since it was
 //! taken, and reads overlay those digests on the current data. Entries are read in the order of their tokens
-//! (key hash positions), and only while they are in the Merkle tree.
+//! (key hash positions). Reads skip *collected* tombstones, which garbage collection has removed from the
+//! Merkle tree but not yet from disk.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -43,8 +44,8 @@ pub struct SnapshotRow {
     pub key: Key,
     /// The entry's digest at the time of the snapshot.
     pub digest: u128,
-    /// The verified entry. `None` if the entry has changed since the snapshot, or if it may be too large to
-    /// read under the write lock.
+    /// The entry, checked against its digest. `None` if the entry has changed since the snapshot, or if it
+    /// may be too large to read under the write lock.
     pub stored: Option<StoredEntry>,
 }
 
@@ -124,16 +125,16 @@ impl StoreSnapshot<'_> {
         read(&state, snapshot)
     }
 
-    /// Reads one page of the snapshot's entries in a single scan, starting at the token `first`. A page is
+    /// Reads one page of the snapshot's entries in a single scan, starting at `first_token`. A page is
     /// limited to about `bytes_max` bytes and about a thousand rows, and may be empty. Also returns the first
     /// token of the next page, or `None` at the end.
     ///
     /// # Errors
-    /// Returns an error if the snapshot can no longer be read. A damaged record causes this and also stops
-    /// the store.
+    /// Returns an error if the snapshot can no longer be read. A damaged record also causes an error, and
+    /// stops the store.
     pub fn read_rows(
         &self,
-        first: u64,
+        first_token: u64,
         bytes_max: usize,
     ) -> Result<(Vec<SnapshotRow>, Option<u64>), SnapshotError> {
         // Records are copied under the lock and verified after it is released.
@@ -146,16 +147,16 @@ impl StoreSnapshot<'_> {
                 copied.extend_from_slice(row.record);
                 row_layouts.push((row.token, row.digest, row.engine_key.len(), row.record.len()));
             };
-            let limits = ReadLimits { part: ValuePart::Small, rows_max: ROWS_PER_LOCK, bytes_max };
+            let limits = ReadLimits { part: ValuePart::InlineOrPrefix, rows_max: ROWS_PER_LOCK, bytes_max };
             // End the page early if many keys have changed, because each changed key also becomes a row.
-            let last = snapshot
-                .changed_keys_in(first, u64::MAX)
+            let last_token = snapshot
+                .changed_keys_in(first_token, u64::MAX)
                 .nth(ROWS_PER_LOCK)
                 .map_or(u64::MAX, |change| change.token);
             let last_scanned_token =
-                self.visit_current(&state.gc_cursor, first, last, None, limits, &mut copy)?;
+                self.visit_current(&state.gc_cursor, first_token, last_token, None, limits, &mut copy)?;
             let changed_keys = snapshot
-                .changed_keys_in(first, last_scanned_token)
+                .changed_keys_in(first_token, last_scanned_token)
                 .map(|change| (change.token, change.key.to_vec(), change.snapshot_digest));
             Ok((last_scanned_token, changed_keys.collect::<Vec<_>>()))
         })?;
@@ -164,7 +165,8 @@ impl StoreSnapshot<'_> {
             let [engine_key, record] =
                 [key_len, record_len].map(|length| rest.split_off(..length).unwrap_or_default());
             let decoded = match record.len() {
-                // A record of exactly this length may be only the prefix of a large record.
+                // The scan cuts large records to this length, so this record may be incomplete. Decode only
+                // its key.
                 INLINE_PREFIX_BYTES => self.store.decode_scanned_key(engine_key).map(|key| (key, None)),
                 _ => self
                     .store
@@ -196,19 +198,19 @@ impl StoreSnapshot<'_> {
     fn visit_current(
         &self,
         gc_cursor: &GcCursor,
-        first: u64,
-        last: u64,
+        first_token: u64,
+        last_token: u64,
         after: Option<(u64, &[u8])>,
         ReadLimits { part, rows_max, bytes_max }: ReadLimits,
         visit: &mut dyn FnMut(CurrentRow<'_>),
     ) -> Result<u64, SnapshotError> {
         let (mut row_count, mut bytes, mut current_token, mut last_scanned_token, mut found_truncated_record) =
-            (0, 0, None, last, false);
+            (0, 0, None, last_token, false);
         let after_key = after.map(|(token, key)| record::engine_key(token, key));
-        let first_key = record::token_lower_bound(first);
+        let first_key = record::token_lower_bound(first_token);
         let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);
         let mut buf = [0; 8];
-        let to = record::token_upper_bound(last, &mut buf);
+        let to = record::token_upper_bound(last_token, &mut buf);
         let mut visit = |engine_key: &[u8], value: &[u8]| {
             let (Some((token, key)), Some(header)) =
                 (record::split_engine_key(engine_key), record::decode_header(value))
@@ -383,7 +385,7 @@ impl SnapshotReader for StoreSnapshot<'_> {
             let record = self
                 .store
                 .engine
-                .get_small(Space::Entries, &engine_key)
+                .get_inline_or_prefix(Space::Entries, &engine_key)
                 .map_err(|error| self.stop_on_read_error(&error))?;
             let header = record
                 .map(|record| record::decode_header(&record).ok_or_else(|| self.stop_on_truncated_record()))
@@ -408,7 +410,7 @@ const SPANS_PER_LOCK: usize = 256;
 /// visited entry.
 #[derive(Debug, Default)]
 struct SpanCursor {
-    span: usize,
+    span_index: usize,
     after: Option<(u64, Box<[u8]>)>,
 }
 
@@ -433,9 +435,9 @@ impl StoreSnapshot<'_> {
         limit: usize,
         visit: SpanVisitor<'_>,
     ) -> Result<(), SnapshotError> {
-        let mut cursor = SpanCursor { span: 0, after: after.map(|(token, key)| (token, key.into())) };
+        let mut cursor = SpanCursor { span_index: 0, after: after.map(|(token, key)| (token, key.into())) };
         let mut remaining = limit;
-        while remaining > 0 && cursor.span < spans.len() {
+        while remaining > 0 && cursor.span_index < spans.len() {
             let mut span_scan = SpanScan {
                 spans,
                 cursor,
@@ -450,15 +452,15 @@ impl StoreSnapshot<'_> {
             })?;
             (cursor, remaining) = (span_scan.cursor, span_scan.visits_left);
             if let Some((first, last)) =
-                spans.get(cursor.span).copied().filter(|_| reached_changed_span && remaining > 0)
+                spans.get(cursor.span_index).copied().filter(|_| reached_changed_span && remaining > 0)
             {
                 let after = cursor.after.as_ref().map(|(token, key)| (*token, &**key));
                 let span_limit = remaining;
                 self.scan(first, last, after, span_limit, &mut |token, key, digest| {
                     remaining -= 1;
-                    visit(cursor.span, token, key, digest);
+                    visit(cursor.span_index, token, key, digest);
                 })?;
-                cursor = SpanCursor { span: cursor.span + 1, after: None };
+                cursor = SpanCursor { span_index: cursor.span_index + 1, after: None };
             }
         }
         Ok(())
@@ -472,14 +474,15 @@ impl StoreSnapshot<'_> {
         state: &StoreState,
         snapshot: &TreeSnapshot,
     ) -> Result<bool, SnapshotError> {
-        // Reading through a short gap between two spans is cheaper than a new seek. The limit is the average
-        // token distance between rows, multiplied by the number of rows that a seek costs.
+        // Reading through a short gap between two spans is cheaper than a new seek. The longest such gap is
+        // the average token distance between rows, multiplied by the cost of a seek in rows.
         let token_gap_max =
             (u64::MAX / state.tree.root().count.max(1)).saturating_mul(self.store.engine.seek_cost_in_rows());
-        let spans_end = span_scan.spans.len().min(span_scan.cursor.span + SPANS_PER_LOCK);
-        while span_scan.cursor.span < spans_end && span_scan.visits_left > 0 && span_scan.rows_left > 0 {
+        let spans_end = span_scan.spans.len().min(span_scan.cursor.span_index + SPANS_PER_LOCK);
+        while span_scan.cursor.span_index < spans_end && span_scan.visits_left > 0 && span_scan.rows_left > 0
+        {
             let end = span_scan.adjacent_spans_end(spans_end, token_gap_max, snapshot);
-            if end == span_scan.cursor.span {
+            if end == span_scan.cursor.span_index {
                 return Ok(true);
             }
             self.read_adjacent_spans(span_scan, end, &state.gc_cursor)?;
@@ -495,7 +498,7 @@ impl StoreSnapshot<'_> {
         gc_cursor: &GcCursor,
     ) -> Result<(), SnapshotError> {
         let boundary_spans = (
-            span_scan.spans.get(span_scan.cursor.span),
+            span_scan.spans.get(span_scan.cursor.span_index),
             end.checked_sub(1).and_then(|index| span_scan.spans.get(index)),
         );
         let (Some((first, _)), Some((_, last))) = boundary_spans else { return Ok(()) };
@@ -527,7 +530,7 @@ impl StoreSnapshot<'_> {
             Err(error) => return Err(self.stop_on_read_error(&error)),
         }
         if !limit_reached {
-            span_scan.cursor = SpanCursor { span: end, after: None };
+            span_scan.cursor = SpanCursor { span_index: end, after: None };
         }
         Ok(())
     }
@@ -537,7 +540,7 @@ impl SpanScan<'_> {
     /// Finds the spans that one engine scan can read, starting at the cursor, and returns their exclusive end
     /// index. These spans are unchanged since the snapshot, and are at most `token_gap_max` tokens apart.
     fn adjacent_spans_end(&self, spans_end: usize, token_gap_max: u64, snapshot: &TreeSnapshot) -> usize {
-        let mut end = self.cursor.span;
+        let mut end = self.cursor.span_index;
         let mut previous_last: Option<u64> = None;
         for (first, last) in self.spans.get(end..spans_end).unwrap_or(&[]) {
             let is_near =
@@ -556,12 +559,12 @@ impl SpanScan<'_> {
     /// Processes one row. `digest` is `None` if the row is not in the tree. If a limit has been reached,
     /// saves the position in the cursor and returns false.
     fn visit_row(&mut self, token: u64, key: &[u8], digest: Option<u128>) -> bool {
-        while self.spans.get(self.cursor.span).is_some_and(|(_, last)| token > *last) {
-            self.cursor = SpanCursor { span: self.cursor.span + 1, after: None };
+        while self.spans.get(self.cursor.span_index).is_some_and(|(_, last)| token > *last) {
+            self.cursor = SpanCursor { span_index: self.cursor.span_index + 1, after: None };
         }
-        let is_inside = self.spans.get(self.cursor.span).is_some_and(|(first, _)| token >= *first);
+        let is_inside = self.spans.get(self.cursor.span_index).is_some_and(|(first, _)| token >= *first);
         if let Some(digest) = digest.filter(|_| is_inside) {
-            (self.visit)(self.cursor.span, token, key, digest);
+            (self.visit)(self.cursor.span_index, token, key, digest);
             self.visits_left = self.visits_left.saturating_sub(1);
         }
         self.rows_left = self.rows_left.saturating_sub(1);

@@ -1,5 +1,8 @@
 //! Write transactions, which apply changes to records and update the indexes, the Merkle tree, the counters
 //! and the open snapshots to match.
+//!
+//! A *record* is an entry's encoding on disk. It is stored under an *engine key*, which consists of the key's
+//! hash position (its *token*) and the key. The *key index* lists the live keys in key order.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -65,8 +68,8 @@ pub(super) struct PreviousRecord {
     pub(super) digest: Option<u128>,
     pub(super) times: IndexTimes,
     pub(super) entry_state: EntryState,
-    /// The result of `hash_siblings`. A write appears in the change log, which feeds watches, only if it
-    /// changes this hash.
+    /// The result of `hash_siblings`. A write appears in the change log only if it changes this hash. Watch
+    /// requests read that log.
     siblings_hash: u64,
     /// The size of the engine key and the record, or 0 if there was none.
     bytes: usize,
@@ -123,8 +126,7 @@ struct RecordWrite {
     checksum_delta: u64,
 }
 
-/// The writes that are made during one acquisition of the store's write lock, and the changes that they
-/// cause.
+/// The writes of one critical section under the store's write lock, and the resulting state changes.
 #[derive(Default)]
 pub(super) struct WriteTxn<'a> {
     pub(super) changes: Vec<KeyChange<'a>>,
@@ -178,7 +180,7 @@ impl<'a> WriteTxn<'a> {
         let change_log_offset = (siblings_hash != previous.siblings_hash).then_some(self.write_count());
         let (digest, record) = new_record.map(|(_, digest, record)| (digest, record)).unzip();
         let checksum_delta =
-            checksum::digest_term(digest).wrapping_sub(checksum::digest_term(previous.digest));
+            checksum::checksum_term(digest).wrapping_sub(checksum::checksum_term(previous.digest));
         self.written_bytes += record.as_ref().map_or(0, |record| engine_key.len() + record.len());
         self.replaced_bytes += previous.bytes;
         self.records.push(RecordWrite { engine_key: engine_key.into(), record, checksum_delta });
@@ -202,19 +204,22 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Returns the keys that become live if `live` is true, or that stop being live if it is false.
-    fn keys_with_new_liveness(&self, live: bool) -> impl Iterator<Item = &'a [u8]> {
-        let transitions = move |change: &&KeyChange<'_>| {
+    fn keys_whose_live_state_becomes(&self, live: bool) -> impl Iterator<Item = &'a [u8]> {
+        let is_transition = move |change: &&KeyChange<'_>| {
             change.new_state.is_live() == live && change.old_state.is_live() != live
         };
-        self.changes.iter().filter(transitions).map(|change| change.key.as_bytes())
+        self.changes.iter().filter(is_transition).map(|change| change.key.as_bytes())
     }
 
     /// Builds the engine batch, ordered so that a crash may safely truncate it anywhere (see [`Store`]).
     /// Index rows are sorted, and records keep the order in which they were added.
     fn build_batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
-        let mut added_keys: Vec<_> =
-            if self.defer_key_index { Vec::new() } else { self.keys_with_new_liveness(true).collect() };
-        let mut removed_keys: Vec<_> = self.keys_with_new_liveness(false).collect();
+        let mut added_keys: Vec<_> = if self.defer_key_index {
+            Vec::new()
+        } else {
+            self.keys_whose_live_state_becomes(true).collect()
+        };
+        let mut removed_keys: Vec<_> = self.keys_whose_live_state_becomes(false).collect();
         added_keys.sort_unstable();
         removed_keys.sort_unstable();
         self.index_puts.sort_unstable();
@@ -260,16 +265,16 @@ impl Store {
         let write_count = txn.write_count();
         let batch = txn.build_batch(state.checksum.as_mut());
         if txn.defer_key_index {
-            self.deferred_index_keys.add(txn.keys_with_new_liveness(true));
+            self.deferred_index_keys.add(txn.keys_whose_live_state_becomes(true));
         }
         if !batch.is_empty() {
             self.apply(&batch)?;
         }
-        self.deferred_index_keys.remove(txn.keys_with_new_liveness(false));
+        self.deferred_index_keys.remove(txn.keys_whose_live_state_becomes(false));
         self.churn.add(txn.written_bytes as u64, txn.replaced_bytes as u64);
         for change in &txn.changes {
             let (old_digest, new_digest) = (change.old_state.tree_digest(), change.new_state.tree_digest());
-            self.versions.increment(change.token);
+            self.write_counters.increment(change.token);
             state.tree.update(change.token, old_digest, new_digest);
             state.stats.subtract(change.old_state);
             state.stats.add(change.new_state);
@@ -279,10 +284,12 @@ impl Store {
         }
         let seq = match write_count {
             0 => self.last_assigned_seq(),
-            // A large merge defers its key index rows, and is flushed only after the last of them is written.
-            // The delay is safe because the sender has the data on disk. It also saves work with fjall: each
-            // flush writes the flush counter into fjall's tables, which makes their key ranges overlap, and
-            // fjall then has to compact those tables repeatedly.
+            // A large batch from a repair defers its key index rows. Do not request a flush until the last
+            // deferred row has been written. The delay is safe, because the peer that sent the entries has
+            // them on disk.
+            //
+            // Fewer flushes also save work with fjall. Each flush writes a flush counter into fjall's tables,
+            // which makes their key ranges overlap. fjall then has to compact those tables repeatedly.
             _ if txn.defer_key_index && self.has_deferred_index_keys() => {
                 self.assign_seqs_without_flush(write_count)
             }
@@ -290,8 +297,9 @@ impl Store {
         };
         self.append_to_change_log(&txn, write_count, seq);
         txn.earliest_expiry.into_iter().for_each(|expiry| self.expiry_notifier.notify_if_earlier(expiry));
-        // A failed resize step stops the store, but the write has already been applied. Callers that wait for
-        // its durability receive the error from the flush.
+        // Advance any resize of the Merkle tree that is in progress. If this step fails, the store stops, but
+        // the write has already been applied. Callers that wait for the write to become durable receive the
+        // error from the flush.
         let _ = self.resize_tree_step(state, store::resize_entries_per_txn(txn.changes.len()));
         Ok(seq)
     }
@@ -353,7 +361,7 @@ impl EntryStats {
 // rewrites the entry and adds the row for the next expiry.
 
 const TIME_INDEXES: [Space; 2] = [Space::Expiry, Space::Tombstones];
-/// The number of rows per engine batch during an index repair.
+/// The number of rows per engine batch while an index is rebuilt.
 const ROWS_PER_BATCH: usize = 4096;
 
 /// The times at which an entry appears in the time indexes.

@@ -8,7 +8,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The number of counters. One merge transaction changes about 3% of them.
+/// The number of counters. A transaction that merges a batch of entries from a peer changes about 3% of them.
 const STRIPE_COUNT: usize = 4_096;
 
 /// Counts the writes to each stripe of tokens.
@@ -24,7 +24,7 @@ impl StripedVersions {
     }
 
     /// Returns the current value of the token's counter. A read that starts after this call sees every write
-    /// that this value includes.
+    /// that the counter has counted.
     pub(super) fn get(&self, token: u64) -> Version {
         Version(self.stripe(token).map_or(0, |version| version.load(Ordering::Acquire)))
     }

@@ -48,7 +48,7 @@ pub(crate) use on_each_engine;
 /// Opens the engine in `dir` and asserts that it reports no data loss.
 pub fn open_engine(kind: EngineKind, dir: &Path) -> Arc<dyn Engine> {
     let opened = kind.open(dir, &EngineOptions::default()).unwrap();
-    assert_eq!(opened.losses, None);
+    assert_eq!(opened.loss_description, None);
     opened.engine
 }
 

@@ -131,7 +131,7 @@ fn child() {
         println!("refused: {error}");
         std::process::exit(2)
     });
-    assert_eq!(opened.losses, None);
+    assert_eq!(opened.loss_description, None);
     println!("open");
     let first_write = 1 + stored_write_numbers(&*opened.engine, "the child").into_iter().max().unwrap();
     run_writes(
@@ -192,7 +192,7 @@ pub fn assert_durable_writes_survive(
     let opened = kind
         .open(&base_dir.join("engine"), &EngineOptions::default())
         .unwrap_or_else(|error| panic!("{context}: {error}"));
-    assert_eq!(opened.losses, None, "{context}");
+    assert_eq!(opened.loss_description, None, "{context}");
     let actual = stored_write_numbers(&*opened.engine, context);
     let last_write = last_durable.max(actual.iter().copied().max().unwrap());
     let mut expected = vec![0; KEY_COUNT as usize];

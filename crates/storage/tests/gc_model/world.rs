@@ -72,7 +72,7 @@ pub struct World {
 pub fn open_checked(engine: &Arc<dyn Engine>, gc_bounds: GcBounds) -> Store {
     let store = Store::open(Arc::clone(engine), DIGEST_KEY, gc_bounds, &mut |_| {}).unwrap();
     assert_eq!(store.open_report().time_index_rows_added, 0, "no index row should be missing");
-    assert_eq!((store.open_report().index_keys_added, store.stop_reason()), (0, None));
+    assert_eq!((store.open_report().key_index_rows_added, store.stop_reason()), (0, None));
     store
 }
 
@@ -261,7 +261,7 @@ impl World {
             self.engine = self.backend.open();
         }
         self.store = Some(open_checked(&self.engine, self.gc_bounds));
-        assert_eq!(self.store().open_report().verified, !clean_stop);
+        assert_eq!(self.store().open_report().fully_verified, !clean_stop);
         self.states_since_flush.clear();
         self.handle_gc_done();
     }

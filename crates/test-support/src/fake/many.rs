@@ -56,15 +56,15 @@ impl FakeService {
         }
         let siblings = self.state.lock().unwrap().entries[key_bytes].clone();
         // The first sibling is the newest, which is the value that a plain GET returns.
-        let winner = &siblings[0];
+        let newest_sibling = &siblings[0];
         let item = (request.show != Show::Keys).then(|| ListItem {
-            size: winner.value.len() as u64,
-            value: (request.show == Show::Values).then(|| winner.value.clone()),
-            etag: winner.etag.clone(),
-            content_type: winner.content_type.clone(),
-            dot: winner.dot,
+            size: newest_sibling.value.len() as u64,
+            value: (request.show == Show::Values).then(|| newest_sibling.value.clone()),
+            etag: newest_sibling.etag.clone(),
+            content_type: newest_sibling.content_type.clone(),
+            dot: newest_sibling.dot,
             sibling_count: siblings.len(),
-            expires_ms: winner.expires_ms,
+            expires_ms: newest_sibling.expires_ms,
         });
         ListRow::Key(Key::new(key_bytes.to_vec()).unwrap(), item)
     }

@@ -32,6 +32,7 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
         cluster: Some(ClusterId([7; 16])),
         node: sample_node_view(),
         root: "abcd".into(),
+        // All data that existed at this time has reached every member.
         converged_at: Some(UnixMillis(1_700_000_000_100)),
         difference_age_ms: Some(6_500),
         keys: key_count,

@@ -97,13 +97,13 @@ impl FakeService {
     /// Adds a concurrent value, as if it had been replicated from a peer.
     pub fn add_sibling(&self, key: &[u8], value: &[u8], content_type: Option<&str>) {
         let mut state = self.state.lock().unwrap();
-        let version = state.new_version(value.to_vec().into(), content_type.map(str::to_owned), None);
-        state.entries.entry(key.to_vec()).or_default().insert(0, version);
+        let sibling = state.new_sibling(value.to_vec().into(), content_type.map(str::to_owned), None);
+        state.entries.entry(key.to_vec()).or_default().insert(0, sibling);
     }
 
     pub fn values(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let state = self.state.lock().unwrap();
-        state.entries.get(key).into_iter().flatten().map(|version| version.value.to_vec()).collect()
+        state.entries.get(key).into_iter().flatten().map(|sibling| sibling.value.to_vec()).collect()
     }
 
     /// Counts a call, and fails it if the node is not ready or a failure was injected.
@@ -126,7 +126,7 @@ impl FakeService {
 }
 
 impl FakeState {
-    fn new_version(
+    fn new_sibling(
         &mut self,
         value: bytes::Bytes,
         content_type: Option<String>,
@@ -147,27 +147,31 @@ impl FakeState {
     /// comparing the stored entity tags is enough here.
     fn check_preconditions(&self, key: &Key, conditions: &Preconditions) -> Result<(), ServiceError> {
         let siblings = self.entries.get(key.as_bytes()).map_or(&[][..], Vec::as_slice);
-        let tags_match = |tags: &Tags, version: &SiblingData| match tags {
+        let tags_match = |tags: &Tags, sibling: &SiblingData| match tags {
             Tags::Any => true,
-            Tags::These(tags) => tags.contains(&version.etag),
+            Tags::These(tags) => tags.contains(&sibling.etag),
         };
         let all_match =
-            |tags: &Tags| !siblings.is_empty() && siblings.iter().all(|version| tags_match(tags, version));
-        let none_match = |tags: &Tags| !siblings.iter().any(|version| tags_match(tags, version));
+            |tags: &Tags| !siblings.is_empty() && siblings.iter().all(|sibling| tags_match(tags, sibling));
+        let none_match = |tags: &Tags| !siblings.iter().any(|sibling| tags_match(tags, sibling));
         if conditions.if_match.as_ref().is_none_or(all_match)
             && conditions.if_none_match.as_ref().is_none_or(none_match)
         {
             return Ok(());
         }
-        let etag = siblings.first().map(|version| version.etag.clone());
+        let etag = siblings.first().map(|sibling| sibling.etag.clone());
         let context = siblings.is_empty().then(|| self.context_token(key));
         Err(ServiceError::ConditionFailed { etag, siblings: siblings.len(), context })
     }
 
     /// Removes the siblings that existed when the context token was issued, or all siblings if there is no
     /// token.
-    fn remove_covered(&mut self, key: &Key, context_token: Option<String>) -> Result<(), ServiceError> {
-        let seen_clock = match context_token {
+    fn remove_covered_siblings(
+        &mut self,
+        key: &Key,
+        context_token: Option<String>,
+    ) -> Result<(), ServiceError> {
+        let clock_at_issue = match context_token {
             None => self.clock,
             Some(context_token) => {
                 let clock_text = context_token.strip_prefix(&format!("t:{}:", key.token().0));
@@ -176,9 +180,9 @@ impl FakeState {
                 })?
             }
         };
-        let covered_ms = 1_700_000_000_000 + seen_clock;
+        let covered_ms = 1_700_000_000_000 + clock_at_issue;
         let siblings = self.entries.entry(key.as_bytes().to_vec()).or_default();
-        siblings.retain(|version| version.dot.hlc.millis() > covered_ms);
+        siblings.retain(|sibling| sibling.dot.hlc.millis() > covered_ms);
         Ok(())
     }
 }
@@ -202,6 +206,7 @@ fn access_token_view(name: &str, ttl: Option<Duration>) -> AccessToken {
         read: vec!["app/".to_owned()],
         write: vec![String::new()],
         admin: false,
+        // The creation time.
         made: Some(UnixMillis(created_ms)),
         expires: ttl.map(|ttl| UnixMillis(created_ms + u64::try_from(ttl.as_millis()).unwrap())),
     }
@@ -217,19 +222,19 @@ impl DataService for FakeService {
         }
         state.check_preconditions(&request.key, &request.options.conditions)?;
         state.last_write_options = request.options;
-        // With `add`, the value becomes another sibling and replaces nothing.
+        // With `add_as_sibling`, the value replaces nothing.
         if !request.add_as_sibling {
-            state.remove_covered(&request.key, request.context)?;
+            state.remove_covered_siblings(&request.key, request.context)?;
         }
-        let version = state.new_version(request.value, request.content_type, request.ttl);
-        let (etag, expires_ms) = (version.etag.clone(), version.expires_ms);
+        let sibling = state.new_sibling(request.value, request.content_type, request.ttl);
+        let (etag, expires_ms) = (sibling.etag.clone(), sibling.expires_ms);
         let context_token = state.context_token(&request.key);
         let siblings = state.entries.entry(request.key.as_bytes().to_vec()).or_default();
-        siblings.insert(0, version);
-        let siblings = siblings.len();
-        let context = (siblings == 1).then_some(context_token);
+        siblings.insert(0, sibling);
+        let sibling_count = siblings.len();
+        let context = (sibling_count == 1).then_some(context_token);
         self.change_notifier.send_modify(|count| *count += 1);
-        Ok(PutResponse { created: previous_count == 0, sibling_count: siblings, etag, context, expires_ms })
+        Ok(PutResponse { created: previous_count == 0, sibling_count, etag, context, expires_ms })
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
@@ -254,12 +259,12 @@ impl DataService for FakeService {
         let mut state = self.state.lock().unwrap();
         state.check_preconditions(&request.key, &request.options.conditions)?;
         state.last_write_options = request.options;
-        state.remove_covered(&request.key, request.context)?;
-        let siblings = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
+        state.remove_covered_siblings(&request.key, request.context)?;
+        let sibling_count = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
         self.change_notifier.send_modify(|count| *count += 1);
         Ok(DeleteResponse {
-            remaining_sibling_count: siblings,
-            context: (siblings == 0).then(|| state.context_token(&request.key)),
+            remaining_sibling_count: sibling_count,
+            context: (sibling_count == 0).then(|| state.context_token(&request.key)),
         })
     }
 
@@ -319,7 +324,7 @@ impl AdminService for FakeService {
             }
             "none" => Rights::default(),
             "node-starting" => return Err(ServiceError::NotReady { reason: "opening /data".into() }),
-            "store-stopped" => return Err(ServiceError::Stopped { reason: "/data is damaged".into() }),
+            "store-stopped" => return Err(ServiceError::WritesStopped { reason: "/data is damaged".into() }),
             _ => return Err(ServiceError::BadAccessToken { reason: "the access token is unknown".into() }),
         };
         Ok(Identity { name: access_token.to_owned(), rights })
@@ -402,6 +407,7 @@ impl AdminService for FakeService {
             // The eviction is forced, so there are no counts of votes received or needed.
             promised: None,
             needed: None,
+            // When the member was last verified in sync.
             last_identical: Some(UnixMillis(1_700_000_000_000)),
             detail: "The member was removed.".into(),
         })
@@ -426,7 +432,8 @@ impl TelemetryService for FakeService {
     }
 
     async fn repairs(&self) -> Repairs {
-        // The governor throttles repair traffic. `brake` is the reason for the current limit.
+        // The governor throttles repair traffic. `brake` is the cause of the current limit: here, the
+        // operator's cap.
         let governor = Governor {
             limit_bytes_per_second: Some(50_000_000),
             brake: Brake::Cap,
@@ -446,6 +453,7 @@ impl TelemetryService for FakeService {
             failures: BTreeMap::from([("timed out".to_owned(), 2)]),
             totals: RepairTotals {
                 sessions: 9,
+                // The numbers of differing keys that were found, sent and received.
                 found: 30,
                 sent: 20,
                 received: 10,

@@ -55,10 +55,11 @@ pub fn aborted_session() -> RepairSession {
     }
 }
 
-/// Returns a status in which garbage collection waits for member `b`. The watermark is the time up to which
-/// tombstones can be removed, and the horizon is the same for expired values.
+/// Returns a status in which garbage collection waits for member `b`. Tombstones can be removed up to the
+/// time `watermark`, and expired values up to the time `horizon`.
 pub fn sample_gc_view() -> GcView {
     GcView {
+        // Garbage collection is enabled.
         on: true,
         watermark: Some(UnixMillis(1_700_000_000_000)),
         watermark_lag_ms: Some(21_500),
@@ -69,8 +70,9 @@ pub fn sample_gc_view() -> GcView {
             why: Some(WaitsWhy::Slow),
         }),
         horizon: None,
-        // The reason why the node may lack data, if it does.
+        // `None` means that the node is up to date. Otherwise this is the reason why it may lack data.
         behind: None,
+        // The number of obsolete (replaced or deleted) values that the node rejected from peers.
         resurrections_blocked: 3,
         quarantined: 0,
         // `purged` counts the tombstones that have left the Merkle tree but are still on disk.

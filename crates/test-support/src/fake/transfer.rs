@@ -27,12 +27,12 @@ pub fn build_tree_range<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u
 
 /// Reports every local key as missing on the peer.
 pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeComparison {
-    let key = |key: &Vec<u8>| KeyDifference {
-        key: Key::new(key.clone()).unwrap(),
+    let to_difference = |to_difference: &Vec<u8>| KeyDifference {
+        key: Key::new(to_difference.clone()).unwrap(),
         has_local_entry: true,
         has_remote_entry: false,
     };
-    let differing_keys: Vec<KeyDifference> = keys.map(key).collect();
+    let differing_keys: Vec<KeyDifference> = keys.map(to_difference).collect();
     let total = RangeComparison {
         local_entries: differing_keys.len() as u64,
         remote_entries: 0,
@@ -51,12 +51,12 @@ pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a 
 /// `fails` is set. If the prefix is `"large"`, the first chunk is instead bigger than a socket's buffers.
 pub fn build_export(prefix: Vec<u8>, fails: bool) -> ExportStream {
     let prefix = if prefix == b"large" { vec![7; 16 << 20] } else { prefix };
-    let failure = fails.then(|| Err(ServiceError::Stopped { reason: "the disk".into() }));
+    let failure = fails.then(|| Err(ServiceError::WritesStopped { reason: "the disk".into() }));
     stream::iter([Ok(prefix.into()), Ok("rest".into())].into_iter().chain(failure)).boxed()
 }
 
-/// Rejects every entry. Each of the request's flags is echoed as a count of 0 or 1, so that tests can check
-/// that it arrived.
+/// Rejects every entry. So that tests can check the request's flags, the response echoes each flag as a count
+/// of 0 or 1: `undelete` in `brought`, `restore` in `restored`, and `dry_run` in `there`.
 pub fn import(request: &ImportRequest) -> Imported {
     let refused =
         request.entries.iter().map(|entry| Refused { key: entry.key.to_percent(), reason: "no".into() });

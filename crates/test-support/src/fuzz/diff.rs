@@ -1,5 +1,5 @@
-//! Fuzzes the two components that find the differences between nodes, with data from an untrusted peer: the
-//! decoder of the sketch (a rateless IBLT), and the diff search protocol.
+//! Fuzzes the two components that find the differences between nodes: the decoder of the sketch (a rateless
+//! IBLT), and the diff search protocol. Both receive data from an untrusted peer.
 
 use merkle::{
     DecodeStatus, DiffMessage, DiffSearch, DigestWidth, MESSAGE_BYTES_MAX, MethodPreference, NextAction,
@@ -44,6 +44,8 @@ pub fn sketch_decode(data: &[u8]) {
                 DecodeStatus::InProgress => steps += 1,
                 status => break status,
             }
+            // The decoder stops peeling once it exceeds the cell count by 64 (`PEEL_LIMIT_SLACK`), hence the
+            // 65 in these bounds.
             assert!(steps <= 40 * (decoder.cell_count() + 65));
         };
         assert!(decoder.peeled_count() <= decoder.cell_count() + 65);

@@ -29,6 +29,7 @@ pub fn fuzz_request(data: &[u8]) {
         if response.status.as_u16() < 400 {
             return;
         }
+        // `fake` is the in-memory service behind the router. A rejected request must leave it empty.
         assert!(api.fake.is_empty(), "{}: {}", response.status, response.text());
         if response_has_body && !is_dashboard_page {
             let document = response.json();

@@ -1,5 +1,6 @@
 //! Performs the handshake of an inbound connection. The *caller* (the node that dialed) requests one of three
-//! things: to join the cluster, to send RPCs, or to send frames.
+//! things: to join the cluster, to send RPCs, or to send one-way protocol frames. For RPCs and frames, the
+//! caller identifies itself in a *hello*, and this node responds with a *welcome* or a refusal.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -67,7 +68,7 @@ pub(super) async fn serve(
 /// A peer that has completed the handshake of an RPC connection.
 struct RpcCaller {
     peer: NodeId,
-    local: Arc<LocalIncarnation>,
+    local_incarnation: Arc<LocalIncarnation>,
     rpc_handler: RpcHandler,
     permit: ConnectionPermit,
 }
@@ -201,7 +202,8 @@ impl InboundConnection {
         }
     }
 
-    /// Accepts or refuses a hello. The result is the same as for `handshake_and_serve`.
+    /// Accepts or refuses a hello. Returns the caller of an accepted RPC connection. Serves a frame
+    /// connection until it closes, and then returns `None`.
     async fn handle_hello(
         &mut self,
         purpose: ConnectionPurpose,
@@ -211,16 +213,16 @@ impl InboundConnection {
     ) -> Option<RpcCaller> {
         let rpc_handler = self.shared.rpc_handler.get().cloned();
         // The node is ready once it has an identity. An RPC connection also needs an RPC handler.
-        let local = self
+        let local_incarnation = self
             .shared
             .local_incarnation()
             .filter(|_| purpose == ConnectionPurpose::Frames || rpc_handler.is_some());
-        let Some(local) = local else {
+        let Some(local_incarnation) = local_incarnation else {
             let reason = "this node is not ready yet: it is starting, stopping or joining";
             self.refuse(RefusalCode::NotReady, None, reason).await;
             return None;
         };
-        if let Some((code, bad_input_kind, reason)) = find_refusal_reason(&local, &hello) {
+        if let Some((code, bad_input_kind, reason)) = find_refusal_reason(&local_incarnation, &hello) {
             self.refuse(code, bad_input_kind, reason).await;
             return None;
         }
@@ -229,27 +231,28 @@ impl InboundConnection {
             self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::CertificateRejected), reason).await;
             return None;
         }
-        if let Some(address) = self.shared.find_live_duplicate(&local.identity, &hello).await {
+        if let Some(address) = self.shared.find_live_duplicate(&local_incarnation.identity, &hello).await {
             let reason = format!("{} runs already, at {address}, and that process is the member", hello.name);
             self.refuse(RefusalCode::DuplicateNode, None, reason).await;
             return None;
         }
         permit.finish_handshake();
         let Some(rpc_handler) = rpc_handler.filter(|_| purpose == ConnectionPurpose::Rpc) else {
-            self.serve_frames(&local, hello, transport_version).await;
+            self.serve_frames(&local_incarnation, hello, transport_version).await;
             return None;
         };
-        let welcomed = self.send_welcome(&local, transport_version).await;
-        welcomed.then_some(RpcCaller { peer: hello.from, local, rpc_handler, permit })
+        let welcome_sent = self.send_welcome(&local_incarnation, transport_version).await;
+        welcome_sent.then_some(RpcCaller { peer: hello.from, local_incarnation, rpc_handler, permit })
     }
 
     /// Serves the connection on the RPC handler's runtime, so that the handler's disk reads never delay
     /// frames or heartbeats.
     fn spawn_rpc_server(self, caller: RpcCaller) {
         let InboundConnection { shared, reader, writer, auth, .. } = self;
-        let RpcCaller { peer, local, rpc_handler, permit } = caller;
-        // The caller must wait for the welcome before it sends a request. Detaching the stream would lose any
-        // bytes that are already buffered, so close the connection in that case.
+        let RpcCaller { peer, local_incarnation, rpc_handler, permit } = caller;
+        // Moving the stream to another runtime would lose any bytes that are already buffered. A correct
+        // caller sends nothing before it receives the welcome, so close the connection if there are such
+        // bytes.
         let has_early_data = !reader.read_buffer().is_empty();
         let Some(stream) =
             DetachedStream::new(reader.into_inner().into_inner(), writer).filter(|_| !has_early_data)
@@ -261,8 +264,8 @@ impl InboundConnection {
         shared.clone().spawn_on(&runtime, async move {
             let reason = tokio::select! {
                 reason = rpc::serve(&shared, &rpc_handler, peer, stream) => reason,
-                reason = shared.wait_until_untrusted(&auth) => reason,
-                () = local.cancellation.cancelled() => DisconnectReason::LocalIncarnationChanged,
+                reason = shared.wait_until_certificate_rejected(&auth) => reason,
+                () = local_incarnation.cancellation.cancelled() => DisconnectReason::LocalIncarnationChanged,
                 () = shared.isolation.wait_until_isolated() => DisconnectReason::Isolated,
                 () = shared.shutdown_started.cancelled() => DisconnectReason::ShuttingDown,
             };
@@ -290,8 +293,12 @@ impl InboundConnection {
     }
 
     /// Accepts the caller's hello, and returns whether the write succeeded.
-    pub(super) async fn send_welcome(&mut self, local: &LocalIncarnation, transport_version: u16) -> bool {
-        let (from, incarnation) = (local.identity.node, local.identity.incarnation);
+    pub(super) async fn send_welcome(
+        &mut self,
+        local_incarnation: &LocalIncarnation,
+        transport_version: u16,
+    ) -> bool {
+        let (from, incarnation) = (local_incarnation.identity.node, local_incarnation.identity.incarnation);
         let welcome = Welcome { from, incarnation, capabilities: Some(self.shared.limits.capabilities) };
         self.send_response(HandshakeResponse::Welcome { transport_version, welcome }).await
     }
@@ -318,10 +325,10 @@ impl InboundConnection {
 
 /// Returns the refusal code, bad-input kind and reason if the hello must be refused.
 fn find_refusal_reason(
-    local: &LocalIncarnation,
+    local_incarnation: &LocalIncarnation,
     hello: &Hello,
 ) -> Option<(RefusalCode, Option<BadInputKind>, String)> {
-    let identity = &local.identity;
+    let identity = &local_incarnation.identity;
     let ids = HelloIds { cluster: hello.cluster, from: hello.from, to: hello.to };
     Some(match check_hello(ids, identity.cluster, identity.node).err()? {
         HelloRejection::WrongCluster => {

@@ -1,8 +1,8 @@
 //! Accepts inbound connections, performs their handshakes and forwards their frames to the driver (the code
 //! that runs the protocol).
 //!
-//! One limit applies to the total number of connections, and another to the unfinished handshakes per IP
-//! address. Each peer has at most one connection on which it sends frames to this node, called its *link*.
+//! The node limits the total number of connections, and the number of unfinished handshakes per IP address.
+//! Each peer sends its frames to this node over a single connection, which is called the peer's *link*.
 
 mod handshake;
 mod limiter;

@@ -17,8 +17,8 @@ use crate::stream::{FrameProgress, ReadOutcome, ReadTimeout, classify_read_error
 use crate::tls::{Reader, Writer};
 
 impl InboundConnection {
-    /// Registers the connection as the peer's link (its only current inbound frame connection), and receives
-    /// frames until the connection closes.
+    /// Registers the connection as the peer's *link*, and receives frames until the connection closes. A link
+    /// is the inbound connection that currently carries a peer's frames. Each peer has at most one.
     pub(super) async fn serve_frames(
         &mut self,
         local: &LocalIncarnation,
@@ -27,15 +27,15 @@ impl InboundConnection {
     ) {
         let shared = Arc::clone(&self.shared);
         let closer = Closer::new(&local.cancellation);
-        let (link, previous) = shared.inbound_links.register(&hello, self.remote, closer);
+        let (link, previous_link) = shared.inbound_links.register(&hello, self.remote, closer);
         let _guard = shared.inbound_links.unregister_on_drop(&link);
         if let Some(peer) = shared.peer(hello.from) {
             peer.handle_inbound_connection(&link.advertised_address);
             peer.close_if_superseded(&shared, link.connection());
         }
-        if let Some(previous) = previous {
+        if let Some(previous_link) = previous_link {
             // Let the previous link finish first, so that frames from the two connections never interleave.
-            previous.wait_finished().await;
+            previous_link.wait_finished().await;
         }
         if link.closer.is_closed() {
             // An even newer connection from this peer has replaced this one during the wait.
@@ -90,7 +90,7 @@ impl InboundConnection {
                 reason = receiving => reason,
                 reason = send_keepalives(writer, shared) => reason,
                 reason = link.closer.closed() => reason,
-                reason = shared.wait_until_untrusted(auth) => reason,
+                reason = shared.wait_until_certificate_rejected(auth) => reason,
                 () = shared.shutdown_started.cancelled() => DisconnectReason::ShuttingDown,
             }
         };

@@ -1,4 +1,7 @@
 //! Tests of invalid input from non-members and misbehaving peers.
+//!
+//! `hello(2, 200)` is the handshake request of node 2 in incarnation 200. The last two arguments of `encode`
+//! are the lowest and the highest transport version that the sender supports.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -83,12 +86,11 @@ async fn refuses_invalid_hello_with_matching_code() {
     let (mut a, mut b) = (start_node(1).await, start_node(2).await);
     let mut other_cluster = hello(2, 200);
     other_cluster.cluster = ClusterId([8; 16]);
-    // `bad_target` counts hellos that are meant for another node.
-    let mut other_node = hello(2, 200);
-    other_node.to = Some(NodeId(9));
+    let mut hello_for_other_node = hello(2, 200);
+    hello_for_other_node.to = Some(NodeId(9));
     let cases = [
         (other_cluster.encode(ConnectionPurpose::Frames, 1, 1), RefusalCode::WrongCluster),
-        (other_node.encode(ConnectionPurpose::Frames, 1, 1), RefusalCode::WrongNode),
+        (hello_for_other_node.encode(ConnectionPurpose::Frames, 1, 1), RefusalCode::WrongNode),
         (hello(1, 100).encode(ConnectionPurpose::Frames, 1, 1), RefusalCode::SelfConnection),
         (hello(2, 200).encode(ConnectionPurpose::Frames, 3, 9), RefusalCode::NoCommonVersion),
         (hello(2, 200).encode(ConnectionPurpose::Frames, 0, 0), RefusalCode::NoCommonVersion),
@@ -101,6 +103,7 @@ async fn refuses_invalid_hello_with_matching_code() {
         raw.assert_closed().await;
     }
     let counters = a.counters();
+    // `bad_target` counts hellos that are meant for another node.
     assert_eq!((counters.bad_cluster, counters.bad_target, counters.bad_version), (1, 1, 3));
     assert_eq!(counters.accepted, 0);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;

@@ -7,14 +7,14 @@ use super::*;
 use crate::handshake::Welcome;
 
 /// Queues the frame "new", which requires a capability, and then the frame "old", which requires none.
-fn send_new_and_old_frame(node: &TestNode, to: u64) {
+fn send_frames_with_and_without_capability(node: &TestNode, to: u64) {
     let new_frame = OutFrame { required_capabilities: Capabilities::MEMBER_GC, ..frame("new") };
     node.transport.try_send(NodeId(to), new_frame).unwrap();
     node.send(to, "old");
 }
 
-/// Sends a hello without capabilities, followed by the raw bytes `appended`. Returns the capabilities in the
-/// node's `Accepted` event.
+/// Sends a hello (the first handshake message) without capabilities, followed by the raw bytes `appended`.
+/// Returns the capabilities in the node's `Accepted` event.
 async fn negotiate(transport_version: u16, appended: &[u8]) -> Capabilities {
     let mut node = start_node(2).await;
     let mut raw = RawPeer::connect(&node).await;
@@ -47,7 +47,7 @@ async fn drops_queued_frame_if_peer_turns_out_to_lack_capability() {
     let node = start_node(1).await;
     let listener = TcpListener::bind(any_port()).await.unwrap();
     node.transport.set_peer_address(NodeId(2), &listener.local_addr().unwrap().to_string());
-    send_new_and_old_frame(&node, 2);
+    send_frames_with_and_without_capability(&node, 2);
     let mut old_node = RawPeer(listener.accept().await.unwrap().0);
     let mut hello_bytes = vec![0; old_node.0.read_u32().await.unwrap() as usize];
     old_node.0.read_exact(&mut hello_bytes).await.unwrap();
@@ -65,7 +65,7 @@ async fn drops_queued_frame_if_peer_turns_out_to_lack_capability() {
 async fn stops_sending_frame_after_peer_restarts_without_capability() {
     let (mut sender, mut receiver) = (start_node(1).await, start_node(2).await);
     sender.add_peer(2, &receiver);
-    send_new_and_old_frame(&sender, 2);
+    send_frames_with_and_without_capability(&sender, 2);
     assert_eq!(receiver.next_frame().await.2, "new");
     assert_eq!(receiver.next_frame().await.2, "old");
     receiver.transport.shutdown(TEST_TIMEOUT).await;
@@ -75,7 +75,7 @@ async fn stops_sending_frame_after_peer_restarts_without_capability() {
     let mut downgraded = start_without_identity(any_port(), limits, DurabilityGate::always_open()).await;
     downgraded.transport.set_identity(identity(2, 201)).unwrap();
     sender.add_peer(2, &downgraded);
-    send_new_and_old_frame(&sender, 2);
+    send_frames_with_and_without_capability(&sender, 2);
     assert_eq!(downgraded.next_frame().await.2, "old");
     downgraded.assert_no_frame().await;
 }

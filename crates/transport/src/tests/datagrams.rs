@@ -13,7 +13,7 @@ impl TestNode {
 }
 
 #[tokio::test]
-async fn sends_by_address_or_host_name_from_listening_port() {
+async fn sends_datagrams_to_ip_or_host_name_from_listening_port() {
     let (a, mut b) = (start_node(1).await, start_node(2).await);
     a.transport.send_datagram(NodeId(2), &b.address(), "by address".into());
     let (bytes, from) = b.next_datagram().await;
@@ -25,7 +25,8 @@ async fn sends_by_address_or_host_name_from_listening_port() {
     for n in 0..3_u8 {
         assert_eq!(b.next_datagram().await.0.as_ref(), [n]);
     }
-    // If `localhost` has several addresses, each datagram is sent to all of them until one responds.
+    // `localhost` may have several addresses. Each datagram then goes to all of them until the peer responds
+    // from one, so the count can exceed 4.
     assert!(a.counters().datagrams_out >= 4);
 }
 
@@ -47,9 +48,9 @@ async fn drops_and_counts_datagrams_of_invalid_length() {
     a.transport.send_datagram(NodeId(2), &b.address(), vec![0; max + 1].into());
     a.transport.send_datagram(NodeId(2), &b.address(), Bytes::new());
     assert_eq!(a.counters().datagrams_dropped, 2);
-    let raw = tokio::net::UdpSocket::bind(any_port()).await.unwrap();
+    let raw_socket = tokio::net::UdpSocket::bind(any_port()).await.unwrap();
     for length in [max + 1, 0, 9_000] {
-        raw.send_to(&vec![0; length], b.transport.local_address()).await.unwrap();
+        raw_socket.send_to(&vec![0; length], b.transport.local_address()).await.unwrap();
     }
     a.transport.send_datagram(NodeId(2), &b.address(), vec![1; max].into());
     assert_eq!(b.next_datagram().await.0.len(), max);

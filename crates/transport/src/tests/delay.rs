@@ -86,7 +86,7 @@ async fn shutdown_delivers_delayed_frames() {
 }
 
 #[tokio::test]
-async fn close_drops_delayed_frames() {
+async fn closing_connection_drops_delayed_frames() {
     let (mut a, mut b) = (start_delayed_node(1).await, start_delayed_node(2).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     a.send(2, "dropped");

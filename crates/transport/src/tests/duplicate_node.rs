@@ -1,4 +1,7 @@
-//! Tests of two processes that run with the same node ID.
+//! Tests of two processes, called *duplicates*, that run with the same node ID.
+//!
+//! When a member refuses a duplicate, that process isolates itself and *rechecks*: it asks the member once
+//! more. If the member refuses again, the process must exit.
 
 use super::rpc::echo;
 use super::*;
@@ -31,8 +34,8 @@ async fn start_members_and_duplicates() -> ([TestNode; 2], [TestNode; 2]) {
 
 /// Like `start_members_and_duplicates`, but the second duplicate then rechecks with member 1 and is refused.
 ///
-/// Member 1 refuses only if the first duplicate answers its probe within one second. That can fail on a
-/// stalled machine, so this function retries with fresh nodes.
+/// Member 1 probes the first duplicate, and refuses the second only if the first answers within one second.
+/// The answer can be late on a stalled machine, so this function retries with fresh nodes.
 async fn start_with_second_duplicate_refused() -> ([TestNode; 2], [TestNode; 2], Refusal) {
     for _ in 0..3 {
         let (members, duplicates) = start_members_and_duplicates().await;

@@ -1,4 +1,5 @@
-//! Tests of frame delivery between well-behaved nodes.
+//! Tests of frame delivery between well-behaved nodes. The test node with the ID `n` has the incarnation
+//! `n * 100`.
 
 use super::*;
 
@@ -31,7 +32,7 @@ async fn three_nodes_use_one_connection_per_direction() {
 }
 
 #[tokio::test]
-async fn accepted_event_precedes_frames() {
+async fn accepted_event_arrives_before_first_frame() {
     let (a, mut b) = (start_node(1).await, start_node(2).await);
     a.add_peer(2, &b);
     a.send(2, "first");
@@ -52,8 +53,8 @@ async fn accepted_event_precedes_frames() {
 async fn frames_of_all_sizes_arrive_intact_and_in_order() {
     let (a, mut b) = (start_node(1).await, start_node(2).await);
     a.add_peer(2, &b);
-    let max = Limits::default().frame_bytes_max;
-    let sizes = [1, 100, 16 << 10, (16 << 10) + 1, 200_000, max, 3, max - 1, 1];
+    let frame_bytes_max = Limits::default().frame_bytes_max;
+    let sizes = [1, 100, 16 << 10, (16 << 10) + 1, 200_000, frame_bytes_max, 3, frame_bytes_max - 1, 1];
     for (index, size) in sizes.iter().enumerate() {
         a.send(2, vec![index as u8; *size]);
     }
@@ -62,7 +63,7 @@ async fn frames_of_all_sizes_arrive_intact_and_in_order() {
         assert_eq!(bytes.len(), *size);
         assert!(bytes.iter().all(|byte| *byte == index as u8));
     }
-    for length in [0, max + 1] {
+    for length in [0, frame_bytes_max + 1] {
         let result = a.transport.try_send(NodeId(2), frame(vec![0; length]));
         assert_eq!(result, Err(SendError::InvalidLength));
     }
@@ -95,7 +96,7 @@ async fn send_to_unknown_peer_fails() {
 }
 
 #[tokio::test]
-async fn keep_connected_resolves_host_and_dials_without_frames() {
+async fn keep_connected_flag_dials_peer_without_queued_frames() {
     let (mut a, b) = (start_node(1).await, start_node(2).await);
     let port = b.transport.local_address().port();
     a.transport.set_peer_address(NodeId(2), &format!("localhost:{port}"));

@@ -1,5 +1,8 @@
 //! Tests of queue limits, backpressure and the durability gate, which delays a frame until its data is
 //! durable. The *driver* is the code that reads the transport's inbox; here, the test plays that role.
+//!
+//! Test node N has the incarnation N * 100. `next_frame` returns (sender, incarnation, bytes), and
+//! `next_disconnect` returns (peer, incarnation, direction, reason).
 
 use std::sync::Arc;
 
@@ -10,7 +13,7 @@ use super::*;
 /// Returns a durability gate, and a sender with which the test sets the highest durable sequence number.
 /// Waiting for `u64::MAX` simulates a disk failure.
 fn manual_durability_gate() -> (watch::Sender<u64>, DurabilityGate) {
-    let (durable, durable_watch) = watch::channel(0);
+    let (durable_seq_sender, durable_watch) = watch::channel(0);
     let gate = DurabilityGate::new(move |seq| {
         let mut durable_watch = durable_watch.clone();
         async move {
@@ -21,14 +24,14 @@ fn manual_durability_gate() -> (watch::Sender<u64>, DurabilityGate) {
             result.map(|_| ()).map_err(|e| e.to_string())
         }
     });
-    (durable, gate)
+    (durable_seq_sender, gate)
 }
 
 async fn start_gated_node(id: u64, limits: Limits) -> (watch::Sender<u64>, TestNode) {
-    let (durable, gate) = manual_durability_gate();
+    let (durable_seq, gate) = manual_durability_gate();
     let node = start_without_identity(any_port(), limits, gate).await;
     node.transport.set_identity(identity(id, id * 100)).unwrap();
-    (durable, node)
+    (durable_seq, node)
 }
 
 #[tokio::test]
@@ -38,22 +41,22 @@ async fn frame_waits_until_durable() {
         idle_timeout: Duration::from_millis(500),
         ..Limits::default()
     };
-    let (durable, a) = start_gated_node(1, limits.clone()).await;
+    let (durable_seq, a) = start_gated_node(1, limits.clone()).await;
     let mut b = start_node_with(2, limits).await;
     a.add_peer(2, &b);
     for (bytes, required_seq) in [("free", 0), ("five", 5), ("after five", 0), ("nine", 9)] {
         a.transport.try_send(NodeId(2), frame_requiring_seq(bytes, required_seq)).unwrap();
     }
     assert_eq!(b.next_frame().await.2, "free");
-    durable.send_replace(4);
+    durable_seq.send_replace(4);
     b.assert_no_frame().await;
     tokio::time::sleep(Duration::from_millis(700)).await;
     assert_eq!(a.counters().dialed, 1, "the connection is kept alive meanwhile");
-    durable.send_replace(5);
+    durable_seq.send_replace(5);
     assert_eq!(b.next_frame().await.2, "five");
     assert_eq!(b.next_frame().await.2, "after five");
     b.assert_no_frame().await;
-    durable.send_replace(100);
+    durable_seq.send_replace(100);
     assert_eq!(b.next_frame().await.2, "nine");
     assert_eq!(a.counters().dialed, 1);
 }
@@ -74,46 +77,46 @@ async fn frame_is_dropped_if_its_store_write_cannot_become_durable() {
 #[tokio::test]
 async fn queue_is_bounded_by_frames_and_bytes() {
     let limits = Limits { queue_frames_max: 10, queue_bytes_max: 1_000, ..Limits::default() };
-    let (durable, a) = start_gated_node(1, limits).await;
+    let (durable_seq, a) = start_gated_node(1, limits).await;
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
-    let push = |bytes: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; bytes], 1));
+    let try_send = |bytes: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; bytes], 1));
     for _ in 0..10 {
-        push(1).unwrap();
+        try_send(1).unwrap();
     }
-    assert_eq!(push(1), Err(SendError::QueueFull));
+    assert_eq!(try_send(1), Err(SendError::QueueFull));
     assert_eq!(a.counters().queue_full, 1);
-    durable.send_replace(1);
+    durable_seq.send_replace(1);
     for _ in 0..10 {
         b.next_frame().await;
     }
     a.wait_for_counters(|counters| counters.frames_out == 10).await;
-    let (durable, a) = start_gated_node(3, Limits { queue_bytes_max: 1_000, ..Limits::default() }).await;
+    let (durable_seq, a) = start_gated_node(3, Limits { queue_bytes_max: 1_000, ..Limits::default() }).await;
     a.add_peer(2, &b);
-    let push = |bytes: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; bytes], 1));
-    push(5_000).expect("a single frame always fits into an empty queue");
-    assert_eq!(push(1), Err(SendError::QueueFull));
-    durable.send_replace(1);
+    let try_send = |bytes: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; bytes], 1));
+    try_send(5_000).expect("a single frame always fits into an empty queue");
+    assert_eq!(try_send(1), Err(SendError::QueueFull));
+    durable_seq.send_replace(1);
     assert_eq!(b.next_frame().await.2.len(), 5_000);
     a.wait_for_counters(|counters| counters.frames_out == 1).await;
-    push(600).unwrap();
+    try_send(600).unwrap();
 }
 
 #[tokio::test]
-async fn best_effort_frames_leave_capacity_for_others() {
+async fn best_effort_frames_use_at_most_half_of_queue() {
     let limits = Limits { queue_frames_max: 10, queue_bytes_max: 1_000, ..Limits::default() };
     let (_durable, a) = start_gated_node(1, limits).await;
     let b = start_node(2).await;
     a.add_peer(2, &b);
-    let push = |bytes: usize, best_effort| {
+    let try_send = |bytes: usize, best_effort| {
         a.transport.try_send(NodeId(2), OutFrame { best_effort, ..frame_requiring_seq(vec![1; bytes], 1) })
     };
     // Best-effort frames may use only half of the queue.
-    (0..5).for_each(|_| push(1, true).unwrap());
-    assert_eq!(push(1, true), Err(SendError::QueueFull));
-    push(400, false).unwrap();
-    push(400, false).unwrap();
-    assert_eq!((push(1, true), push(1, false)), (Err(SendError::QueueFull), Ok(())));
+    (0..5).for_each(|_| try_send(1, true).unwrap());
+    assert_eq!(try_send(1, true), Err(SendError::QueueFull));
+    try_send(400, false).unwrap();
+    try_send(400, false).unwrap();
+    assert_eq!((try_send(1, true), try_send(1, false)), (Err(SendError::QueueFull), Ok(())));
 }
 
 #[tokio::test]
@@ -196,7 +199,7 @@ async fn stalled_receiver_causes_write_timeout() {
 
 #[tokio::test]
 async fn frames_of_closed_connection_are_not_resent() {
-    let (durable, mut a) = start_gated_node(1, Limits::default()).await;
+    let (durable_seq, mut a) = start_gated_node(1, Limits::default()).await;
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
     a.transport.try_send(NodeId(2), frame_requiring_seq("arrives", 0)).unwrap();
@@ -209,7 +212,7 @@ async fn frames_of_closed_connection_are_not_resent() {
         a.next_disconnect().await,
         (2, Some(200), Direction::Outbound, DisconnectReason::ClosedByPeer)
     );
-    durable.send_replace(1);
+    durable_seq.send_replace(1);
     a.transport.try_send(NodeId(2), frame_requiring_seq("new", 1)).unwrap();
     assert_eq!(b.next_frame().await.2, "new");
     b.assert_no_frame().await;
@@ -231,7 +234,7 @@ async fn frames_for_unreachable_peer_time_out() {
 }
 
 #[tokio::test]
-async fn datagrams_have_priority_without_starving_events() {
+async fn datagrams_have_priority_without_starving_frames() {
     let (event_sender, mut inbox) = EventSender::new(&Limits::default());
     let event_sender = Arc::new(event_sender);
     for _ in 0..100 {

@@ -135,14 +135,15 @@ fn framed_hello(hello: &Hello) -> Vec<u8> {
 fn sealed_heartbeat_encoding_is_frozen() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/sealed.txt"));
     let now = Instant::now();
-    let member = |n: u8| {
+    let cipher_and_address = |n: u8| {
         let keys = vec![HeartbeatKey { id: SecretId([9; 4]), key: [9; 32] }];
         (
             DatagramCipher::new(NodeId(n.into()), keys, [n; 16], u64::from(n) << 50, now),
             SocketAddr::from(([127, 0, 0, 1], n.into())),
         )
     };
-    let ((mut first, first_address), (mut second, second_address)) = (member(1), member(2));
+    let ((mut first, first_address), (mut second, second_address)) =
+        (cipher_and_address(1), cipher_and_address(2));
     let payload = Bytes::from_static(b"a heartbeat");
     let clock_request = first.seal(NodeId(2), &[second_address], &payload, now).remove(0).1;
     let clock_request =

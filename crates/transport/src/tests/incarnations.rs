@@ -1,4 +1,7 @@
 //! Tests of idle timeouts, and of reconnecting after a restart, an address change or a new incarnation.
+//!
+//! A test node starts with the incarnation `id * 100`. `next_dialed` returns the peer's ID and incarnation,
+//! and `next_frame` also returns the payload.
 
 use super::*;
 
@@ -52,8 +55,8 @@ async fn reconnects_immediately_at_new_address() {
 #[tokio::test]
 async fn new_incarnation_closes_old_connections() {
     let mut a = start_node(1).await;
-    let old = start_node(2).await;
-    a.add_peer(2, &old);
+    let old_incarnation = start_node(2).await;
+    a.add_peer(2, &old_incarnation);
     a.transport.set_keep_connected(NodeId(2), true);
     assert_eq!(a.next_dialed().await, (2, 200));
     let mut first = RawPeer::connect_as(&a, 2, 200).await;
@@ -135,7 +138,7 @@ async fn inbound_connection_skips_dial_backoff() {
 }
 
 #[tokio::test]
-async fn close_ends_both_connections_and_remove_peer_stops_dialing() {
+async fn close_ends_both_connections_and_removed_peer_is_not_redialed() {
     let (mut a, mut b) = (start_node(1).await, start_node(2).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     a.transport.close(NodeId(2));

@@ -10,6 +10,7 @@ async fn blocks_all_traffic_until_isolation_expires() {
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     let start = tokio::time::Instant::now();
     a.transport.isolate(Some(ISOLATION_DURATION));
+    // A disconnect is a tuple of the peer, its incarnation, the direction and the reason.
     let mut disconnects = [a.next_disconnect().await, a.next_disconnect().await];
     disconnects.sort_by_key(|disconnect| disconnect.2 == Direction::Outbound);
     assert_eq!(
@@ -34,6 +35,7 @@ async fn blocks_all_traffic_until_isolation_expires() {
     a.assert_no_frame().await;
     assert_eq!((a.counters().joins, a.counters().datagrams_in, b.counters().datagrams_in), (0, 0, 0));
     assert!(b.counters().dial_failures > 0, "dialing an isolated node must fail");
+    // The queued frames arrive once the isolation expires. The third field of a frame is its payload.
     assert_eq!(b.next_frame().await.2, "waits");
     assert_eq!(a.next_frame().await.2, "waits too");
     assert!(start.elapsed() >= ISOLATION_DURATION, "{:?}", start.elapsed());
@@ -62,12 +64,12 @@ async fn isolation_can_end_early_and_timed_out_frames_are_dropped() {
 #[tokio::test]
 async fn isolation_closes_connections_during_their_handshake() {
     let a = start_node(1).await;
-    let mut silent = RawPeer::connect(&a).await;
+    let mut handshaking_peer = RawPeer::connect(&a).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     a.transport.isolate(Some(ISOLATION_DURATION));
-    silent.assert_closed().await;
-    let mut late = RawPeer::connect(&a).await;
-    late.assert_closed().await;
+    handshaking_peer.assert_closed().await;
+    let mut late_peer = RawPeer::connect(&a).await;
+    late_peer.assert_closed().await;
     assert_eq!(a.counters().accepted, 0);
 }
 

@@ -64,25 +64,25 @@ async fn reply_is_abandoned_when_joiner_disconnects() {
 
 #[tokio::test]
 async fn join_errors_identify_the_cause() {
-    let a = start_node(1).await;
+    let joiner = start_node(1).await;
     let stopped = start_node(2).await;
     let address = stopped.address();
     stopped.transport.shutdown(TEST_TIMEOUT).await;
     drop(stopped);
-    let result = a.transport.join(&address, "x".into()).await;
+    let result = joiner.transport.join(&address, "x".into()).await;
     assert!(matches!(result, Err(JoinError::Unreachable { .. })), "{result:?}");
-    let result = a.transport.join("no-such-host.invalid:7711", "x".into()).await;
+    let result = joiner.transport.join("no-such-host.invalid:7711", "x".into()).await;
     assert!(matches!(result, Err(JoinError::Resolve { .. })), "{result:?}");
-    let result = a.transport.join("no port", "x".into()).await;
+    let result = joiner.transport.join("no port", "x".into()).await;
     assert!(matches!(result, Err(JoinError::Resolve { .. })), "{result:?}");
     let too_long = vec![0; Limits::default().join_request_bytes_max + 1];
-    let result = a.transport.join(&address, too_long.into()).await;
+    let result = joiner.transport.join(&address, too_long.into()).await;
     assert!(matches!(result, Err(JoinError::TooLong { .. })), "{result:?}");
 }
 
 #[tokio::test]
 async fn joining_a_non_mangrove_server_fails_with_bad_response() {
-    let a = start_node(1).await;
+    let joiner = start_node(1).await;
     let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let serving = async {
@@ -91,12 +91,12 @@ async fn joining_a_non_mangrove_server_fails_with_bad_response() {
         raw.send_frame(b"hello there").await;
         raw
     };
-    let (result, _raw) = tokio::join!(a.transport.join(&address, "x".into()), serving);
+    let (result, _raw) = tokio::join!(joiner.transport.join(&address, "x".into()), serving);
     assert!(matches!(result, Err(JoinError::BadResponse { .. })), "{result:?}");
 }
 
 #[tokio::test]
-async fn maximum_size_request_and_response_fit() {
+async fn join_carries_request_and_response_of_maximum_size() {
     let mut seed = start_node(1).await;
     let joiner = start_node(2).await;
     let limits = Limits::default();

@@ -16,13 +16,13 @@ pub(super) fn echo(from: NodeId, request: &[u8]) -> Option<(Bytes, Seq)> {
 
 /// Sends a request, retrying until the RPC connection is established.
 pub(super) async fn send_when_connected(
-    a: &TestNode,
+    caller: &TestNode,
     peer: u64,
     request: &'static str,
 ) -> oneshot::Receiver<RpcReply> {
     let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
-        if let Some(receiver) = a.transport.send_rpc(NodeId(peer), request.into()) {
+        if let Some(receiver) = caller.transport.send_rpc(NodeId(peer), request.into()) {
             return receiver;
         }
         assert!(Instant::now() < deadline, "timed out waiting for an RPC connection");
@@ -31,9 +31,9 @@ pub(super) async fn send_when_connected(
 }
 
 /// Returns whether the RPC connection to `peer` closes within `TEST_TIMEOUT`.
-pub(super) async fn wait_for_rpc_disconnect(a: &TestNode, peer: u64) -> bool {
+pub(super) async fn wait_for_rpc_disconnect(caller: &TestNode, peer: u64) -> bool {
     let disconnected = async {
-        while a.transport.send_rpc(NodeId(peer), "?".into()).is_some() {
+        while caller.transport.send_rpc(NodeId(peer), "?".into()).is_some() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -50,8 +50,9 @@ pub(super) async fn await_response(receiver: oneshot::Receiver<RpcReply>) -> Opt
     }
 }
 
-async fn call(a: &TestNode, request: &'static str) -> Option<Bytes> {
-    await_response(send_when_connected(a, 2, request).await).await
+/// Sends a request to node 2 and waits for the response.
+async fn call(caller: &TestNode, request: &'static str) -> Option<Bytes> {
+    await_response(send_when_connected(caller, 2, request).await).await
 }
 
 /// Starts two nodes. The second node handles RPCs with `echo`.
@@ -80,7 +81,7 @@ async fn responses_arrive_in_order_on_one_connection() {
 
 #[tokio::test]
 async fn response_waits_until_durable() {
-    let (durable, durable_watch) = watch::channel(0);
+    let (durable_sender, durable_watch) = watch::channel(0);
     let gate = DurabilityGate::new(move |seq| {
         let mut durable_watch = durable_watch.clone();
         async move {
@@ -101,13 +102,13 @@ async fn response_waits_until_durable() {
     a.add_peer(2, &b);
     assert_eq!(call(&a, "?").await.unwrap(), "0");
     let (first, second) = (send_when_connected(&a, 2, "?").await, send_when_connected(&a, 2, "?").await);
-    durable.send_replace(1);
+    durable_sender.send_replace(1);
     assert_eq!(await_response(first).await.unwrap(), "1");
     let Ok(RpcReply::Pending(mut pending)) = timeout(TEST_TIMEOUT, second).await.unwrap() else {
         panic!("not durable yet")
     };
     assert!(timeout(QUIET_PERIOD, &mut pending).await.is_err());
-    durable.send_replace(2);
+    durable_sender.send_replace(2);
     assert_eq!(timeout(TEST_TIMEOUT, pending).await.unwrap().unwrap(), "2");
 }
 

@@ -20,10 +20,10 @@ fn parse_secrets(accepted_secrets: &[&Secret]) -> Secrets {
 }
 
 async fn start_with_keys(id: u64, keys: ClusterKeys) -> TestNode {
-    start_with_limits(id, keys, Limits::default()).await
+    start_with_keys_and_limits(id, keys, Limits::default()).await
 }
 
-async fn start_with_limits(id: u64, keys: ClusterKeys, limits: Limits) -> TestNode {
+async fn start_with_keys_and_limits(id: u64, keys: ClusterKeys, limits: Limits) -> TestNode {
     let (transport, inbox) =
         Transport::start(any_port(), limits, DurabilityGate::always_open(), Some(keys)).await.unwrap();
     transport.set_identity(identity(id, id * 100)).unwrap();
@@ -185,7 +185,7 @@ async fn connection_permit_is_released_if_joiner_never_reads_response() {
         frame_bytes_max: 64 << 20,
         ..Limits::default()
     };
-    let mut seed = start_with_limits(1, node_keys(1, &[&secret]), limits).await;
+    let mut seed = start_with_keys_and_limits(1, node_keys(1, &[&secret]), limits).await;
     let client_keys = node_keys(2, &[&secret]);
     let stream = TcpStream::connect(seed.transport.local_address()).await.unwrap();
     let PeerStream { reader: _unread, mut writer, .. } =
@@ -206,14 +206,14 @@ async fn connection_permit_is_released_if_joiner_never_reads_response() {
     timeout(TEST_TIMEOUT, joining).await.expect("the connection permit was not released");
 }
 
-fn certificates(
+fn issue_certificates(
     issuer: &TestAuthority,
     host: &str,
-    until_year: i32,
-    trusted: &TestAuthority,
+    expiry_year: i32,
+    trusted_ca: &TestAuthority,
 ) -> Certificates {
-    let issued = issuer.issue(host, until_year);
-    Certificates { chain: issued.cert, key: issued.key, authorities: trusted.ca_pem() }
+    let issued = issuer.issue(host, expiry_year);
+    Certificates { chain: issued.cert, key: issued.key, ca_certificates: trusted_ca.ca_pem() }
 }
 
 #[tokio::test]
@@ -224,27 +224,27 @@ async fn operator_certificates_are_verified_by_authority_and_host() {
         ClusterKeys::from_certificates(&secrets, files, NodeId(id), &format!("{host}:7711"))
     };
     let localhost_keys = |id, files: &Certificates| keys_for_host(id, "127.0.0.1", files);
-    let valid_files = certificates(&our_ca, "127.0.0.1", 4096, &our_ca);
+    let valid_files = issue_certificates(&our_ca, "127.0.0.1", 4096, &our_ca);
     let (mut a, mut b) = (
         start_with_keys(1, localhost_keys(1, &valid_files).unwrap()).await,
         start_with_keys(2, localhost_keys(2, &valid_files).unwrap()).await,
     );
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     // A node with a certificate from another CA is rejected.
-    let other_ca_files = certificates(&other_ca, "127.0.0.1", 4096, &other_ca);
+    let other_ca_files = issue_certificates(&other_ca, "127.0.0.1", 4096, &other_ca);
     let non_member = start_with_keys(3, localhost_keys(3, &other_ca_files).unwrap()).await;
     non_member.add_peer(1, &a);
     non_member.send(1, "x");
     non_member.wait_for_counters(|counters| counters.bad_certificate >= 1).await;
-    // If a node's certificate names another host, that node can dial its peers, but they cannot dial it.
-    let other_host_files = certificates(&our_ca, "10.9.9.9", 4096, &our_ca);
+    // This node's certificate names a host other than its real address, so its peers cannot dial it.
+    let other_host_files = issue_certificates(&our_ca, "10.9.9.9", 4096, &our_ca);
     let other_host_node = start_with_keys(4, keys_for_host(4, "10.9.9.9", &other_host_files).unwrap()).await;
     a.add_peer(4, &other_host_node);
     a.send(4, "x");
     let before = a.counters().bad_certificate;
     a.wait_for_counters(|counters| counters.bad_certificate > before).await;
-    // Loading fails for any certificate that peers would reject, even if they would reject it only in the
-    // server role.
+    // A node refuses to load a certificate that its peers would reject. That includes a certificate that is
+    // valid for clients but not for servers.
     let client_only = our_ca.issue_with("127.0.0.1", |params| {
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     });
@@ -252,18 +252,18 @@ async fn operator_certificates_are_verified_by_authority_and_host() {
     for (files, expected) in [
         (other_host_files, "127.0.0.1"),
         (client_only, "tls_cert"),
-        (certificates(&other_ca, "127.0.0.1", 4096, &our_ca), "authority"),
-        (certificates(&other_ca, "127.0.0.1", 2001, &our_ca), "authority"),
+        (issue_certificates(&other_ca, "127.0.0.1", 4096, &our_ca), "authority"),
+        (issue_certificates(&other_ca, "127.0.0.1", 2001, &our_ca), "authority"),
         (Certificates { key: valid_files.chain.clone(), ..valid_files.clone() }, "tls_key"),
         (Certificates { chain: b"x".to_vec(), ..valid_files.clone() }, "tls_cert"),
-        (Certificates { authorities: Vec::new(), ..valid_files.clone() }, "tls_ca"),
+        (Certificates { ca_certificates: Vec::new(), ..valid_files.clone() }, "tls_ca"),
     ] {
         let error = localhost_keys(1, &files).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    // A certificate still loads if its only fault is its validity period, because it may become valid or be
-    // replaced.
-    let expired = localhost_keys(1, &certificates(&our_ca, "127.0.0.1", 2001, &our_ca)).unwrap();
+    // A certificate still loads if it has merely expired or is not valid yet. It may become valid, or be
+    // replaced while the node runs.
+    let expired = localhost_keys(1, &issue_certificates(&our_ca, "127.0.0.1", 2001, &our_ca)).unwrap();
     assert_eq!(
         (expired.validity_error(), localhost_keys(1, &valid_files).unwrap().validity_error()),
         (Some("has expired"), None)

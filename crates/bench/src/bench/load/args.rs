@@ -145,8 +145,11 @@ pub(super) fn validate(arguments: &LoadArgs) -> Result<(), CliError> {
     if !(key_bytes_min..=model::KEY_BYTES_MAX).contains(&arguments.key_size) {
         return reject(format!("--key-size must be {key_bytes_min} to {} bytes", model::KEY_BYTES_MAX));
     }
-    if arguments.keys > dataset.keys_max() {
-        return reject(format!("there are only {} keys of that size: choose fewer", dataset.keys_max()));
+    if arguments.keys > dataset.distinct_key_count() {
+        return reject(format!(
+            "there are only {} keys of that size: choose fewer",
+            dataset.distinct_key_count()
+        ));
     }
     if arguments.value_size > VALUE_BYTES_MAX {
         return reject(format!(

@@ -126,9 +126,9 @@ impl MeasurementReport {
             key_size: spec.dataset.key_bytes,
             value_size: spec.dataset.value_bytes,
             seconds: round_to_hundredths(measurement.elapsed.as_secs_f64()),
-            successful_requests: stats.succeeded(),
+            successful_requests: stats.success_count(),
             requests_per_second: round_to_hundredths(measurement.requests_per_second()),
-            failed: stats.failed(),
+            failed: stats.error_count(),
             unsent: stats.unsent,
             operations: operation_reports.collect(),
             repair: None,
@@ -208,12 +208,12 @@ mod tests {
             stats.record(Operation::Put, RequestOutcome::Succeeded, Duration::from_millis(millis));
             stats.record(Operation::Get, RequestOutcome::Succeeded, Duration::from_micros(millis * 10));
         }
-        let mut other = RequestStats::default();
-        other.record(Operation::Put, RequestOutcome::Rejected(503), Duration::ZERO);
-        other.record(Operation::Put, RequestOutcome::Failed(RequestError::Timeout), Duration::ZERO);
-        other.record(Operation::Put, RequestOutcome::Rejected(503), Duration::ZERO);
-        other.unsent = 7;
-        stats.merge(other);
+        let mut failure_stats = RequestStats::default();
+        failure_stats.record(Operation::Put, RequestOutcome::Rejected(503), Duration::ZERO);
+        failure_stats.record(Operation::Put, RequestOutcome::Failed(RequestError::Timeout), Duration::ZERO);
+        failure_stats.record(Operation::Put, RequestOutcome::Rejected(503), Duration::ZERO);
+        failure_stats.unsent = 7;
+        stats.merge(failure_stats);
         Measurement {
             spec: parse_args(&[]).load_spec(Vec::new(), Some(50)),
             stats,

@@ -1,4 +1,4 @@
-//! Argument parsing for the tests of several modules.
+//! Parses `LoadArgs` from a command line, for the tests of the load benchmark.
 
 use clap::Parser;
 

@@ -1,8 +1,8 @@
 //! `--with-repair`: measures the same load without a repair, during a throttled repair, and during an
 //! unthrottled repair. The governor is the component that throttles repair in favour of client requests.
 //!
-//! The repair is always a fill, which is the worst case: an empty node joins and copies all data from the
-//! node under load.
+//! The repair is always a *fill*: an empty node joins and copies all data from the node under load. This is
+//! the worst case for clients.
 
 use std::time::Duration;
 
@@ -79,9 +79,10 @@ async fn measure_fill_without_load(nodes: &mut BenchCluster, arguments: &LoadArg
     nodes.start(1, &node_flags("on", arguments.durability))?;
     let control_client = nodes.host(0)?.control_client()?;
     let peer_name = nodes.name(1)?;
+    // Start the timeout only once the transfer has started.
     wait_for_transfer_sessions(&control_client, &peer_name).await?;
     let started_at = Instant::now();
-    while !wait_for_transfer_sessions(&control_client, &peer_name).await?.iter().any(has_verified_sync) {
+    while !wait_for_transfer_sessions(&control_client, &peer_name).await?.iter().any(ended_in_sync) {
         if started_at.elapsed() > FILL_TIMEOUT {
             return Err(CliError::Failed(format!("{peer_name} was not filled within {FILL_TIMEOUT:?}")));
         }
@@ -94,7 +95,7 @@ async fn measure_fill_without_load(nodes: &mut BenchCluster, arguments: &LoadArg
     Ok(per_second(entries, Duration::from_millis(millis.max(1))))
 }
 
-fn has_verified_sync(session: &RepairSession) -> bool {
+fn ended_in_sync(session: &RepairSession) -> bool {
     session.outcome == Some(RepairOutcome::Identical)
 }
 
@@ -107,6 +108,7 @@ async fn wait_for_transfer_sessions(
     let deadline = Instant::now() + SESSION_START_TIMEOUT;
     loop {
         let mut sessions = control_client.repairs().await?.repairs;
+        // `found` is the number of differing keys that the session found.
         sessions.retain(|session| session.peer == peer && session.sent + session.found > 0);
         if !sessions.is_empty() {
             return Ok(sessions);
@@ -141,7 +143,7 @@ async fn measure_fill_under_load(
             sleep(REPAIR_POLL_INTERVAL).await;
             let sessions = wait_for_transfer_sessions(&control_client, &peer_name).await?;
             let (totals, finished_before_load) =
-                (sum_entries_and_bytes(&sessions), sessions.iter().any(has_verified_sync));
+                (sum_entries_and_bytes(&sessions), sessions.iter().any(ended_in_sync));
             if finished_before_load
                 || stop_condition.is_stopped()
                 || started_at.elapsed() >= stop_condition.duration

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::divergence::DivergenceShape;
+use super::divergence::DivergencePattern;
 use crate::bench::dataset::{self, Dataset};
 use crate::bench::load::VALUE_BYTES_MAX;
 use crate::bench::work_dir;
@@ -137,13 +137,13 @@ impl Method {
 }
 
 /// The validated arguments. The benchmark runs one case for each combination of method, round-trip time,
-/// shape and number of differing keys.
+/// shape (the pattern in which keys differ) and number of differing keys.
 #[derive(Debug, Clone)]
 pub(super) struct BenchPlan {
     pub(super) dataset: Dataset,
     pub(super) key_count: u64,
     pub(super) differing_counts: Vec<u64>,
-    pub(super) shapes: Vec<DivergenceShape>,
+    pub(super) shapes: Vec<DivergencePattern>,
     pub(super) rtts: Vec<Duration>,
     pub(super) methods: Vec<Method>,
     pub(super) node_count: usize,
@@ -197,7 +197,7 @@ fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
     } else {
         parse_list(&arguments.differ, "--differ", |text| parse_differing_count(text, arguments.keys))?
     };
-    let find_shape = |text: &str| DivergenceShape::ALL.into_iter().find(|shape| shape.as_str() == text);
+    let find_shape = |text: &str| DivergencePattern::ALL.into_iter().find(|shape| shape.as_str() == text);
     let shapes = parse_list(&arguments.shape, "--shape", |text| {
         find_shape(text)
             .ok_or_else(|| format!("--shape is {text:?}: expected random, cluster, missing or updated"))
@@ -303,7 +303,7 @@ fn build_dataset(arguments: &RepairArgs, differing_counts: &[u64]) -> Result<Dat
         arguments.keys.saturating_add(differing_counts.iter().sum::<u64>().saturating_mul(arguments.repeat));
     // `--shape cluster` skips unused keys until it finds a key whose hash is in a given range, so it needs
     // spare keys.
-    if keys_needed.saturating_mul(8) > dataset.keys_max() {
+    if keys_needed.saturating_mul(8) > dataset.distinct_key_count() {
         return Err(format!("--key-size {} allows too few keys: choose a larger size", arguments.key_size));
     }
     if arguments.value_size > VALUE_BYTES_MAX {

@@ -33,7 +33,7 @@ const STYLE: &str = "
 /// The number of points per power of ten on the curves that are computed instead of measured.
 const POINTS_PER_DECADE: i32 = 10;
 
-/// The approximate width in pixels of the label "Merkle tree of 1024 x 1024 fixed segments".
+/// The approximate width in pixels of the label of the fixed-segment curve.
 const LABEL_WIDTH: f64 = 420.0;
 
 /// The curve of one repair strategy, as (differing keys, bytes) points.
@@ -77,8 +77,8 @@ impl Scale {
     }
 }
 
-/// Renders the chart from the results of the benchmark cases. Only the first combination of method,
-/// round-trip time and shape is plotted.
+/// Renders the chart from the results of the benchmark cases. Only the first combination of diff method,
+/// round-trip time and divergence pattern (`--shape`) is plotted.
 pub(super) fn render_svg(rows: &[CaseResult], plan: &BenchPlan) -> String {
     let plotted_rows = select_plotted_rows(rows);
     let all_series = build_series(&plotted_rows, plan);
@@ -94,13 +94,14 @@ pub(super) fn render_svg(rows: &[CaseResult], plan: &BenchPlan) -> String {
 }
 
 fn select_plotted_rows(rows: &[CaseResult]) -> Vec<&CaseResult> {
-    // Skip the initial copy to an empty node (shape "empty"). Also skip cases without differences, because a
-    // logarithmic axis cannot show 0.
-    let mut rows = rows.iter().filter(|row| row.case.shape != "empty" && row.case.differing_count > 0);
+    // Skip the initial copy to an empty node (the pattern "empty"). Also skip cases without differences,
+    // because a logarithmic axis cannot show 0.
+    let mut rows =
+        rows.iter().filter(|row| row.case.divergence_pattern != "empty" && row.case.differing_count > 0);
     let Some(first) = rows.next() else { return Vec::new() };
     let has_same_settings = |row: &&CaseResult| {
-        (row.case.shape, row.case.method, row.case.rtt)
-            == (first.case.shape, first.case.method, first.case.rtt)
+        (row.case.divergence_pattern, row.case.method, row.case.rtt)
+            == (first.case.divergence_pattern, first.case.method, first.case.rtt)
     };
     let mut plotted_rows: Vec<&CaseResult> =
         std::iter::once(first).chain(rows.filter(has_same_settings)).collect();
@@ -114,7 +115,8 @@ fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
             .map(|row| (row.case.differing_count as f64, row.median(metric).max(1.0)))
             .collect::<Vec<_>>()
     };
-    // Estimate the encoded size of an entry from the case with the most differences.
+    // Estimate the encoded size of an entry from the case with the most differences. `bytes_ideal` is the
+    // total size of the missing entries.
     let entry_bytes =
         rows.last().map_or(0.0, |row| row.median("bytes_ideal") / row.case.differing_count.max(1) as f64);
     let computed_points = |bytes_at: &dyn Fn(f64) -> f64| -> Vec<(f64, f64)> {
@@ -161,7 +163,9 @@ fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
 }
 
 fn draw_captions(svg: &mut Svg, rows: &[&CaseResult], plan: &BenchPlan) {
-    let shape = match rows.first().map(|row| row.case.shape) {
+    // These are the values of `--shape`. With "cluster", the differing keys are clustered in one part of the
+    // tree.
+    let shape = match rows.first().map(|row| row.case.divergence_pattern) {
         Some("random") => "half updated, a quarter missing on each side",
         Some("cluster") => "adjacent in the tree",
         Some("missing") => "missing on one side",
@@ -266,13 +270,14 @@ fn format_si_bytes(bytes: f64) -> String {
 mod tests {
     use super::*;
     use crate::bench::repair::args::build_plan;
-    use crate::bench::repair::test_support::{parse_args, sample_row};
+    use crate::bench::repair::test_support::{parse_args, sample_case_result};
 
     #[test]
     fn chart_is_well_formed_for_any_row_count() {
         let plan = build_plan(&parse_args(&[])).unwrap();
-        let rows: Vec<CaseResult> =
-            [0, 1, 100, 1_000, 10_000, 100_000].map(|differing_count| sample_row(differing_count, 1)).into();
+        let rows: Vec<CaseResult> = [0, 1, 100, 1_000, 10_000, 100_000]
+            .map(|differing_count| sample_case_result(differing_count, 1))
+            .into();
         let chart = render_svg(&rows, &plan);
         assert_well_formed(&chart);
         insta::assert_snapshot!(chart);

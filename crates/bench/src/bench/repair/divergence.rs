@@ -7,7 +7,7 @@ use crate::error::CliError;
 
 /// The pattern of differences between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum DivergenceShape {
+pub(super) enum DivergencePattern {
     /// Half of the differing keys are updated, and a quarter are missing on each side. Their tokens are
     /// uniformly distributed.
     Random,
@@ -20,7 +20,7 @@ pub(super) enum DivergenceShape {
     Updated,
 }
 
-impl DivergenceShape {
+impl DivergencePattern {
     pub(super) const ALL: [Self; 4] = [Self::Random, Self::Clustered, Self::Missing, Self::Updated];
 
     pub(super) fn as_str(self) -> &'static str {
@@ -46,7 +46,7 @@ pub(super) struct KeySet {
     version: u64,
 }
 
-/// The search for a key in a token range fails after this many times the expected number of attempts.
+/// Limits the search for an unused key in a token range, as a multiple of the expected number of attempts.
 const SEARCH_LIMIT_FACTOR: u64 = 64;
 
 impl KeySet {
@@ -64,19 +64,19 @@ impl KeySet {
     pub(super) fn diverge(
         &mut self,
         differing_count: u64,
-        shape: DivergenceShape,
+        pattern: DivergencePattern,
         node_count: usize,
     ) -> Result<Vec<WriteSpec>, CliError> {
         self.version += 1;
-        let create_count = match shape {
-            DivergenceShape::Random | DivergenceShape::Clustered => differing_count / 4 * 2,
-            DivergenceShape::Missing => differing_count,
-            DivergenceShape::Updated => 0,
+        let create_count = match pattern {
+            DivergencePattern::Random | DivergencePattern::Clustered => differing_count / 4 * 2,
+            DivergencePattern::Missing => differing_count,
+            DivergencePattern::Updated => 0,
         };
         let update_count =
             usize::try_from(differing_count - create_count).unwrap_or(usize::MAX).min(self.key_numbers.len());
         let mut rng = SplitMix64::new(mix64(self.dataset.seed).wrapping_add(self.version));
-        let token_range = if shape == DivergenceShape::Clustered {
+        let token_range = if pattern == DivergencePattern::Clustered {
             Some(self.choose_adjacent(update_count, &mut rng))
         } else {
             None
@@ -94,17 +94,17 @@ impl KeySet {
             .map(|(write_number, (key_number, version))| WriteSpec {
                 node_index: write_number % node_count.max(1),
                 key_number,
-                version,
+                value_version: version,
             })
             .collect();
         for write_number in 0..create_count {
-            let node_index = if shape == DivergenceShape::Missing {
+            let node_index = if pattern == DivergencePattern::Missing {
                 0
             } else {
                 (write_number % node_count.max(1) as u64) as usize
             };
             let key_number = self.next_unused_key(token_range)?;
-            writes.push(WriteSpec { node_index, key_number, version });
+            writes.push(WriteSpec { node_index, key_number, value_version: version });
             self.key_numbers.push(key_number);
         }
         // Shuffle the writes, so that no node receives all of its writes before the others.
@@ -148,7 +148,7 @@ impl KeySet {
         let token_space_fraction = (last_token - first_token) as f64 / u64::MAX as f64;
         let attempts_max = (SEARCH_LIMIT_FACTOR as f64 / token_space_fraction.max(1e-15)) as u64;
         for key_number in self.next_key_number
-            ..self.next_key_number.saturating_add(attempts_max).min(self.dataset.keys_max())
+            ..self.next_key_number.saturating_add(attempts_max).min(self.dataset.distinct_key_count())
         {
             if (first_token..=last_token).contains(&token_of(&self.dataset, key_number)) {
                 self.next_key_number = key_number + 1;
@@ -178,37 +178,37 @@ mod tests {
     #[test]
     fn same_seed_generates_same_differences() {
         let (mut first, mut second) = (key_set(1_000), key_set(1_000));
-        for shape in DivergenceShape::ALL {
-            let writes = first.diverge(100, shape, 2).unwrap();
-            assert_eq!(writes, second.diverge(100, shape, 2).unwrap());
-            assert_ne!(writes, second.clone().diverge(100, shape, 2).unwrap(), "calls must differ");
+        for pattern in DivergencePattern::ALL {
+            let writes = first.diverge(100, pattern, 2).unwrap();
+            assert_eq!(writes, second.diverge(100, pattern, 2).unwrap());
+            assert_ne!(writes, second.clone().diverge(100, pattern, 2).unwrap(), "calls must differ");
             let written: BTreeSet<u64> = writes.iter().map(|write| write.key_number).collect();
-            assert_eq!(written.len(), 100, "{shape:?}: a key was written twice");
+            assert_eq!(written.len(), 100, "{pattern:?}: a key was written twice");
         }
         // `Random` and `Clustered` each create 50 keys, and `Missing` creates 100.
         assert_eq!(first.count(), 1_000 + 50 + 50 + 100);
     }
 
     #[test]
-    fn each_shape_generates_expected_writes() {
+    fn each_pattern_generates_expected_writes() {
         let count_created = |writes: &[WriteSpec], node| {
             writes.iter().filter(|write| write.key_number >= 1_000 && write.node_index == node).count()
         };
         let count_updated =
             |writes: &[WriteSpec]| writes.iter().filter(|write| write.key_number < 1_000).count();
-        let writes_for = |shape| key_set(1_000).diverge(40, shape, 2).unwrap();
-        let random = writes_for(DivergenceShape::Random);
+        let writes_for = |pattern| key_set(1_000).diverge(40, pattern, 2).unwrap();
+        let random = writes_for(DivergencePattern::Random);
         assert_eq!(
             (count_updated(&random), count_created(&random, 0), count_created(&random, 1)),
             (20, 10, 10)
         );
-        let missing = writes_for(DivergenceShape::Missing);
+        let missing = writes_for(DivergencePattern::Missing);
         assert_eq!(
             (count_updated(&missing), count_created(&missing, 0), count_created(&missing, 1)),
             (0, 40, 0)
         );
-        assert_eq!(count_updated(&writes_for(DivergenceShape::Updated)), 40);
-        let clustered = writes_for(DivergenceShape::Clustered);
+        assert_eq!(count_updated(&writes_for(DivergencePattern::Updated)), 40);
+        let clustered = writes_for(DivergencePattern::Clustered);
         assert_eq!(
             (count_updated(&clustered), count_created(&clustered, 0), count_created(&clustered, 1)),
             (20, 10, 10)
@@ -216,14 +216,17 @@ mod tests {
         let dataset = build_plan(&parse_args(&[])).unwrap().dataset;
         let token = |write: &WriteSpec| model::Key::new(dataset.key(write.key_number)).unwrap().token().0;
         let tokens: Vec<u64> = clustered.iter().map(token).collect();
-        let width = tokens.iter().max().unwrap() - tokens.iter().min().unwrap();
-        assert!(width < u64::MAX / 20, "{width}: 20 of 1,000 keys should span under 5% of all tokens");
+        let token_span = tokens.iter().max().unwrap() - tokens.iter().min().unwrap();
+        assert!(
+            token_span < u64::MAX / 20,
+            "{token_span}: 20 of 1,000 keys should span under 5% of all tokens"
+        );
         for differing_count in [0, 1, 3, 4, 999, 1_000] {
-            for shape in DivergenceShape::ALL {
+            for pattern in DivergencePattern::ALL {
                 assert_eq!(
-                    key_set(1_000).diverge(differing_count, shape, 3).unwrap().len() as u64,
+                    key_set(1_000).diverge(differing_count, pattern, 3).unwrap().len() as u64,
                     differing_count,
-                    "{shape:?}"
+                    "{pattern:?}"
                 );
             }
         }

@@ -1,6 +1,6 @@
 //! The repair benchmark on an existing cluster. It isolates one member with a drill (a simulated partition)
-//! and writes to both sides. When the partition heals, it polls the Merkle roots and measures the time until
-//! they are equal.
+//! and writes to both sides. After the partition heals, the benchmark measures the time until all Merkle
+//! roots are equal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::RowSink;
 use super::args::{BenchPlan, ISOLATION_TIME_MAX};
-use super::divergence::{DivergenceShape, KeySet};
+use super::divergence::{DivergencePattern, KeySet};
 use super::results::{BenchCase, CaseResult, Sample};
 use super::session::SessionTotals;
 use crate::bench::connection::Host;
@@ -39,7 +39,7 @@ const DEFAULT_ISOLATION_MIN: Duration = Duration::from_secs(8);
 pub(super) async fn run_on_external_cluster(
     urls: &[String],
     plan: &BenchPlan,
-    emit: RowSink<'_>,
+    emit_row: RowSink<'_>,
 ) -> Result<(), CliError> {
     let mut hosts = Vec::new();
     for url in urls {
@@ -54,7 +54,7 @@ pub(super) async fn run_on_external_cluster(
     let nth_write = |key_number: u64| WriteSpec {
         node_index: (key_number % host_count) as usize,
         key_number,
-        version: 0,
+        value_version: 0,
     };
     let started_at = Instant::now();
     put_keys(&hosts, plan.dataset, plan.key_count, &nth_write, plan.clients, &progress).await?;
@@ -62,6 +62,7 @@ pub(super) async fn run_on_external_cluster(
     drop(progress);
     wait_converged(&control_clients, CONVERGENCE_TIMEOUT).await?;
     let mut key_set = KeySet::new(plan.dataset, plan.key_count);
+    // A shape is a divergence pattern: it determines which keys differ, and on which node.
     for shape in &plan.shapes {
         for differing_count in &plan.differing_counts {
             let mut samples = Vec::new();
@@ -74,7 +75,10 @@ pub(super) async fn run_on_external_cluster(
                     cluster.measure_partition(&mut key_set, *differing_count, *shape, isolation_time).await?,
                 );
             }
-            emit(CaseResult { case: external_case(plan, hosts.len(), *differing_count, *shape), samples })?;
+            emit_row(CaseResult {
+                case: external_case(plan, hosts.len(), *differing_count, *shape),
+                samples,
+            })?;
         }
     }
     Ok(())
@@ -92,12 +96,12 @@ fn external_case(
     plan: &BenchPlan,
     node_count: usize,
     differing_count: u64,
-    shape: DivergenceShape,
+    shape: DivergencePattern,
 ) -> BenchCase {
     BenchCase {
         keys: plan.key_count,
         differing_count,
-        shape: shape.as_str(),
+        divergence_pattern: shape.as_str(),
         method: "auto",
         node_count,
         rtt: None,
@@ -158,7 +162,7 @@ impl ExternalCluster<'_> {
         self,
         key_set: &mut KeySet,
         differing_count: u64,
-        shape: DivergenceShape,
+        shape: DivergencePattern,
         isolation_time: Duration,
     ) -> Result<Sample, CliError> {
         let (keys_before_run, writes) = (key_set.count(), key_set.diverge(differing_count, shape, 2)?);
@@ -171,7 +175,7 @@ impl ExternalCluster<'_> {
         let remaining = drill.remaining_ms.map_or(isolation_time, Duration::from_millis);
         let heals_at = Instant::now() + remaining;
         let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
-        let placeholder = WriteSpec { node_index: 0, key_number: 0, version: 0 };
+        let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };
         let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
         put_keys(
             &partition_sides,
@@ -191,7 +195,7 @@ impl ExternalCluster<'_> {
         }
         // Only sessions that start after this time are counted. Read the node's clock before the partition
         // heals, because the repair session may start before this task wakes up.
-        let during_partition_ms = last_node.repairs().await?.now_ms;
+        let node_time_before_heal_ms = last_node.repairs().await?.now_ms;
         sleep_until(heals_at).await;
         let wall_time = loop {
             if key_count_if_converged(self.control_clients).await?.is_some() {
@@ -213,8 +217,10 @@ impl ExternalCluster<'_> {
             Some(last_node) => last_node.repairs().await?.repairs,
             None => Vec::new(),
         };
-        let new_sessions =
-            sessions.iter().filter(|session| session.started_ms >= during_partition_ms && session.found > 0);
+        // `found` is the number of differing keys that a session found.
+        let new_sessions = sessions
+            .iter()
+            .filter(|session| session.started_ms >= node_time_before_heal_ms && session.found > 0);
         new_sessions.for_each(|session| totals.add(session));
         Ok(Sample { totals, wall_time, cpu: None, keys_before_run })
     }

@@ -18,10 +18,10 @@ pub(super) fn fixed_segment_tree_bytes(key_count: u64, key_bytes: usize, differi
     }
     // The expected number of bins (buckets or segments) that contain a differing key is
     // `n * (1 - (1 - 1/n)^d)`, for `n` bins and `d` differing keys.
-    let expected_differing =
+    let expected_differing_bins =
         |bin_count: f64| bin_count * -f64::exp_m1(differing_count * f64::ln_1p(-1.0 / bin_count));
     let (differing_buckets, differing_segments) =
-        (expected_differing(BUCKETS), expected_differing(TOTAL_SEGMENTS));
+        (expected_differing_bins(BUCKETS), expected_differing_bins(TOTAL_SEGMENTS));
     // The differing segments contain all differing keys, plus a proportional share of the other keys.
     let keys_in_segments = differing_count.max(differing_segments)
         + differing_segments * (key_count as f64 - differing_count).max(0.0) / TOTAL_SEGMENTS;

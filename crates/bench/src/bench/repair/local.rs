@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::RowSink;
 use super::args::{BenchPlan, Method};
-use super::divergence::{DivergenceShape, KeySet};
+use super::divergence::{DivergencePattern, KeySet};
 use super::results::{BenchCase, CaseResult, Sample};
 use super::session::{SessionTotals, repair_with_peer};
 use crate::bench::fill::{WriteSpec, put_keys};
@@ -26,7 +26,8 @@ const MEMBERS_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between writing and measuring, which lets background work from the writes finish.
 const SETTLE_DELAY: Duration = Duration::from_millis(1_500);
 
-/// Runs all cases on local nodes.
+/// Runs all cases on local nodes. A case combines a repair method, a round-trip time, a number of differing
+/// keys and a *shape* (the pattern in which the nodes differ).
 pub(super) async fn run_on_local_cluster(
     nodes: &mut BenchCluster,
     plan: &BenchPlan,
@@ -74,7 +75,7 @@ fn local_case(
     BenchCase {
         keys: plan.key_count,
         differing_count,
-        shape,
+        divergence_pattern: shape,
         method: method.as_str(),
         node_count: plan.node_count,
         rtt: Some(rtt),
@@ -102,7 +103,7 @@ async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<(), 
     nodes.start(0, &node_flags(Method::Auto, Duration::ZERO, "interval"))?;
     nodes.wait_ready(0).await?;
     let progress = Progress::new("writing keys", plan.key_count);
-    let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, version: 0 };
+    let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, value_version: 0 };
     put_keys(&[nodes.host(0)?], plan.dataset, plan.key_count, &nth_write, plan.clients, &progress).await
 }
 
@@ -136,6 +137,7 @@ async fn measure_initial_fill(
         None => Vec::new(),
     };
     let mut totals = SessionTotals::default();
+    // Count only the sessions that did work. `found` is the number of differing keys that a session found.
     sessions
         .iter()
         .filter(|session| session.found + session.received > 0)
@@ -186,7 +188,7 @@ async fn measure_case(
     control_clients: &[Client],
     key_set: &mut KeySet,
     differing_count: u64,
-    shape: DivergenceShape,
+    shape: DivergencePattern,
 ) -> Result<Vec<Sample>, CliError> {
     let mut samples = Vec::new();
     let hosts = (0..plan.node_count).map(|index| nodes.host(index)).collect::<Result<Vec<_>, _>>()?;
@@ -194,7 +196,8 @@ async fn measure_case(
         let keys_before_run = key_set.count();
         let writes = key_set.diverge(differing_count, shape, plan.node_count)?;
         let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
-        let placeholder = WriteSpec { node_index: 0, key_number: 0, version: 0 };
+        // `put_keys` requests only write numbers that exist, so this fallback is never used.
+        let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };
         let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
         put_keys(&hosts, plan.dataset, writes.len() as u64, &nth_write, plan.clients, &progress).await?;
         drop(progress);
@@ -233,8 +236,8 @@ async fn repair_until_converged(
         }
         for index in 1..plan.node_count {
             let peer_name = nodes.name(index)?;
-            if let Some(first_node) = control_clients.first() {
-                repair_with_peer(first_node, &peer_name, &mut totals).await?;
+            if let Some(first_node_client) = control_clients.first() {
+                repair_with_peer(first_node_client, &peer_name, &mut totals).await?;
             }
         }
     }

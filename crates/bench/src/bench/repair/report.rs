@@ -24,7 +24,7 @@ pub(super) fn emit_row(
         let (case, wall_ms) = (&row.case, row.median("wall_ms"));
         output::print_stderr(&format!(
             "{} of {} differ ({}{method_suffix}): {wall_ms:.1} ms",
-            case.differing_count, case.keys, case.shape
+            case.differing_count, case.keys, case.divergence_pattern
         ));
     }
     rows.push(row);
@@ -49,6 +49,7 @@ fn format_csv(row: &CaseResult, with_header: bool) -> String {
     text + &values.join(",") + "\n"
 }
 
+/// The column titles. `LEGEND` explains them. The "shape" is the pattern in which the nodes differ.
 const HEADER: [&str; 12] = [
     "differ", "shape", "method", "rtt", "trips", "diff", "offers", "total", "ideal", "wall", "keys/s", "CPU",
 ];
@@ -65,7 +66,7 @@ pub(super) fn format_table(screen: Screen, rows: &[CaseResult]) -> String {
         case.value_bytes,
         match rows.iter().map(|row| row.samples.len()).max() {
             Some(1) | None => "one run".to_owned(),
-            Some(repeats) => format!("up to {repeats} runs"),
+            Some(run_count) => format!("up to {run_count} runs"),
         }
     );
     text.push_str(&screen.table(&HEADER, rows.iter().map(table_cells).collect()));
@@ -89,7 +90,7 @@ fn table_cells(row: &CaseResult) -> Vec<TableCell> {
     };
     vec![
         TableCell::coloured(Colour::Bold, row.case.differing_count.to_string()),
-        TableCell::plain(row.case.shape),
+        TableCell::plain(row.case.divergence_pattern),
         TableCell::plain(method),
         TableCell::plain(row.case.rtt.map_or("-".to_owned(), |rtt| format!("{} ms", rtt.as_millis()))),
         TableCell::plain(row.median("round_trips").to_string()),
@@ -116,21 +117,24 @@ mod tests {
 
     use super::*;
     use crate::bench::repair::results::BenchCase;
-    use crate::bench::repair::test_support::sample_row;
+    use crate::bench::repair::test_support::sample_case_result;
 
     #[test]
     fn formats_rows_as_table() {
         let rows: Vec<CaseResult> =
-            [0, 1, 1_000, 100_000].map(|differing_count| sample_row(differing_count, 3)).into();
+            [0, 1, 1_000, 100_000].map(|differing_count| sample_case_result(differing_count, 3)).into();
         insta::assert_snapshot!(format_table(Screen::PLAIN, &rows));
     }
 
     #[test]
     fn formats_rows_as_json_and_csv() {
-        insta::assert_snapshot!(output::json_line(&sample_row(1_000, 2)).unwrap());
-        let csv = format_csv(&sample_row(1_000, 2), true)
+        insta::assert_snapshot!(output::json_line(&sample_case_result(1_000, 2)).unwrap());
+        let csv = format_csv(&sample_case_result(1_000, 2), true)
             + &format_csv(
-                &CaseResult { case: BenchCase { rtt: None, ..sample_row(1, 1).case }, ..sample_row(1, 1) },
+                &CaseResult {
+                    case: BenchCase { rtt: None, ..sample_case_result(1, 1).case },
+                    ..sample_case_result(1, 1)
+                },
                 false,
             );
         insta::assert_snapshot!(csv);

@@ -16,8 +16,8 @@ pub(super) struct BenchCase {
     pub(super) differing_count: u64,
     /// The pattern of the differences: a value of `--shape`, or "empty" for the initial copy to an empty
     /// node.
-    pub(super) shape: &'static str,
-    /// The requested method. With `auto`, the nodes choose a method for each session.
+    pub(super) divergence_pattern: &'static str,
+    /// The requested method of finding differences. With `auto`, the nodes choose a method for each session.
     pub(super) method: &'static str,
     pub(super) node_count: usize,
     /// The simulated round-trip time, or `None` on an external cluster.
@@ -97,7 +97,7 @@ impl CaseResult {
         let RepairCosts {
             sessions,
             round_trips,
-            differences_found: differing_found,
+            differences_found,
             diff_bytes,
             offer_bytes,
             total_bytes,
@@ -108,7 +108,7 @@ impl CaseResult {
         match metric {
             "sessions" => as_float(sessions),
             "round_trips" => as_float(round_trips),
-            "found" => as_float(differing_found),
+            "found" => as_float(differences_found),
             "bytes_find" => as_float(diff_bytes),
             "bytes_names" => as_float(offer_bytes),
             "bytes_total" => as_float(total_bytes),
@@ -140,7 +140,7 @@ impl CaseResult {
         let mut add_column = |name: &str, value: Value| columns.push((name.to_owned(), value));
         add_column("keys", case.keys.into());
         add_column("differ", case.differing_count.into());
-        add_column("shape", case.shape.into());
+        add_column("shape", case.divergence_pattern.into());
         add_column("method", case.method.into());
         add_column("found_by", self.methods_used().into());
         add_column("nodes", case.node_count.into());

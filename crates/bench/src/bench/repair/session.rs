@@ -24,7 +24,7 @@ pub(super) struct RepairCosts {
     pub(super) differences_found: u64,
     /// The bytes used to find the differences.
     pub(super) diff_bytes: u64,
-    /// The bytes used to list the differing keys and to request their entries.
+    /// The bytes used to offer the differing keys (list them for the peer) and to request their entries.
     pub(super) offer_bytes: u64,
     pub(super) total_bytes: u64,
     /// The theoretical minimum: the size of the keys and siblings that either side lacked.
@@ -78,8 +78,8 @@ pub(super) async fn repair_with_peer(
         poll_interval = (poll_interval * 2).min(SESSION_POLL_INTERVAL_MAX);
         let mut sessions = node.repairs().await?.repairs;
         sessions.retain(|session| session.peer == peer && session.started_ms >= repair_request.since_ms);
-        if let Some(failed) = sessions.iter().find(|session| is_failure(session)) {
-            let reason = failed.failure.as_deref().unwrap_or("no reason given");
+        if let Some(failed_session) = sessions.iter().find(|session| is_failure(session)) {
+            let reason = failed_session.failure.as_deref().unwrap_or("no reason given");
             return Err(CliError::Failed(format!("a session with {peer} failed: {reason}")));
         }
         if sessions.iter().any(|session| session.outcome == Some(RepairOutcome::Identical)) {

@@ -30,7 +30,7 @@ pub(super) async fn measure_bulk(
     nodes.start(0, &["--durability".to_owned(), Durability::Fsync.as_str().to_owned()])?;
     nodes.wait_ready(0).await?;
     let host = nodes.host(0)?;
-    let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, version: 0 };
+    let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, value_version: 0 };
     let progress = Progress::new("writing keys", config.keys);
     put_keys(std::slice::from_ref(&host), config.dataset, config.keys, &nth_write, config.clients, &progress)
         .await?;
@@ -57,14 +57,15 @@ pub(super) async fn measure_bulk(
             ResultRow::new(name, per_second(fastest.lines, fastest.elapsed), "keys a second").with_note(note),
         )?;
     }
-    let single_rate = measure_sequential_puts(&mut Connection::new(host.clone()), config, 1).await?;
+    let single_put_rate = measure_sequential_puts(&mut Connection::new(host.clone()), config, 1).await?;
     emit(
-        ResultRow::new("PUTs of one client", single_rate, "a second").with_note("fsync, one after the other"),
+        ResultRow::new("PUTs of one client", single_put_rate, "a second")
+            .with_note("fsync, one after the other"),
     )?;
     let batch_rate = measure_sequential_puts(&mut Connection::new(host), config, BATCH_SIZE).await?;
     let note = format!("fsync, batches of {BATCH_SIZE}, one after the other");
     emit(ResultRow::new("puts in batches of one client", batch_rate, "a second").with_note(note))?;
-    emit(ResultRow::new("batches against PUTs", batch_rate / single_rate, "times"))
+    emit(ResultRow::new("batches against PUTs", batch_rate / single_put_rate, "times"))
 }
 
 /// Overwrites keys with sequential requests of `batch_size` puts each, and returns the puts per second.
@@ -101,7 +102,7 @@ async fn measure_sequential_puts(
     Ok(per_second(completed_puts, started_at.elapsed()))
 }
 
-/// Returns the JSON body of a batch of `count` puts. Put numbers wrap around at the number of keys.
+/// Returns the JSON body of a batch of `count` puts. The puts cycle through the keys in order.
 fn batch_body(
     config: &ScenarioConfig,
     first_put_number: u64,

@@ -23,7 +23,7 @@ use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
 /// The number of keys written while a node is down.
-const MISSED_KEYS: u64 = 100_000;
+const KEYS_WRITTEN_WHILE_DOWN: u64 = 100_000;
 
 /// The number of writes whose replication latency is measured.
 const REPLICATION_LATENCY_SAMPLES: u64 = 500;
@@ -79,8 +79,11 @@ async fn write_keys(
     count: u64,
     label: &str,
 ) -> Result<(), CliError> {
-    let nth_write =
-        |write_number: u64| WriteSpec { node_index: 0, key_number: first_key + write_number, version: 0 };
+    let nth_write = |write_number: u64| WriteSpec {
+        node_index: 0,
+        key_number: first_key + write_number,
+        value_version: 0,
+    };
     let progress = Progress::new(label, count);
     put_keys(std::slice::from_ref(host), config.dataset, count, &nth_write, config.clients, &progress).await
 }
@@ -122,13 +125,13 @@ async fn measure_put_rate(
         stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
     })
     .await?;
-    let failed = measurement.stats.failed();
+    let failed_count = measurement.stats.error_count();
     let p99 = measurement.stats.operations().map(|(_, stats)| stats.latencies.value_at_quantile(0.99)).max();
     let note = format!(
         "{} clients on one node, p99 {:.1} ms{}",
         config.clients,
         p99.unwrap_or_default() as f64 / 1000.0,
-        if failed == 0 { String::new() } else { format!(", {failed} failed") }
+        if failed_count == 0 { String::new() } else { format!(", {failed_count} failed") }
     );
     Ok(ResultRow::new(name, measurement.requests_per_second(), "a second").with_note(note))
 }
@@ -144,17 +147,17 @@ async fn measure_replication_latency(
     let (mut value, mut latencies) = (Vec::new(), Vec::new());
     for sample_number in 0..REPLICATION_LATENCY_SAMPLES {
         // Use a new key. The lower key numbers belong to the initial keys and to `measure_catch_up`.
-        let key_number = config.keys + MISSED_KEYS + sample_number;
+        let key_number = config.keys + KEYS_WRITTEN_WHILE_DOWN + sample_number;
         config.dataset.write_value(key_number, 0, &mut value);
-        let target = format!("/v1/kv/{}", config.dataset.key(key_number));
+        let request_path = format!("/v1/kv/{}", config.dataset.key(key_number));
         let started_at = Instant::now();
-        match writer.request("PUT", &target, &value).await {
+        match writer.request("PUT", &request_path, &value).await {
             Ok(response) if response.status < 300 => {}
             _ => return Err(CliError::Failed("failed to write a key".to_owned())),
         }
         let (first, second) = tokio::join!(
-            wait_until_visible(&mut readers.0, &target),
-            wait_until_visible(&mut readers.1, &target)
+            wait_until_visible(&mut readers.0, &request_path),
+            wait_until_visible(&mut readers.1, &request_path)
         );
         first.and(second)?;
         latencies.push(started_at.elapsed());
@@ -172,10 +175,10 @@ async fn measure_replication_latency(
     Ok(())
 }
 
-async fn wait_until_visible(connection: &mut Connection, target: &str) -> Result<(), CliError> {
+async fn wait_until_visible(connection: &mut Connection, request_path: &str) -> Result<(), CliError> {
     let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     while Instant::now() < deadline {
-        if connection.request("GET", target, b"").await.is_ok_and(|response| response.status == 200) {
+        if connection.request("GET", request_path, b"").await.is_ok_and(|response| response.status == 200) {
             return Ok(());
         }
         // Pause between polls, because busy polling would slow down replication on a small machine.
@@ -211,8 +214,8 @@ struct CatchUpStats {
 }
 
 impl CatchUpStats {
-    /// Returns the transfer rate since the first key arrived. If all keys arrived between two polls, the rate
-    /// is computed from the start of the process instead.
+    /// Returns the transfer rate since the first key arrived. If all keys arrived between two polls, the
+    /// measured transfer time is zero, so this uses the time since the process started instead.
     fn keys_per_second(&self) -> f64 {
         let transfer_time = self.time_to_converge.saturating_sub(self.time_to_first_key);
         per_second(
@@ -231,7 +234,8 @@ async fn measure_catch_up(
     let last_node = NODE_COUNT - 1;
     nodes.stop(last_node).await?;
     let first_host = nodes.host(0)?;
-    write_keys(&first_host, config, config.keys, MISSED_KEYS, "writing what a node misses").await?;
+    write_keys(&first_host, config, config.keys, KEYS_WRITTEN_WHILE_DOWN, "writing what a node misses")
+        .await?;
     let stats = restart_and_time_catch_up(nodes, last_node, keys_before).await?;
     let note = format!(
         "{} rows, {:.2} s after the process started",

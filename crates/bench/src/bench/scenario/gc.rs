@@ -1,7 +1,8 @@
 //! The `deletes` and `ttl` scenarios, which measure garbage collection.
 //!
-//! A tombstone is removed in two stages. It is collected from the Merkle tree once every member has the
-//! delete. After a grace period (`--forget-grace`), it is purged from disk.
+//! A tombstone is removed in two stages. Once every member has the delete, the tombstone is *collected*: it
+//! leaves the Merkle tree. After a grace period (`--forget-grace`), it is *purged* from disk. The API calls
+//! this garbage collection "forgetting".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
 /// The smallest `--forget-grace` that a node accepts.
-const GRACE_MINUTES: u64 = 6;
+const PURGE_GRACE_MINUTES: u64 = 6;
 /// The time limit for each garbage collection stage. It is far above the expected time.
 const GC_TIMEOUT: Duration = Duration::from_secs(1_800);
 const GC_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -51,7 +52,7 @@ impl<'a> GcCluster<'a> {
     }
 
     fn start_node(&mut self, index: usize) -> Result<(), CliError> {
-        let grace = format!("{GRACE_MINUTES}m");
+        let grace = format!("{PURGE_GRACE_MINUTES}m");
         let flags = ["--durability", "interval", "--forget-deletes", "on", "--forget-grace", &grace];
         self.nodes.start(index, &flags.map(str::to_owned))
     }
@@ -62,7 +63,7 @@ impl<'a> GcCluster<'a> {
         let nth_write = |key_number: u64| WriteSpec {
             node_index: (key_number % host_count) as usize,
             key_number,
-            version: 0,
+            value_version: 0,
         };
         let progress = Progress::new(label, config.keys);
         apply_to_keys(&self.hosts, config.dataset, config.keys, action, &nth_write, config.clients, &progress)
@@ -169,7 +170,7 @@ pub(super) async fn measure_deletes(
     cluster.report_footprint("tombstones out of the trees", emit).await?;
     let purge_time =
         cluster.wait_until("purging all tombstones", deleted_at, |view| records_on_disk(view) == 0).await?;
-    let note = format!("after the last delete; the grace is {GRACE_MINUTES} min");
+    let note = format!("after the last delete; the grace is {PURGE_GRACE_MINUTES} min");
     emit(ResultRow::new("tombstones off the disks", purge_time.as_secs_f64(), "s").with_note(note))?;
     cluster.report_footprint("tombstones off the disks", emit).await
 }

@@ -29,6 +29,7 @@ impl ResultRow {
     }
 }
 
+/// A callback that receives each result of a scenario.
 pub(super) type RowSink<'a> = &'a mut dyn FnMut(ResultRow) -> Result<(), CliError>;
 
 /// Prints results, either immediately as JSON lines or as one table at the end.

@@ -17,10 +17,10 @@ use crate::bench::measure::{
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
-/// The number of concurrent watches. `hex_prefixes` rounds it up slightly.
+/// The number of concurrent watches. The run with matching prefixes uses a few more (see `hex_prefixes`).
 const WATCH_COUNT: usize = 1_000;
-/// The number of runs with watches, and of runs without. The two kinds alternate, so that changes in the
-/// machine's speed affect both equally.
+/// The number of pairs of runs. Each pair has one run without watches and one with them. Alternating the runs
+/// makes changes in the machine's speed affect both equally.
 const MEASUREMENT_PAIRS: usize = 3;
 /// The number of writes whose delivery to all watches is timed.
 const FANOUT_SAMPLES: u64 = 200;
@@ -45,17 +45,17 @@ pub(super) async fn measure_watches(
         (unrelated_prefixes, "PUT rate kept, watches of other keys", "no write is told to any"),
         (matching_prefixes, "PUT rate kept, watches of these keys", "each write is told to one"),
     ] {
-        let (mut without_watches, mut with_watches, mut events) =
+        let (mut without_watches, mut with_watches, mut event_count) =
             (PutStats::default(), PutStats::default(), 0);
         for _ in 0..MEASUREMENT_PAIRS {
             without_watches.measure_and_add(nodes, &host, config).await?;
             let watchers = WatcherPool::start(&host, prefixes.clone()).await?;
             with_watches.measure_and_add(nodes, &host, config).await?;
-            events += watchers.event_count();
+            event_count += watchers.event_count();
             watchers.stop()?;
         }
         let note = format!(
-            "with {} watches {with_watches}, without {without_watches}; {description}; {events} events",
+            "with {} watches {with_watches}, without {without_watches}; {description}; {event_count} events",
             prefixes.len()
         );
         emit(
@@ -69,9 +69,9 @@ pub(super) async fn measure_watches(
 /// The totals of several full-speed write runs: successful writes, duration and the node's CPU time.
 #[derive(Debug, Default)]
 struct PutStats {
-    count: u64,
+    successful_writes: u64,
     elapsed: Duration,
-    cpu: Duration,
+    cpu_time: Duration,
 }
 
 impl PutStats {
@@ -94,23 +94,23 @@ impl PutStats {
             stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
         });
         let measurement = measurement_future.await?;
-        self.cpu += nodes.cpu_time_since(&cpu_before);
-        self.count += measurement.stats.succeeded();
+        self.cpu_time += nodes.cpu_time_since(&cpu_before);
+        self.successful_writes += measurement.stats.success_count();
         self.elapsed += measurement.elapsed;
-        match measurement.stats.failed() {
+        match measurement.stats.error_count() {
             0 => Ok(()),
             failed => Err(CliError::Failed(format!("{failed} writes failed"))),
         }
     }
 
     fn rate(&self) -> f64 {
-        per_second(self.count, self.elapsed)
+        per_second(self.successful_writes, self.elapsed)
     }
 }
 
 impl fmt::Display for PutStats {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cpu_us_per_put = self.cpu.as_secs_f64() * 1e6 / self.count.max(1) as f64;
+        let cpu_us_per_put = self.cpu_time.as_secs_f64() * 1e6 / self.successful_writes.max(1) as f64;
         write!(formatter, "{:.0} a second at {cpu_us_per_put:.0} us of the node's CPU", self.rate())
     }
 }

@@ -35,14 +35,15 @@ struct WatchCounters {
 impl WatcherPool {
     pub(super) async fn start(host: &Host, prefixes: Vec<String>) -> Result<Self, CliError> {
         let (stop_sender, stop_receiver) = oneshot::channel::<()>();
-        let shared = Arc::new(WatchCounters::default());
-        let (watch_count, counters, address) = (prefixes.len() as u64, Arc::clone(&shared), host.address());
+        let pool_counters = Arc::new(WatchCounters::default());
+        let (watch_count, thread_counters, address) =
+            (prefixes.len() as u64, Arc::clone(&pool_counters), host.address());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| CliError::Failed(error.to_string()))?;
         std::thread::spawn(move || {
             runtime.block_on(async move {
                 for prefix in prefixes {
-                    let counters = Arc::clone(&counters);
+                    let counters = Arc::clone(&thread_counters);
                     tokio::spawn(async move {
                         let _result = run_watch(address, &prefix, watch_count, &counters).await;
                         counters.ended_watches.fetch_add(1, Ordering::SeqCst);
@@ -52,7 +53,7 @@ impl WatcherPool {
                 let _ = stop_receiver.await;
             });
         });
-        let watchers = Self { counters: shared, _stop_sender: stop_sender };
+        let watchers = Self { counters: pool_counters, _stop_sender: stop_sender };
         watchers.wait_for(|counters| counters.started_watches.load(Ordering::SeqCst) >= watch_count).await?;
         Ok(watchers)
     }
@@ -62,8 +63,8 @@ impl WatcherPool {
     }
 
     /// Waits until the watches have received `events` events in total.
-    pub(super) async fn wait_for_events(&self, events: u64) -> Result<(), CliError> {
-        self.wait_for(|counters| counters.events.load(Ordering::SeqCst) >= events).await
+    pub(super) async fn wait_for_events(&self, expected_total: u64) -> Result<(), CliError> {
+        self.wait_for(|counters| counters.events.load(Ordering::SeqCst) >= expected_total).await
     }
 
     /// Waits until `condition` holds. Returns an error after a timeout, or if a watch ends.
@@ -76,10 +77,10 @@ impl WatcherPool {
         timeout(WATCH_DELIVERY_TIMEOUT, waiting).await.map_err(|_| {
             CliError::Failed(format!("waiting for the watches timed out after {WATCH_DELIVERY_TIMEOUT:?}"))
         })?;
-        self.ensure_none_ended()
+        self.ensure_no_watch_ended()
     }
 
-    fn ensure_none_ended(&self) -> Result<(), CliError> {
+    fn ensure_no_watch_ended(&self) -> Result<(), CliError> {
         match self.counters.ended_watches.load(Ordering::SeqCst) {
             0 => Ok(()),
             ended => Err(CliError::Failed(format!("{ended} watches were rejected or disconnected"))),
@@ -88,7 +89,7 @@ impl WatcherPool {
 
     /// Stops the watches. Returns an error if any of them had already ended.
     pub(super) fn stop(self) -> Result<(), CliError> {
-        self.ensure_none_ended()
+        self.ensure_no_watch_ended()
     }
 }
 

@@ -1,4 +1,7 @@
-//! The chart of the experiments, which has three panels with independent axes.
+//! Draws the results of the experiments on how a write spreads. The chart has three panels with independent
+//! axes.
+//!
+//! One experiment simulates *full nodes*, which run the whole protocol. The others simulate only rumors.
 
 use sim::experiments::demers::TABLE_1987;
 
@@ -53,7 +56,7 @@ pub(super) fn render_svg(results: &ExperimentResults) -> String {
 }
 
 fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
-    let points_of = |y_value: &dyn Fn(&ClusterSizeResult) -> Option<f64>| -> Vec<(f64, f64)> {
+    let points_by_cluster_size = |y_value: &dyn Fn(&ClusterSizeResult) -> Option<f64>| -> Vec<(f64, f64)> {
         let point = |size_result: &ClusterSizeResult| {
             Some((size_result.nodes as f64, y_value(size_result)?)).filter(|(_, y)| *y > 0.0)
         };
@@ -75,9 +78,9 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
                 Series {
                     class: "ours",
                     name: "full nodes, slowest write",
-                    points: points_of(&|size_result| {
+                    points: points_by_cluster_size(&|size_result| {
                         size_result
-                            .full_nodes
+                            .full_node_report
                             .as_ref()
                             .map(|full_nodes| to_millis(full_nodes.max_convergence))
                     }),
@@ -85,12 +88,16 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
                 Series {
                     class: "rumor",
                     name: "rumors only, last node reached",
-                    points: points_of(&|size_result| Some(to_millis(size_result.rumors.max_latency))),
+                    points: points_by_cluster_size(&|size_result| {
+                        Some(to_millis(size_result.rumor_report.max_latency))
+                    }),
                 },
                 Series {
                     class: "other",
                     name: "rumors only, mean",
-                    points: points_of(&|size_result| Some(to_millis(size_result.rumors.mean_latency))),
+                    points: points_by_cluster_size(&|size_result| {
+                        Some(to_millis(size_result.rumor_report.mean_latency))
+                    }),
                 },
             ],
         },
@@ -103,14 +110,16 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
                 Series {
                     class: "other",
                     name: "a central broadcaster",
-                    points: points_of(&|size_result| {
+                    points: points_by_cluster_size(&|size_result| {
                         Some(central_broadcast_messages(results, size_result.nodes) as f64)
                     }),
                 },
                 Series {
                     class: "rumor",
                     name: "rumors and acks",
-                    points: points_of(&|size_result| Some(size_result.rumors.max_messages_sent as f64)),
+                    points: points_by_cluster_size(&|size_result| {
+                        Some(size_result.rumor_report.max_messages_sent as f64)
+                    }),
                 },
             ],
         },

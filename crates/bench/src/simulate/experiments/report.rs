@@ -1,4 +1,7 @@
 //! Formats the results of the experiments as tables or JSON.
+//!
+//! The rumor experiment simulates only rumors. The *full node* experiment adds anti-entropy, heartbeats and
+//! stores. The *residue* is the fraction of nodes that a rumor never reached.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -24,7 +27,7 @@ pub(super) fn format_report(screen: Screen, results: &ExperimentResults) -> Stri
         results.writes
     );
     text += &rumor_table(screen, results);
-    if results.size_results.iter().any(|size_result| size_result.full_nodes.is_some()) {
+    if results.size_results.iter().any(|size_result| size_result.full_node_report.is_some()) {
         let _ = writeln!(text, "\nFull nodes: rumors, anti-entropy, heartbeats, stores\n");
         text += &full_nodes_table(screen, results);
     }
@@ -60,15 +63,15 @@ fn rumor_table(screen: Screen, results: &ExperimentResults) -> String {
         "central broadcaster",
     ];
     let to_row = |size_result: &ClusterSizeResult| {
-        let ClusterSizeResult { nodes, rumors, .. } = size_result;
+        let ClusterSizeResult { nodes, rumor_report, .. } = size_result;
         [
             nodes.to_string(),
-            rumors.rounds.to_string(),
-            format_millis(rumors.mean_latency),
-            format_millis(rumors.max_latency),
-            format_percent(rumors.residue),
-            format!("{:.2}", rumors.traffic),
-            rumors.max_messages_sent.to_string(),
+            rumor_report.rounds.to_string(),
+            format_millis(rumor_report.mean_latency),
+            format_millis(rumor_report.max_latency),
+            format_percent(rumor_report.residue),
+            format!("{:.2}", rumor_report.traffic),
+            rumor_report.max_messages_sent.to_string(),
             central_broadcast_messages(results, *nodes).to_string(),
         ]
     };
@@ -98,18 +101,18 @@ fn full_nodes_table(screen: Screen, results: &ExperimentResults) -> String {
         "checks",
     ];
     let to_row = |size_result: &ClusterSizeResult| {
-        let full_nodes = size_result.full_nodes.as_ref()?;
+        let full_node_report = size_result.full_node_report.as_ref()?;
         Some(plain_cells([
             size_result.nodes.to_string(),
-            format_millis(full_nodes.mean_latency),
-            format_millis(full_nodes.mean_convergence),
-            format_millis(full_nodes.max_convergence),
-            full_nodes.max_rumors_sent.to_string(),
-            format!("{:.1}", full_nodes.datagram_rate),
-            format!("{:.1}", full_nodes.frame_rate),
-            format!("{:.0}", full_nodes.byte_rate),
-            full_nodes.stats.steps.to_string(),
-            full_nodes.stats.checks.to_string(),
+            format_millis(full_node_report.mean_latency),
+            format_millis(full_node_report.mean_convergence),
+            format_millis(full_node_report.max_convergence),
+            full_node_report.max_rumors_sent.to_string(),
+            format!("{:.1}", full_node_report.datagram_rate),
+            format!("{:.1}", full_node_report.frame_rate),
+            format!("{:.0}", full_node_report.byte_rate),
+            full_node_report.stats.steps.to_string(),
+            full_node_report.stats.checks.to_string(),
         ]))
     };
     screen.table(&header, results.size_results.iter().filter_map(to_row).collect())
@@ -158,7 +161,7 @@ fn detection_table(screen: Screen, results: &ExperimentResults) -> String {
             nodes.to_string(),
             format!("{:.0}", report.node_hours),
             report.suspicions.to_string(),
-            report.false_positives.to_string(),
+            report.false_positive_periods.to_string(),
             format!("{:.2}", report.false_positives_per_thousand_hours()),
             format_millis(report.mean_first_detection),
             format_millis(report.mean_full_detection),
@@ -205,22 +208,22 @@ fn millis_json(duration: Duration) -> Value {
 /// Builds the `--json` output. Its keys are a stable interface, so some differ from the Rust field names.
 pub(super) fn to_json(results: &ExperimentResults) -> Value {
     let size_json = |size_result: &ClusterSizeResult| {
-        let rumors = &size_result.rumors;
-        let full_nodes = size_result.full_nodes.as_ref().map(|full_nodes| {
+        let rumor_report = &size_result.rumor_report;
+        let full_node_report = size_result.full_node_report.as_ref().map(|full_node_report| {
             json!({
-                "mean_ms": millis_json(full_nodes.mean_latency), "all_mean_ms": millis_json(full_nodes.mean_convergence),
-                "all_max_ms": millis_json(full_nodes.max_convergence), "busiest_rumors": full_nodes.max_rumors_sent,
-                "datagrams_per_node_second": full_nodes.datagram_rate, "frames_per_node_second": full_nodes.frame_rate,
-                "bytes_per_node_second": full_nodes.byte_rate, "simulated_ms": millis_json(full_nodes.simulated_time),
-                "steps": full_nodes.stats.steps, "frames": full_nodes.stats.frames, "checks": full_nodes.stats.checks,
+                "mean_ms": millis_json(full_node_report.mean_latency), "all_mean_ms": millis_json(full_node_report.mean_convergence),
+                "all_max_ms": millis_json(full_node_report.max_convergence), "busiest_rumors": full_node_report.max_rumors_sent,
+                "datagrams_per_node_second": full_node_report.datagram_rate, "frames_per_node_second": full_node_report.frame_rate,
+                "bytes_per_node_second": full_node_report.byte_rate, "simulated_ms": millis_json(full_node_report.simulated_time),
+                "steps": full_node_report.stats.steps, "frames": full_node_report.stats.frames, "checks": full_node_report.stats.checks,
             })
         });
         json!({
-            "nodes": size_result.nodes, "whole": full_nodes, "central_messages": central_broadcast_messages(results, size_result.nodes),
+            "nodes": size_result.nodes, "whole": full_node_report, "central_messages": central_broadcast_messages(results, size_result.nodes),
             "rumors": {
-                "rounds": rumors.rounds, "mean_ms": millis_json(rumors.mean_latency), "last_ms": millis_json(rumors.max_latency),
-                "residue": rumors.residue, "traffic": rumors.traffic, "busiest_messages": rumors.max_messages_sent,
-                "told_max": rumors.max_informed_list_len,
+                "rounds": rumor_report.rounds, "mean_ms": millis_json(rumor_report.mean_latency), "last_ms": millis_json(rumor_report.max_latency),
+                "residue": rumor_report.residue, "traffic": rumor_report.traffic, "busiest_messages": rumor_report.max_messages_sent,
+                "told_max": rumor_report.max_informed_list_len,
             },
         })
     };
@@ -231,7 +234,7 @@ pub(super) fn to_json(results: &ExperimentResults) -> Value {
     };
     let detection_json = |(nodes, report): &(usize, DetectionReport)| {
         json!({
-            "nodes": nodes, "node_hours": report.node_hours, "wrongly_down": report.false_positives,
+            "nodes": nodes, "node_hours": report.node_hours, "wrongly_down": report.false_positive_periods,
             "wrong_verdicts": report.false_down_verdicts, "suspicions": report.suspicions,
             "wrongly_down_per_1000_node_hours": report.false_positives_per_thousand_hours(),
             "first_ms": millis_json(report.mean_first_detection), "all_mean_ms": millis_json(report.mean_full_detection),

@@ -1,6 +1,6 @@
-//! A simulated network of nodes that start at random times and use each other as seeds. Some of them may
-//! found (create) a cluster. Messages are delayed, and a founder becomes a member only after a simulated disk
-//! write.
+//! A simulated network of nodes that start at random times and use each other as seeds. Some nodes are
+//! allowed to create a cluster, and a node that does so is a *founder*. Messages are delayed, and a founder
+//! becomes a member only after a simulated disk write.
 
 use rand::seq::IndexedRandom;
 
@@ -65,9 +65,9 @@ impl TestNetwork {
             Event::Start(node) => {
                 let names: Vec<String> = (0..self.node_count).map(|node| node.to_string()).collect();
                 let seeds: Vec<&str> = names.iter().map(String::as_str).collect();
-                // Node 1 is always allowed to found a cluster. For the other nodes, a coin flip decides.
-                let can_found = node == 1 || self.rng.random();
-                let settings = settings(node, &seeds, can_found);
+                // Node 1 is always allowed to create a cluster. For the other nodes, a coin flip decides.
+                let can_create_cluster = node == 1 || self.rng.random();
+                let settings = settings(node, &seeds, can_create_cluster);
                 let bootstrap = Bootstrap::new(now, settings, self.rng.random());
                 self.nodes.insert(node, Node::Bootstrapping(Box::new(bootstrap)));
                 self.schedule(now.mono, Event::Wake(node));
@@ -75,6 +75,8 @@ impl TestNetwork {
             Event::Wake(node) => self.step(now, node, |bootstrap| bootstrap.poll(now)),
             Event::JoinRequest { from, to, attempt, request } => {
                 let result = match self.nodes.get_mut(&to) {
+                    // The target has not started yet. `unreachable` builds the result of a failed connection,
+                    // and does not panic.
                     None => unreachable(),
                     Some(Node::Bootstrapping(bootstrap)) => {
                         SeedResult::Response(bootstrap.handle_join_request(now, &request))

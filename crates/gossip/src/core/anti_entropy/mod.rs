@@ -26,17 +26,17 @@ use crate::session::{
 };
 use crate::wire::Frame;
 
-/// The store writes deferred key index updates in batches. This is the pause between batches, which leaves
-/// most of the storage engine's time to clients.
+/// The pause between two batches of deferred updates to the store's key index. It leaves most of the storage
+/// engine's time to clients.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(2);
-/// Once a repair has run this long, its traffic shows that the peer is alive. If the peer then fails, the
-/// session's timeout detects that.
+/// Once a repair has run this long, its traffic counts as a sign that the peer is alive, like a heartbeat. If
+/// the peer then fails, the session's timeout detects the failure.
 const LONG_REPAIR_THRESHOLD: Duration = Duration::from_secs(1);
 
 impl Core {
     pub(super) fn session_deadline(&self) -> Option<Duration> {
         let can_start = self.node.is_active_member() && self.gc.has_store_applied_gc_bounds(&self.node);
-        let next_start = if can_start { self.repair.next_pick_deadline() } else { None };
+        let next_start = if can_start { self.repair.next_session_start_at() } else { None };
         next_start.into_iter().chain(self.repair.next_deadline()).min()
     }
 
@@ -53,11 +53,12 @@ impl Core {
         }
         while self.node.is_active_member()
             && self.gc.has_store_applied_gc_bounds(&self.node)
-            && self.repair.next_pick_deadline().is_some_and(|deadline| deadline <= now)
+            && self.repair.next_session_start_at().is_some_and(|deadline| deadline <= now)
         {
             let (live_peers, caught_up, peers) =
                 (self.peers.live_peers(&self.node), self.node.meta.caught_up, &self.peers);
-            // A repair between two nodes that are both behind must run alone.
+            // A repair between two nodes that are both behind must be the only repair, because no other
+            // repair may change their stores meanwhile.
             let can_repair_concurrently_with = |peer| caught_up || peers.reported_behind(peer) != Some(true);
             let Some(peer) =
                 self.repair.pick_peer(now, &live_peers, can_repair_concurrently_with, &mut self.node.rng)
@@ -68,8 +69,8 @@ impl Core {
         }
     }
 
-    /// Makes the store write the key index updates that it deferred during repairs. This waits until no
-    /// repair is running, because a repair would add more.
+    /// Makes the store write the key index updates that it deferred during repairs. Waits until no repair is
+    /// running, because a running repair would defer more updates.
     pub(super) fn poll_maintenance(&mut self, env: Env<'_>) {
         if !env.store.has_deferred_index_keys() || self.is_repairing() || self.node.store_error.is_some() {
             self.node.timers.stop(Timer::Maintenance);
@@ -83,8 +84,8 @@ impl Core {
     /// did not wait for the result.
     pub(super) fn poll_store_writes(&mut self, env: Env<'_>) {
         let seq = env.store.last_assigned_seq();
-        if std::mem::replace(&mut self.last_seen_seq, seq) != seq {
-            self.repair.reset_interval(env.now.mono, &mut self.node.rng);
+        if std::mem::replace(&mut self.last_polled_seq, seq) != seq {
+            self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
             self.gc.handle_store_changed(env);
         }
     }
@@ -120,15 +121,15 @@ impl Core {
     }
 
     /// Records that session data has arrived from `peer`. The data shows that the peer is alive, even if the
-    /// transfer delays its heartbeats. If `may_send_keepalive` is set, also sends a keepalive when one is
-    /// due, so that the peer knows that its data is arriving.
+    /// transfer delays its heartbeats. If `may_send_keepalive` is set, also sends a keepalive when it is due.
+    /// The keepalive tells the peer that the data is arriving.
     fn record_transfer(&mut self, peer: NodeId, may_send_keepalive: bool, env: Env<'_>) {
         let is_long_running =
             |session: &Session| env.now.mono >= session.started_at().mono + LONG_REPAIR_THRESHOLD;
         if self
             .repair
             .session_with(peer)
-            .is_some_and(|session| !session.is_check_only() && is_long_running(session))
+            .is_some_and(|session| !session.has_only_compared_roots() && is_long_running(session))
         {
             self.peers.record_transfer(peer, env);
         }
@@ -217,9 +218,9 @@ impl Core {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
         for action in actions {
             match action {
-                SessionAction::Send { frame, after_durable: after } => {
+                SessionAction::Send { frame, after_durable: required_seq } => {
                     self.repair.record_frame(id, Direction::Sent, &frame, env.now.mono);
-                    self.node.send_after(peer, Frame::Session { id, body: frame }, after);
+                    self.node.send_after(peer, Frame::Session { id, body: frame }, required_seq);
                 }
                 SessionAction::Merge(entries) => ingest::merge_entries(
                     peer,
@@ -231,8 +232,8 @@ impl Core {
                 ),
                 SessionAction::Quarantine(entries) => ingest::quarantine(peer, id, entries, &mut self.node),
                 SessionAction::ScheduleResume => self.repair.make_runnable(id),
-                // Only the simulator disables this rule. The session then continues without waiting for the
-                // disk.
+                // Only the simulator disables this rule, which makes a session wait until its data is
+                // durable. The session then continues without waiting for the disk.
                 SessionAction::Flush(seq) if !self.node.config.rules.is_enabled(Rule::PublishOnlyDurable) => {
                     let session_env = self.session_env(env);
                     let Some(session) = self.repair.session_mut(id) else { return };
@@ -307,7 +308,7 @@ impl Core {
 
 pub(super) fn request_repair(peer: NodeId, node: &mut LocalNode, repair: &mut RepairScheduler, env: Env<'_>) {
     if peer != node.meta.node && node.meta.membership.contains(peer) {
-        repair.reset_interval(env.now.mono, &mut node.rng);
-        repair.request(peer, env.now.mono);
+        repair.reset_session_interval(env.now.mono, &mut node.rng);
+        repair.request_session(peer, env.now.mono);
     }
 }

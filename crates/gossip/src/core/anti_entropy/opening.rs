@@ -5,9 +5,11 @@
 //!
 //! - The sender's *GC bounds*: the times up to which it collects tombstones and expired values.
 //! - The sender's *summary vector*: for each member, the time up to which the sender has that member's data.
+//! - *Publications*: short extracts of their summary vectors, which the members gossip periodically.
 //!
 //! A node is *behind* if it may lack data that the other members assume it has; otherwise it is *caught up*.
-//! A session becomes a *repair* if the two Merkle roots differ.
+//! A session becomes a *repair* if the two Merkle roots differ. A node has a limited number of *slots*, and
+//! each open session occupies one.
 
 use model::NodeId;
 use rand::RngExt;
@@ -23,7 +25,8 @@ impl Core {
     /// Returns whether there is capacity for another repair. If this node and the peer are both behind, their
     /// repair must be the only one, so that no other repair changes their stores meanwhile.
     pub(super) fn can_start_repair(&self, peer_behind: bool) -> bool {
-        self.repair.has_repair_permit(self.node.meta.caught_up || !peer_behind)
+        // The argument is `can_run_concurrently`.
+        self.repair.can_start_repair(self.node.meta.caught_up || !peer_behind)
     }
 
     fn session_params(&mut self, peer: NodeId) -> SessionParams {
@@ -83,6 +86,7 @@ impl Core {
             }
             OpenResponse::MembershipMismatch(_) | OpenResponse::Busy => return,
         }
+        // A restarted node waits to hear from a peer before it serves clients. It has now heard from one.
         self.node.finish_startup_wait();
     }
 
@@ -126,11 +130,11 @@ impl Core {
         }
         // The Merkle root keeps changing until the store has removed all entries below the GC bounds, so it
         // cannot be compared yet.
-        if !self.gc.has_store_applied_gc_bounds(&self.node) || !self.try_make_slot_available(from, env) {
+        if !self.gc.has_store_applied_gc_bounds(&self.node) || !self.try_make_session_slot(from, env) {
             return self.node.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
         }
         self.peers.record_root(from, request.behind, request.tree.root, &mut self.node);
-        let decline_repair = self.should_decline(from, request.behind, env);
+        let decline_repair = self.should_decline_repair(from, request.behind, env);
         let params = self.session_params(from);
         match Session::respond(id, params, request, peer_vector, decline_repair, self.session_env(env)) {
             Ok(Some((session, actions))) => {
@@ -162,18 +166,19 @@ impl Core {
     /// While this node waits for a response to its own open request, it accepts repairs only from peers with
     /// a smaller ID. If several nodes send requests in a cycle, the request from the smallest ID therefore
     /// wins.
-    fn should_decline(&self, peer: NodeId, peer_behind: bool, env: Env<'_>) -> bool {
+    fn should_decline_repair(&self, peer: NodeId, peer_behind: bool, env: Env<'_>) -> bool {
         let now = env.now.mono;
         !self.can_start_repair(peer_behind)
             || self.repair.is_backed_off(peer, now)
-            || (peer > self.node.meta.node && self.repair.has_unanswered_open(now))
+            || (peer > self.node.meta.node && self.repair.has_unanswered_open_request(now))
     }
 
     /// Makes a slot available for a session that `peer` initiates, and returns whether that succeeded.
     ///
     /// If both nodes have sent each other an open request, the request from the smaller ID wins. If the peer
-    /// initiated the existing session, it has evidently abandoned that session, so this node ends it too.
-    fn try_make_slot_available(&mut self, peer: NodeId, env: Env<'_>) -> bool {
+    /// initiated the existing session, its new request shows that it has abandoned that session. This node
+    /// then ends the session too.
+    fn try_make_session_slot(&mut self, peer: NodeId, env: Env<'_>) -> bool {
         let local_id = self.node.meta.node;
         let existing = self.repair.session_with(peer).map(|session| (session.id(), session.is_opening()));
         match existing {

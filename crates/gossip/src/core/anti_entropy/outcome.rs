@@ -1,7 +1,8 @@
 //! Handles the end of an anti-entropy session: records that the peer is in sync, or retries, or backs off.
 //!
-//! Sessions also carry the inputs of tombstone garbage collection (GC). A *publication* is a member's report
-//! of how much data it has. The *GC bounds* are the times up to which tombstones and expired values are
+//! Sessions also carry the inputs of tombstone garbage collection (GC). A member's *summary vector* records,
+//! for each member, the time up to which it has all of that member's writes. A *publication* is a gossiped
+//! extract of that vector. The *GC bounds* are the times up to which tombstones and expired values are
 //! collected. A node is *behind* if it may lack data that the other members assume it has.
 
 use std::time::Duration;
@@ -31,7 +32,8 @@ impl Core {
         self.node.status_dirty = true;
         let (peer, counters) = (session.peer(), session.counters());
         self.node.counters.resurrections_blocked += counters.obsolete_siblings;
-        // After any other outcome, the peer may have missed the publications that this session carried.
+        // Only the four outcomes below show that the peer received the publications that this session
+        // carried. Otherwise, send them again.
         if !matches!(
             outcome,
             SessionOutcome::Identical
@@ -47,19 +49,19 @@ impl Core {
         }
         let is_busy = matches!(outcome, SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy));
         let was_already_in_sync = matches!(outcome, SessionOutcome::Identical)
-            && session.is_check_only()
+            && session.has_only_compared_roots()
             && !session.is_peer_behind();
         // Sessions become less frequent while they find no differences. Any sign of a change restores the
         // configured interval.
         if was_already_in_sync && session.peer_root() == Some(env.store.root()) {
             self.repair.record_identical(peer);
         } else if !was_already_in_sync && !is_busy && !matches!(outcome, SessionOutcome::GcBoundsMismatch) {
-            self.repair.reset_interval(env.now.mono, &mut self.node.rng);
+            self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
         }
         self.handle_session_outcome(&session, outcome, env);
         self.repair.record_outcome(&session, outcome, env.now.mono);
         if matches!(outcome, SessionOutcome::Identical) {
-            let change = self.leave_state.check_handover_complete(&session, &mut self.node, &self.gc, env);
+            let change = self.leave_state.remove_self_if_handed_over(&session, &mut self.node, &self.gc, env);
             self.handle_optional_membership_change(change, env);
         }
         self.peers.finish_transfer(peer);
@@ -70,8 +72,8 @@ impl Core {
         let is_down = self.peers.liveness().state(peer) == LivenessState::Down;
         let is_unreachable =
             timed_out && (is_down || self.peers.liveness().connection_only_since(peer).is_some());
-        // Megabytes of a preempted session may still be queued on a slow link. Only closing the connection
-        // discards them.
+        // If the session was aborted as busy, megabytes of its data may still be queued on a slow link. Only
+        // closing the connection discards that data.
         if is_unreachable || (is_busy && may_have_send_backlog) {
             self.node.emit(Action::Disconnect { peer, permanent: false });
         }
@@ -83,28 +85,29 @@ impl Core {
         let elapsed_ms = (env.now.mono.saturating_sub(session.started_at().mono)).as_millis() as u64;
         match outcome {
             SessionOutcome::Identical => {
-                // The store sizes its tree for the number of entries that a repair announces. No more entries
-                // are expected now, even if an earlier repair was interrupted.
+                // When a repair starts, the store sizes its Merkle tree for the entries that it expects to
+                // receive. The nodes are now in sync, so clear that estimate, which may be left over from an
+                // interrupted repair.
                 env.store.set_expected_entries(0);
                 // A few differing keys are normally just writes that were in flight when the snapshots were
                 // taken. They are worth logging only if the peer has just come back.
-                let is_first_session = self.peers.take_needs_first_session(peer);
+                let is_first_session = self.peers.take_first_session_flag(peer);
                 if counters.differing_keys > if is_first_session { 0 } else { LOG_KEYS_THRESHOLD } {
                     // In these log lines, `named` is the number of differing keys.
-                    tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.sent, received = counters.received, ms = elapsed_ms, "repaired");
+                    tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired");
                 }
                 self.handle_verified_in_sync(session, env);
             }
             SessionOutcome::Partial => {
-                tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.sent, received = counters.received, ms = elapsed_ms, "repaired in part, going on");
-                self.repair.schedule(peer, env.now.mono);
+                tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired in part, going on");
+                self.repair.schedule_session(peer, env.now.mono);
             }
             SessionOutcome::EntriesUnmerged if counters.disk_full_keys > 0 => {
                 tracing::warn!(peer = %self.node.meta.membership.display_name(peer), keys = counters.disk_full_keys, "repaired in part: the disk has no space for values");
                 self.repair.back_off_for_full_disk(session, env.now.mono);
             }
             SessionOutcome::EntriesUnmerged => {
-                tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, received = counters.received, ms = elapsed_ms,
+                tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, received = counters.entries_received, ms = elapsed_ms,
                     "repaired in part: neither side can determine whether some entries were superseded");
             }
             SessionOutcome::MembershipMismatch(membership) => {
@@ -126,7 +129,7 @@ impl Core {
             SessionOutcome::Failed(failure) => {
                 tracing::warn!(peer = %self.node.meta.membership.display_name(peer), %failure, ms = elapsed_ms, "session ended");
                 match failure {
-                    SessionError::TooSlow => self.repair.schedule(peer, env.now.mono),
+                    SessionError::TooSlow => self.repair.schedule_session(peer, env.now.mono),
                     // These failures are local, so the peer is not at fault and its backoff does not grow.
                     SessionError::SnapshotLost
                     | SessionError::Diff(merkle::DiffError::Snapshot(_))
@@ -148,9 +151,10 @@ impl Core {
         match reason {
             AbortReason::NotMember => self.node.send_membership(peer),
             AbortReason::Busy => self.schedule_retry_after_busy(peer, env),
-            AbortReason::TooSlow => self.repair.schedule(peer, env.now.mono),
+            AbortReason::TooSlow => self.repair.schedule_session(peer, env.now.mono),
             AbortReason::SnapshotLost => self.repair.back_off(peer, env.now.mono, false),
-            // The backoff is reset when the peer restarts.
+            // These aborts count as the peer's fault, so its backoff grows. A restart of the peer resets the
+            // backoff.
             AbortReason::Stopped
             | AbortReason::Protocol
             | AbortReason::TimedOut
@@ -164,7 +168,7 @@ impl Core {
     fn handle_verified_in_sync(&mut self, session: &Session, env: Env<'_>) {
         let peer = session.peer();
         self.gc.record_verified_in_sync(peer, session.started_at().wall_ms, env.now.mono, &mut self.node);
-        self.gc.merge_peer_vector(session, &mut self.node, &mut self.repair, env);
+        self.gc.merge_peer_summary_vector(session, &mut self.node, &mut self.repair, env);
     }
 
     fn handle_membership_mismatch(&mut self, peer: NodeId, membership: &Membership, env: Env<'_>) {

@@ -1,8 +1,8 @@
 //! Tracks when members were last verified in sync, for display to operators.
 //!
 //! This information is called *evidence*. It comes from *publications*, the status reports that members
-//! gossip periodically. A member's publication states up to which time it has everyone's data, and when it
-//! last completed an anti-entropy session with each peer.
+//! gossip periodically. Each publication contains the time up to which its sender has the data of all
+//! members. It also says when the sender last completed an anti-entropy session with each peer.
 //!
 //! Evidence about a member is valid only until that member restarts (for one *incarnation*), because the
 //! member may have lost records or been restored from a backup. After a restart, there is no evidence until
@@ -36,9 +36,9 @@ const SAVE_DELAY: Duration = Duration::from_secs(15);
 pub(super) struct SyncEvidence {
     /// The state that each member last published in its current incarnation.
     sync_states: BTreeMap<NodeId, MemberSyncState>,
-    /// When this node learned that each member had joined or restarted. This covers only joins and restarts
-    /// since this node started.
-    incarnation_seen_ms: BTreeMap<NodeId, u64>,
+    /// For each member, when this node learned of its latest join or restart. Joins and restarts from before
+    /// this node started are not included.
+    incarnation_first_seen_ms: BTreeMap<NodeId, u64>,
     /// The peers that were verified in sync since the store last changed.
     verified_peers: BTreeSet<NodeId>,
 }
@@ -75,15 +75,12 @@ impl GarbageCollector {
         let incarnation_start_ms = |member: NodeId| {
             // If this node did not observe the member's start, use the time at which the member's contact
             // record (its addresses) was last updated.
-            let contact_stamp_ms = node
-                .meta
-                .membership
-                .contact(member)
-                .map_or(0, |contact_stamp_ms| contact_stamp_ms.stamp.millis());
-            self.sync_evidence.incarnation_seen_ms.get(&member).copied().unwrap_or(contact_stamp_ms)
+            let contact_stamp_ms =
+                node.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
+            self.sync_evidence.incarnation_first_seen_ms.get(&member).copied().unwrap_or(contact_stamp_ms)
         };
-        // Skip former members. The map retains them because this node needs their times if it is removed, to
-        // find the values that it never replicated.
+        // // Skip former members. `last_identical_ms` retains their times for another purpose: if this node
+        // is removed, it uses them to find the values that it never replicated.
         let sync_times = node.meta.last_identical_ms.iter().map(|(member, at_ms)| (*member, *at_ms));
         SyncTimes::new(sync_times.filter(|(member, at_ms)| {
             members.binary_search(member).is_ok() && *at_ms >= incarnation_start_ms(*member)
@@ -105,8 +102,9 @@ impl GarbageCollector {
             .publications
             .get(local_id)
             .map(|publication| to_local_sync_state(publication, env.now.wall_ms).complete_until_ms);
-        // Even an empty disk has all data from before the cluster existed. So a "complete until" time counts
-        // only if it is after the first member was added.
+        // // `complete_until_ms` is the time up to which a member has the data of all members. For a time
+        // before the first member was added, even an empty disk satisfies that. Such times are therefore
+        // ignored.
         let first_added_ms = node
             .meta
             .membership
@@ -114,7 +112,7 @@ impl GarbageCollector {
             .map(|(_, addition)| addition.added_at.millis())
             .min()
             .unwrap_or(0);
-        let state_of = |member: &NodeId| {
+        let sync_state_of = |member: &NodeId| {
             let state = match self.sync_evidence.sync_states.get(member) {
                 _ if *member == local_id => MemberSyncState {
                     sync_times: self.local_sync_times(node),
@@ -130,12 +128,13 @@ impl GarbageCollector {
             }
         };
         let states: Vec<(NodeId, MemberSyncState)> =
-            self.members.iter().map(|member| (*member, state_of(member))).collect();
-        // An idle member publishes rarely, so its published times become stale. This node can fill the gap:
-        // if two peers both have its current Merkle root, they are also in sync with each other.
-        let same_root_ms =
+            self.members.iter().map(|member| (*member, sync_state_of(member))).collect();
+        // // An idle member publishes rarely, so its published times become stale. This node can supply newer
+        // times: if two peers both have this node's current Merkle root, they are also in sync with each
+        // other.
+        let same_root_verified_at_ms =
             |peer| node.meta.last_identical_ms.get(&peer).copied().filter(|_| repair.is_identical(peer));
-        let report = ConvergenceReport::from_states(&states, same_root_ms);
+        let report = ConvergenceReport::from_states(&states, same_root_verified_at_ms);
         node.meta.converged_ms = node.meta.converged_ms.max(report.converged_ms().unwrap_or(0));
         report
     }
@@ -177,7 +176,7 @@ impl GarbageCollector {
         self.sync_evidence
             .sync_states
             .retain(|member, _| membership.contains(*member) && !new_or_restarted.contains(member));
-        self.sync_evidence.incarnation_seen_ms.retain(|member, _| membership.contains(*member));
+        self.sync_evidence.incarnation_first_seen_ms.retain(|member, _| membership.contains(*member));
         self.sync_evidence.verified_peers.clear();
         if new_or_restarted.is_empty() {
             return;
@@ -186,7 +185,7 @@ impl GarbageCollector {
             state.sync_times.retain(|member, _| !new_or_restarted.contains(&member));
         }
         self.sync_evidence
-            .incarnation_seen_ms
+            .incarnation_first_seen_ms
             .extend(new_or_restarted.into_iter().map(|member| (member, env.now.wall_ms)));
         node.meta.converged_ms = 0;
     }
@@ -203,7 +202,10 @@ impl GarbageCollector {
         if node.meta.converged_ms > now_ms {
             node.meta.converged_ms = 0;
         }
-        self.sync_evidence.incarnation_seen_ms.values_mut().for_each(|at_ms| *at_ms = now_ms.min(*at_ms));
+        self.sync_evidence
+            .incarnation_first_seen_ms
+            .values_mut()
+            .for_each(|at_ms| *at_ms = now_ms.min(*at_ms));
         for state in self.sync_evidence.sync_states.values_mut() {
             state.sync_times.retain(|_, at_ms| at_ms <= now_ms);
             if state.complete_until_ms > now_ms {
@@ -214,13 +216,14 @@ impl GarbageCollector {
 }
 
 /// Converts the times in a publication to this node's clock. If the publication is dated in the future, the
-/// publisher's clock is fast, so the difference is subtracted from all times. The evidence may then look
-/// older than it is, but never newer.
+/// publisher's clock is fast, so the skew is subtracted from all times. The evidence may then look older than
+/// it is, but never newer.
 fn to_local_sync_state(publication: &Publication, now_ms: u64) -> MemberSyncState {
-    let ahead_ms = publication.published_at.millis().saturating_sub(now_ms);
-    let ahead_ms = if ahead_ms > SKEW_MS_MAX { ahead_ms + PROPAGATION_DELAY_MS } else { ahead_ms };
+    let skew_ms = publication.published_at.millis().saturating_sub(now_ms);
+    let skew_ms = if skew_ms > SKEW_MS_MAX { skew_ms + PROPAGATION_DELAY_MS } else { skew_ms };
     MemberSyncState {
-        sync_times: publication.sync_times.shifted_back(ahead_ms),
-        complete_until_ms: publication.min_component.millis().saturating_sub(ahead_ms),
+        sync_times: publication.sync_times.shifted_back(skew_ms),
+        // `min_component` is the time up to which the publisher has the data of all members.
+        complete_until_ms: publication.min_component.millis().saturating_sub(skew_ms),
     }
 }

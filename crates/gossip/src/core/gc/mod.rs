@@ -13,9 +13,9 @@
 //! A *reconfiguration* is a membership change or a member's restart, as this node observes it. After a
 //! reconfiguration, the watermark rises only once all members have synced with each other again.
 //!
-//! A node is *unvalidated* after each start, until a session shows that its disk is not a restored backup. A
-//! node is *behind* if it may lack data that the other members assume it has. It then rejects clients until a
-//! session has repaired it.
+//! A node is *unvalidated* after each start, until an anti-entropy session shows that its disk is not a
+//! restored backup. A node is *behind* if it may lack data that the other members assume it has. It then
+//! rejects clients until a session has repaired it.
 //!
 //! `docs/internals/forgetting.md` describes the design.
 
@@ -45,7 +45,7 @@ use crate::membership::{Membership, MembershipVersion};
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 use crate::stability::{
-    BehindReason, ClockJumpFilter, PublicationTable, STEP_MS, SurvivorHorizon, WatermarkBlocker,
+    BehindReason, ClockJumpFilter, PublicationTable, STEP_MS, SoleSurvivorHorizon, WatermarkBlocker,
     compute_watermark, floor_to_step, majority_time,
 };
 
@@ -56,7 +56,8 @@ const GC_BOUNDS_JITTER: Duration = Duration::from_millis(200);
 /// A member counts as slow if its last publication is this much older than this node's.
 const SLOW_MEMBER_LAG_MS: u64 = 60_000;
 
-/// A batch of tombstones that wait to be purged from disk. Each rise of the watermark creates one batch.
+/// A batch of tombstones that are waiting to be purged from disk. Each rise of the watermark creates one
+/// batch.
 #[derive(Clone, Copy, Debug)]
 struct PendingPurge {
     watermark: Hlc,
@@ -69,13 +70,13 @@ pub(super) struct GarbageCollector {
     /// The current members, in ascending order.
     members: Vec<NodeId>,
     publications: PublicationTable,
-    /// For each peer, how far it is up to date: it has been sent all `publications` up to this sequence
-    /// number.
+    /// For each peer, the sequence number of the last entry of `publications` that was sent to it.
     sent_publication_seq: BTreeMap<NodeId, u64>,
     publish_timer: PublishTimer,
     /// Whether a publication is waiting for its flush.
     is_publishing: bool,
-    /// The time of the last call to `advance_future_clock`.
+    /// When this node last ran `advance_future_clock`, which advances its HLC while that is ahead of the wall
+    /// clock.
     clock_advanced_at: Duration,
     /// When this node started (its current incarnation).
     started_at: Duration,
@@ -87,21 +88,22 @@ pub(super) struct GarbageCollector {
     synced_while_all_behind: BTreeSet<NodeId>,
     /// The peers that completed a session with this node since it started, under the current membership.
     peers_with_completed_session: BTreeSet<NodeId>,
-    /// Whether, since this node fell behind, any of its sessions found that every member was behind. In that
-    /// case no complete copy may exist, and recovery can only merge what the members still have.
+    /// Whether a session has found that every member was behind, since this node fell behind. In that case no
+    /// complete copy may exist, and recovery can only merge what the members still have.
     saw_all_behind: bool,
     /// Whether this node has recovered, since it started, from a state in which every member was behind. It
     /// did so by merging the data of all members.
     recovered_from_all_behind: bool,
-    /// Whether this node has admitted a member while unvalidated, since it started. The new member then knows
-    /// the cluster only from a disk that may be a restored backup.
+    /// Whether this node has admitted a new member while it was itself unvalidated, since it started. The new
+    /// member then knows the membership and the data only from this node's disk, which may be a restored
+    /// backup.
     admitted_while_unvalidated: bool,
     /// Whether the last reconfiguration has no timestamp yet, because the clock could not issue one.
-    reconfiguration_pending: bool,
+    reconfiguration_needs_timestamp: bool,
     /// Whether an input of the GC bounds has changed since they were last computed.
     needs_recompute: bool,
     /// Advances the horizon of a two-member cluster while the other member is down.
-    survivor_horizon: SurvivorHorizon,
+    survivor_horizon: SoleSurvivorHorizon,
     clock_jump_filter: ClockJumpFilter,
     /// If the horizon is ahead of the wall clock, the time at which it must be advanced next.
     horizon_advance_deadline: Option<Duration>,
@@ -114,6 +116,7 @@ pub(super) struct GarbageCollector {
     root_before_advance: Option<RangeDigest>,
     pending_purges: VecDeque<PendingPurge>,
     purge_in_flight: Option<u64>,
+    /// Records when the other members were last verified in sync, for display to operators.
     sync_evidence: SyncEvidence,
 }
 
@@ -129,8 +132,8 @@ impl GarbageCollector {
 
     /// Returns the members as of the last reconfiguration, or `None` if that reconfiguration has no timestamp
     /// yet.
-    pub(super) fn reconfigured_members(&self) -> Option<&[NodeId]> {
-        (!self.reconfiguration_pending).then_some(self.members.as_slice())
+    pub(super) fn members_at_last_reconfiguration(&self) -> Option<&[NodeId]> {
+        (!self.reconfiguration_needs_timestamp).then_some(self.members.as_slice())
     }
 
     /// Initializes the GC state for a new incarnation, which counts as a reconfiguration.
@@ -148,13 +151,13 @@ impl GarbageCollector {
         stability.start_incarnation(incarnation);
         if started_alone {
             // The disk may be a backup from when this node was the only member.
-            stability.maybe_solo_since.get_or_insert(incarnation);
+            stability.sole_member_since.get_or_insert(incarnation);
         }
         if !rules.is_enabled(Rule::UnvalidatedNodeClaimsOnlyDisk) || just_founded {
             stability.mark_validated();
         }
-        let clock_floor = stability.watermark.max(stability.published_at);
-        advance_clock_past(clock_floor, node, env);
+        let clock_lower_bound = stability.watermark.max(stability.published_at);
+        advance_clock_past(clock_lower_bound, node, env);
         let caught_up = node.meta.caught_up;
         if !caught_up {
             node.meta.stability.behind_reason.get_or_insert(BehindReason::Joined);
@@ -162,13 +165,13 @@ impl GarbageCollector {
         validation::catch_up_if_sole_member(just_founded, node, repair);
         self.publish_timer.request_for_reconfiguration(env.now);
         if node.config.rules.is_enabled(Rule::BehindOwnWatermark) {
-            self.check_behind(node, repair);
+            self.mark_behind_if_lagging(node, repair);
         }
         node.persist();
     }
 
-    /// Publishes if that is due, and recomputes the GC bounds if an input has changed. Returns whether it
-    /// recomputed them.
+    /// Publishes the summary vector if that is due, and recomputes the GC bounds if an input has changed.
+    /// Returns whether it recomputed them.
     pub(super) fn poll_bounds(
         &mut self,
         node: &mut LocalNode,
@@ -176,9 +179,9 @@ impl GarbageCollector {
         repair: &mut RepairScheduler,
         env: Env<'_>,
     ) -> bool {
-        self.advance_future_horizon(node, peers, repair, env);
-        if self.reconfiguration_pending {
-            self.record_reconfiguration(node, env);
+        self.advance_horizon_if_ahead_of_clock(node, peers, repair, env);
+        if self.reconfiguration_needs_timestamp {
+            self.timestamp_reconfiguration(node, env);
         }
         if self.publish_deadline(node).is_some_and(|deadline| deadline <= env.now.mono) {
             self.publish_if_useful(node, peers, repair, env);
@@ -223,17 +226,18 @@ impl GarbageCollector {
         self.members = members;
         self.publications.retain_members(&node.meta.membership);
         node.meta.stability.vector.prune_collected_members(&node.meta.membership);
-        // Send all publications again. Every member publishes after a reconfiguration, and a member that was
-        // restored from a backup may use earlier timestamps than in the publications that were already sent.
+        // Send all publications again. Every member publishes after a reconfiguration. If a member was
+        // restored from a backup, its new publication may have an earlier timestamp than those that were
+        // already sent.
         self.sent_publication_seq.clear();
-        validation::catch_up_if_sole_member(node.meta.stability.maybe_solo_since.is_none(), node, repair);
+        validation::catch_up_if_sole_member(node.meta.stability.sole_member_since.is_none(), node, repair);
         if !node.config.rules.is_enabled(Rule::ResyncAfterReconfiguration) {
             self.publish_timer.request_for_reconfiguration(env.now);
             self.needs_recompute = true;
             return;
         }
-        self.reconfiguration_pending = true;
-        self.record_reconfiguration(node, env);
+        self.reconfiguration_needs_timestamp = true;
+        self.timestamp_reconfiguration(node, env);
     }
 
     /// Lowers the vector components of members that have restarted, because their clocks may have gone back.
@@ -248,10 +252,12 @@ impl GarbageCollector {
         }
         let others: Vec<NodeId> = node.other_members().collect();
         for member in others {
-            let stamp = |membership: &Membership| membership.contact(member).map(|contact| contact.stamp);
-            if let (Some(previous_stamp), Some(timestamp)) =
-                (stamp(previous_membership), stamp(&node.meta.membership))
-                && previous_stamp < timestamp
+            // A later timestamp in the contact record (the addresses) of a member is treated as a restart.
+            let contact_updated_at =
+                |membership: &Membership| membership.contact(member).map(|contact| contact.stamp);
+            if let (Some(previous_timestamp), Some(timestamp)) =
+                (contact_updated_at(previous_membership), contact_updated_at(&node.meta.membership))
+                && previous_timestamp < timestamp
             {
                 node.meta.stability.handle_peer_restart(member, timestamp);
                 self.record_incarnation(member, env.now.mono);
@@ -259,10 +265,10 @@ impl GarbageCollector {
         }
     }
 
-    fn record_reconfiguration(&mut self, node: &mut LocalNode, env: Env<'_>) {
+    fn timestamp_reconfiguration(&mut self, node: &mut LocalNode, env: Env<'_>) {
         if let Some(timestamp) = env.clock.tick(env.now.wall_ms) {
             node.meta.stability.reconfigured_at = timestamp;
-            self.reconfiguration_pending = false;
+            self.reconfiguration_needs_timestamp = false;
             self.publish_timer.request_for_reconfiguration(env.now);
             self.needs_recompute = true;
             node.persist();
@@ -286,29 +292,33 @@ impl GarbageCollector {
         if !node.config.gc_enabled {
             return false;
         }
-        // A disk from when this node was the only member lacks the members that joined later. Bounds that are
-        // computed without those members would be too high.
-        if self.may_be_solo_backup(env.now.mono, node) {
+        // This node's disk may be a backup from when it was the only member. Such a disk omits the members
+        // that joined later, and bounds that ignore those members would be too high.
+        if self.may_be_single_node_backup(env.now.mono, node) {
             return false;
         }
-        // The wait for such members has ended, so the disk now counts as current.
-        if node.meta.stability.maybe_solo_since.is_some() {
+        // Any such members have had enough time to connect, so the disk now counts as validated.
+        if node.meta.stability.sole_member_since.is_some() {
             node.meta.stability.mark_validated();
         }
         let local_vector = &node.meta.stability.vector;
-        let computed = compute_watermark(
+        let watermark_result = compute_watermark(
             &node.meta.membership,
             node.membership_version,
             &self.publications,
             local_vector,
         );
-        if self.watermark_blocker != computed.blocker {
-            self.watermark_blocker = computed.blocker;
+        if self.watermark_blocker != watermark_result.blocker {
+            self.watermark_blocker = watermark_result.blocker;
             node.status_dirty = true;
         }
         let horizon = self.compute_horizon(node, peers, env);
         let requires_resync = node.config.rules.is_enabled(Rule::ResyncAfterReconfiguration);
-        let watermark = if requires_resync { computed.watermark } else { computed.watermark_without_resync };
+        let watermark = if requires_resync {
+            watermark_result.watermark
+        } else {
+            watermark_result.watermark_ignoring_resync_rule
+        };
         self.raise_gc_bounds(
             GcBounds { watermark: watermark.unwrap_or_default(), horizon },
             node,
@@ -318,8 +328,8 @@ impl GarbageCollector {
         true
     }
 
-    /// Computes the expiry horizon from the known publications. The result can be lower than the stored
-    /// horizon if few publications are known.
+    /// Computes the expiry horizon from the known publications. Normally, it is the time that the clocks of a
+    /// majority have reached. The result can be lower than the stored horizon if few publications are known.
     fn compute_horizon(&mut self, node: &LocalNode, peers: &Peers, env: Env<'_>) -> Hlc {
         let member_count = node.meta.membership.len();
         let is_sole_survivor = member_count == 2
@@ -335,22 +345,23 @@ impl GarbageCollector {
         let majority_time = majority_time(publication_times, member_count);
         let stored_horizon = node.meta.stability.horizon;
         let trusted_time = floor_to_step(self.clock_jump_filter.trusted_time(stored_horizon, env.now));
-        let majority_time = majority_time.map(|timestamp| {
+        let majority_horizon = majority_time.map(|timestamp| {
             if rules.is_enabled(Rule::HorizonIgnoresClockJumps) {
                 timestamp.min(trusted_time)
             } else {
                 timestamp
             }
         });
-        let elapsed_horizon = self.survivor_horizon.advance(is_sole_survivor, env.now.mono, stored_horizon);
-        majority_time.max(elapsed_horizon).unwrap_or_default()
+        let horizon_by_elapsed_time =
+            self.survivor_horizon.advance(is_sole_survivor, env.now.mono, stored_horizon);
+        majority_horizon.max(horizon_by_elapsed_time).unwrap_or_default()
     }
 
-    /// Advances the horizon by the elapsed time if it is ahead of the wall clock. This happens after fast
-    /// clocks are corrected. The members' clocks would then not move the horizon until they caught up with it
-    /// (`Rule::AdvanceByElapsedTime`). Peers are notified immediately, because they use the horizon to decide
-    /// when values expire.
-    fn advance_future_horizon(
+    /// Advances the horizon by the elapsed time if it is ahead of the wall clock
+    /// (`Rule::AdvanceByElapsedTime`). This happens after fast clocks are corrected. Without this step, the
+    /// horizon would stall until the clocks reached it again. Peers are notified immediately, because they
+    /// use the horizon to decide when values expire.
+    fn advance_horizon_if_ahead_of_clock(
         &mut self,
         node: &mut LocalNode,
         peers: &Peers,
@@ -364,6 +375,7 @@ impl GarbageCollector {
             return;
         }
         let mut horizon_ms = horizon.millis();
+        // The horizon is always a multiple of `STEP_MS`. Raise it once it lags by two such steps.
         if expiry_time.now_ms >= horizon_ms.saturating_add(2 * STEP_MS) {
             horizon_ms = expiry_time.now_ms / STEP_MS * STEP_MS;
             self.raise_gc_bounds(
@@ -396,11 +408,10 @@ impl GarbageCollector {
             return;
         }
         (stability.watermark, stability.horizon) = (raised.watermark, raised.horizon);
-        // The watermark is never later than a time that this node has published, possibly before it was
-        // restored from a backup. New writes must be later, or the other members would discard them as
-        // already replaced.
+        // After a restore from a backup, this node's clock may be below the watermark. New writes must be
+        // above the watermark, or the other members would discard them as already replaced.
         advance_clock_past(raised.watermark, node, env);
-        self.check_behind(node, repair);
+        self.mark_behind_if_lagging(node, repair);
         node.persist();
     }
 
@@ -414,7 +425,7 @@ impl GarbageCollector {
             blocker,
             blocker_reason: blocker.map(|blocker| self.blocker_reason(blocker.member, node, peers)),
             behind_reason: stability.behind_reason.filter(|_| !node.meta.caught_up),
-            awaited_members: self.awaited_members(node, peers),
+            awaited_members: self.members_left_to_sync_with(node, peers),
             resurrections_blocked: node.counters.resurrections_blocked,
             quarantined: node.counters.quarantined,
         }
@@ -457,11 +468,11 @@ fn advance_clock_past(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
     }
 }
 
-/// Limits what an unvalidated node claims to have after members were removed.
+/// Limits the data that an unvalidated node claims to have, after members were removed.
 ///
-/// The watermark no longer waits for a removed member. It can therefore pass writes of that member that a
-/// restored disk lacks. To detect this, the node caps its component for itself at its component for each
-/// removed member.
+/// The watermark no longer waits for a removed member. It can therefore advance past that member's writes,
+/// even if this node's restored disk lacks them. To detect that gap, the node lowers its own vector component
+/// to at most the component of each removed member.
 pub(super) fn handle_removals(previous_membership: &Membership, node: &mut LocalNode) {
     let (local_id, stability) = (node.meta.node, &mut node.meta.stability);
     if stability.unvalidated_limit.is_none() {
@@ -481,6 +492,6 @@ fn spread_gc_bounds(node: &mut LocalNode, peers: &Peers, repair: &mut RepairSche
     let targets: Vec<NodeId> = live.sample(&mut node.rng, GC_BOUNDS_FANOUT).copied().collect();
     for peer in targets {
         let jitter = GC_BOUNDS_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
-        repair.schedule(peer, env.now.mono + jitter);
+        repair.schedule_session(peer, env.now.mono + jitter);
     }
 }

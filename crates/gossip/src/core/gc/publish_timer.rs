@@ -1,5 +1,5 @@
-//! Decides when a node publishes its summary vector, that is, reports up to which time it has each member's
-//! data.
+//! Decides when a node *publishes* (gossips) its summary vector. For each member, the vector holds the time
+//! up to which this node has that member's writes.
 //!
 //! The *watermark* is computed from these publications. It is the time up to which every member has every
 //! write, so older tombstones can be collected. Expired values are removed up to a second bound, the *expiry
@@ -7,9 +7,10 @@
 //!
 //! A publication costs up to three disk syncs: one for the clock's persisted upper bound, one for the node's
 //! state, and another if the watermark rises. A busy node publishes in every step, but an idle node publishes
-//! rarely. That is always safe, because it only keeps the watermark lower. A node still publishes after every
-//! change, so the watermark passes the change. A restored backup that lacks the change is therefore still
-//! detected.
+//! rarely. That is always safe, because it only keeps the watermark lower.
+//!
+//! A node does publish after every change to its store or membership, so that the watermark advances past the
+//! time of the change. A restored backup that lacks the change then lags the watermark, and is detected.
 
 use std::time::Duration;
 
@@ -36,9 +37,9 @@ pub(super) struct PublishTimer {
     /// The time of a requested publication, which happens even if the node is idle.
     requested_at: Option<Duration>,
     last_published_at: Duration,
-    /// The wall-clock step in which the store or the membership last changed. A publication in another step
-    /// clears it.
-    changed_in_step: Option<u64>,
+    /// The wall-clock step in which the store or the membership last changed. It is `None` once the node has
+    /// published in a different step.
+    last_change_step: Option<u64>,
     /// Whether the node skipped its publication in the last step.
     idle: bool,
 }
@@ -61,7 +62,7 @@ impl PublishTimer {
     }
 
     fn record_change(&mut self, now: Now) {
-        self.changed_in_step = Some(now.wall_ms / STEP_MS);
+        self.last_change_step = Some(now.wall_ms / STEP_MS);
     }
 
     /// Postpones a publication that is not possible now.
@@ -70,19 +71,20 @@ impl PublishTimer {
     }
 
     pub(super) fn record_publication(&mut self, now: Now) {
-        // The watermark moves in steps, so it can pass a change only after a publication in a later step.
-        self.changed_in_step.take_if(|step| *step != now.wall_ms / STEP_MS);
+        // The watermark moves in whole steps. It can advance past a change only after a publication in a
+        // later step, so a change in the current step stays recorded.
+        self.last_change_step.take_if(|step| *step != now.wall_ms / STEP_MS);
         self.requested_at = None;
-        (self.next_step_at, self.last_published_at, self.idle) = (next_step(now), now.mono, false);
+        (self.next_step_at, self.last_published_at, self.idle) = (next_step_start(now), now.mono, false);
     }
 
     /// Returns whether every change has been followed by a publication in a later step.
     pub(super) fn has_published_all_changes(&self) -> bool {
-        self.changed_in_step.is_none()
+        self.last_change_step.is_none()
     }
 }
 
-fn next_step(now: Now) -> Duration {
+fn next_step_start(now: Now) -> Duration {
     now.mono + Duration::from_millis(STEP_MS - now.wall_ms % STEP_MS)
 }
 
@@ -128,8 +130,8 @@ impl GarbageCollector {
         // then rises once instead of once per member.
         let is_idle_publication_due =
             env.now.mono + Duration::from_millis(STEP_MS / 2) >= timer.last_published_at + IDLE_INTERVAL;
-        // A large cluster does not track sync times per pair of members. Only publications show that its
-        // members are in sync.
+        // A large cluster does not track sync times per pair of members. It relies on publications to show
+        // that its members are in sync, so its nodes never skip a step.
         let is_large_cluster = self.members.len() > PAIRWISE_MEMBERS_MAX;
         if timer.requested_at.is_some()
             || !timer.has_published_all_changes()
@@ -140,15 +142,15 @@ impl GarbageCollector {
             return self.start_publication(node, peers, repair, env);
         }
         let timer = &mut self.publish_timer;
-        (timer.next_step_at, timer.idle) = (next_step(env.now), true);
+        (timer.next_step_at, timer.idle) = (next_step_start(env.now), true);
         // The store shrinks its Merkle tree a little whenever the GC bounds rise. They do not rise while the
         // node is idle, so request that work here.
         node.emit(Action::Maintain);
     }
 }
 
-/// Returns whether a publication would help: something is waiting for the watermark or the horizon, and the
-/// publication could advance that bound.
+/// Returns whether a publication now could advance the watermark or the horizon while something is waiting
+/// for that bound.
 fn is_waiting_for_gc_bounds(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     let stability = &node.meta.stability;
     let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);

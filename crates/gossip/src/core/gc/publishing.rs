@@ -1,9 +1,13 @@
 //! Publishes this node's summary vector, and relays publications when sessions open.
 //!
-//! The *summary vector* has one time, or *component*, per member. This node durably has the member's data up
-//! to that time. A *publication* is a short form of the vector that is gossiped to all members. The
-//! *watermark* is the minimum over all publications, and tombstones up to it can be collected. A node is
-//! *unvalidated* after each start, until a session shows that its disk is not a restored backup.
+//! The *summary vector* has one timestamp, or *component*, per member. This node has all of that member's
+//! writes on disk, up to that timestamp. A *publication* is a short form of the vector that is gossiped to
+//! all members. The *watermark* is the minimum over all publications, and tombstones up to it can be
+//! garbage-collected. The *horizon* is the corresponding time for expired values. Together they are the *GC
+//! bounds*.
+//!
+//! A node is *unvalidated* after each start, until an anti-entropy session shows that its disk is not a
+//! restored backup.
 
 use std::time::Duration;
 
@@ -27,8 +31,9 @@ use crate::stability::{
 /// The delay before a publication is retried. A publication fails if the clock must first persist a new upper
 /// bound before it can issue a timestamp.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// In a cluster of up to this many members, a node publishes and recomputes the watermark as soon as that is
-/// useful. In a larger cluster, it does so only on its own timer.
+/// In a cluster of up to this many members, a node publishes early if that could raise the watermark. It also
+/// recomputes the watermark whenever it receives a new publication. In a larger cluster, a node does both
+/// only on its publication timer.
 const EAGER_PUBLISH_MEMBERS_MAX: usize = 64;
 
 impl GarbageCollector {
@@ -42,7 +47,7 @@ impl GarbageCollector {
         env: Env<'_>,
     ) {
         let now = env.now.mono;
-        if self.may_be_solo_backup(now, node) {
+        if self.may_be_single_node_backup(now, node) {
             return self.republish_last(node);
         }
         self.advance_future_clock(node, env);
@@ -62,10 +67,10 @@ impl GarbageCollector {
         node.emit(Action::AwaitDurable { op, seq });
     }
 
-    /// Advances the hybrid logical clock if it is far ahead of the wall clock, which happens after a fast
-    /// clock is corrected. Otherwise its timestamps, and with them GC, would stall until the wall clock
-    /// caught up (`Rule::AdvanceByElapsedTime`). The clock advances at half speed, so that the gap eventually
-    /// closes.
+    /// Advances the hybrid logical clock (HLC) if it is far ahead of the wall clock
+    /// (`Rule::AdvanceByElapsedTime`). This happens after a fast wall clock is set back. The HLC would then
+    /// stand still until the wall clock caught up, and GC would stall too. The HLC advances by half of the
+    /// elapsed time, so that the wall clock eventually catches up.
     fn advance_future_clock(&mut self, node: &LocalNode, env: Env<'_>) {
         let previous_call_at = std::mem::replace(&mut self.clock_advanced_at, env.now.mono);
         let last_published_ms = node.meta.stability.published_at.millis();
@@ -78,13 +83,13 @@ impl GarbageCollector {
         }
     }
 
-    /// Repeats the last publication instead of making a new one. This is used while the disk may be a backup
-    /// from when this node was the only member.
+    /// Repeats the last publication instead of making a new one. The node does this while its disk may be a
+    /// backup of a single-node cluster that has since grown.
     ///
-    /// Joining nodes need some publication from this node. The last one is safe: the disk certainly has the
-    /// data that it claims, and repeating it cannot raise the watermark.
+    /// Joining nodes need a publication from this node. Repeating the last publication is safe: the disk has
+    /// all data that the publication covers, and an old publication cannot raise the watermark.
     fn republish_last(&mut self, node: &LocalNode) {
-        self.publish_timer.postpone(self.solo_validation_deadline());
+        self.publish_timer.postpone(self.single_node_validation_deadline());
         let (local_id, membership_version) = (node.meta.node, node.membership_version);
         let vector = vector_at(node.meta.stability.published_at, node);
         let publisher_state =
@@ -111,11 +116,12 @@ impl GarbageCollector {
         if self.members.len() > EAGER_PUBLISH_MEMBERS_MAX || self.is_publishing {
             return;
         }
-        let current = self.publication_at(node.meta.stability.published_at, node);
+        let candidate = self.publication_at(node.meta.stability.published_at, node);
         let last = self.publications.get(node.meta.node);
+        // The watermark advances in fixed steps, so a rise within one step would have no effect.
         let has_changed = |last: &Publication| {
-            floor_to_step(current.min_component) > floor_to_step(last.min_component)
-                || current.covered_reconfigurations != last.covered_reconfigurations
+            floor_to_step(candidate.min_component) > floor_to_step(last.min_component)
+                || candidate.reconfiguration_times_hash != last.reconfiguration_times_hash
         };
         if last.is_none_or(has_changed) {
             self.publish_timer.request(env.now.mono);
@@ -137,7 +143,7 @@ impl GarbageCollector {
         // obsolete. The reconfiguration triggers a new publication.
         if timestamp < stability.reconfigured_at
             || timestamp <= stability.published_at
-            || self.reconfiguration_pending
+            || self.reconfiguration_needs_timestamp
         {
             return;
         }
@@ -156,9 +162,9 @@ impl GarbageCollector {
         MemberIndex { members: &self.members, version: node.membership_version }
     }
 
-    /// Builds the GC information that this node sends to `peer` when a session opens: its GC bounds, its
-    /// summary vector, and the publications that the peer has not been sent. The vector covers only data that
-    /// is durable on this node.
+    /// Builds the GC information that this node sends to `peer` when a session opens. It contains this node's
+    /// GC bounds and summary vector, and the publications that this node has not yet sent to the peer. The
+    /// vector covers only data that is durable on this node.
     pub(in crate::core) fn build_stability_info(
         &mut self,
         peer: NodeId,
@@ -186,6 +192,7 @@ impl GarbageCollector {
         StabilityInfo {
             watermark,
             horizon,
+            // Whether every member is behind, which means that it may lack data and answers 503.
             all_behind: validation::all_behind(node, peers),
             unvalidated,
             published_at,

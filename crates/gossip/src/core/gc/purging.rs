@@ -1,7 +1,11 @@
-//! Removes tombstones in two stages. First the store applies the *GC bounds*: the watermark, up to which
-//! every member has every write, and the expiry horizon, up to which values have expired. This *collects* the
-//! tombstones at or below the watermark, which removes them from the Merkle tree. After a grace period, the
-//! store *purges* them from disk.
+//! Removes tombstones in two stages:
+//!
+//! 1. The store applies the *GC bounds*. This *collects* the tombstones at or below the watermark: they leave
+//!    the Merkle tree, but stay on disk.
+//! 2. After a grace period, the store *purges* the collected tombstones from disk.
+//!
+//! The GC bounds are two timestamps. Every member has every write up to the *watermark*. Values count as
+//! expired up to the *expiry horizon*.
 
 use std::time::Duration;
 
@@ -16,8 +20,8 @@ use crate::rules::Rule;
 const ROWS_PER_STEP: usize = 1_024;
 
 impl GarbageCollector {
-    /// Starts the next steps in which the store applies the GC bounds and purges tombstones.
-    pub(in crate::core) fn poll_store(
+    /// Starts the store's next step of applying the GC bounds, and its next step of purging tombstones.
+    pub(in crate::core) fn poll_store_cleanup(
         &mut self,
         node: &mut LocalNode,
         repair: &RepairScheduler,
@@ -47,7 +51,7 @@ impl GarbageCollector {
     pub(in crate::core) fn handle_gc_advanced(
         &mut self,
         op: u64,
-        done: bool,
+        is_last_step: bool,
         node: &mut LocalNode,
         peers: &Peers,
         repair: &mut RepairScheduler,
@@ -57,7 +61,7 @@ impl GarbageCollector {
             return;
         };
         node.take_op(op);
-        if done {
+        if is_last_step {
             let previous_bounds = std::mem::replace(&mut self.applied_bounds, bounds);
             if previous_bounds.watermark != bounds.watermark {
                 self.pending_purges
@@ -71,8 +75,9 @@ impl GarbageCollector {
         }
     }
 
-    /// Queues a purge for tombstones that were collected without a rise of the watermark. This happens when a
-    /// value expires, or when a node with a slow clock writes a delete. No other step would purge them.
+    /// Queues a purge for tombstones that were collected while the watermark stayed the same. This happens
+    /// when a value expires, or when a node with a slow clock writes a delete. Otherwise only a new watermark
+    /// queues a purge, so these tombstones would stay on disk.
     pub(super) fn queue_leftover_purge(&mut self, env: Env<'_>) {
         let is_idle = self.pending_purges.is_empty() && self.advance_in_flight.is_none();
         if is_idle && env.store.tombstone_stats().collected > 0 {
@@ -82,7 +87,8 @@ impl GarbageCollector {
     }
 
     /// Restarts the grace period of all pending purges. Call this when the node has caught up with the other
-    /// members. It may have just received already collected tombstones, which need a full grace period too.
+    /// members. While catching up, it may have received tombstones that were already collected. Those need a
+    /// full grace period too.
     pub(super) fn restart_purge_grace(&mut self, now: Duration) {
         self.pending_purges.iter_mut().for_each(|purge| purge.queued_at = now);
     }
@@ -108,12 +114,12 @@ impl GarbageCollector {
         node.emit(Action::Purge { op, watermark: purge.watermark, rows_max: ROWS_PER_STEP });
     }
 
-    pub(in crate::core) fn handle_purged(&mut self, op: u64, done: bool, node: &mut LocalNode) {
+    pub(in crate::core) fn handle_purged(&mut self, op: u64, is_last_step: bool, node: &mut LocalNode) {
         if self.purge_in_flight.take_if(|in_flight| *in_flight == op).is_none() {
             return;
         }
         node.take_op(op);
-        if done {
+        if is_last_step {
             self.pending_purges.pop_front();
         }
         node.status_dirty = true;

@@ -1,12 +1,12 @@
 //! Decides whether this node has all the data that the other members assume it has.
 //!
-//! After a start, a node is *unvalidated*, because its disk may be a restored backup. A session with a
-//! validated member validates it. A node that is found to lack data is *behind*, and rejects clients until a
-//! session has repaired it.
+//! After a start, a node is *unvalidated*, because its disk may be a restored backup. An anti-entropy session
+//! with a validated member validates the node. A node that is found to lack data is *behind*, and rejects
+//! clients until a session has repaired it. Otherwise the node is *caught up*.
 //!
 //! The *watermark* is the time up to which every member has every write. A node's *summary vector* has one
 //! *component* per member: the time up to which the node has that member's data. Each node periodically
-//! *publishes* a summary of its vector. See `docs/internals/forgetting.md`.
+//! *publishes* (gossips) a summary of its vector. See `docs/internals/forgetting.md`.
 
 use std::time::Duration;
 
@@ -27,36 +27,37 @@ use crate::stability::{BehindReason, CatchUpOutcome, MergeMode};
 /// How long a node that started as the only member waits before it considers its disk validated.
 ///
 /// The disk may be a backup from before other members joined, and this delay gives those members time to
-/// connect. Members that the node admits meanwhile cannot validate it, because they know the cluster only
-/// from that disk.
+/// connect. A member that joins during the delay cannot validate the disk, because that member's own state
+/// comes from the same disk.
 const SOLO_VALIDATION_DELAY: Duration = Duration::from_secs(600);
 /// How long unvalidated members wait before they validate each other, as after a power failure. The wait
 /// restarts whenever this node hears from a member for the first time since its start.
 ///
-/// If all of them were restored from backups, there may be members that none of them knows. This window gives
-/// those members time to connect.
+/// If all of these members were restored from backups, the cluster may have newer members that no backup
+/// lists. This window gives the newer members time to connect.
 const DISCOVERY_WINDOW: Duration = Duration::from_secs(60);
 
 impl GarbageCollector {
     /// Returns the time at which a node that started as the only member considers its disk validated.
-    pub(super) fn solo_validation_deadline(&self) -> Duration {
+    pub(super) fn single_node_validation_deadline(&self) -> Duration {
         self.started_at + SOLO_VALIDATION_DELAY
     }
 
     /// Returns whether this node's disk may be a backup from when it was the only member.
-    pub(super) fn may_be_solo_backup(&self, now: Duration, node: &LocalNode) -> bool {
-        node.meta.stability.maybe_solo_since.is_some() && now < self.solo_validation_deadline()
+    pub(super) fn may_be_single_node_backup(&self, now: Duration, node: &LocalNode) -> bool {
+        node.meta.stability.sole_member_since.is_some() && now < self.single_node_validation_deadline()
     }
 
     /// Records that this node is about to admit a member.
     pub(in crate::core) fn record_admission(&mut self, node: &LocalNode) {
+        // `unvalidated_limit` is set for as long as this node is unvalidated.
         self.admitted_while_unvalidated |= node.meta.stability.unvalidated_limit.is_some();
     }
 
     /// Returns whether this node must delay leaving because it admitted a member while unvalidated. The new
-    /// member knows the cluster only from this node's disk, which may be a backup. Members that the backup
-    /// omits must first get time to connect.
-    pub(in crate::core) fn would_strand_new_member(&self, now: Duration, node: &LocalNode) -> bool {
+    /// member's membership comes from this node's disk, which may be a backup. Members that the backup omits
+    /// must first get time to connect.
+    pub(in crate::core) fn must_delay_leave_for_new_member(&self, now: Duration, node: &LocalNode) -> bool {
         node.meta.stability.unvalidated_limit.is_some()
             && self.admitted_while_unvalidated
             && self.is_in_discovery_window(now)
@@ -68,7 +69,11 @@ impl GarbageCollector {
     }
 
     /// Marks this node as behind if it may lack writes below the watermark. Only a session ends that state.
-    pub(in crate::core) fn check_behind(&mut self, node: &mut LocalNode, repair: &mut RepairScheduler) {
+    pub(in crate::core) fn mark_behind_if_lagging(
+        &mut self,
+        node: &mut LocalNode,
+        repair: &mut RepairScheduler,
+    ) {
         let local_id = node.meta.node;
         if node.meta.caught_up && node.meta.stability.lags_watermark(local_id, &node.meta.membership) {
             tracing::warn!(
@@ -93,8 +98,8 @@ impl GarbageCollector {
     /// Removes *late additions*: members that this node learns of only after its watermark has passed the
     /// time of their addition (`Rule::RemoveLateAdditions`).
     ///
-    /// Such a member's writes may also be below the watermark, where no member can tell whether they were
-    /// superseded.
+    /// The writes of such a member may be below the watermark too. Tombstones below the watermark may have
+    /// been garbage-collected, so no member can tell whether those writes were superseded.
     ///
     /// There is one exception. If this node admitted the member itself but has no record of it, this node's
     /// disk is a restored backup. This node then marks itself as behind and removes no member.
@@ -109,7 +114,8 @@ impl GarbageCollector {
             return;
         }
         let (local_id, watermark) = (node.meta.node, node.meta.stability.watermark);
-        // If a node was added twice, the earlier addition wins. A known member can therefore become late too.
+        // If a node was added twice, the earlier addition wins. Learning of an earlier addition can therefore
+        // turn a known member into a late addition.
         let has_become_late = |id: &NodeId| {
             let was_late = previous.addition(*id).is_some_and(|add| add.added_at <= watermark);
             let is_late = node.meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
@@ -152,26 +158,27 @@ impl GarbageCollector {
     /// The result is empty unless this node is behind, at least one peer is live, and no member is known to
     /// be up to date. Every live peer must have reported being behind. Only sessions that completed while all
     /// members were behind count as a sync.
-    pub(super) fn awaited_members(&self, node: &LocalNode, peers: &Peers) -> Vec<NodeId> {
+    pub(super) fn members_left_to_sync_with(&self, node: &LocalNode, peers: &Peers) -> Vec<NodeId> {
         if node.meta.caught_up {
             return Vec::new();
         }
         let is_down = |id: NodeId| peers.liveness().state(id) == LivenessState::Down;
         let is_behind = |id| peers.reported_behind(id) == Some(true);
         let may_be_behind = |id| is_behind(id) || (peers.reported_behind(id).is_none() && is_down(id));
-        let all_may_be_behind = node.other_members().any(|id| is_behind(id) && !is_down(id))
+        let whole_cluster_may_be_behind = node.other_members().any(|id| is_behind(id) && !is_down(id))
             && node.other_members().all(may_be_behind);
-        let awaited =
-            node.other_members().filter(|id| all_may_be_behind && !self.synced_while_all_behind.contains(id));
+        let awaited = node
+            .other_members()
+            .filter(|id| whole_cluster_may_be_behind && !self.synced_while_all_behind.contains(id));
         let awaited: Vec<NodeId> = awaited.collect();
         let down: Vec<NodeId> = awaited.iter().copied().filter(|id| is_down(*id)).collect();
-        // If any of them are down, report only those. They are what delays the sessions with the rest.
+        // If any awaited members are down, report only those, because they delay the sessions with the rest.
         if down.is_empty() { awaited } else { down }
     }
 
     /// Returns whether the discovery window has passed and every other member reports being unvalidated, as
     /// after a power failure. Only publications under the current membership version count.
-    fn all_unvalidated(&self, now: Duration, node: &LocalNode) -> bool {
+    fn are_all_peers_unvalidated(&self, now: Duration, node: &LocalNode) -> bool {
         if self.is_in_discovery_window(now) {
             return false;
         }
@@ -191,9 +198,10 @@ impl GarbageCollector {
     /// Records a session that completed while every member was behind. Returns whether this node has now
     /// synced with all other members.
     ///
-    /// A node must sync with all of them before it serves again. If it served after one session, a third
-    /// member would treat it as up to date, and would discard data that only the third member has. A session
-    /// that started under another membership does not count, because it may reflect an outdated state.
+    /// A node must sync with all of them before it serves again. Suppose that it served after one session. A
+    /// third member would then treat this node as up to date, and would discard any of its own data that this
+    /// node lacks. A session that started under another membership does not count, because it may reflect an
+    /// outdated state.
     fn record_all_behind_session(&mut self, session: &Session, node: &LocalNode) -> bool {
         if !uses_current_membership(session, node) {
             return false;
@@ -203,7 +211,8 @@ impl GarbageCollector {
     }
 
     /// Records a completed session. Returns false if this node has lost some of its own writes and must still
-    /// sync with other members to recover them.
+    /// sync with other members to recover them. `peer_component` is the time up to which the peer had this
+    /// node's writes.
     ///
     /// Each member may have a different part of the lost writes, so the node needs a session with every
     /// member. If one session sufficed, the node's vector would claim writes that it still lacks, and so
@@ -224,7 +233,7 @@ impl GarbageCollector {
 
     /// Merges the peer's summary vector after a complete session. At that point, this node has durably stored
     /// everything that the peer had.
-    pub(in crate::core) fn merge_peer_vector(
+    pub(in crate::core) fn merge_peer_summary_vector(
         &mut self,
         session: &Session,
         node: &mut LocalNode,
@@ -236,13 +245,13 @@ impl GarbageCollector {
         if let Some(peer_vector) = peer_vector {
             node.meta.stability.vector.merge(peer_vector, &node.meta.membership);
         }
-        // These modes mean that the peer was up to date, or that every member was behind. `MergeMode::Behind`
-        // describes this node, not the peer.
+        // In these modes, either the peer was up to date or every member was behind. `MergeMode::Behind`
+        // means that only this node was behind.
         if matches!(session.merge_mode(), MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind) {
             let peer_component = peer_vector.map_or(Hlc::ZERO, |peer_vector| peer_vector.get(node.meta.node));
             self.validate_after_session(session, peer_component, env.now.mono, node, repair);
         } else if !node.meta.caught_up && !node.config.rules.is_enabled(Rule::WithholdUndecidableEntries) {
-            // Without the rule, any completed session counts as catching up.
+            // With the rule disabled (only in the simulator), any completed session counts as catching up.
             (node.meta.caught_up, node.meta.stability.behind_reason) = (true, None);
         }
         self.publish_early(node, env);
@@ -273,7 +282,7 @@ impl GarbageCollector {
         if session.merge_mode() == MergeMode::AllBehind && !self.record_all_behind_session(session, node) {
             return;
         }
-        let peer_can_validate = !session.is_peer_unvalidated() || self.all_unvalidated(now, node);
+        let peer_can_validate = !session.is_peer_unvalidated() || self.are_all_peers_unvalidated(now, node);
         // If every member is behind, there is no better source to wait for.
         let validates_disk = session.merge_mode() == MergeMode::AllBehind
             || (peer_can_validate
@@ -310,12 +319,12 @@ impl GarbageCollector {
     }
 }
 
-/// Returns whether this node admitted `member` while its disk may have been a backup from when it was the
-/// only member. This includes members that such a member admitted in turn. They all know the cluster only
-/// from that disk.
+/// Returns whether this node admitted `member`, directly or through a chain of admissions, while its disk may
+/// have been a backup of a one-member cluster. Such a member got its state from that disk, so it cannot
+/// validate the disk.
 fn was_admitted_from_solo_disk(member: NodeId, node: &LocalNode) -> bool {
     let (local_id, membership) = (node.meta.node, &node.meta.membership);
-    let Some(maybe_solo_since) = node.meta.stability.maybe_solo_since else { return false };
+    let Some(maybe_solo_since) = node.meta.stability.sole_member_since else { return false };
     let mut id = member;
     for _ in 0..membership.id_count() {
         match membership.addition(id).filter(|add| add.added_at > maybe_solo_since) {

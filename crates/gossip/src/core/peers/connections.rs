@@ -1,7 +1,7 @@
 //! Tracks the connections, incarnations and addresses of peers.
 //!
-//! An *incarnation* is one run of a node. A member's *contact record* (`Contact`) is its entry in the
-//! membership with its addresses and the start time of its incarnation.
+//! An *incarnation* is one run of a node. The membership holds a *contact record* (`ContactRecord`) for each
+//! member. The record contains the member's addresses and the start time of its incarnation.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::membership::{ContactRecord, check_address};
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 
-/// How often this node sends its membership, which includes its address, to members that are down. Heartbeats
-/// alone cannot reconnect it with a member that knows only an old address.
+/// How often this node sends its membership, which includes its address, to members that are down. Such a
+/// member may know only an old address of this node, and heartbeats alone would not correct that.
 pub(in crate::core) const DOWN_MEMBER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of concurrent dials to addresses outside the membership. The limit is needed because a
-/// connecting node can claim any ID and address.
+/// The maximum number of concurrent dials to *alternate addresses*, which are addresses that the membership
+/// does not list. The limit is needed because a connecting node can claim any ID and address.
 pub(in crate::core) const ALTERNATE_ADDRESSES_MAX: usize = 64;
 
 impl Peers {
@@ -121,13 +121,14 @@ impl Peers {
             ..PeerState::default()
         };
         if let Some(ahead_ms) = self.skews_ms.get(&incarnation) {
-            skew::warn_of_skew(peer, *ahead_ms, node);
+            skew::log_skew_warning(peer, *ahead_ms, node);
         }
         self.ensure_membership_sent(peer, node);
-        repair.reset_interval(env.now.mono, &mut node.rng);
-        // In a large cluster, most connections are the first contact between two members and not a restart.
+        repair.reset_session_interval(env.now.mono, &mut node.rng);
+        // Schedule a session if the peer has restarted. In a large cluster, most new connections are only the
+        // first between two members, so just a few random ones get a session.
         if previous_incarnation.is_some() || self.should_connect_now(node) {
-            repair.schedule(peer, env.now.mono);
+            repair.schedule_session(peer, env.now.mono);
         }
     }
 
@@ -136,8 +137,9 @@ impl Peers {
     pub(in crate::core) fn retry_down_members(&mut self, node: &mut LocalNode, env: Env<'_>) {
         let is_down = |id: &NodeId| self.liveness.state(*id) == LivenessState::Down;
         let down: Vec<NodeId> = node.other_members().filter(is_down).collect();
-        let has_expired = |since: &Duration| env.now.mono >= *since + DOWN_MEMBER_RETRY_INTERVAL;
-        let expired = self.alternate_address_attempts.iter().filter(|(_, since)| has_expired(since));
+        let has_expired = |started_at: &Duration| env.now.mono >= *started_at + DOWN_MEMBER_RETRY_INTERVAL;
+        let expired =
+            self.alternate_address_attempts.iter().filter(|(_, started_at)| has_expired(started_at));
         for peer in expired.map(|(peer, _)| *peer).collect::<Vec<_>>() {
             self.alternate_address_attempts.remove(&peer);
             set_peer_address(peer, node);
@@ -153,13 +155,13 @@ impl Peers {
         }
     }
 
-    /// Announces this node's contact record again if the membership contains a different one. For example,
-    /// the member that admitted this node may have had a fast clock. The record with the old address then has
-    /// a later timestamp than the current record, and wins every merge.
+    /// Announces this node's contact record again if the membership contains a different one. That can happen
+    /// if the member that admitted this node had a fast clock. The outdated record then has a later timestamp
+    /// than the current one, and wins every merge.
     ///
     /// This runs infrequently, so that two nodes with the same ID do not flood the cluster by overwriting
     /// each other's contact record.
-    pub(in crate::core) fn refresh_local_contact(
+    pub(in crate::core) fn refresh_own_contact_record(
         &mut self,
         node: &mut LocalNode,
         env: Env<'_>,
@@ -172,11 +174,11 @@ impl Peers {
         if *stored == self.local_contact {
             return None;
         }
-        let (Some(now), Some(min_stamp)) = (env.clock.tick(env.now.wall_ms), stored.stamp.next()) else {
+        let (Some(now), Some(min_timestamp)) = (env.clock.tick(env.now.wall_ms), stored.stamp.next()) else {
             return None;
         };
         let previous = node.meta.membership.clone();
-        self.local_contact.stamp = now.max(min_stamp);
+        self.local_contact.stamp = now.max(min_timestamp);
         let contact = self.local_contact.clone();
         match node.meta.membership.set_contact(local_id, contact) {
             Ok(_) => Some(MembershipChange { previous }),

@@ -6,7 +6,7 @@ use model::{Hlc, NodeId};
 use super::Peers;
 use crate::capabilities::Capabilities;
 use crate::core::Env;
-use crate::core::local::{LocalNode, MembershipChange, change_count};
+use crate::core::local::{LocalNode, MembershipChange, membership_change_count};
 use crate::liveness::LivenessState;
 use crate::membership::{IDS_MAX, Membership, MembershipVersion};
 use crate::rules::Rule;
@@ -23,17 +23,14 @@ impl Peers {
     }
 
     /// Sends the membership to `peer`. In a large cluster, sends only the membership's version and this
-    /// node's contact record, which the peer needs in order to respond. A peer with another version responds
-    /// with its full membership.
+    /// node's contact record. The peer needs that record in order to respond. If the peer has a different
+    /// version, it responds with its full membership.
     pub(super) fn send_membership_or_version(&mut self, peer: NodeId, node: &mut LocalNode) {
         if self.is_large_cluster() {
-            let local_record = node.meta.membership.subset(&[node.meta.node].into());
-            node.send(peer, Frame::MembershipUpdate(Box::new(local_record)));
-            let (members, contacts) = (node.membership_version, self.contacts_version(node));
-            node.send(
-                peer,
-                Frame::MembershipVersions { members_version: members, contacts_version: contacts },
-            );
+            let own_contact_update = node.meta.membership.subset(&[node.meta.node].into());
+            node.send(peer, Frame::MembershipUpdate(Box::new(own_contact_update)));
+            let (members_version, contacts_version) = (node.membership_version, self.contacts_version(node));
+            node.send(peer, Frame::MembershipVersions { members_version, contacts_version });
         } else {
             node.send_membership(peer);
         }
@@ -43,8 +40,8 @@ impl Peers {
         *self.contacts_version.get_or_init(|| node.meta.membership.contacts_version())
     }
 
-    /// Sends the full membership to a peer whose version differs. The peer responds with its own membership
-    /// if that contains changes that this node lacks.
+    /// Sends the full membership to a peer whose version differs. If the peer knows of changes that this node
+    /// lacks, it responds with its own membership.
     pub(in crate::core) fn handle_membership_version(
         &mut self,
         from: NodeId,
@@ -53,11 +50,11 @@ impl Peers {
         node: &mut LocalNode,
         env: Env<'_>,
     ) {
-        let is_same =
+        let versions_match =
             (members_version, contacts_version) == (node.membership_version, self.contacts_version(node));
         // Shortly after a change, incremental updates will probably resolve the mismatch, so wait for them.
         // Do not wait if either node is a non-member, because then the two exchange no other frames.
-        if !is_same && (self.is_membership_settled(env) || !node.are_both_members(from)) {
+        if !versions_match && (self.is_membership_settled(env) || !node.are_both_members(from)) {
             node.send_membership(from);
         }
     }
@@ -87,17 +84,15 @@ impl Peers {
 
     /// Garbage-collects the records of removed members once there are many of them.
     ///
-    /// The membership records removals so that a removed member cannot return. Every member knows all
-    /// additions below the *watermark* (the time up to which all members have all data). An unknown ID that
-    /// was added before that time must therefore have been removed. So a single cutoff time can replace the
-    /// records of all members that were added and removed by then (`Rule::CollectRemovedMembers`).
-    pub(in crate::core) fn collect_removed_members(
-        &mut self,
-        node: &mut LocalNode,
-    ) -> Option<MembershipChange> {
+    /// The membership records removals so that a removed member cannot return. The *watermark* is the time up
+    /// to which all members have all data, so every member knows all additions before that time. If an ID was
+    /// added before the watermark and is missing from the membership, it must have been removed. A single
+    /// cutoff time can therefore replace the records of all members that were added and removed by then
+    /// (`Rule::CollectRemovedMembers`).
+    pub(in crate::core) fn gc_removal_records(&mut self, node: &mut LocalNode) -> Option<MembershipChange> {
         let membership = &node.meta.membership;
-        // This node's membership may be outdated if the node lacks data, or if it is unvalidated (its disk
-        // may be a restored backup).
+        // This node's membership may be outdated if the node lacks data, or if its disk may be a restored
+        // backup. `unvalidated_limit` is set as long as a restore has not been ruled out.
         let is_validated_and_caught_up =
             node.is_active_member() && node.meta.caught_up && node.meta.stability.unvalidated_limit.is_none();
         if membership.id_count() < node.config.membership_gc_threshold || !is_validated_and_caught_up {
@@ -113,6 +108,8 @@ impl Peers {
                     .get(&id)
                     .is_some_and(|peer_state| peer_state.capabilities.contains(Capabilities::MEMBER_GC))
         };
+        // Only tests disable the rule. The cutoff is then unsafe: it is the last time that this node reported
+        // its own progress.
         let (max_cutoff, can_collect) = match node.config.rules.is_enabled(Rule::CollectRemovedMembers) {
             true => (node.meta.stability.watermark, node.other_members().all(supports_gc)),
             false => (node.meta.stability.published_at, true),
@@ -141,8 +138,10 @@ pub(in crate::core) fn merge_remote_membership(
         return None;
     }
     let previous = node.meta.membership.clone();
+    // Only tests disable this rule. They emulate a version counter, with which a node ignores any membership
+    // that has no more changes than its own.
     if !node.config.rules.is_enabled(Rule::MembershipVersionIsHash)
-        && change_count(remote) <= change_count(&previous)
+        && membership_change_count(remote) <= membership_change_count(&previous)
     {
         return None;
     }

@@ -1,5 +1,5 @@
 //! Runs the failure detector, and records heartbeats and goodbyes. A *goodbye* is a node's announcement that
-//! it is shutting down.
+//! it is shutting down. A *session* is one anti-entropy exchange with a peer.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ use crate::wire::Frame;
 /// The maximum random delay before the first session with a member that has come up. It keeps all members
 /// from connecting at the same moment.
 const FIRST_SESSION_JITTER: Duration = Duration::from_millis(50);
-/// How soon after its start this node expects to hear from every live member.
+/// How long a newly started node waits for a member's first heartbeat before it trusts that the member is
+/// down.
 const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A peer has gone down, so the session with it must end.
@@ -50,6 +51,7 @@ impl Peers {
     ) -> Vec<(NodeId, LivenessState)> {
         let output = self.liveness.take_output();
         if !output.changes.is_empty() {
+            // Invalidate the cached list of live peers.
             self.live_peers.take();
         }
         for (to, bytes) in output.packets {
@@ -79,7 +81,7 @@ impl Peers {
         let was_suspected = std::mem::replace(&mut peer_state.suspected, state == LivenessState::Suspect);
         // This is true if the peer has just gone down or come up.
         if was_up == (state == LivenessState::Down) {
-            repair.reset_interval(env.now.mono, &mut node.rng);
+            repair.reset_session_interval(env.now.mono, &mut node.rng);
         }
         match state {
             LivenessState::Alive if !was_up => {
@@ -89,7 +91,7 @@ impl Peers {
                 if self.should_connect_now(node) {
                     self.ensure_membership_sent(peer, node);
                     let jitter = FIRST_SESSION_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
-                    repair.schedule(peer, env.now.mono + jitter);
+                    repair.schedule_session(peer, env.now.mono + jitter);
                 }
             }
             LivenessState::Down if was_up => {
@@ -100,7 +102,8 @@ impl Peers {
                 match (peer_state.goodbye_received, was_suspected) {
                     (true, _) => {}
                     (false, true) => tracing::warn!(%member, "down"),
-                    // The peer may have sent its goodbye to other members first.
+                    // This node never suspected the peer, so other members reported it down. The peer may
+                    // have sent them a goodbye, so this is not a warning.
                     (false, false) => tracing::info!(%member, "down, as others say"),
                 }
                 if !peer_state.goodbye_received {
@@ -128,8 +131,8 @@ impl Peers {
 
     /// Returns a member's liveness for decisions that cannot be undone. If this node has not heard from the
     /// member yet, the result is `Suspect` instead of `Down` until `FIRST_HEARTBEAT_TIMEOUT` has passed.
-    pub(in crate::core) fn confirmed_liveness(&self, member: NodeId, env: Env<'_>) -> LivenessState {
-        // An epoch of zero means that this node has not heard from the member yet.
+    pub(in crate::core) fn conservative_liveness(&self, member: NodeId, env: Env<'_>) -> LivenessState {
+        // The epoch is the member's SWIM generation number. It is zero until this node hears from the member.
         let is_conclusive = self.liveness.members().any(|(id, liveness)| {
             id == member && (liveness.epoch != 0 || env.now.mono >= liveness.since + FIRST_HEARTBEAT_TIMEOUT)
         });
@@ -143,7 +146,7 @@ impl Peers {
         self.liveness.declare_down(env.now, peer);
     }
 
-    /// Counts session data from `peer` as a sign of life, until [`Self::finish_transfer`].
+    /// Treats session data from `peer` as proof that it is alive, until [`Self::finish_transfer`].
     pub(in crate::core) fn record_transfer(&mut self, peer: NodeId, env: Env<'_>) {
         self.liveness.record_transfer(env.now, peer);
     }

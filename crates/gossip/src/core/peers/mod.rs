@@ -1,8 +1,10 @@
 //! The peer table and the gossip of the membership.
 //!
-//! A member's *contact record* (`Contact`) has its addresses and the start time of its current *incarnation*
-//! (one run of the node). In a large cluster, a node sends membership changes instead of the full membership,
-//! and sends them only to a random sample of its peers.
+//! A member's `ContactRecord` has its addresses and the start time of its current *incarnation* (one run of
+//! the node). Each incarnation writes under its own `WriterId`.
+//!
+//! In a large cluster, a node sends membership changes instead of the full membership, and sends them only to
+//! a random sample of its peers.
 
 pub(super) mod connections;
 pub(super) mod exchange;
@@ -29,8 +31,8 @@ use crate::repair::RepairScheduler;
 
 /// Gives the failure detector a random sequence that differs from the core's.
 const SWIM_SEED_SALT: u64 = 0x5357_494d;
-/// The number of peers that a node notifies in a large cluster. It is also the average number of members that
-/// connect to a peer that has come up.
+/// The number of peers that a node notifies in a large cluster. When a peer comes up, about this many members
+/// also connect to it.
 const LARGE_CLUSTER_FANOUT: usize = 8;
 /// A cluster is large if a node has more peers than this.
 const LARGE_CLUSTER_THRESHOLD: usize = 64;
@@ -44,9 +46,10 @@ pub(super) struct PeerState {
     behind: Option<bool>,
     /// The Merkle root that the peer last reported.
     root: Option<merkle::RangeDigest>,
-    /// Whether this node has already warned that the peer relayed far-future timestamps from an unknown
+    /// Whether this node has already warned about far-future timestamps that the peer relayed from an unknown
     /// writer.
     relayed_skew_logged: bool,
+    /// Whether this node has sent its membership over the current connection.
     membership_sent: bool,
     up: bool,
     /// True until a session with the peer completes after it joined or came back up.
@@ -65,7 +68,8 @@ pub(super) struct Peers {
     local_contact: ContactRecord,
     liveness: Liveness,
     table: BTreeMap<NodeId, PeerState>,
-    /// The clock skew of each writer whose timestamps were too far ahead of this node's clock.
+    /// How far ahead of this node's clock each writer's timestamps were. Only writers that were too far ahead
+    /// are listed.
     skews_ms: BTreeMap<WriterId, u64>,
     live_peers: OnceLock<Arc<[NodeId]>>,
     /// The cached version of the members' contact records.
@@ -79,11 +83,11 @@ pub(super) struct Peers {
 impl Peers {
     /// Creates an empty table for the incarnation that starts with `contact`.
     pub(super) fn new(contact: &ContactRecord, seed: u64, node: &LocalNode) -> Self {
-        let (meta, epoch) = (&node.meta, contact.stamp.millis());
+        let (meta, start_time_ms) = (&node.meta, contact.stamp.millis());
         let liveness = Liveness::new(
             meta.node,
             meta.cluster,
-            epoch,
+            start_time_ms,
             seed ^ SWIM_SEED_SALT,
             node.config.liveness.clone(),
         );
@@ -126,9 +130,9 @@ impl Peers {
         }
         // In a large cluster, a node announces its contact record only if its addresses have changed. A
         // removed node never announces it.
-        let is_unchanged =
+        let addresses_unchanged =
             node.meta.membership.contact(local_id).is_some_and(|stored| stored.has_same_addresses(&contact));
-        if node.is_member() && !(self.is_large_cluster() && is_unchanged) {
+        if node.is_member() && !(self.is_large_cluster() && addresses_unchanged) {
             match node.meta.membership.set_contact(local_id, contact) {
                 Ok(change) if change.has_changes() => {
                     node.membership_version = node.version_of(&node.meta.membership);
@@ -195,7 +199,7 @@ impl Peers {
     }
 
     /// Returns whether to connect immediately to a peer that has come up. In a large cluster, only a few
-    /// random members do.
+    /// random members connect immediately.
     fn should_connect_now(&mut self, node: &mut LocalNode) -> bool {
         let peer_count = self.table.len();
         !self.is_large_cluster() || node.rng.random_range(0..peer_count) < LARGE_CLUSTER_FANOUT
@@ -221,13 +225,14 @@ impl Peers {
     }
 
     /// Records a completed session, and returns whether it was the first since `peer` joined or came back up.
-    pub(super) fn take_needs_first_session(&mut self, peer: NodeId) -> bool {
+    pub(super) fn take_first_session_flag(&mut self, peer: NodeId) -> bool {
         std::mem::take(&mut self.table.entry(peer).or_default().needs_first_session)
     }
 }
 
-/// If this process founded the cluster, returns the contact record that it stored then, provided that the
-/// addresses are unchanged. Reusing that record avoids a needless membership change.
+/// Returns the contact record that this process stored when it created the cluster. Returns `None` if it did
+/// not create the cluster, or if the addresses have changed. Reusing that record avoids a needless membership
+/// change.
 fn founding_contact(meta: &Meta, contact: &ContactRecord) -> Option<ContactRecord> {
     let stored = meta.membership.contact(meta.node).filter(|_| meta.stability.just_founded);
     stored.filter(|stored| stored.has_same_addresses(contact)).cloned()

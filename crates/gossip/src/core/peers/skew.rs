@@ -16,8 +16,8 @@ pub(in crate::core) const UNKNOWN_WRITER_SKEWS_MAX: usize = 256;
 
 impl Peers {
     /// Updates the clock with an entry's newest timestamp, and returns whether that timestamp is too far
-    /// ahead. Such a timestamp does not move the clock. Its skew is attributed to the writer, because the
-    /// peer may only have relayed it.
+    /// ahead. Such a timestamp does not move the clock. The skew is attributed to the writer and not to the
+    /// peer `from`, which may only have relayed the entry.
     pub(in crate::core) fn observe_timestamps(
         &mut self,
         from: NodeId,
@@ -38,7 +38,7 @@ impl Peers {
         }
         let member = self.table.iter().find(|(_, peer)| writer.is_some() && peer.incarnation == writer);
         if let Some((member, _)) = member {
-            warn_of_skew(*member, ahead_ms, node);
+            log_skew_warning(*member, ahead_ms, node);
         } else if !std::mem::replace(&mut self.table.entry(from).or_default().relayed_skew_logged, true) {
             tracing::warn!(via = %node.meta.membership.display_name(from), ahead_ms,
                 "timestamps from an unknown writer are far ahead of this node's clock; check the clocks");
@@ -66,7 +66,7 @@ impl Peers {
     }
 }
 
-pub(super) fn warn_of_skew(member: NodeId, ahead_ms: u64, node: &LocalNode) {
+pub(super) fn log_skew_warning(member: NodeId, ahead_ms: u64, node: &LocalNode) {
     tracing::warn!(peer = %node.meta.membership.display_name(member), ahead_ms,
         "timestamps far ahead of this node's clock; check both clocks");
 }

@@ -1,8 +1,8 @@
 //! Incremental membership gossip for large clusters. Changes are batched briefly, so that a thousand members
 //! that start together do not send a full membership for each change.
 //!
-//! Any update may be lost. Each session compares membership versions, and exchanges the full memberships if
-//! they differ.
+//! Losing an update is harmless. In each anti-entropy session, the two nodes compare their membership
+//! versions. If the versions differ, the nodes exchange their full memberships.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,8 +16,7 @@ use crate::core::local::LocalNode;
 use crate::membership::Membership;
 use crate::wire::Frame;
 
-/// The maximum time that changes of addresses and incarnations wait in a batch before they are merged and
-/// forwarded.
+/// How long a change of address or incarnation can wait in a batch before this node merges and forwards it.
 const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(500);
 /// For this long after a membership change, a version mismatch does not trigger a full exchange, because
 /// updates are probably still in flight.
@@ -31,7 +30,7 @@ pub(in crate::core) struct MembershipUpdates {
     /// The members whose changes have not been forwarded yet.
     changed_ids: BTreeSet<NodeId>,
     flush_at: Option<Duration>,
-    changed_at: Option<Duration>,
+    membership_changed_at: Option<Duration>,
 }
 
 impl Peers {
@@ -43,9 +42,10 @@ impl Peers {
         node: &mut LocalNode,
         env: Env<'_>,
     ) -> bool {
-        // Strip any GC cutoff from the update. A cutoff marks all omitted members from before that time as
-        // removed, which is wrong for a partial membership. An older release that does not know about cutoffs
-        // may send one.
+        // Strip any GC cutoff from the update. A cutoff is a time that replaces old removal records: a member
+        // that joined by then counts as removed if the membership omits it. An update lists only some
+        // members, so a cutoff would wrongly remove the others. An older release that does not know about
+        // cutoffs may send one.
         let without_cutoff = (update.gc_cutoff() > Hlc::ZERO)
             .then(|| update.subset(&update.changed_ids(&Membership::default())));
         let update = without_cutoff.as_ref().unwrap_or(update);
@@ -57,9 +57,9 @@ impl Peers {
             tracing::warn!(%error, "failed to merge a peer's membership update");
             return false;
         }
-        let delay = if merge_preview.members { Duration::ZERO } else { UPDATE_BATCH_DELAY };
+        let delay = if merge_preview.members_changed { Duration::ZERO } else { UPDATE_BATCH_DELAY };
         self.schedule_membership_update(delay, node, env);
-        merge_preview.members
+        merge_preview.members_changed
     }
 
     /// Queues the changes since `previous` to be sent to a few peers, which forward them in turn.
@@ -70,8 +70,8 @@ impl Peers {
         env: Env<'_>,
     ) {
         self.updates.changed_ids.extend(node.meta.membership.changed_ids(previous));
-        self.updates.changed_at = Some(env.now.mono);
-        let members_changed = previous.preview_merge(&node.meta.membership).members;
+        self.updates.membership_changed_at = Some(env.now.mono);
+        let members_changed = previous.preview_merge(&node.meta.membership).members_changed;
         self.schedule_membership_update(
             if members_changed { Duration::ZERO } else { UPDATE_BATCH_DELAY },
             node,
@@ -86,7 +86,7 @@ impl Peers {
             Some(self.updates.flush_at.map_or(deadline, |flush_at| flush_at.min(deadline)));
     }
 
-    pub(in crate::core) fn update_deadline(&self) -> Option<Duration> {
+    pub(in crate::core) fn batch_deadline(&self) -> Option<Duration> {
         self.updates.flush_at
     }
 
@@ -113,6 +113,8 @@ impl Peers {
 
     /// Returns whether the membership has been unchanged for `SETTLE_DELAY`.
     pub(super) fn is_membership_settled(&self, env: Env<'_>) -> bool {
-        self.updates.changed_at.is_none_or(|changed_at| env.now.mono >= changed_at + SETTLE_DELAY)
+        self.updates
+            .membership_changed_at
+            .is_none_or(|membership_changed_at| env.now.mono >= membership_changed_at + SETTLE_DELAY)
     }
 }

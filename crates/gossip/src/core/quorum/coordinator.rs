@@ -60,9 +60,9 @@ struct QuorumProgress {
     responded: usize,
     /// The number of other members that must respond.
     required: usize,
-    /// 1 if an error message should count this node among the responses, and otherwise 0. It is 0 only for a
-    /// write while this node is leaving.
-    local_count: usize,
+    /// The number of responses, 0 or 1, that an error message reports for this node itself. It is 0 only for
+    /// a write while this node is leaving.
+    local_responses: usize,
 }
 
 #[derive(Debug)]
@@ -73,12 +73,12 @@ struct PendingRequest {
     kind: RequestKind,
     /// The other members at the start of the request. Members that join later do not count, because a
     /// majority of the new membership need not intersect a majority of the old one.
-    voters: BTreeSet<NodeId>,
-    /// The quorum size, relative to the voters plus this node.
+    eligible_peers: BTreeSet<NodeId>,
+    /// The quorum size, relative to the eligible peers plus this node.
     quorum: HowMany,
     /// Whether this node counts toward the quorum.
     counts_self: bool,
-    /// The replicas that have responded. For a read, each has the digest of its entry.
+    /// The replicas that have responded, each with the digest of its entry. For a write, the digest is 0.
     responses: BTreeMap<NodeId, u128>,
     /// The largest number of members that any attempt was sent to.
     contacted_count: usize,
@@ -89,13 +89,13 @@ struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Returns whether `id` is a voter that has not responded yet.
+    /// Returns whether `id` is an eligible peer that has not responded yet.
     fn is_awaiting(&self, id: NodeId) -> bool {
-        self.voters.contains(&id) && !self.responses.contains_key(&id)
+        self.eligible_peers.contains(&id) && !self.responses.contains_key(&id)
     }
 
-    /// Counts the received and required responses among the voters that are still members. For a write,
-    /// leaving members do not count, because their copy may leave with them. This includes the local node.
+    /// Counts the received and required responses among the eligible peers that are still members. A leaving
+    /// member, even the local node, does not count for a write, because its copy may leave with it.
     fn progress(
         &self,
         local_id: NodeId,
@@ -105,12 +105,12 @@ impl PendingRequest {
         let may_lose_write = |id| matches!(self.kind, RequestKind::Write(_)) && is_leaving(id);
         let counts_toward_quorum = |id| is_member(id) && !may_lose_write(id);
         let responded = self.responses.keys().filter(|id| counts_toward_quorum(**id)).count();
-        let voter_count = self.voters.iter().filter(|id| is_member(**id)).count();
+        let eligible_count = self.eligible_peers.iter().filter(|id| is_member(**id)).count();
         let counts_self = usize::from(self.counts_self && !may_lose_write(local_id));
         QuorumProgress {
             responded,
-            required: self.quorum.of(voter_count + 1) - counts_self,
-            local_count: usize::from(!may_lose_write(local_id)),
+            required: self.quorum.of(eligible_count + 1) - counts_self,
+            local_responses: usize::from(!may_lose_write(local_id)),
         }
     }
 }
@@ -127,8 +127,8 @@ pub(in crate::core) struct QuorumCoordinator {
 }
 
 impl QuorumCoordinator {
-    /// Creates an empty table whose IDs start at the incarnation's first timestamp. They differ from the IDs
-    /// of earlier incarnations, whose responses may still arrive.
+    /// Creates a coordinator whose request IDs start at the first timestamp of this incarnation (run of the
+    /// node). The IDs thus differ from those of earlier incarnations, whose responses may still arrive.
     pub(in crate::core) fn new(incarnation_start: Hlc) -> Self {
         Self { last_id: incarnation_start.as_u64(), ..Self::default() }
     }
@@ -206,11 +206,11 @@ impl QuorumCoordinator {
         }
         let now = cx.env.now.mono;
         let retry_delay = if let RequestKind::Write(_) = kind { WRITE_RETRY_DELAY } else { READ_RETRY_DELAY };
-        let voters: BTreeSet<NodeId> = cx.node.other_members().collect();
-        // A node that is still recovering lost records does not count toward a read quorum, so it needs one
-        // more response. A quorum of one is exempt.
+        let eligible_peers: BTreeSet<NodeId> = cx.node.other_members().collect();
+        // A node that is still recovering lost records does not count toward a read quorum, so the read needs
+        // one more remote response. The exception is a quorum of one, which the node still serves alone.
         let counts_self = matches!(kind, RequestKind::Write(_))
-            || quorum.of(voters.len() + 1) == 1
+            || quorum.of(eligible_peers.len() + 1) == 1
             || cx.node.has_complete_data();
         self.last_id += 1;
         let request_id = self.last_id;
@@ -219,7 +219,7 @@ impl QuorumCoordinator {
             key,
             trace,
             kind,
-            voters,
+            eligible_peers,
             quorum,
             counts_self,
             responses: BTreeMap::new(),
@@ -240,14 +240,14 @@ impl QuorumCoordinator {
         let required = self.progress(request_id, cx.node).map_or(0, |progress| progress.required);
         let Some(request) = self.pending.get_mut(&request_id) else { return Vec::new() };
         let mut targets: Vec<NodeId> = live.iter().copied().filter(|id| request.is_awaiting(*id)).collect();
-        let initial_count = match request.kind {
+        let first_attempt_size = match request.kind {
             RequestKind::Write(_) => required + EXTRA_WRITE_REPLICAS,
             RequestKind::Read(None) => required,
             // Any member may be the only one that has the writes in the client's context.
             RequestKind::Read(Some(_)) => usize::MAX,
         };
-        if request.contacted_count == 0 && targets.len() > initial_count {
-            targets = targets.sample(&mut cx.node.rng, initial_count).copied().collect();
+        if request.contacted_count == 0 && targets.len() > first_attempt_size {
+            targets = targets.sample(&mut cx.node.rng, first_attempt_size).copied().collect();
         }
         request.contacted_count = request.contacted_count.max(targets.len());
         request.retry_at = cx.env.now.mono + request.retry_delay;
@@ -256,7 +256,7 @@ impl QuorumCoordinator {
         let operation = match &request.kind {
             RequestKind::Write(entry) if entry.estimated_size() <= ENTRY_BYTES_MAX => {
                 let informed = targets.iter().copied().chain([cx.node.meta.node]).collect();
-                Some(KeyOperation::Write { entry: entry.clone(), informed })
+                Some(KeyOperation::Write { entry: entry.clone(), informed_members: informed })
             }
             // The entry is too large for a frame, so a session must transfer it. Ask the replica whether it
             // has the entry yet.
@@ -267,7 +267,7 @@ impl QuorumCoordinator {
                 .map(|known_digest| KeyOperation::Read { known_digest }),
         };
         self.schedule(request_id, cx.env.now.mono);
-        // A failed store reports the error separately.
+        // There is no operation if the store has failed. The store reports that failure itself.
         let Some(operation) = operation else { return Vec::new() };
         for peer in &targets {
             cx.peers.ensure_membership_sent(*peer, cx.node);
@@ -292,9 +292,10 @@ impl QuorumCoordinator {
         //
         // * This node has become behind since the request, so it must not merge the entry
         //   (`Rule::BehindNodeIgnoresRumors`). The pending request then fails.
-        // * This node is *unvalidated* (its disk may be a restored backup), and the replica has a higher GC
-        //   watermark. The disk may then contain values whose tombstones the replica has already collected. A
-        //   session will soon show whether it does.
+        // * This node is *unvalidated* (its disk may be a restored backup), and the replica has a higher
+        //   watermark (the time up to which tombstones may be garbage-collected). This node may then have
+        //   values whose tombstones the replica has already dropped. An anti-entropy session will soon settle
+        //   that.
         let stability = &cx.node.meta.stability;
         if !cx.node.can_serve_quorum()
             || (stability.unvalidated_limit.is_some() && stability.watermark < watermark)
@@ -341,10 +342,10 @@ impl QuorumCoordinator {
         &mut self,
         from: NodeId,
         request_id: u64,
-        is_stored: bool,
+        replica_has_write: bool,
         cx: &mut QuorumContext<'_>,
     ) {
-        if is_stored {
+        if replica_has_write {
             self.record_response(from, request_id, 0, cx);
         } else {
             anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
@@ -426,13 +427,13 @@ impl QuorumCoordinator {
     /// Returns how many replicas have responded and how many must. Removed members do not count, and leaving
     /// members do not count for writes (`Rule::IgnoreAcksOfRemovedMembers`).
     fn progress(&self, request_id: u64, node: &LocalNode) -> Option<QuorumProgress> {
-        let (is_rule_enabled, membership) =
+        let (ignore_removed_members, membership) =
             (node.config.rules.is_enabled(Rule::IgnoreAcksOfRemovedMembers), &node.meta.membership);
         let request = self.pending.get(&request_id)?;
         Some(request.progress(
             node.meta.node,
-            |id| !is_rule_enabled || membership.contains(id),
-            |id| is_rule_enabled && membership.is_leaving(id),
+            |id| !ignore_removed_members || membership.contains(id),
+            |id| ignore_removed_members && membership.is_leaving(id),
         ))
     }
 
@@ -453,7 +454,7 @@ impl QuorumCoordinator {
             self.remove(request_id);
             return cx.node.emit(Action::Respond { reply, response: CoreResponse::Write(Ok(())) });
         };
-        // A failed store reports the error separately.
+        // If the store has failed, it reports that failure itself.
         let Ok(stored_entry) = cx.env.store.get(&request.key) else { return };
         let gc_bounds = cx.node.meta.stability.gc_bounds();
         let client_context =
@@ -500,7 +501,7 @@ impl QuorumCoordinator {
     }
 
     fn fail_request(&mut self, request_id: u64, node: &mut LocalNode) {
-        let Some(QuorumProgress { responded, required, local_count }) = self.progress(request_id, node)
+        let Some(QuorumProgress { responded, required, local_responses }) = self.progress(request_id, node)
         else {
             return;
         };
@@ -508,7 +509,7 @@ impl QuorumCoordinator {
         let error = if responded >= required {
             QuorumError::ContextNotReplicated
         } else {
-            QuorumError::TooFewResponses(responded + local_count)
+            QuorumError::TooFewResponses(responded + local_responses)
         };
         respond_with_quorum_error(request.reply, &request.kind, error, node);
     }
@@ -544,7 +545,7 @@ fn read_repair(to: NodeId, key: &Key, digest: u128, cx: &mut QuorumContext<'_>) 
     if entry.estimated_size() > ENTRY_BYTES_MAX {
         return anti_entropy::request_repair(to, cx.node, cx.repair, cx.env);
     }
-    let operation = KeyOperation::Write { entry, informed: vec![cx.node.meta.node] };
+    let operation = KeyOperation::Write { entry, informed_members: vec![cx.node.meta.node] };
     // A request ID of zero means that no response is wanted.
     let request = KeyRequest { request_id: 0, key: key.clone(), operation, trace: None };
     // Get the store's sequence number after the read. The frame waits until that number is durable, so the

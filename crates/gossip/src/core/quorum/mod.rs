@@ -6,8 +6,10 @@
 //!
 //! Each request to a replica adds latency. A write therefore first goes to only a few more members than the
 //! quorum needs, and a read goes to exactly the number needed. After a short delay, the coordinator retries
-//! with all members that have not responded. It filters and merges the entries in read responses like rumors,
-//! and then responds to the client. Replicas with older data then get a read repair.
+//! with all members that have not responded.
+//!
+//! For a read, the coordinator merges the replicas' entries in the same way as entries that arrive by gossip
+//! (*rumors*). It then responds to the client, and sends a read repair to the replicas with older data.
 
 pub(super) mod coordinator;
 pub(super) mod ranges;

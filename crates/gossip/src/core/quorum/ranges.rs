@@ -1,5 +1,5 @@
-//! Range queries, with which operators find the parts of the hash space in which two members differ. An
-//! anti-entropy session also finds them, but it usually ends within milliseconds and keeps no result.
+//! Range queries, which show operators where in the hash space two members differ. An anti-entropy session
+//! also finds the differing ranges, but it usually ends within milliseconds and keeps no result.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,9 @@ use storage::Store;
 use crate::core::local::LocalNode;
 use crate::core::peers::Peers;
 use crate::core::{Action, CoreResponse, Env, ReplyId};
-use crate::ranges::{LISTED_ENTRIES_MAX, RangeQuery, RangeRequest, RangeSummary, entry_limit, summarize};
+use crate::ranges::{
+    LISTED_ENTRIES_MAX, RangeQuery, RangeRequest, RangeSummary, effective_entry_limit, summarize,
+};
 use crate::wire::Frame;
 
 /// The maximum number of pending range requests. Beyond that the oldest is dropped, and its caller times out.
@@ -24,8 +26,8 @@ pub(in crate::core) struct RangeRequests {
 }
 
 impl RangeRequests {
-    /// Creates an empty table whose IDs start above `last_id`, because responses to an earlier incarnation's
-    /// requests may still arrive.
+    /// Creates an empty table whose request IDs start above `last_id`. The IDs must not repeat after a
+    /// restart, because responses to requests from before the restart may still arrive.
     pub(in crate::core) fn new(last_id: u64) -> Self {
         Self { last_id, pending: BTreeMap::new() }
     }
@@ -81,8 +83,8 @@ pub(in crate::core) fn handle_range_request(
 ) {
     let summary = node.can_serve_quorum().then(|| summarize_range(env.store, request.prefix)).flatten();
     let response = Frame::RangeResponse { request_id: request.request_id, summary: summary.map(Box::new) };
-    // Get the store's sequence number after the read. The frame waits until that number is durable, so the
-    // summarized data is durable before it is sent.
+    // The summary must not describe data that a crash could still lose. So read the store's sequence number
+    // after the summary, and delay the frame until that number is durable.
     node.send_after(from, response, env.store.last_seq());
 }
 
@@ -90,7 +92,8 @@ pub(in crate::core) fn handle_range_request(
 /// snapshot.
 fn summarize_range(store: &Store, range: TokenPrefix) -> Option<RangeSummary> {
     let (snapshot, _) = store.take_snapshot().ok()?;
-    let summary = summarize(&store.snapshot(snapshot), range, entry_limit(store, range, LISTED_ENTRIES_MAX));
+    let summary =
+        summarize(&store.snapshot(snapshot), range, effective_entry_limit(store, range, LISTED_ENTRIES_MAX));
     store.release_snapshot(snapshot);
     summary.ok()
 }

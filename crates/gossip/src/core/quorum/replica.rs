@@ -10,36 +10,37 @@ use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, entry_digest};
 use crate::rules::Rule;
 use crate::wire::Frame;
 
-/// Handles a coordinator's read or write. A node that is *behind* (it may lack data) rejects both. It could
-/// return incomplete data for a read (`Rule::BehindNodeRejectsClients`), and cannot safely filter the entry
-/// of a write (`Rule::BehindNodeIgnoresRumors`).
+/// Handles a coordinator's read or write. A node that is *behind* (it may lack data) rejects both. For a
+/// read, it could return incomplete data (`Rule::BehindNodeRejectsClients`). For a write, it could mistake a
+/// sibling that it lacks for one that was already replaced (`Rule::BehindNodeIgnoresRumors`).
 pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx: &mut QuorumContext<'_>) {
     let KeyRequest { request_id, key, operation, trace: _ } = request;
     if !cx.node.can_serve_quorum() {
         return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
     }
-    let (entry, informed) = match operation {
+    let (entry, informed_members) = match operation {
         KeyOperation::Read { .. } if !cx.node.has_complete_data() => {
             return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
         }
         KeyOperation::Read { known_digest } => {
             return serve_read(from, request_id, &key, known_digest, cx.node, cx.env);
         }
-        // A leaving node rejects writes. Its handover session may already have started, and would not include
-        // them.
+        // // A leaving node rejects writes. It hands its data to another member in one session. That session
+        // may already have started, and would then miss the new write.
         KeyOperation::Write { .. } if cx.node.is_leaving() => {
             return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
         }
-        KeyOperation::Write { entry, informed } => (entry, informed),
+        KeyOperation::Write { entry, informed_members } => (entry, informed_members),
     };
     // Reject the write if it exceeds the store's disk budget for data from peers.
     if !cx.env.store.admit_from_peer(&key, &entry) {
         return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
     }
-    // The entry's newest dot identifies the client's write. Unless the write was a delete, a sibling has that
-    // dot. If the filter drops that sibling as stale, the write must not be acknowledged.
-    let newest = entry.context().max_timestamp();
-    let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest);
+    // // The entry's newest dot identifies the client's write. Unless the write was a delete, a sibling has
+    // that dot. `filter_rumor_entry` drops siblings that appear to have been replaced or deleted. If it drops
+    // the new sibling, the write must not be acknowledged.
+    let newest_timestamp = entry.context().max_timestamp();
+    let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest_timestamp);
     let (key, entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env);
     let is_accepted =
         written_dot.is_none_or(|dot| entry.siblings().iter().any(|sibling| sibling.dot() == dot));
@@ -47,7 +48,7 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
     let request_id = if is_accepted { request_id } else { 0 };
     ingest::merge_entries(
         from,
-        PendingOp::ReplicaWrite { from, request_id, informed_members: informed, key: key.clone() },
+        PendingOp::ReplicaWrite { from, request_id, informed_members, key: key.clone() },
         vec![(key, entry)],
         cx.node,
         cx.peers,
@@ -76,6 +77,7 @@ fn serve_read(
     };
     // Get the store's sequence number after the read. The frame waits until that number is durable, so the
     // entry is durable before it is sent.
+    // Each response also carries this node's watermark: the time up to which every member has every write.
     let watermark = node.meta.stability.watermark;
     node.send_after(to, Frame::KeyResponse { request_id, watermark, response }, env.store.last_seq());
 }
@@ -84,13 +86,13 @@ fn serve_read(
 pub(in crate::core) fn handle_write_stored(
     from: NodeId,
     request_id: u64,
-    informed: Vec<NodeId>,
+    informed_members: Vec<NodeId>,
     key: Key,
     changed: bool,
     cx: &mut QuorumContext<'_>,
 ) {
     if changed {
-        cx.rumors.enqueue(cx.env.now.mono, key, informed.into_iter().chain([from]));
+        cx.rumors.enqueue(cx.env.now.mono, key, informed_members.into_iter().chain([from]));
     }
     if !cx.node.config.rules.is_enabled(Rule::AckWriteOnlyDurable) {
         send_key_response(from, request_id, KeyResponse::Stored, cx.node);

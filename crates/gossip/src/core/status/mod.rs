@@ -2,7 +2,8 @@
 //!
 //! A node is *behind* if it may lack data that the other members assume it has. The *watermark* is the time
 //! up to which every member has every write, so that tombstones can be garbage-collected. The *quarantine
-//! file* has the values that a node removed from its store, for an operator to inspect.
+//! file* has the values that a node removed from its store, for an operator to inspect. A *session* is one
+//! run of anti-entropy with a peer.
 
 pub(super) mod report;
 pub(super) mod timer;
@@ -61,8 +62,8 @@ pub struct MemberStatus {
     pub name: String,
     /// The member's state according to the failure detector.
     pub state: LivenessState,
-    /// If the member is reachable by connection but not by heartbeat, the time at which that began, as a
-    /// [`crate::clock::Now::mono`] value. `None` if heartbeats arrive or the member is unreachable.
+    /// Set if the member's heartbeats do not arrive although its connection works. The value is the time at
+    /// which that began, as a [`crate::clock::Now::mono`] value.
     pub connection_only_since: Option<Duration>,
     /// Whether the member is leaving.
     pub leaving: bool,
@@ -82,7 +83,7 @@ pub struct MemberStatus {
     /// milliseconds.
     pub last_identical_ms: Option<u64>,
     /// The time up to which the member is known to have the data of all members, in Unix milliseconds.
-    pub complete_until_ms: Option<u64>,
+    pub has_all_data_until_ms: Option<u64>,
     /// The running session with the member, if any.
     pub session: Option<SessionStatus>,
     /// How far the member's timestamps were ahead of this node's clock when skew was last detected, in
@@ -127,9 +128,9 @@ impl LastExchange {
 /// Shows whether this node regularly completes sessions with a majority of the members, counting itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityRepairStatus {
-    /// The latest [`crate::clock::Now::mono`] time at which a majority was reached: since then, this node has
-    /// completed a session with enough different peers. Until it first reaches a majority, this is when the
-    /// node first had a peer.
+    /// Since this [`crate::clock::Now::mono`] time, this node has completed sessions with enough different
+    /// peers to form a majority. It is the latest such time. Before the first majority, it is the time at
+    /// which the node first had a peer.
     pub completed_at: Duration,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::expected_within`].
@@ -179,13 +180,13 @@ pub struct Status {
     pub majority_synced_ms: Option<u64>,
     /// The members that were removed or have left, most recent first.
     pub removed: Arc<[RemovedStatus]>,
-    /// The current rate limits of repair.
+    /// The current state of the governor, which limits the rate of repair.
     pub governor: GovernorStatus,
     /// The running sessions, followed by the last 64 that ended, most recent first. Sessions that found equal
     /// roots are listed only if they were explicitly requested.
     pub repairs: Vec<RepairSession>,
     /// The number of sessions that found equal roots since this node started.
-    pub equal_root_checks: u64,
+    pub equal_root_sessions: u64,
     /// The number of sessions that ended since this node started, by outcome.
     pub session_outcomes: BTreeMap<&'static str, u64>,
     /// The number of sessions that failed since this node started, by reason.
@@ -196,13 +197,14 @@ pub struct Status {
     pub gc: GcStatus,
     /// The progress of this node's departure, if it is leaving.
     pub leaving: Option<LeavingStatus>,
-    /// The time up to which this node's data is known to exist on another member.
+    /// The time up to which this node's data is known to exist on at least one other member.
     pub replicated_bound: ReplicatedBound,
-    /// Whether this node was removed and has not yet quarantined all values that may exist only in its store.
+    /// Whether this node was removed and must still move values to the quarantine file. That applies to
+    /// values that may exist only in its store.
     pub quarantine_pending: bool,
-    /// Whether this incarnation recovered from a state in which every member was behind. If so, the data that
-    /// this node had lost may not have been recovered, because no member was sure to have it.
-    pub recovered_from_all_behind: bool,
+    /// Whether all members were behind at once, and this node has recovered from that state since it started.
+    /// If so, data that this node had lost may still be missing, because no member was sure to have it.
+    pub recovered_after_all_members_were_behind: bool,
     /// The reason why the store has failed, if it has. It is set regardless of `serving`.
     pub store_error: Option<String>,
 }
@@ -210,7 +212,8 @@ pub struct Status {
 /// The progress of garbage collection, and the member that holds it back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcStatus {
-    /// Whether this node collects tombstones and publishes the information that the others need to do so.
+    /// Whether this node collects tombstones, and gossips the progress reports that the other members need to
+    /// collect theirs.
     pub enabled: bool,
     /// The watermark. Every member has all writes at or below it.
     pub watermark: Hlc,
@@ -223,7 +226,7 @@ pub struct GcStatus {
     pub blocker_reason: Option<WaitsWhy>,
     /// The reason why this node is behind, if it is.
     pub behind_reason: Option<BehindReason>,
-    /// The members that this node must still sync with, if it and all live members are behind.
+    /// If this node and all live members are behind, the members with which this node must still sync.
     pub awaited_members: Vec<NodeId>,
     /// The number of received siblings that were rejected since this node started, because they had already
     /// been replaced or deleted.
@@ -232,7 +235,7 @@ pub struct GcStatus {
     pub quarantined: u64,
 }
 
-/// The reason why the watermark waits for a member. In terms of the protocol, these variants mean:
+/// The reason why the watermark waits for a member. Three of the variants need an explanation:
 ///
 /// * `Silent`: the member has GC disabled, or has not learned the current membership yet.
 /// * `Started`: the member has restarted, and no session has shown yet that its disk is not an old backup.

@@ -1,4 +1,7 @@
-//! Builds the status and the resource usage from the state of all state machines.
+//! Builds the node's status and resource usage from the state of all state machines.
+//!
+//! A member's `complete_until_ms` is the time up to which it has every member's data. Its `last_identical_ms`
+//! is the time at which it was last verified in sync with this node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,12 +83,12 @@ impl Core {
             repairs: self.session_reports(&members, now),
             members,
             last_exchange: self.last_exchange(),
-            majority_repair: self.majority_repair(),
+            majority_repair: self.majority_repair_status(),
             pairs: convergence.pairs,
             converged_ms: Some(self.node.meta.converged_ms).filter(|at_ms| *at_ms > 0),
             removed: Arc::clone(&names.removed),
             governor: self.repair.governor_status(now),
-            equal_root_checks: history.equal_root_checks,
+            equal_root_sessions: history.equal_root_sessions,
             session_outcomes: history.outcomes.clone(),
             session_failures: history.failures.clone(),
             totals: history.totals,
@@ -94,33 +97,36 @@ impl Core {
             replicated_bound: unreplicated::replicated_bound(&self.node),
             has_complete_data,
             quarantine_pending: self.unreplicated_scan.is_quarantine_pending(&self.node),
-            recovered_from_all_behind: self.gc.has_recovered_from_all_behind(),
+            recovered_after_all_members_were_behind: self.gc.has_recovered_from_all_behind(),
             store_error: self.node.store_error.clone(),
         }
     }
 
-    /// Returns the time within which a healthy node completes a session with some peer.
-    fn session_expected_within(&self) -> Option<Duration> {
+    /// Returns the longest time that a healthy node goes without completing a session with any peer. Returns
+    /// `None` if no sessions are expected.
+    fn max_expected_session_gap(&self) -> Option<Duration> {
         let sessions = self.node.config.sessions;
         let expects_sessions =
             sessions.enabled && self.node.is_active_member() && self.node.meta.has_other_members();
-        expects_sessions.then(|| sessions.interval_max() * 2 + SESSION_OVERDUE_MARGIN)
+        expects_sessions.then(|| sessions.idle_interval() * 2 + SESSION_OVERDUE_MARGIN)
     }
 
     fn last_exchange(&self) -> LastExchange {
-        LastExchange { at: self.repair.last_exchange(), expected_within: self.session_expected_within() }
+        LastExchange { at: self.repair.last_exchange(), expected_within: self.max_expected_session_gap() }
     }
 
-    fn majority_repair(&self) -> MajorityRepairStatus {
+    /// Reports when this node last completed sessions with enough peers to form a majority, and how often
+    /// that should happen.
+    fn majority_repair_status(&self) -> MajorityRepairStatus {
         let peers_for_majority = self.node.meta.membership.len() / 2;
         // An idle node checks its peers round-robin, so reaching a majority takes longer in a larger cluster.
-        let rotation_time = self.node.config.sessions.interval_max()
+        let rotation_time = self.node.config.sessions.idle_interval()
             * 2
             * u32::try_from(peers_for_majority).unwrap_or(u32::MAX);
         MajorityRepairStatus {
             completed_at: self.repair.nth_latest_sync_time(peers_for_majority),
             expected_within: self
-                .session_expected_within()
+                .max_expected_session_gap()
                 .map(|expected_within| expected_within + rotation_time),
             last_error: self.repair.last_error().cloned(),
         }
@@ -130,7 +136,7 @@ impl Core {
         let mut running: Vec<RepairSession> = self
             .repair
             .sessions()
-            .filter(|session| !session.is_check_only())
+            .filter(|session| !session.has_only_compared_roots())
             .map(|session| session.report(now))
             .collect();
         running.sort_by_key(|report| report.started_ms);
@@ -144,8 +150,11 @@ impl Core {
     }
 
     fn member_status(&self, id: NodeId, name: String, complete_until_ms: Option<u64>) -> MemberStatus {
+        // A contact record holds a member's addresses. The member stamps it at each start, so the stamp is
+        // also its start time.
         let contact = self.node.meta.membership.contact(id);
-        let running: Option<&Session> = self.repair.session_with(id).filter(|session| !session.is_opening());
+        let running_session: Option<&Session> =
+            self.repair.session_with(id).filter(|session| !session.is_opening());
         MemberStatus {
             id,
             name,
@@ -162,8 +171,8 @@ impl Core {
             http: contact.map(|c| c.http.clone()),
             root: self.peers.root(id).map(|root| root.root_hash(&self.node.meta.digest_key.0)),
             last_identical_ms: self.node.meta.last_identical_ms.get(&id).copied(),
-            complete_until_ms,
-            session: running.map(|session| SessionStatus {
+            has_all_data_until_ms: complete_until_ms,
+            session: running_session.map(|session| SessionStatus {
                 started_ms: session.started_at().wall_ms,
                 counters: session.counters(),
             }),
@@ -171,19 +180,23 @@ impl Core {
         }
     }
 
-    /// Returns the size and the limit of each collection that remote input can grow. Tests and the simulator
-    /// use this to check the limits.
+    /// Returns the size and the limit of each collection that can grow because of remote input. Tests and the
+    /// simulator use this to check the limits.
     pub fn resource_usage(&self) -> [ResourceUsage; 13] {
         let usage = |name, count, limit| ResourceUsage { name, count, limit };
-        // This limits the requested sessions. It includes former members, because a peer may have been
-        // removed after a session with it was requested.
+        // At most one session can be requested per ID. The count includes former members, because a peer may
+        // have been removed after a session with it was requested.
         let id_count = self.node.meta.membership.id_count();
-        let repairs = self.repair.sessions().filter(|session| !session.is_check_only()).count();
+        let repairs = self.repair.sessions().filter(|session| !session.has_only_compared_roots()).count();
         [
-            usage("open sessions", self.repair.sessions().count(), self.node.config.sessions.open_max),
+            usage(
+                "open sessions",
+                self.repair.sessions().count(),
+                self.node.config.sessions.open_sessions_max,
+            ),
             usage("repairing sessions", repairs, self.node.config.sessions.repairs_max),
             usage("ended sessions", self.repair.history().reports.len(), REPORTS_MAX),
-            usage("requested sessions", self.repair.requested().len(), id_count),
+            usage("requested sessions", self.repair.requested_peers().len(), id_count),
             usage(
                 "members tried at another address",
                 self.peers.alternate_address_count(),
@@ -205,11 +218,14 @@ impl Core {
     }
 }
 
-/// Returns the time up to which this node has the data of a majority. This is the later of two times: this
-/// node's `complete_until_ms`, and the time since which it has synced with enough peers to form a majority.
+/// Returns the time up to which this node has the data of a majority of the members. This is the later of two
+/// times:
+///
+/// * this node's `complete_until_ms`, up to which it has the data of all members;
+/// * the oldest of its last sync times with the most recently synced peers that complete a majority.
 pub(super) fn majority_synced_ms(members: &[MemberStatus], local_id: NodeId) -> Option<u64> {
     let complete_until_ms =
-        members.iter().find(|member| member.id == local_id).and_then(|local| local.complete_until_ms);
+        members.iter().find(|member| member.id == local_id).and_then(|local| local.has_all_data_until_ms);
     let others = members.iter().filter(|member| member.id != local_id);
     let mut sync_times_ms: Vec<u64> = others.filter_map(|member| member.last_identical_ms).collect();
     sync_times_ms.sort_unstable_by(|a, b| b.cmp(a));
@@ -236,7 +252,7 @@ mod tests {
             http: None,
             root: None,
             last_identical_ms,
-            complete_until_ms,
+            has_all_data_until_ms: complete_until_ms,
             session: None,
             skew_ms: 0,
         };

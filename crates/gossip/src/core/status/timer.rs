@@ -6,10 +6,10 @@ use super::ServingState;
 use crate::core::local::LocalNode;
 use crate::core::peers::Peers;
 
-/// The interval between status updates while a session makes progress.
+/// The interval between status updates while a repair session makes progress.
 const PROGRESS_STATUS_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum interval between status updates in a large cluster. A change of the serving state is reported
-/// immediately.
+/// The minimum interval between status updates in a large cluster. A change of the serving state (whether the
+/// node serves clients) is reported immediately.
 const LARGE_CLUSTER_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this number of members, `LARGE_CLUSTER_STATUS_INTERVAL` grows in proportion to the cluster size.
 /// Status updates then take a constant share of a node's time.
@@ -38,14 +38,14 @@ impl StatusTimer {
     /// large cluster, where they are expensive.
     pub(in crate::core) fn poll(&mut self, now: Duration, node: &mut LocalNode, peers: &Peers) -> bool {
         let serving = node.serving_state();
-        let can_update_immediately =
+        let bypasses_rate_limit =
             self.last_serving_state.as_ref() != Some(&serving) || !peers.is_large_cluster();
         let is_due = if node.status_dirty {
-            can_update_immediately || now >= self.last_status_at + status_interval(peers)
+            bypasses_rate_limit || now >= self.last_status_at + large_cluster_status_interval(peers)
         } else {
             self.has_session_progress
                 && now >= self.last_status_at + PROGRESS_STATUS_INTERVAL
-                && can_update_immediately
+                && bypasses_rate_limit
         };
         if is_due {
             self.last_serving_state = Some(serving);
@@ -59,11 +59,13 @@ impl StatusTimer {
     pub(in crate::core) fn next_deadline(&self, node: &LocalNode, peers: &Peers) -> Option<Duration> {
         let progress_deadline =
             self.has_session_progress.then_some(self.last_status_at + PROGRESS_STATUS_INTERVAL);
-        node.status_dirty.then(|| self.last_status_at + status_interval(peers)).or(progress_deadline)
+        node.status_dirty
+            .then(|| self.last_status_at + large_cluster_status_interval(peers))
+            .or(progress_deadline)
     }
 }
 
-fn status_interval(peers: &Peers) -> Duration {
+fn large_cluster_status_interval(peers: &Peers) -> Duration {
     let peer_count = u32::try_from(peers.peer_count()).unwrap_or(u32::MAX);
     LARGE_CLUSTER_STATUS_INTERVAL * peer_count.max(STATUS_INTERVAL_BASE_MEMBERS)
         / STATUS_INTERVAL_BASE_MEMBERS

@@ -38,7 +38,7 @@ fn heartbeat_encoding_is_stable() {
         Member::new(identity(2), 3, State::Suspect),
         Member::new(third_party, 4, State::Down),
     ];
-    // This builds a packet in the same way as foca.
+    // Builds a packet in the same way as foca, the SWIM library.
     let encode = |header: &Header<Identity>| {
         let mut body = Vec::new();
         PostcardCodec.encode_header(header, &mut body).unwrap();

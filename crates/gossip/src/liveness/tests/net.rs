@@ -9,8 +9,8 @@ pub struct TestNetwork {
     pub now: Duration,
     pub loss_percent: u32,
     /// The time, observed member and new state of every state change, on any node.
-    pub changes: Vec<(Duration, u64, LivenessState)>,
-    /// The receiver and sender of every goodbye.
+    pub state_changes: Vec<(Duration, u64, LivenessState)>,
+    /// The receiver and sender of every goodbye, the message with which a node announces its shutdown.
     pub goodbyes: Vec<(u64, u64)>,
     /// The number of rejected packets, by error message.
     pub rejection_counts: BTreeMap<String, usize>,
@@ -21,7 +21,7 @@ pub struct TestNetwork {
     /// A hash of all packets sent, in order.
     pub trace_hash: u64,
     pub capture_packets: bool,
-    pub captured: Vec<Vec<u8>>,
+    pub captured_packets: Vec<Vec<u8>>,
     nodes: BTreeMap<u64, Liveness>,
     node_count: u64,
     paused_until: BTreeMap<u64, Duration>,
@@ -36,7 +36,7 @@ impl TestNetwork {
         let mut net = Self {
             now: Duration::ZERO,
             loss_percent: 0,
-            changes: Vec::new(),
+            state_changes: Vec::new(),
             goodbyes: Vec::new(),
             rejection_counts: BTreeMap::new(),
             max_packet_bytes: 0,
@@ -45,7 +45,7 @@ impl TestNetwork {
             sent_bytes: 0,
             trace_hash: seed,
             capture_packets: false,
-            captured: Vec::new(),
+            captured_packets: Vec::new(),
             nodes: BTreeMap::new(),
             node_count,
             paused_until: BTreeMap::new(),
@@ -63,6 +63,8 @@ impl TestNetwork {
         Now { mono: self.now, wall_ms: 0 }
     }
 
+    /// Starts or restarts a node. A node's SWIM identity is its ID plus `epoch`, which increases when it
+    /// rejoins.
     pub fn start(&mut self, node: u64, epoch: u64) {
         let seed = self.rng.random();
         let cluster = ClusterId([7; 16]);
@@ -108,12 +110,12 @@ impl TestNetwork {
     }
 
     /// Returns whether all other running nodes see `observed` in `state`.
-    pub fn all_see(&self, observed: u64, state: LivenessState) -> bool {
+    pub fn all_peers_see(&self, observed: u64, state: LivenessState) -> bool {
         self.nodes.keys().filter(|node| **node != observed).all(|node| self.state(*node, observed) == state)
     }
 
     pub fn all_in_state(&self, state: LivenessState) -> bool {
-        (0..self.node_count).all(|node| self.all_see(node, state))
+        (0..self.node_count).all(|node| self.all_peers_see(node, state))
     }
 
     /// Returns an announcement packet from `from` to `to`, without sending it.
@@ -128,7 +130,7 @@ impl TestNetwork {
     pub fn collect_output(&mut self, from: u64) {
         let output = self.node(from).take_output();
         for (node, state) in output.changes {
-            self.changes.push((self.now, node.0, state));
+            self.state_changes.push((self.now, node.0, state));
         }
         self.goodbyes.extend(output.goodbyes.iter().map(|node| (from, node.0)));
         for (to, bytes) in output.packets {
@@ -139,7 +141,7 @@ impl TestNetwork {
                 self.trace_hash = (self.trace_hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
             }
             if self.capture_packets {
-                self.captured.push(bytes.clone());
+                self.captured_packets.push(bytes.clone());
             }
             let lost = self.rng.random_range(0..100) < self.loss_percent;
             let delay = Duration::from_micros(self.rng.random_range(100..5_000));

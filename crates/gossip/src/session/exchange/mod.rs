@@ -1,13 +1,14 @@
-//! The exchange phase of a session, in which each side sends the data that the other lacks.
+//! The exchange phase of an anti-entropy session, in which each side sends the data that the other lacks.
 //!
 //! The *offerer* sends its differing keys, each with a summary of its entry. They are sorted by *position*:
 //! by token (the key's hash) and then by key. The *requester* merge-joins these offers with its own differing
 //! keys, so it knows both versions of each key. It immediately sends the data that the offerer lacks, and
 //! requests the data that it lacks itself.
 //!
-//! If a key was not offered, the requester sends the full key in a data item, even if there is no data to go
-//! with it. The offerer needs the key because both sides must subtract the same keys from their snapshot
-//! roots in the final check. Keys are always compared in full, never by token alone.
+//! A session ends with a check: each side subtracts the differing keys from the Merkle root of its snapshot,
+//! and the results must match. Both sides must therefore know all differing keys. If a key was not offered,
+//! the requester sends the full key in a data item, even if there is no data to go with it. Keys are always
+//! compared in full, never by token alone.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -39,9 +40,9 @@ use crate::stability::{MergeFilter, split_siblings};
 /// The number of offers or requests sent per frame.
 const OFFERS_PER_FRAME: usize = 1_024;
 /// The number of entries in one batched read.
-const ROWS_PER_READ: usize = 512;
+const ENTRIES_PER_READ: usize = 512;
 /// The maximum number of entries read in one step, so that the node's other work is not delayed for long.
-const ROWS_PER_POLL: usize = 1_024;
+const ENTRIES_PER_STEP: usize = 1_024;
 
 /// The inputs and outputs of one step of an exchange.
 pub struct ExchangeEnv<'a> {
@@ -52,18 +53,18 @@ pub struct ExchangeEnv<'a> {
     /// The number of data bytes that can still be sent in this step. The last frame may exceed it.
     pub byte_budget: u64,
     /// The initial `byte_budget` of this step, which also limits the frame size.
-    pub slice_bytes: u64,
+    pub initial_byte_budget: u64,
     /// The frames to send, in order.
     pub outgoing: Vec<SessionFrame>,
     /// The number of entries that can still be read in this step.
-    pub row_budget: usize,
+    pub entry_budget: usize,
     /// The approximate number of entries in the store.
     pub store_entry_count: u64,
     /// Whether this step read an entry that is newer than the snapshot, and so may not be durable yet.
     pub has_read_newer_entry: bool,
     pub merge_filter: MergeFilter,
-    /// The siblings to move to the quarantine file. An *orphan* is an old local sibling that is neither
-    /// stored in the up-to-date peer's entry nor covered by that entry's context.
+    /// The siblings to move to the quarantine file. An *orphan* is an old local sibling that an up-to-date
+    /// peer has no trace of: the peer's entry does not store it, and the entry's context does not cover it.
     pub orphans: Vec<(Key, Entry)>,
 }
 
@@ -116,9 +117,9 @@ impl<'a> ExchangeEnv<'a> {
             flow,
             counters,
             byte_budget,
-            slice_bytes: byte_budget,
+            initial_byte_budget: byte_budget,
             outgoing: Vec::new(),
-            row_budget: ROWS_PER_POLL,
+            entry_budget: ENTRIES_PER_STEP,
             store_entry_count,
             has_read_newer_entry: false,
             merge_filter,
@@ -131,7 +132,7 @@ impl ExchangeEnv<'_> {
     /// Unwraps an entry that was read from the store, and sets `has_read_newer_entry` if it has changed since
     /// the snapshot. An unchanged entry is durable, because the session waited for the snapshot to be
     /// durable.
-    pub fn track_read(
+    pub fn track_read_durability(
         &mut self,
         snapshot_digest: Option<u128>,
         current: Option<StoredEntry>,
@@ -169,7 +170,8 @@ pub enum Exchange {
 }
 
 impl Exchange {
-    /// Runs one step, until the budget or the credit runs out or the peer must act.
+    /// Runs one step. The step ends when a budget or the peer's flow-control credit runs out, or when the
+    /// peer must act.
     pub fn poll(&mut self, env: &mut ExchangeEnv<'_>) -> Result<ExchangePoll, SessionError> {
         match self {
             Self::Offerer(offerer) => offerer.poll(env),
@@ -214,6 +216,7 @@ impl Exchange {
         };
         let non_empty = received.iter().filter(|item| item.delta != Delta::default());
         let key_bytes: usize = non_empty.map(|item| item.key.as_bytes().len()).sum();
+        // `ideal_bytes` is the size of the transfer without protocol overhead.
         counters.ideal_bytes += (sibling_bytes + key_bytes) as u64;
         Ok(received)
     }
@@ -276,9 +279,9 @@ impl Outbox {
         let has_delta = delta.is_some();
         let delta = delta.unwrap_or_default();
         let item_bytes = delta.estimated_size() + key_bytes;
-        env.counters.sent += u64::from(has_delta);
+        env.counters.entries_sent += u64::from(has_delta);
         let frame_limit =
-            usize::try_from(env.flow.last_grant_bytes().min(env.slice_bytes)).unwrap_or(usize::MAX);
+            usize::try_from(env.flow.last_grant_bytes().min(env.initial_byte_budget)).unwrap_or(usize::MAX);
         let frame_limit = frame_limit.clamp(FRAME_BYTES_MIN, FRAME_BYTES);
         if item_bytes > CHUNK_BYTES
             || self.buffered_bytes + item_bytes > frame_limit

@@ -1,5 +1,7 @@
-//! The offerer's side of an exchange, which sends its differing keys as offers and answers the peer's
-//! requests.
+//! The offerer's side of an *exchange*, the phase of a repair session that transfers the differing entries.
+//!
+//! The *offerer* sends one *offer* (a key and a summary of its entry) for each differing key. The peer,
+//! called the *requester*, requests the entries that it needs and sends the data that the offerer lacks.
 
 use std::collections::VecDeque;
 
@@ -11,7 +13,7 @@ use super::super::frames::{CloseFrame, Offers, SessionFrame};
 use super::super::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_offers};
 use super::super::{DiffEntry, SessionCounters, SessionError};
 use super::{
-    DeltaCoverage, ExchangeEnv, ExchangePoll, OFFERS_PER_FRAME, Outbox, ROWS_PER_READ, ReceivedDelta,
+    DeltaCoverage, ENTRIES_PER_READ, ExchangeEnv, ExchangePoll, OFFERS_PER_FRAME, Outbox, ReceivedDelta,
     read_entries,
 };
 use crate::stability::MergeFilter;
@@ -38,7 +40,7 @@ struct PendingReply {
 #[derive(Debug)]
 pub struct Offerer {
     entries: Vec<DiffEntry>,
-    truncated: bool,
+    has_more_differences: bool,
     /// Whether `entries` is the whole snapshot. If so, the snapshot is never read and can be released.
     offers_whole_snapshot: bool,
     offered_count: usize,
@@ -51,28 +53,28 @@ pub struct Offerer {
     data_cursor: usize,
     last_received_key: Option<(u64, Key)>,
     /// The number of keys that the peer can still send without an offer. It starts at the peer's entry count.
-    unoffered_keys_allowed: u64,
+    unoffered_keys_left: u64,
     outbox: Outbox,
-    /// The snapshot's root minus the digests of the differing keys so far. The two sides compare their
-    /// remainders at the end, to verify that they missed no key.
+    /// The snapshot's root minus the digests of the differing keys found so far. At the end, the two sides
+    /// compare their remainders to verify that they missed no key.
     remainder: RootRemainder,
     peer_closed: bool,
     closed: bool,
 }
 
 impl Offerer {
-    /// Creates an offerer for `entries`, which must be sorted by token and key. `truncated` means that more
-    /// keys differ than `entries` holds. `remote_count` is the peer's entry count. If the snapshot is empty,
-    /// no offer frame is sent.
+    /// Creates an offerer for `entries`, which must be sorted by token (key hash) and key.
+    /// `has_more_differences` means that more keys differ than `entries` holds. If the snapshot is empty, no
+    /// offer frame is sent.
     pub fn new(
         entries: Vec<DiffEntry>,
-        truncated: bool,
+        has_more_differences: bool,
         snapshot_root: RangeDigest,
-        remote_count: u64,
+        remote_entry_count: u64,
     ) -> Self {
         Self {
             entries,
-            truncated,
+            has_more_differences,
             offers_whole_snapshot: false,
             offered_count: 0,
             offers_complete: snapshot_root.is_zero(),
@@ -81,7 +83,7 @@ impl Offerer {
             request_cursor: 0,
             data_cursor: 0,
             last_received_key: None,
-            unoffered_keys_allowed: remote_count,
+            unoffered_keys_left: remote_entry_count,
             outbox: Outbox::default(),
             remainder: RootRemainder::new(snapshot_root),
             peer_closed: false,
@@ -95,18 +97,23 @@ impl Offerer {
     pub fn from_full_snapshot(
         entries: Vec<DiffEntry>,
         snapshot_root: RangeDigest,
-        remote_count: u64,
+        remote_entry_count: u64,
     ) -> Self {
-        Self { offers_whole_snapshot: true, ..Self::new(entries, false, snapshot_root, remote_count) }
+        Self { offers_whole_snapshot: true, ..Self::new(entries, false, snapshot_root, remote_entry_count) }
     }
 
     pub fn close_frame(&self) -> Option<CloseFrame> {
-        self.closed.then_some(CloseFrame { remainder: self.remainder.digest(), truncated: self.truncated })
+        self.closed.then_some(CloseFrame {
+            remainder: self.remainder.digest(),
+            truncated: self.has_more_differences,
+        })
     }
 
+    /// Returns the number of entries that are still to be sent, or `None` while the peer can still request
+    /// more.
     pub fn remaining_entries(&self) -> Option<u64> {
-        let is_final = self.offers_complete && self.peer_closed;
-        is_final.then_some(self.pending_replies.len() as u64)
+        let is_count_final = self.offers_complete && self.peer_closed;
+        is_count_final.then_some(self.pending_replies.len() as u64)
     }
 
     pub fn handle_peer_close(&mut self) -> Result<(), SessionError> {
@@ -118,7 +125,7 @@ impl Offerer {
     }
 
     pub fn handle_requests(&mut self, requests: Vec<EntryRequest>) -> Result<(), SessionError> {
-        for EntryRequest { skipped, summary: remote_summary } in requests {
+        for EntryRequest { skipped_offers: skipped, summary: remote_summary } in requests {
             let (index, diff_entry) =
                 offer_at(&self.entries, self.offered_count, self.request_cursor, skipped)
                     .ok_or(SessionError::Protocol("request for an unknown offer"))?;
@@ -186,11 +193,11 @@ impl Offerer {
         if offer_position.is_ok() {
             return Err(SessionError::Protocol("explicit key for an offered entry"));
         }
-        self.unoffered_keys_allowed = self
-            .unoffered_keys_allowed
+        self.unoffered_keys_left = self
+            .unoffered_keys_left
             .checked_sub(1)
             .ok_or(SessionError::Protocol("more entries than announced"))?;
-        let needs_whole_entry = merge_filter.needs_full_reply(delta);
+        let needs_whole_entry = merge_filter.needs_whole_entry_reply(delta);
         if self.offers_whole_snapshot && !needs_whole_entry {
             return Ok(());
         }
@@ -222,7 +229,7 @@ impl Offerer {
         while env.byte_budget > 0
             && !self.outbox.has_unsent_frames()
             && !self.pending_replies.is_empty()
-            && env.row_budget > 0
+            && env.entry_budget > 0
         {
             self.send_replies(env)?;
             self.outbox.send(env);
@@ -249,7 +256,7 @@ impl Offerer {
     fn send_offers(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         while !self.offers_complete
             && env.byte_budget > 0
-            && env.row_budget > 0
+            && env.entry_budget > 0
             && env.flow.can_send_offers()
             && self.pending_replies.len() < PENDING_REPLIES_MAX
         {
@@ -257,14 +264,14 @@ impl Offerer {
             let end = self
                 .entries
                 .len()
-                .min(start + (OFFERS_PER_FRAME - self.offer_batch.len()).min(ROWS_PER_READ));
+                .min(start + (OFFERS_PER_FRAME - self.offer_batch.len()).min(ENTRIES_PER_READ));
             let batch = self.entries.get(start..end).into_iter().flatten();
             let positions: Vec<(u64, Key)> =
                 batch.clone().map(|diff_entry| (diff_entry.token, diff_entry.key.clone())).collect();
             let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
-            env.row_budget = env.row_budget.saturating_sub(stored_entries.len().max(1));
+            env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len().max(1));
             for (diff_entry, stored) in batch.zip(stored_entries) {
-                let entry = env.track_read(Some(diff_entry.digest), stored);
+                let entry = env.track_read_durability(Some(diff_entry.digest), stored);
                 let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
                 self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });
             }
@@ -284,20 +291,21 @@ impl Offerer {
             env.outgoing.push(SessionFrame::Offers(Offers {
                 packed,
                 is_last,
-                truncated: is_last && self.truncated,
+                truncated: is_last && self.has_more_differences,
             }));
         }
         Ok(())
     }
 
     fn send_replies(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
-        let batch = self.pending_replies.iter().take(ROWS_PER_READ.min(env.row_budget));
+        let batch = self.pending_replies.iter().take(ENTRIES_PER_READ.min(env.entry_budget));
         let positions: Vec<(u64, Key)> = batch.map(|reply| (reply.token, reply.key.clone())).collect();
         let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
-        env.row_budget = env.row_budget.saturating_sub(stored_entries.len());
+        env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len());
         for stored in stored_entries {
             let Some(reply) = self.pending_replies.pop_front() else { break };
-            let entry = env.track_read(reply.digest, stored);
+            let entry = env.track_read_durability(reply.digest, stored);
+            // If this node is behind, drop its orphans: old siblings that the up-to-date peer has never seen.
             let entry = entry.map(|entry| env.remove_orphans(&reply.key, entry, &reply.remote_summary));
             let delta = match reply.needs_whole_entry {
                 true => Some(entry.unwrap_or_default().to_complete_delta_for(&reply.remote_summary)),

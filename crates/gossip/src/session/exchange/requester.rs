@@ -1,5 +1,8 @@
-//! The requester's side of an exchange. It merge-joins the peer's offers with its own differing keys, sends
-//! the data that the peer lacks, and requests the data that it lacks itself.
+//! The requester's side of the exchange phase of an anti-entropy session.
+//!
+//! The peer sends an *offer*, a key with a summary of its entry, for each of its differing keys. The
+//! requester merge-joins the offers with its own differing keys. It sends the data that the peer lacks, and
+//! requests the data that it lacks itself.
 
 use std::collections::VecDeque;
 
@@ -12,22 +15,22 @@ use super::super::flow::FlowControl;
 use super::super::frames::{CloseFrame, Offers, SessionFrame};
 use super::super::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_requests, unpack_offers};
 use super::{
-    DeltaCoverage, ExchangeEnv, ExchangePoll, LocalEntries, OFFERS_PER_FRAME, Outbox, ROWS_PER_READ,
+    DeltaCoverage, ENTRIES_PER_READ, ExchangeEnv, ExchangePoll, LocalEntries, OFFERS_PER_FRAME, Outbox,
     ReceivedDelta, read_entries,
 };
 
-/// A result row of the merge join: a key that was found locally, was offered, or both.
+/// A result row of the merge join: a key that the local diff reported, that the peer offered, or both.
 #[derive(Debug)]
 struct MatchedKey {
     /// The key's hash position.
     token: u64,
     key: Key,
     /// The entry's digest in the snapshot, or `None` if the snapshot lacks the key.
-    digest: Option<u128>,
+    snapshot_digest: Option<u128>,
     /// The index of the offer and the summary of the offerer's entry, or `None` if the key was not offered.
     offer: Option<(u64, EntrySummary)>,
     /// The entry, if it has already been read.
-    stored: Option<StoredEntry>,
+    stored_entry: Option<StoredEntry>,
 }
 
 /// The state of the side that receives offers.
@@ -37,8 +40,9 @@ pub struct Requester {
     offers: VecDeque<(u64, Offer)>,
     last_offered_key: Option<(u64, Key)>,
     /// The number of unprocessed offers in each received frame.
-    remaining_per_frame: VecDeque<usize>,
-    offers_complete: bool,
+    unprocessed_offers_per_frame: VecDeque<usize>,
+    all_offers_received: bool,
+    /// Whether the peer had more differing keys than it could offer in one session.
     offers_truncated: bool,
     /// The number of offers processed so far.
     next_offer_index: u64,
@@ -46,18 +50,18 @@ pub struct Requester {
     data_cursor: u64,
     /// The index after the last offer that was requested.
     request_cursor: u64,
-    matched: VecDeque<MatchedKey>,
+    matched_keys: VecDeque<MatchedKey>,
     unsent_requests: Vec<EntryRequest>,
     /// The requested keys that are still waiting for a reply.
     pending_requests: VecDeque<Key>,
-    /// The number of unrequested replies that the peer may still send. The peer may reply once to each key
-    /// that this side sent although the key was not offered.
+    /// The number of unrequested replies that the peer may still send. When this side sends a key that was
+    /// not offered, the peer may reply once with its own data for that key.
     unrequested_replies_allowed: u64,
     outbox: Outbox,
     /// The snapshot's root minus the digests of the differing keys so far. The two sides compare their
-    /// remainders at the end, to verify that they missed no key.
+    /// remainders at the end. Equal remainders show that the diff missed no key.
     remainder: RootRemainder,
-    closed: bool,
+    is_finished: bool,
 }
 
 impl Requester {
@@ -68,35 +72,36 @@ impl Requester {
             local_entries,
             offers: VecDeque::new(),
             last_offered_key: None,
-            remaining_per_frame: VecDeque::new(),
-            offers_complete: !expects_offers,
+            unprocessed_offers_per_frame: VecDeque::new(),
+            all_offers_received: !expects_offers,
             offers_truncated: false,
             next_offer_index: 0,
             data_cursor: 0,
             request_cursor: 0,
-            matched: VecDeque::new(),
+            matched_keys: VecDeque::new(),
             unsent_requests: Vec::new(),
             pending_requests: VecDeque::new(),
             unrequested_replies_allowed: 0,
             outbox: Outbox::default(),
             remainder: RootRemainder::new(snapshot_root),
-            closed: false,
+            is_finished: false,
         }
     }
 
     pub fn close_frame(&self) -> Option<CloseFrame> {
         let truncated = self.local_entries.is_truncated() || self.offers_truncated;
-        self.closed.then_some(CloseFrame { remainder: self.remainder.digest(), truncated })
+        self.is_finished.then_some(CloseFrame { remainder: self.remainder.digest(), truncated })
     }
 
     pub fn remaining_entries(&self) -> Option<u64> {
-        let remaining =
-            self.local_entries.remaining() + self.matched.len() as u64 + self.pending_requests.len() as u64;
-        self.offers_complete.then_some(remaining)
+        let remaining = self.local_entries.remaining()
+            + self.matched_keys.len() as u64
+            + self.pending_requests.len() as u64;
+        self.all_offers_received.then_some(remaining)
     }
 
     pub fn handle_peer_close(&self) -> Result<(), SessionError> {
-        let all_requests_answered = self.closed && self.pending_requests.is_empty();
+        let all_requests_answered = self.is_finished && self.pending_requests.is_empty();
         if all_requests_answered {
             Ok(())
         } else {
@@ -106,14 +111,14 @@ impl Requester {
 
     pub fn handle_offers(&mut self, offers: Offers, flow: &mut FlowControl) -> Result<(), SessionError> {
         flow.record_offers_received()?;
-        if self.offers_complete {
+        if self.all_offers_received {
             return Err(SessionError::Protocol("offers after the last offer frame"));
         }
         let items = unpack_offers(offers.packed).map_err(SessionError::Unpack)?;
         if items.is_empty() && !offers.is_last {
             return Err(SessionError::Protocol("empty offer frame"));
         }
-        self.remaining_per_frame.push_back(items.len());
+        self.unprocessed_offers_per_frame.push_back(items.len());
         for offer in items {
             let position = (offer.key.token().0, offer.key.clone());
             if self.last_offered_key.as_ref().is_some_and(|last| *last >= position) {
@@ -122,7 +127,7 @@ impl Requester {
             self.last_offered_key = Some(position.clone());
             self.offers.push_back((position.0, offer));
         }
-        self.offers_complete = offers.is_last;
+        self.all_offers_received = offers.is_last;
         self.offers_truncated |= offers.truncated;
         Ok(())
     }
@@ -166,15 +171,15 @@ impl Requester {
         let mut nothing_matched = false;
         while env.byte_budget > 0
             && !self.outbox.has_unsent_frames()
-            && env.row_budget > 0
+            && env.entry_budget > 0
             && !nothing_matched
         {
             self.match_keys(env)?;
-            nothing_matched = self.matched.is_empty();
+            nothing_matched = self.matched_keys.is_empty();
             self.process_matched(env)?;
             self.outbox.send(env);
         }
-        let is_idle = nothing_matched && self.matched.is_empty();
+        let is_idle = nothing_matched && self.matched_keys.is_empty();
         if is_idle {
             self.outbox.finish_frame(env);
             self.outbox.send(env);
@@ -182,19 +187,20 @@ impl Requester {
         if is_idle || self.unsent_requests.len() >= OFFERS_PER_FRAME {
             self.send_requests(env);
         }
-        let all_keys_matched = self.offers_complete
+        let all_keys_matched = self.all_offers_received
             && self.offers.is_empty()
             && self.local_entries.peek(&env.snapshot)?.is_none();
-        self.closed |= all_keys_matched && is_idle && self.outbox.is_empty();
-        let has_work = !self.closed && (!is_idle || !self.outbox.is_empty()) && env.flow.can_send_data();
+        self.is_finished |= all_keys_matched && is_idle && self.outbox.is_empty();
+        let has_work = !self.is_finished && (!is_idle || !self.outbox.is_empty()) && env.flow.can_send_data();
         Ok(if has_work { ExchangePoll::Ready } else { ExchangePoll::Pending })
     }
 
     /// Merge-joins the local entries with the offers received so far.
     fn match_keys(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
-        while self.matched.len() < ROWS_PER_READ {
-            // Only one page is kept in memory at a time.
-            if self.local_entries.needs_next_page() && !self.matched.is_empty() {
+        while self.matched_keys.len() < ENTRIES_PER_READ {
+            // Finish the matched keys before loading more local entries, so that only one page is in memory
+            // at a time.
+            if self.local_entries.needs_next_page() && !self.matched_keys.is_empty() {
                 break;
             }
             let local_entry = self.local_entries.peek(&env.snapshot)?;
@@ -202,7 +208,7 @@ impl Requester {
             let order = match (local_entry, offer) {
                 (None, None) => return Ok(()),
                 // A later offer may still match or precede this entry.
-                (Some(_), None) if !self.offers_complete => return Ok(()),
+                (Some(_), None) if !self.all_offers_received => return Ok(()),
                 (Some(_), None) => std::cmp::Ordering::Less,
                 (None, Some(_)) => std::cmp::Ordering::Greater,
                 (Some(local_entry), Some((token, offer))) => local_entry.cmp(&(*token, &offer.key)),
@@ -211,12 +217,12 @@ impl Requester {
             let offer = if order.is_ge() { self.offers.pop_front() } else { None };
             if let Some(row) = local_entry {
                 let offer = offer.map(|(_, offer)| (self.consume_offer(env.flow), offer.summary));
-                self.matched.push_back(MatchedKey {
+                self.matched_keys.push_back(MatchedKey {
                     token: row.token,
                     key: row.key,
-                    digest: Some(row.digest),
+                    snapshot_digest: Some(row.digest),
                     // An offered key is read again, so that the offer is compared with the current entry.
-                    stored: row.stored.filter(|_| offer.is_none()),
+                    stored_entry: row.stored.filter(|_| offer.is_none()),
                     offer,
                 });
             } else if let Some((token, offer)) = offer {
@@ -227,25 +233,25 @@ impl Requester {
                     .entry_digest(token, offer.key.as_bytes())
                     .map_err(|_| SessionError::SnapshotLost)?;
                 let offer_index = self.consume_offer(env.flow);
-                self.matched.push_back(MatchedKey {
+                self.matched_keys.push_back(MatchedKey {
                     token,
                     key: offer.key,
-                    digest,
+                    snapshot_digest: digest,
                     offer: Some((offer_index, offer.summary)),
-                    stored: None,
+                    stored_entry: None,
                 });
             }
         }
         Ok(())
     }
 
-    /// Marks the next offer as processed and returns its index. Processing the last offer of a frame frees
-    /// the credit for that frame.
+    /// Marks the next offer as processed and returns its index. After the last offer of a frame, flow control
+    /// lets the peer send another offer frame.
     fn consume_offer(&mut self, flow: &mut FlowControl) -> u64 {
-        if let Some(remaining) = self.remaining_per_frame.front_mut() {
+        if let Some(remaining) = self.unprocessed_offers_per_frame.front_mut() {
             *remaining = remaining.saturating_sub(1);
             if *remaining == 0 {
-                self.remaining_per_frame.pop_front();
+                self.unprocessed_offers_per_frame.pop_front();
                 flow.record_offers_processed();
             }
         }
@@ -255,22 +261,30 @@ impl Requester {
 
     /// Reads the entries of the matched keys, and queues the data and requests that each key needs.
     fn process_matched(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
-        let unread =
-            self.matched.iter().take(env.row_budget).filter(|matched_key| matched_key.stored.is_none());
+        let unread = self
+            .matched_keys
+            .iter()
+            .take(env.entry_budget)
+            .filter(|matched_key| matched_key.stored_entry.is_none());
         let positions: Vec<(u64, Key)> =
             unread.map(|matched_key| (matched_key.token, matched_key.key.clone())).collect();
         let mut entries = read_entries(env.store, &positions, env.store_entry_count)?.into_iter();
-        while env.row_budget > 0
-            && self.matched.front().is_some_and(|next| next.stored.is_some() || entries.len() > 0)
+        while env.entry_budget > 0
+            && self.matched_keys.front().is_some_and(|next| next.stored_entry.is_some() || entries.len() > 0)
         {
-            let Some(MatchedKey { key, digest, offer, stored, .. }) = self.matched.pop_front() else { break };
-            let current = stored.or_else(|| entries.next().flatten());
-            env.row_budget -= 1;
+            let Some(MatchedKey { key, snapshot_digest: digest, offer, stored_entry: stored, .. }) =
+                self.matched_keys.pop_front()
+            else {
+                break;
+            };
+            let current_entry = stored.or_else(|| entries.next().flatten());
+            env.entry_budget -= 1;
             self.remainder.exclude(digest);
             env.counters.differing_keys += 1;
-            let entry = env.track_read(digest, current).unwrap_or_default();
+            let entry = env.track_read_durability(digest, current_entry).unwrap_or_default();
             let Some((offer_index, remote_summary)) = offer else {
-                // The key was not offered, so the peer's entry is unknown. Send the whole local entry.
+                // The key was not offered, so the peer's entry is unknown. Send the whole local entry. A node
+                // that is catching up omits old (stable) values, because the peer would not accept them.
                 self.unrequested_replies_allowed += 1;
                 let delta = entry
                     .into_delta_for(&EntrySummary::default())
@@ -278,6 +292,8 @@ impl Requester {
                 self.outbox.push(key.as_bytes().len(), KeyRef::Explicit(key), delta, env);
                 continue;
             };
+            // An orphan is an old local sibling that an up-to-date peer does not know. It may have been
+            // deleted, so it is quarantined instead of sent.
             let entry = env.remove_orphans(&key, entry, &remote_summary);
             let local_summary = entry.summary();
             if let Some(delta) = entry.into_delta_for(&remote_summary) {
@@ -287,7 +303,7 @@ impl Requester {
             }
             if remote_summary.has_updates_for(&local_summary) {
                 self.unsent_requests.push(EntryRequest {
-                    skipped: offer_index - self.request_cursor,
+                    skipped_offers: offer_index - self.request_cursor,
                     summary: local_summary,
                 });
                 self.request_cursor = offer_index + 1;

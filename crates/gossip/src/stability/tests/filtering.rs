@@ -2,14 +2,17 @@
 //!
 //! The *watermark* is the time up to which every member has seen every write. A sibling is *stable* if it is
 //! at or below the watermark. A node is *behind* if it may lack data, and the up-to-date peer of such a node
-//! is the *authority*. `dot(50, 1)` is a write at second 50 by writer 1.
+//! is the *authority*.
+//!
+//! `dot(50, 1)` is a write at second 50 by writer 1. `entry` takes the dots of the siblings, and then the
+//! dots of superseded writes. The number in `Accept` and `Obsolete` counts the rejected siblings.
 
 use super::*;
 
 /// The cluster has deleted the sibling from second 50. Writer 3 is restored from a backup that still has it,
 /// and adds a second sibling at 900. Its rumor carries both (`Rule::RejectStaleRumorSiblings`).
 #[test]
-fn rumor_filter_drops_stable_siblings_that_are_not_stored() {
+fn rumor_filter_drops_stable_siblings_missing_locally() {
     let incoming = entry(&[dot(50, 1), dot(900, 3)], &[]);
     let loader = |stored_entry: Option<Entry>| move || Ok::<_, ()>(stored_entry);
     let filtered = filter_rumor(incoming.clone(), at(100), loader(None)).unwrap();
@@ -42,6 +45,7 @@ fn rumor_filter_drops_collected_tombstone_of_absent_key() {
 
 #[test]
 fn merge_mode_depends_on_which_sides_are_behind() {
+    // The flags say who is behind: this node, the peer, and every member.
     assert_eq!(MergeMode::from_flags(false, false, false), MergeMode::UpToDate);
     assert_eq!(MergeMode::from_flags(true, false, false), MergeMode::Behind);
     assert_eq!(MergeMode::from_flags(false, true, false), MergeMode::Authority);
@@ -53,7 +57,7 @@ fn merge_mode_depends_on_which_sides_are_behind() {
 fn authority_rejects_stable_siblings_it_lacks() {
     let filter = MergeFilter { mode: MergeMode::Authority, watermark: at(100) };
     let incoming = full_delta(&entry(&[dot(50, 1), dot(900, 3)], &[]));
-    assert!(filter.needs_stored_entry(&incoming) && filter.needs_full_reply(&incoming));
+    assert!(filter.needs_stored_entry(&incoming) && filter.needs_whole_entry_reply(&incoming));
     let MergeDecision::Accept(accepted, 1) = filter.decide(incoming.clone(), None) else { panic!() };
     assert_eq!(accepted.siblings.iter().map(model::DeltaSibling::dot).collect::<Vec<_>>(), [dot(900, 3)]);
     assert_eq!(accepted.context, incoming.context);
@@ -62,11 +66,11 @@ fn authority_rejects_stable_siblings_it_lacks() {
     let stable_delta = full_delta(&entry(&[dot(50, 1)], &[]));
     assert_eq!(filter.decide(stable_delta, None), MergeDecision::Obsolete(1));
     let recent_delta = full_delta(&entry(&[dot(101, 1)], &[]));
-    assert!(!filter.needs_full_reply(&recent_delta));
+    assert!(!filter.needs_whole_entry_reply(&recent_delta));
 }
 
-/// The peer sends a garbage-collected tombstone, which stays on its disk for a grace period. The local entry
-/// expired during the session, so the tombstone has nothing left to delete.
+/// The local entry expires during the session. The peer then sends a tombstone for the key, which it has
+/// garbage-collected but still keeps on disk for a grace period. That tombstone has nothing left to delete.
 #[test]
 fn collected_tombstone_is_not_accepted_again() {
     let filter = MergeFilter { mode: MergeMode::UpToDate, watermark: at(100) };
@@ -90,10 +94,10 @@ fn collected_tombstone_is_not_accepted_again() {
     assert_eq!(filter.decide(stable_value.clone(), None), MergeDecision::Accept(stable_value, 0));
 }
 
-/// If both sides are behind, an entry is skipped entirely when neither can tell whether a sibling was
-/// superseded (`Rule::WithholdUndecidableEntries`).
+/// If both sides are behind, neither can tell whether a missing stable sibling was lost or superseded. The
+/// whole entry is therefore skipped (`Rule::WithholdUndecidableEntries`).
 #[test]
-fn skips_entry_with_unstored_stable_sibling_if_both_sides_are_behind() {
+fn entry_is_withheld_if_both_sides_are_behind_and_a_stable_sibling_is_missing() {
     let filter = MergeFilter { mode: MergeMode::NoAuthority, watermark: at(100) };
     let incoming = full_delta(&entry(&[dot(50, 1), dot(900, 3)], &[]));
     assert_eq!(filter.decide(incoming.clone(), None), MergeDecision::Withhold);

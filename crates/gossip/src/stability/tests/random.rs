@@ -1,7 +1,10 @@
 //! A randomized model test of the *watermark*, the time up to which every member has every write.
 //!
 //! Each member is modeled as a set of writes. Members write, sync, restart and are restored from backups.
-//! They also *publish* an extract of their summary vector, from which the watermark is computed.
+//!
+//! A node's *summary vector* has one time per member: the node has all writes that the member had at that
+//! time. Members *publish* (gossip) an extract of their vectors, and the watermark is computed from these
+//! publications.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -189,6 +192,8 @@ fn run_session(
     for side in 0..2 {
         let mode = MergeMode::from_flags(is_behind[side], is_behind[1 - side], all_behind);
         for dot in write_sets[1 - side].difference(&write_sets[side]) {
+            // The *authority* is the side that is caught up while its peer is behind. It ignores the peer's
+            // extra writes below the watermark. If neither side is an authority, such writes are skipped.
             match mode {
                 MergeMode::NoAuthority if dot.hlc <= watermark => skipped_any_write = true,
                 MergeMode::Authority if dot.hlc <= watermark => {}
@@ -222,7 +227,7 @@ fn run_session(
 }
 
 #[test]
-fn up_to_date_members_have_all_writes_below_watermark() {
+fn caught_up_members_have_all_writes_below_watermark() {
     let (mut watermark_advances, mut restores) = (0, 0);
     for seed in 0..120 {
         let (run_advances, run_restores) = run_model(seed);

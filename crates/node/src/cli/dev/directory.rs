@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::cli::error::CliError;
 use crate::cli::secret;
 
-const MARKER: &str = ".mangrove-dev";
+const MARKER_FILE_NAME: &str = ".mangrove-dev";
 const MARKER_TEXT: &str = "Made by `mangrove dev`; `mangrove dev --fresh` empties this folder.\n";
 
 /// The dev directory, locked against other `dev` processes until this value is dropped.
@@ -34,7 +34,7 @@ impl DevDirectory {
     pub(super) fn open(path: &Path) -> Result<Self, CliError> {
         fs::create_dir_all(path).map_err(|error| directory_error(path, &error))?;
         let path = path.canonicalize().map_err(|error| directory_error(path, &error))?;
-        let marker = path.join(MARKER);
+        let marker = path.join(MARKER_FILE_NAME);
         if !is_valid_marker(&marker) {
             if !is_empty(&path).map_err(|error| directory_error(&path, &error))? {
                 return Err(CliError::Refused(format!(
@@ -60,7 +60,7 @@ impl DevDirectory {
         let remove_entries = || -> io::Result<()> {
             for entry in fs::read_dir(&self.path)? {
                 let entry = entry?;
-                if entry.file_name() == MARKER {
+                if entry.file_name() == MARKER_FILE_NAME {
                     continue;
                 }
                 // `file_type` does not follow symlinks, so only the link itself is removed.
@@ -135,7 +135,7 @@ mod tests {
         dev_dir.clear().unwrap();
         let remaining: Vec<_> =
             fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(remaining, [MARKER]);
+        assert_eq!(remaining, [MARKER_FILE_NAME]);
         drop(dev_dir);
         DevDirectory::open(&path).unwrap();
     }
@@ -147,7 +147,7 @@ mod tests {
         let error = DevDirectory::open(temp_dir.path()).unwrap_err();
         assert_eq!(error.exit_code(), 2);
         assert!(error.message().unwrap().contains("was not created by mangrove dev"));
-        fs::write(temp_dir.path().join(MARKER), "someone's own words").unwrap();
+        fs::write(temp_dir.path().join(MARKER_FILE_NAME), "someone's own words").unwrap();
         assert!(DevDirectory::open(temp_dir.path()).is_err());
         assert!(temp_dir.path().join("thesis.txt").exists());
     }
@@ -170,12 +170,12 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let dev_dir = DevDirectory::open(&temp_dir.path().join("dev")).unwrap();
         fs::create_dir_all(dev_dir.path.join("n1")).unwrap();
-        let running = storage::DataDir::lock(&dev_dir.path.join("n3")).unwrap();
+        let running_node_lock = storage::DataDir::lock(&dev_dir.path.join("n3")).unwrap();
         let error = dev_dir.clear().unwrap_err();
         assert_eq!(error.exit_code(), 2);
         assert!(error.message().unwrap().contains("nothing was deleted"));
         assert!(dev_dir.path.join("n1").exists());
-        drop(running);
+        drop(running_node_lock);
         // If another test has just forked, its child process shares the lock until it calls `exec`, so retry.
         let try_clear =
             |_| dev_dir.clear().inspect_err(|_| std::thread::sleep(Duration::from_millis(10))).is_ok();

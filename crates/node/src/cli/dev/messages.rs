@@ -41,21 +41,21 @@ pub(super) fn ready_message(screen: Screen, executable: &Path, nodes: &[(&NodePl
     let mut text = format!("\n{}", screen.paint(Colour::Green, &title));
     let (Some((first, _)), Some((last, pid))) = (nodes.first(), nodes.last()) else { return text };
     let executable = executable.display();
-    let (usage_hint, failure_hint) = if is_single_node {
+    let (usage_hint, catch_up_hint) = if is_single_node {
         ("Write and read:", String::new())
     } else {
         let name = &last.slot.name;
-        let text = format!(
+        let hint = format!(
             "To see {name} catch up: run kill -9 {pid}, write a key, then restart it with the command above.\n"
         );
-        ("Write to one, read from another:", text)
+        ("Write to one, read from another:", hint)
     };
     text.push_str(&format!(
         " {usage_hint}\n\n  \
          curl -T /etc/hosts http://{first}/v1/kv/etc/hosts\n  \
          curl http://{last}/v1/kv/etc/hosts\n  \
          {executable} status --endpoint http://{first}\n\n\
-         {failure_hint}\
+         {catch_up_hint}\
          Ctrl-C stops all nodes; their data is kept.\n\n",
         first = first.slot.client_address,
         last = last.slot.client_address,

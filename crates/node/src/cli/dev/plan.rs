@@ -103,6 +103,7 @@ mod tests {
             plan_nodes(3, 7710, Path::new("/data/my dev"), &["--rumors".into(), "off".into()]).unwrap();
         let commands: Vec<String> =
             nodes.iter().map(|node| node.shell_command(Path::new("/bin/mangrove"))).collect();
+        // `--found` lets n1 create the cluster.
         insta::assert_snapshot!(commands.join("\n"), @r"
         /bin/mangrove serve --name n1 --data-dir '/data/my dev/n1' --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --join 127.0.0.1:7721,127.0.0.1:7731 --found --allow-drills --rumors off
         /bin/mangrove serve --name n2 --data-dir '/data/my dev/n2' --http 127.0.0.1:7720 --gossip 127.0.0.1:7721 --join 127.0.0.1:7711,127.0.0.1:7731 --allow-drills --rumors off
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn passes_trailing_settings_to_every_node() {
+    fn passes_extra_arguments_to_every_node() {
         use clap::Parser;
 
         #[derive(Parser)]
@@ -121,6 +122,7 @@ mod tests {
             #[arg(long, default_value_t = false)]
             stop_with_stdin: bool,
         }
+        // The repair governor throttles repairs. Here it only serves as an example of a setting.
         let extra_args = ["--allow-drills=on", "--transport-delay", "25ms", "--repair-governor", "off"];
         let extra_args = extra_args.map(OsString::from);
         for node in plan_nodes(3, 7710, Path::new("d"), &extra_args).unwrap() {
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_words_that_shell_would_split() {
+    fn quotes_shell_words_only_when_needed() {
         assert_eq!(shell_quote(OsStr::new("a-b/c.d")), "a-b/c.d");
         assert_eq!(shell_quote(OsStr::new("it's")), r"'it'\''s'");
         assert_eq!(shell_quote(OsStr::new("")), "''");

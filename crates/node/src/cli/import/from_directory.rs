@@ -30,7 +30,7 @@ pub(crate) struct SourceFile {
     pub(crate) path: PathBuf,
     pub(crate) key: Key,
     /// The size of the file at the time of the scan.
-    pub(crate) bytes: u64,
+    pub(crate) size_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -87,10 +87,10 @@ fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEnt
 /// volume only if `..data` points to a subdirectory, and each file in that subdirectory has a visible link.
 fn kubernetes_data_dir(directory: &Path) -> Option<PathBuf> {
     let link_target = std::fs::read_link(directory.join(KUBERNETES_DATA_LINK)).ok()?;
-    let is_internal_child_name = link_target.file_name() == Some(link_target.as_os_str())
+    let is_internal_entry_name = link_target.file_name() == Some(link_target.as_os_str())
         && link_target.as_os_str().as_bytes().starts_with(b"..");
     let data_dir = directory.join(&link_target);
-    if !is_internal_child_name || !data_dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+    if !is_internal_entry_name || !data_dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
         return None;
     }
     let has_link = |file: std::io::Result<std::fs::DirEntry>| {
@@ -134,8 +134,8 @@ impl DirectoryScan {
         let relative = path.strip_prefix(directory).unwrap_or(path);
         match Key::new([prefix, relative.as_os_str().as_bytes()].concat()) {
             Ok(key) => {
-                let bytes = metadata.map_or(0, |metadata| metadata.len());
-                self.files.push(SourceFile { path: path.to_path_buf(), key, bytes });
+                let size_bytes = metadata.map_or(0, |metadata| metadata.len());
+                self.files.push(SourceFile { path: path.to_path_buf(), key, size_bytes });
             }
             Err(_) => self.skip(path, SkipReason::KeyTooLong),
         }
@@ -154,8 +154,8 @@ pub(crate) fn display_path(path: &Path) -> String {
     }
 }
 
-/// The delays between attempts. They add up to about 30 s, which is enough for a node with a typical amount
-/// of data to start or join.
+/// The delays between attempts to write a file. They add up to about 30 s. That is enough time for a node
+/// with a typical amount of data to start or join.
 const RETRY_DELAYS_MS: [u64; 10] = [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000, 7_000, 7_000];
 
 /// The destination of an import. Tests substitute a fake.
@@ -194,15 +194,15 @@ pub(crate) async fn import_file(target: &impl ImportTarget, file: &SourceFile) -
         Ok(None) => return FileOutcome::Skipped(SkipReason::TooLarge),
         Err(error) => return FileOutcome::Skipped(SkipReason::from_io_error(&error)),
     };
-    let bytes = value.len() as u64;
+    let size_bytes = value.len() as u64;
     let content_type = import::guess_content_type(&file.path);
     if target.has_value(file, &value, content_type).await {
-        return FileOutcome::Unchanged(bytes);
+        return FileOutcome::Unchanged(size_bytes);
     }
     let mut delays = RETRY_DELAYS_MS.iter();
     loop {
         match target.put(file, value.clone(), content_type).await {
-            Ok(()) => return FileOutcome::Written(bytes),
+            Ok(()) => return FileOutcome::Written(size_bytes),
             Err(PutError::TooLarge) => return FileOutcome::Skipped(SkipReason::TooLarge),
             Err(PutError::Failed(reason)) => return FileOutcome::Failed(reason),
             Err(PutError::Retryable(reason)) => match delays.next() {
@@ -241,7 +241,7 @@ mod tests {
         let scan = scan_directory(temp_dir.path(), b"etc/").unwrap();
         let keys: Vec<&[u8]> = scan.files.iter().map(|file| file.key.as_bytes()).collect();
         assert_eq!(keys, [b"etc/a%2F.txt".as_slice(), b"etc/b/deep/c d", b"etc/b/\xff"]);
-        assert_eq!(scan.files[1].bytes, 2);
+        assert_eq!(scan.files[1].size_bytes, 2);
         assert!(scan.skipped.is_empty());
     }
 
@@ -280,7 +280,7 @@ mod tests {
         let scan = scan_directory(temp_dir.path(), b"").unwrap();
         let keys: Vec<String> = scan.files.iter().map(|file| file.key.to_percent()).collect();
         assert_eq!(keys, ["..own/c", "cm/app.toml", "cm/more/b.toml"]);
-        assert_eq!(scan.files[1].bytes, 3);
+        assert_eq!(scan.files[1].size_bytes, 3);
         let skipped: Vec<_> = scan.skipped.iter().map(|item| (item.path.clone(), &item.reason)).collect();
         assert_eq!(skipped, [(path_to("cm/out"), &SkipReason::Symlink)]);
         // If `..data` points outside `cm`, directly or through another link, `cm` is not treated as a volume.
@@ -329,7 +329,7 @@ mod tests {
     async fn import_with_errors(errors: Vec<PutError>) -> FileOutcome {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         io::Write::write_all(&mut file, b"value").unwrap();
-        let file = SourceFile { path: file.path().to_path_buf(), key: Key::new("k").unwrap(), bytes: 5 };
+        let file = SourceFile { path: file.path().to_path_buf(), key: Key::new("k").unwrap(), size_bytes: 5 };
         import_file(&ScriptedTarget(Mutex::new(errors)), &file).await
     }
 
@@ -353,7 +353,7 @@ mod tests {
     async fn skips_missing_or_oversized_file() {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("large");
-        let file = SourceFile { path: path.clone(), key: Key::new("k").unwrap(), bytes: 0 };
+        let file = SourceFile { path: path.clone(), key: Key::new("k").unwrap(), size_bytes: 0 };
         let target = ScriptedTarget(Mutex::new(Vec::new()));
         let removed = SkipReason::Unreadable("it was removed during the import".into());
         assert_eq!(import_file(&target, &file).await, FileOutcome::Skipped(removed));

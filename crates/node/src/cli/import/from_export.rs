@@ -1,8 +1,8 @@
 //! Imports an export file into a cluster.
 //!
 //! The command sends the file in chunks, and the node decides whether to write each value. By default,
-//! nothing is replaced. To bring back values that were deleted since the export, the user must see their
-//! number and confirm.
+//! nothing is replaced. To *bring back* a value means to write it again although it was deleted after the
+//! export. The command first shows how many values it would bring back, and asks for confirmation.
 
 use std::collections::HashSet;
 use std::future::ready;
@@ -18,7 +18,7 @@ use client::{
     Show,
 };
 use command::explain::{explain_read, explain_write, is_retryable};
-use command::output_file::is_read_once;
+use command::output_file::is_readable_only_once;
 use command::progress::StatusLine;
 use futures_util::{StreamExt, TryStreamExt};
 use http_api::IMPORT_BYTES_MAX;
@@ -74,7 +74,7 @@ pub(super) async fn run(
     endpoints: &EndpointArgs,
 ) -> Result<(), CliError> {
     let reads_file_twice = arguments.bring_back || (arguments.restore && !arguments.yes);
-    if reads_file_twice && !arguments.dry_run && is_read_once(file) {
+    if reads_file_twice && !arguments.dry_run && is_readable_only_once(file) {
         return Err(CliError::Refused(
             "the export is read twice, first to preview the changes: specify a file, not a pipe".to_owned(),
         ));
@@ -144,7 +144,7 @@ impl ImportJob<'_> {
         mut filter: impl FnMut(&ExportEntry) -> bool,
     ) -> Result<ImportReport, CliError> {
         let mut file = ExportFile::open(self.file, self.start_offset)?;
-        let mut progress = StatusLine::new(file.bytes, self.json);
+        let mut progress = StatusLine::new(file.size_bytes, self.json);
         let mut report =
             ImportReport { prefix: self.effective_prefix(&file.header)?, ..ImportReport::default() };
         let mut chunk = ImportChunk::new(&file);
@@ -410,7 +410,7 @@ async fn send_chunk(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<I
 }
 
 /// The maximum number of refused entries that are listed individually.
-const REFUSED_LISTED_MAX: usize = 1_000;
+const LISTED_REFUSALS_MAX: usize = 1_000;
 
 /// The output of `import FILE --json`.
 #[derive(Debug, Default, Serialize)]
@@ -424,7 +424,7 @@ pub(crate) struct ImportReport {
     /// counts values that were already present.
     #[serde(flatten)]
     pub(crate) outcomes: Imported,
-    /// The number of refused entries. Only the first `REFUSED_LISTED_MAX` are listed.
+    /// The number of refused entries. Only the first `LISTED_REFUSALS_MAX` are listed.
     pub(crate) refused_entries: u64,
     /// The number of keys that the restore deleted because they were added after the export.
     #[serde(rename = "deleted_added")]
@@ -473,7 +473,7 @@ impl ImportReport {
 
     fn record_refusal(&mut self, refused: Refused) {
         self.refused_entries += 1;
-        if self.outcomes.refused.len() < REFUSED_LISTED_MAX {
+        if self.outcomes.refused.len() < LISTED_REFUSALS_MAX {
             self.outcomes.refused.push(refused);
         }
     }
@@ -568,7 +568,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn does_not_retry_restore_that_was_sent() {
+    fn does_not_retry_restore_request_that_was_already_sent() {
         let connection_error =
             |sent| Error::Unreachable { endpoint: "a".to_owned(), reason: "closed".to_owned(), sent };
         let restore = |dry_run| ImportMode::Restore { dry_run };

@@ -46,7 +46,7 @@ pub(crate) async fn collect_member_rows(
 /// Fetches the cluster view of every other member, keyed by node ID. Members that do not respond in time are
 /// omitted.
 async fn fetch_peer_views(remote: &RemoteClient, rows: &[MemberRow]) -> BTreeMap<String, ClusterView> {
-    let addresses = rows.iter().filter(|row| !row.is_queried).filter_map(|row| row.http.clone());
+    let addresses = rows.iter().filter(|row| !row.is_queried_node).filter_map(|row| row.http.clone());
     futures_util::stream::iter(addresses)
         .map(|address| async move {
             let peer_view =
@@ -73,7 +73,7 @@ fn apply_peer_views(rows: &mut [MemberRow], peer_views: &BTreeMap<String, Cluste
 /// the rows stay unchanged.
 async fn add_repair_progress(remote: &RemoteClient, view: &ClusterView, rows: &mut [MemberRow]) {
     let Ok(repairs) = remote.client.repairs().await else { return };
-    // After a failover, the response describes the sessions of a different node.
+    // The client may have failed over to another node, whose sessions do not belong in these rows.
     if repairs.node_id != view.node.id {
         return;
     }

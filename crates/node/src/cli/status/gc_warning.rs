@@ -18,9 +18,10 @@ const CLOCK_SKEW_TOLERANCE_S: i64 = 5;
 /// Returns a warning if garbage collection has stalled on the queried node. The warning names the *blocker*,
 /// the member that keeps the watermark from advancing.
 pub(super) fn gc_warning(members: &[MemberRow], now: Timestamp) -> Option<String> {
-    let gc = members.iter().find(|row| row.is_queried)?.gc.as_ref()?;
+    let gc = members.iter().find(|row| row.is_queried_node)?.gc.as_ref()?;
     let blocker = gc.waits_for.as_ref()?;
-    // A cluster without tombstones is idle. It rarely advances the watermark, so its lag is harmless.
+    // // Without tombstones, garbage collection is idle. The cluster then rarely advances the watermark, so
+    // an old watermark is harmless.
     if gc.is_idle() || gc_lag_ms(gc, blocker, now).is_some_and(|lag| lag < GC_LAG_WARNING_MS) {
         return None;
     }
@@ -95,17 +96,18 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
             "; it has restarted and needs a session with a member that stayed up; if there is none, it waits one minute, or ten if it started alone"
                 .to_owned()
         }
-        // The blocker's last update looks old. That depends on its clock and on the queried node's, and
-        // either may be wrong.
+        // // The blocker's last update looks old. Its age is computed from the blocker's clock and the
+        // queried node's clock, and either may be wrong.
         Some(WaitsWhy::Slow) => {
             let queried_name =
-                members.iter().find(|row| row.is_queried).map_or("the queried node", |row| row.name.as_str());
+                members.iter().find(|row| row.is_queried_node).map_or("the queried node", |row| row.name.as_str());
             format!(
                 "; its last update is much older than that of {}: their clocks differ, or it has had no session for a long time; \
                  check both clocks, and run `mangrove repairs` on that member",
                 sanitize(queried_name)
             )
         }
+        // "Apart" means that the member is not yet known to have another member's recent writes.
         Some(WaitsWhy::Apart) => {
             "; it has not been verified in sync with every member since then: run `mangrove repairs` on that member".to_owned()
         }

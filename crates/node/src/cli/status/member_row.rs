@@ -1,5 +1,5 @@
 //! The status of one member. It combines the member's own report with what the *queried node* knows. The
-//! queried node is the one that the command fetched the membership from.
+//! queried node is the node from which the command fetched the membership.
 
 use api::WarningType;
 use client::{ClusterView, DamageView, Forgetting, Liveness, MemberView, NodeView, ScrubView, Warning};
@@ -18,7 +18,8 @@ pub(crate) struct MemberRow {
     pub(crate) name: String,
     pub(crate) liveness: String,
     pub(crate) leaving: bool,
-    /// Whether the member responded. If not, `root` is the last one known to the queried node.
+    /// Whether the member responded. If not, `root` is the member's last root hash that the queried node
+    /// knows.
     #[serde(rename = "answered")]
     pub(crate) responded: bool,
     /// Whether the member serves reads and writes.
@@ -29,7 +30,7 @@ pub(crate) struct MemberRow {
     pub(crate) warnings: Vec<Warning>,
     /// Whether this is the node that the membership was fetched from.
     #[serde(rename = "asked")]
-    pub(crate) is_queried: bool,
+    pub(crate) is_queried_node: bool,
     pub(crate) keys: Option<u64>,
     pub(crate) tombstones: Option<u64>,
     /// The progress of the scrub, which reads the store in the background to find damaged records.
@@ -53,7 +54,7 @@ pub(crate) struct MemberRow {
     pub(crate) repair_progress: Option<String>,
     pub(crate) http: Option<String>,
     pub(crate) gossip: Option<String>,
-    /// The member's progress in garbage-collecting ("forgetting") tombstones.
+    /// The member's progress in garbage-collecting tombstones. The API calls this `Forgetting`.
     #[serde(rename = "forgetting")]
     pub(crate) gc: Option<Forgetting>,
     /// The name of each peer that refuses this member's connections, and the reason that it gives.
@@ -68,7 +69,7 @@ impl MemberRow {
     pub(crate) fn from_cluster_view(view: &ClusterView) -> Vec<Self> {
         let mut rows: Vec<Self> =
             view.members.iter().map(|member| Self::from_member(member, &view.node)).collect();
-        if !rows.iter().any(|row| row.is_queried) {
+        if !rows.iter().any(|row| row.is_queried_node) {
             rows.push(Self::from_non_member(view));
         }
         rows
@@ -84,7 +85,7 @@ impl MemberRow {
             ready: None,
             not_ready_reason: None,
             warnings: Vec::new(),
-            is_queried: member.id == queried.id,
+            is_queried_node: member.id == queried.id,
             keys: None,
             tombstones: None,
             scrub: None,
@@ -115,7 +116,7 @@ impl MemberRow {
             ready: None,
             not_ready_reason: None,
             warnings: Vec::new(),
-            is_queried: true,
+            is_queried_node: true,
             keys: None,
             tombstones: None,
             scrub: None,
@@ -135,22 +136,22 @@ impl MemberRow {
     }
 
     /// Fills in the status that the member reported about itself.
-    pub(super) fn apply_self_report(&mut self, peer_view: &ClusterView) {
+    pub(super) fn apply_self_report(&mut self, self_report: &ClusterView) {
         self.responded = true;
-        self.ready = peer_view.node.ready;
-        self.not_ready_reason = peer_view.node.reason.clone();
-        self.warnings = peer_view.node.warnings.clone();
-        self.keys = Some(peer_view.keys);
-        self.tombstones = Some(peer_view.tombstones);
-        self.scrub = peer_view.scrub.clone();
-        self.damage = peer_view.damage.clone();
-        self.disk_nearly_full = peer_view.disk_nearly_full;
-        self.root = Some(peer_view.root.clone());
-        self.gc = Some(peer_view.forgetting.clone());
+        self.ready = self_report.node.ready;
+        self.not_ready_reason = self_report.node.reason.clone();
+        self.warnings = self_report.node.warnings.clone();
+        self.keys = Some(self_report.keys);
+        self.tombstones = Some(self_report.tombstones);
+        self.scrub = self_report.scrub.clone();
+        self.damage = self_report.damage.clone();
+        self.disk_nearly_full = self_report.disk_nearly_full;
+        self.root = Some(self_report.root.clone());
+        self.gc = Some(self_report.forgetting.clone());
         let name_and_refusal_reason =
             |member: &MemberView| Some((member.name.clone(), member.refused.clone()?));
-        self.refused_by = peer_view.members.iter().filter_map(name_and_refusal_reason).collect();
-        self.version = Some(peer_view.node.version.clone());
+        self.refused_by = self_report.members.iter().filter_map(name_and_refusal_reason).collect();
+        self.version = Some(self_report.node.version.clone());
     }
 
     pub(super) fn is_member(&self) -> bool {

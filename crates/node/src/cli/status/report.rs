@@ -37,7 +37,7 @@ impl StatusReport {
             members.iter().filter(|row| row.is_member()).map(MemberRow::reported_root).collect();
         let all_ready = members.iter().filter(|row| row.is_member()).all(|row| row.ready != Some(false));
         // A removed node has only stale information about the members.
-        let queried_is_member = members.iter().all(|row| !row.is_queried || row.is_member());
+        let queried_is_member = members.iter().all(|row| !row.is_queried_node || row.is_member());
         let all_in_sync =
             cluster.is_some() && queried_is_member && all_ready && roots.len() == 1 && !roots.contains(&None);
         Self { cluster, all_in_sync, converged_at: None, members }
@@ -49,7 +49,7 @@ impl StatusReport {
 
     /// Returns the most common root and the number of members that have it. Returns `None` if there are
     /// several members and no two share a root.
-    fn common_root(&self) -> Option<(&str, usize)> {
+    fn most_common_root(&self) -> Option<(&str, usize)> {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for root in self.current_members().filter_map(|row| row.root.as_deref()) {
             *counts.entry(root).or_default() += 1;
@@ -60,7 +60,7 @@ impl StatusReport {
 
     /// Renders the member table, followed by the summary and any warnings.
     pub(super) fn render(&self, screen: Screen, now: Timestamp) -> String {
-        let common_root = self.common_root().map(|(root, _)| root);
+        let common_root = self.most_common_root().map(|(root, _)| root);
         // A narrow terminal has space only for the age, which is more useful than the exact time.
         let (sync_header, format_time): (_, fn(&str, Timestamp) -> String) = match screen.width {
             Some(..EXACT_TIME_WIDTH_MIN) => ("verified in sync", format_age),
@@ -92,7 +92,7 @@ impl StatusReport {
         }
         for row in &self.members {
             let lines = [row.disk_warning(), row.damage_warning(now), row.clock_warning()];
-            row.warning_lines(now)
+            row.reported_warnings(now)
                 .chain(lines.into_iter().flatten())
                 .for_each(|line| push_line(Some(Colour::Yellow), &line));
         }
@@ -138,7 +138,7 @@ impl StatusReport {
         if self.all_in_sync {
             return (Colour::Green, format!("all {total} roots are equal: the members hold the same data"));
         }
-        let roots_summary = match self.common_root() {
+        let roots_summary = match self.most_common_root() {
             Some((_, equal_count)) => format!("{equal_count} of {total} roots are equal"),
             None => format!("the {total} roots differ"),
         };
@@ -161,7 +161,7 @@ impl StatusReport {
 }
 
 impl MemberRow {
-    /// Returns the table cells of this row. `common_root` is the most common root in the cluster.
+    /// Returns the table cells of this row. `most_common_root` is the most common root in the cluster.
     fn cells(&self, common_root: Option<&str>, format_time: &dyn Fn(&str) -> String) -> Vec<TableCell> {
         let name = sanitize(&self.name);
         let liveness_colour = match self.liveness.as_str() {
@@ -170,7 +170,7 @@ impl MemberRow {
             _ => Colour::Red,
         };
         let last_sync = match &self.last_verified_in_sync {
-            _ if self.is_queried => "(queried node)".to_owned(),
+            _ if self.is_queried_node => "(queried node)".to_owned(),
             Some(time) => format_time(time),
             None => "never".to_owned(),
         };
@@ -193,9 +193,9 @@ impl MemberRow {
         ]
     }
 
-    fn warning_lines(&self, now: Timestamp) -> impl Iterator<Item = String> {
-        self.warnings.iter().map(move |Warning { since: started, detail, .. }| {
-            let since_suffix = started
+    fn reported_warnings(&self, now: Timestamp) -> impl Iterator<Item = String> {
+        self.warnings.iter().map(move |Warning { since: started_at, detail, .. }| {
+            let since_suffix = started_at
                 .as_deref()
                 .map_or_else(String::new, |at| format!(", since {}", format_time_and_age(at, now)));
             format!("{} warns{since_suffix}: {}", sanitize(&self.name), sanitize(detail))
@@ -216,8 +216,8 @@ impl MemberRow {
         let damage = self.damage.as_ref()?;
         let found_at =
             damage.found_at.as_deref().map_or_else(|| "?".to_owned(), |at| format_time_and_age(at, now));
-        // `held_again` counts the records that were recovered from other members, and `held_by_none` those
-        // that no other member had.
+        // `healed` means that recovery has finished. `held_again` counts the records that were recovered from
+        // other members, and `held_by_none` counts the records that no other member had.
         let recovery = match (damage.healed, damage.held_by_none) {
             (false, _) => "not healed yet".to_owned(),
             (true, _) if damage.records == 0 => "healed from other members".to_owned(),

@@ -10,8 +10,8 @@ use super::time::format_time_and_age;
 use super::watch::render_sync_matrix;
 use crate::cli::output::Screen;
 
-/// Returns a garbage collection status in which n3 has blocked the watermark for 20 minutes. The watermark is
-/// the time up to which tombstones can be removed.
+/// Returns a garbage collection status (`Forgetting` in the public API) in which n3 has blocked the watermark
+/// for 20 minutes, for the given reason. The watermark is the time up to which tombstones can be removed.
 fn blocked_gc(reason: WaitsWhy) -> Forgetting {
     let waits_for = WaitsFor {
         id: "0000000000000003".parse().unwrap(),
@@ -34,8 +34,8 @@ fn blocked_gc(reason: WaitsWhy) -> Forgetting {
     }
 }
 
-/// Returns the warning for the queried node n1. The cluster has one more member for each of
-/// `other_liveness_states`.
+/// Returns the garbage collection warning for the queried node n1. `other_liveness_states` lists the states
+/// of the other members, starting with n2.
 fn gc_warning_for(gc: Forgetting, other_liveness_states: &[&str]) -> Option<String> {
     let mut rows = vec![MemberRow { gc: Some(gc), ..row("n1", ROOT) }];
     for (n, liveness) in other_liveness_states.iter().enumerate() {
@@ -61,6 +61,9 @@ fn warns_about_long_gc_lag_and_suggests_eviction() {
 
 #[test]
 fn explains_why_live_member_blocks_gc() {
+    // `Wire`: incompatible versions. `Behind`: may lack data. `Silent`: does not report its progress.
+    // `Started`: has restarted. `Slow`: its last report is old. `Apart`: not verified in sync with another
+    // member.
     for (reason, expected) in [
         (WaitsWhy::Wire, "no wire version in common"),
         (WaitsWhy::Behind, "it is behind"),
@@ -140,7 +143,7 @@ fn row(name: &str, root: &str) -> MemberRow {
         ready: Some(true),
         not_ready_reason: None,
         warnings: Vec::new(),
-        is_queried: name == "n1",
+        is_queried_node: name == "n1",
         keys: Some(1204),
         tombstones: Some(0),
         scrub: None,
@@ -193,13 +196,13 @@ n2    alive     1204  5f3a9c21d4e0 =  3 s ago           -       127.0.0.1:7710
 
 all 2 roots are equal: the members hold the same data
 ");
-    let running = MemberRow {
+    let repairing_member = MemberRow {
         repair_state: Some("running".into()),
         repair_progress: Some("bulk 25 %".into()),
         ..row("n3", "77")
     };
-    let text =
-        StatusReport::new(Some("c".into()), vec![row("n1", ROOT), not_ready, running]).render(screen, now());
+    let text = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), not_ready, repairing_member])
+        .render(screen, now());
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     assert!(text.contains("\n    http: 127.0.0.1:7710\n") && text.contains("running, bulk 25 %"), "{text}");
 }
@@ -214,13 +217,15 @@ fn reports_differing_and_unreachable_members() {
         last_verified_in_sync: None,
         ..row("n4", "00ff00ff00ff00ff00ff00ff00ff00ff")
     };
-    let running = MemberRow {
+    let repairing_member = MemberRow {
         repair_state: Some("running".into()),
         repair_progress: Some("bulk 25 %".into()),
         ..row("n3", "77")
     };
-    let report =
-        StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT), running, unreachable]);
+    let report = StatusReport::new(
+        Some("c".into()),
+        vec![row("n1", ROOT), row("n2", ROOT), repairing_member, unreachable],
+    );
     assert!(!report.all_in_sync);
     insta::assert_snapshot!(report.render(Screen::PLAIN, now()), @r"
 name  liveness  keys  root                    last verified in sync           repair              http
@@ -307,8 +312,9 @@ fn reports_nearly_full_disk() {
 
 #[test]
 fn reports_clock_skew() {
-    let fast = MemberRow { clock_ahead_ms: 3_599_001, ..row("n2", ROOT) };
-    let text = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), fast]).render(Screen::PLAIN, now());
+    let fast_clock_member = MemberRow { clock_ahead_ms: 3_599_001, ..row("n2", ROOT) };
+    let text = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), fast_clock_member])
+        .render(Screen::PLAIN, now());
     assert!(
         text.ends_with("timestamps from n2 were 3600 s ahead of the asked node's clock; check both clocks\n")
     );

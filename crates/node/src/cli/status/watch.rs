@@ -33,19 +33,19 @@ pub(super) async fn watch(remote: &RemoteClient, screen: Screen, json: bool) -> 
     // Report a connection error before switching to the alternate screen.
     fetch_report(remote).await?;
     if json || !screen.is_terminal {
-        return watch_lines(remote, json).await;
+        return print_changes_as_lines(remote, json).await;
     }
     let mut signals = StopSignals::listen().map_err(|error| CliError::Failed(error.to_string()))?;
     output::print(ENTER_ALTERNATE_SCREEN)?;
     let result = tokio::select! {
         () = signals.next() => Ok(()),
-        result = watch_terminal(remote, screen) => result,
+        result = redraw_continuously(remote, screen) => result,
     };
     output::print(LEAVE_ALTERNATE_SCREEN)?;
     result
 }
 
-async fn watch_terminal(remote: &RemoteClient, screen: Screen) -> Result<(), CliError> {
+async fn redraw_continuously(remote: &RemoteClient, screen: Screen) -> Result<(), CliError> {
     loop {
         let text = match render_watch_screen(remote, screen).await {
             Ok(text) => text,
@@ -111,7 +111,7 @@ pub(super) fn render_sync_matrix(
 }
 
 /// Prints a line whenever the one-line summary changes.
-async fn watch_lines(remote: &RemoteClient, json: bool) -> Result<(), CliError> {
+async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(), CliError> {
     let mut previous = String::new();
     loop {
         let current = match fetch_report(remote).await {

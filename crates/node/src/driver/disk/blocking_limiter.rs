@@ -2,9 +2,10 @@
 //! is always kept free.
 //!
 //! Most operations are served from memory and take less time than a handoff to another thread. They therefore
-//! run inline on the worker. There is one *inline slot* for every worker but one. If all slots are in use, a
-//! new operation yields a few times. If there is still no free slot, the operation uses `block_in_place`.
-//! That call moves the worker's other tasks to another thread, and costs about as much as serving a request.
+//! run inline on the worker. The number of *inline slots* is the number of workers minus one. If all slots
+//! are in use, a new operation yields a few times. If there is still no free slot, the operation uses
+//! `block_in_place`. That call moves the worker's other tasks to another thread, and costs about as much as
+//! serving a request.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,8 +19,8 @@ use tokio::task::block_in_place;
 /// blocking pool.
 const CONCURRENCY_MAX: usize = 256;
 /// How many times an operation yields while it waits for an inline slot. Even on an idle thread, these yields
-/// take longer than a write that is served from memory. If no slot is free by then, the running operations
-/// may be blocked on the disk.
+/// last long enough for an in-memory write to finish. If no slot is free by then, the running operations may
+/// be blocked on the disk.
 const YIELDS_MAX: usize = 24;
 
 /// Limits the concurrency of operations that may block on the disk.
@@ -47,12 +48,12 @@ impl BlockingLimiter {
     /// # Panics
     /// Panics if called outside a runtime.
     pub fn for_current_runtime() -> Self {
-        let threads = Handle::current().metrics().num_workers();
+        let worker_count = Handle::current().metrics().num_workers();
         Self {
             permits: Semaphore::new(CONCURRENCY_MAX),
-            write_permits: Semaphore::new(threads.saturating_sub(1).max(1)),
+            write_permits: Semaphore::new(worker_count.saturating_sub(1).max(1)),
             inline_count: AtomicUsize::new(0),
-            inline_max: threads.saturating_sub(1),
+            inline_max: worker_count.saturating_sub(1),
         }
     }
 

@@ -41,8 +41,8 @@ pub(crate) struct DamageReport {
     damaged_record_count: u64,
     /// The keys of the damaged records whose recovery has not been checked yet.
     unchecked_keys: BTreeSet<Key>,
-    recovered: u64,
-    unrecoverable: u64,
+    recovered_count: u64,
+    unrecoverable_count: u64,
     /// The file that contains the raw bytes of the damaged records.
     saved_path: Option<String>,
     /// Whether the node lost the whole engine directory or its most recent writes, rather than individual
@@ -67,12 +67,12 @@ impl DamageTracker {
     /// Records the loss of the whole engine directory, or of an unknown part of its contents.
     pub fn record_bulk_loss(&self, description: &str) {
         tracing::error!(losses = %description, "records were lost");
-        let has_earlier_cause =
+        let has_unresolved_bulk_loss =
             self.lock().as_ref().is_some_and(|report| report.is_bulk_loss && !report.resolved);
         self.update(|report| {
             // After the engine salvages a damaged directory, the store also reports that records are missing.
             // Keep the first description, because it names the real cause.
-            if !has_earlier_cause {
+            if !has_unresolved_bulk_loss {
                 description.clone_into(&mut report.description);
             }
             report.is_bulk_loss = true;
@@ -80,7 +80,7 @@ impl DamageTracker {
     }
 
     /// Durably saves the raw bytes of damaged records in the data directory, and remembers their keys.
-    pub fn record_damaged(
+    pub fn save_and_report_records(
         &self,
         files: &NodeFiles,
         records: &[DamagedRecord],
@@ -117,9 +117,11 @@ impl DamageTracker {
         self.lock().clone().map(|report| DamageView {
             found_at: Some(UnixMillis(report.detected_at_ms)),
             what: report.description,
+            // The public field names mean: `held_again` is recovered, `held_by_none` is unrecoverable,
+            // `healed` is resolved, and `kept_in` is the file with the saved bytes.
             records: report.damaged_record_count,
-            held_again: report.recovered,
-            held_by_none: report.unrecoverable,
+            held_again: report.recovered_count,
+            held_by_none: report.unrecoverable_count,
             healed: report.resolved,
             kept_in: report.saved_path,
         })
@@ -160,14 +162,16 @@ impl DamageTracker {
         }
         let mut report = self.lock();
         let Some(report) = report.as_mut() else { return };
-        report.recovered += recovered;
-        report.unrecoverable += unrecoverable;
+        report.recovered_count += recovered;
+        report.unrecoverable_count += unrecoverable;
         let status = member.status.borrow();
         let is_single_node = status.members.len() == 1;
-        // The damage stays unresolved if the node cannot know what is missing. That is the case if every
-        // member was behind (might lack data), or if this node is alone and does not know which keys it lost.
-        report.resolved = !(status.recovered_from_all_behind || (is_single_node && report.is_bulk_loss));
-        let outcome = match (is_single_node, status.recovered_from_all_behind) {
+        // The damage stays unresolved if the node cannot know what is missing. There are two such cases.
+        // Either every member may have lacked data (was *behind*), so that none had a complete copy. Or this
+        // node is the only member, and does not know which keys it lost.
+        report.resolved =
+            !(status.recovered_after_all_members_were_behind || (is_single_node && report.is_bulk_loss));
+        let outcome = match (is_single_node, status.recovered_after_all_members_were_behind) {
             (true, _) => "continuing with the remaining data: there is no other member",
             (_, true) => {
                 "continuing with the remaining data: every member has lost records, or was restored from a backup"
@@ -222,8 +226,7 @@ pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     std::future::pending().await
 }
 
-/// The maximum duration of one sleep, so that the scrub thread eventually exits after its incarnation has
-/// ended.
+/// The maximum duration of one sleep. The scrub thread notices the end of its incarnation only when it wakes.
 const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The progress of a member's scrub, shared by the scrub thread and status reports.
@@ -239,7 +242,7 @@ impl Scrubber {
     /// started opening.
     pub fn new(bytes_per_second: u64, store: &storage::Store, open_started_ms: u64) -> Scrubber {
         // If opening the store verified every record, that counts as a complete scrub.
-        let fully_verified_at_ms = store.open_report().verified.then_some(open_started_ms);
+        let fully_verified_at_ms = store.open_report().fully_verified.then_some(open_started_ms);
         let scheduler = NonZeroU64::new(bytes_per_second).map(|rate| {
             Mutex::new(ScrubScheduler::new(rate, store.load_scrub_progress(), fully_verified_at_ms))
         });

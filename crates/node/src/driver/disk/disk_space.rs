@@ -9,8 +9,8 @@
 //! - `min_free` is the `disk_kept_free` setting. A value of 0 disables all limits.
 //! - The engine's *headroom* is the free space that the engine needs for compaction.
 //!
-//! The node accepts values from other members for longer, because rejecting them makes it diverge. Once half
-//! of the headroom is used up, it accepts only deletes from them. The other nodes can still accept writes.
+//! Values from other members have a lower threshold, because a node that rejects them diverges from its
+//! peers. The node rejects these values only once half of the headroom is used up. It always accepts deletes.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,7 +27,8 @@ use crate::driver::state::NodeState;
 use crate::driver::telemetry::metrics;
 use crate::settings::Settings;
 
-/// How often the disk is measured. It is measured earlier if clients use up half of their write budget.
+/// How often the disk is measured. The next measurement comes early if clients spend half of
+/// `DiskSpace::budget`.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// By default, `min_free` is the disk size divided by this, but at most `DEFAULT_MIN_FREE_CAP_BYTES`.
@@ -39,8 +40,8 @@ const HEADROOM_BYTES_MAX: u64 = 4 << 30;
 /// Once free space is low, client writes resume only when it exceeds the threshold by
 /// `min_free / HYSTERESIS_DIVISOR`.
 const HYSTERESIS_DIVISOR: u64 = 10;
-/// Writing a value temporarily takes up to this many times its size: space in the engine's log, space in its
-/// page or table, and additional headroom.
+/// A write temporarily needs up to this many times the size of its value. The value is in the engine's log
+/// and in a page or table, and it also increases the headroom.
 const WRITE_AMPLIFICATION: u64 = 4;
 /// The approximate size of a record and its index keys, excluding the key and value themselves.
 const RECORD_OVERHEAD_BYTES: u64 = 128;
@@ -53,7 +54,8 @@ const PEER_MIN_FREE_BYTES: u64 = 4 << 20;
 pub struct DiskSpace {
     /// The free bytes at the last measurement.
     free: AtomicU64,
-    /// The disk is low when its usable space falls below this many bytes.
+    /// Client writes are rejected when the usable space falls below this many bytes. The usable space is the
+    /// free space plus the unused space inside the engine's files.
     threshold: AtomicU64,
     is_low: AtomicBool,
     /// The bytes that clients may write before the next measurement. Without this budget, a fast client could
@@ -63,7 +65,7 @@ pub struct DiskSpace {
     spent: AtomicU64,
     /// Whether a write exceeded the budget. Compaction then runs as if the disk were low.
     was_over_budget: AtomicBool,
-    measure_now: Notify,
+    measurement_request: Notify,
 }
 
 impl Default for DiskSpace {
@@ -75,7 +77,7 @@ impl Default for DiskSpace {
             budget: u64::MAX.into(),
             spent: 0.into(),
             was_over_budget: false.into(),
-            measure_now: Notify::new(),
+            measurement_request: Notify::new(),
         }
     }
 }
@@ -126,7 +128,7 @@ impl DiskSpace {
     }
 
     /// Charges a client write of `bytes` to the budget, or returns an error if it does not fit.
-    pub fn admit(&self, bytes: usize) -> Result<(), ServiceError> {
+    pub fn admit_write(&self, bytes: usize) -> Result<(), ServiceError> {
         self.check_free_space()?;
         let cost = (bytes as u64).saturating_add(RECORD_OVERHEAD_BYTES).saturating_mul(WRITE_AMPLIFICATION);
         let budget = self.budget.load(Ordering::Relaxed);
@@ -136,7 +138,7 @@ impl DiskSpace {
             return Err(self.disk_full_error());
         };
         if spent_before + cost > budget / 2 {
-            self.measure_now.notify_one();
+            self.measurement_request.notify_one();
         }
         Ok(())
     }
@@ -166,8 +168,9 @@ impl DiskSpace {
         let was_low = self.is_low.load(Ordering::Relaxed);
         let is_low =
             usable < threshold.saturating_add(if was_low { min_free / HYSTERESIS_DIVISOR } else { 0 });
-        // Let the budget reach `min_free / 2` below the threshold. Ordinary writes are then rejected only
-        // after a measurement has confirmed that space is low.
+        // The budget lets clients write until the usable space is `min_free / 2` below the threshold. An
+        // ordinary write therefore does not fail on the budget. It fails only after a measurement has set
+        // `is_low`.
         let budget = usable.saturating_sub(threshold).saturating_add(min_free / 2).min(free);
         self.free.store(free, Ordering::Relaxed);
         self.threshold.store(threshold, Ordering::Relaxed);
@@ -193,19 +196,19 @@ pub fn spawn_monitor(
         .parent()
         .filter(|_| configured_min_free != Some(0))
         .map(|dir| Arc::new(Reserve::open(dir)));
-    let display_dir = settings.data_dir.join("engine");
+    let display_engine_dir = settings.data_dir.join("engine");
     let monitor = Arc::new(DiskMonitor {
         node_state: Arc::clone(node_state),
         engine_dir,
-        display_dir,
+        display_engine_dir,
         reserve,
         configured_min_free,
     });
     let (measured_tx, measured_rx) = sync_channel(1);
-    let weak = Arc::downgrade(node_state);
+    let weak_node_state = Arc::downgrade(node_state);
     if let Err(error) = std::thread::Builder::new()
         .name("reclaim".into())
-        .spawn(move || run_compaction_loop(&weak, &measured_rx))
+        .spawn(move || run_compaction_loop(&weak_node_state, &measured_rx))
     {
         tracing::error!(%error, "cannot start the compaction thread: the space of deleted values is not reclaimed");
     }
@@ -222,7 +225,8 @@ pub fn spawn_monitor(
                 // it finishes.
                 let _ = measured_tx.try_send(());
             }
-            let next_measurement = tokio::time::timeout(MEASURE_INTERVAL, space.measure_now.notified());
+            let next_measurement =
+                tokio::time::timeout(MEASURE_INTERVAL, space.measurement_request.notified());
             if stop.run_until_cancelled(next_measurement).await.is_none() {
                 return;
             }
@@ -235,18 +239,18 @@ struct DiskMonitor {
     node_state: Arc<NodeState>,
     engine_dir: PathBuf,
     /// The path of the engine directory as the user configured it, for use in messages.
-    display_dir: PathBuf,
+    display_engine_dir: PathBuf,
     reserve: Option<Arc<Reserve>>,
     configured_min_free: Option<u64>,
 }
 
 impl DiskMonitor {
     fn measure(&self) -> Option<DiskMeasurement> {
-        self.node_state.set_damaged_engine_dirs(storage::list_damaged_dirs(&self.display_dir));
+        self.node_state.set_damaged_engine_dirs(storage::list_damaged_dirs(&self.display_engine_dir));
         let store = self.node_state.member().map(|member| Arc::clone(&member.replica.store));
         if let (Some(store), Some(reserve)) = (&store, &self.reserve) {
             store.set_reserve(Arc::clone(reserve));
-            reserve.adjust();
+            reserve.release_or_refill();
         }
         let measurement = DiskMeasurement::measure(&self.engine_dir, store.as_deref())?;
         if let Some(store) = store {
@@ -266,7 +270,8 @@ fn run_compaction_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>
         else {
             continue;
         };
-        // Each incarnation (run of the node as a member) has its own store, and so needs a new scheduler.
+        // The node opens a new store each time it starts as a member (a new incarnation). Each store needs
+        // its own scheduler.
         current_scheduler.take_if(|(previous, _)| *previous != incarnation);
         let (_, scheduler) =
             current_scheduler.get_or_insert_with(|| (incarnation, CompactionScheduler::new(&store)));
@@ -282,7 +287,7 @@ fn run_compaction_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>
                 bytes = store.disk_usage().stored,
                 "the store was compacted"
             );
-            space.measure_now.notify_one();
+            space.measurement_request.notify_one();
         }
     }
 }
@@ -358,9 +363,9 @@ mod tests {
     fn budget_limits_writes_between_measurements() {
         let (space, measurement) = (DiskSpace::default(), disk(30 << 20, 400 << 20, 0, 0));
         space.apply_measurement(measurement, None);
-        assert!(space.admit(16 << 20).is_err(), "one large value");
-        assert_eq!((0..100).filter(|_| space.admit(1 << 20).is_ok()).count(), 4);
+        assert!(space.admit_write(16 << 20).is_err(), "one large value");
+        assert_eq!((0..100).filter(|_| space.admit_write(1 << 20).is_ok()).count(), 4);
         space.apply_measurement(measurement, None);
-        assert!(space.admit(1 << 20).is_ok());
+        assert!(space.admit_write(1 << 20).is_ok());
     }
 }

@@ -76,9 +76,8 @@ impl NodeFiles {
         }
     }
 
-    /// Checks that this node can found (create) a cluster, which requires that no store remains from an
-    /// earlier one. Each cluster hashes records with its own digest key, so the old records would fail
-    /// verification.
+    /// Checks that this node can found (create) a cluster. No store may remain from an earlier cluster. Each
+    /// cluster hashes records with its own secret key, so the old records would fail verification.
     pub fn check_can_found_cluster(&self) -> Result<(), FatalError> {
         if self.has_engine_data() {
             let reason = "the file `member` is missing, and a new cluster could not read the store".into();
@@ -92,15 +91,15 @@ impl NodeFiles {
     }
 
     /// Returns a non-transient error that reports the data directory as unusable.
-    pub fn unusable_error(&self, reason: impl ToString) -> FatalError {
+    pub fn unusable_dir_error(&self, reason: impl ToString) -> FatalError {
         FatalError::DataDirUnusable { path: self.path(), reason: reason.to_string(), is_transient: false }
     }
 
     /// Converts the error for a file that is unreadable or damaged.
-    fn read_error(&self, error: SmallFileError) -> FatalError {
+    fn convert_read_error(&self, error: SmallFileError) -> FatalError {
         match error {
             SmallFileError::Damaged { .. } => self.damaged_error(error),
-            error => self.unusable_error(error),
+            error => self.unusable_dir_error(error),
         }
     }
 
@@ -117,20 +116,20 @@ impl NodeFiles {
     pub fn load_or_create_node_id(&self, member_meta: Option<&Meta>) -> Result<NodeId, FatalError> {
         let path = self.dir.file_path(NODE_FILE);
         let damaged = || self.damaged_error(format!("{} is damaged", self.path().join(NODE_FILE).display()));
-        if let Some(saved) = small_file::load(&path).map_err(|error| self.read_error(error))? {
+        if let Some(saved) = small_file::load(&path).map_err(|error| self.convert_read_error(error))? {
             let bytes: [u8; 8] = saved.bytes.try_into().map_err(|_| damaged())?;
             return Ok(member_meta.map_or(NodeId(u64::from_be_bytes(bytes)), |meta| meta.node));
         }
         let node = member_meta.map_or_else(|| NodeId(rand::random()), |meta| meta.node);
         small_file::save(&path, FILE_VERSION, &node.0.to_be_bytes())
-            .map_err(|error| self.unusable_error(error))?;
+            .map_err(|error| self.unusable_dir_error(error))?;
         Ok(node)
     }
 
     /// Writes a marker file beside the data directory, so that a later start can detect an unmounted volume.
     ///
-    /// A failure is logged as a warning only at the first start, and only if the `require_data` setting is
-    /// off. That setting also detects an unmounted volume.
+    /// Logs a failure as a warning only at the first start. If the `require_data` setting is on, there is no
+    /// warning, because that setting detects an unmounted volume without the marker.
     pub fn write_volume_marker(&self, require_data: bool) {
         let Err(error) = storage::write_location_markers(self.dir.path(), NODE_FILE) else { return };
         if require_data || self.dir.file_path(MEMBER_FILE).exists() {
@@ -150,7 +149,7 @@ impl NodeFiles {
     /// Returns an error if the file is unreadable or damaged.
     pub fn load_meta(&self) -> Result<Option<Meta>, FatalError> {
         let path = self.dir.file_path(MEMBER_FILE);
-        let saved = small_file::load(&path).map_err(|error| self.read_error(error))?;
+        let saved = small_file::load(&path).map_err(|error| self.convert_read_error(error))?;
         saved.map(|saved| Meta::decode(&saved.bytes)).transpose().map_err(|error| {
             self.damaged_error(format!("{} is damaged: {error}", self.path().join(MEMBER_FILE).display()))
         })
@@ -161,7 +160,7 @@ impl NodeFiles {
     /// # Errors
     /// Returns an error if the file is unreadable or damaged.
     pub fn open_clock(&self) -> Result<Arc<SharedClock>, FatalError> {
-        SharedClock::open(self.dir.file_path("clock")).map_err(|error| self.read_error(error))
+        SharedClock::open(self.dir.file_path("clock")).map_err(|error| self.convert_read_error(error))
     }
 
     /// Durably saves the member's metadata.
@@ -186,7 +185,7 @@ impl NodeFiles {
         let mut cached_writer = self.quarantine.lock().unwrap_or_else(PoisonError::into_inner);
         // After a failed append the writer is dropped, so that the next call reopens the file and checks for
         // a partial write.
-        let mut writer = match cached_writer.take().filter(QuarantineWriter::is_in_place) {
+        let mut writer = match cached_writer.take().filter(QuarantineWriter::is_file_still_at_path) {
             Some(writer) => writer,
             None => QuarantineWriter::open(&self.dir.file_path("quarantine"), cluster)?,
         };
@@ -236,7 +235,7 @@ impl NodeFiles {
     /// cluster. The node ID is retained.
     pub fn remove_cluster_data(&self) -> Result<(), FatalError> {
         let ignore_not_found = |result: std::io::Result<()>| match result {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.unusable_error(error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.unusable_dir_error(error)),
             _ => Ok(()),
         };
         ignore_not_found(std::fs::remove_file(self.dir.file_path(MEMBER_FILE)))?;

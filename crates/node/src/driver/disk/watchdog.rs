@@ -134,15 +134,19 @@ impl Watchdog {
     }
 
     fn check(&self, observations: &mut Observations, data_dir: &Path) -> Option<String> {
-        for (tracker, (last_seen, checks)) in self.trackers.iter().zip(observations.iter_mut()) {
+        for (tracker, (previous_id, unchanged_checks)) in self.trackers.iter().zip(observations.iter_mut()) {
             let running = tracker.running_id();
-            *checks = if running.is_some() && running == *last_seen { checks.saturating_add(1) } else { 0 };
-            *last_seen = running;
+            *unchanged_checks = if running.is_some() && running == *previous_id {
+                unchanged_checks.saturating_add(1)
+            } else {
+                0
+            };
+            *previous_id = running;
         }
         let (operation, _) = DiskOperation::ALL
             .iter()
             .zip(observations)
-            .find(|(_, (_, checks))| *checks >= HANG_THRESHOLD_CHECKS)?;
+            .find(|(_, (_, unchanged_checks))| *unchanged_checks >= HANG_THRESHOLD_CHECKS)?;
         let (path, description, seconds) =
             (data_dir.display(), operation.description(), (CHECK_INTERVAL * HANG_THRESHOLD_CHECKS).as_secs());
         Some(format!("the disk of {path} hangs: {description} has not returned for more than {seconds} s"))

@@ -34,12 +34,12 @@ pub fn wall_ms() -> u64 {
 
 /// Converts between `Instant` and the protocol's monotonic time, which is a `Duration` since a fixed origin.
 #[derive(Clone, Copy, Debug)]
-pub struct Timeline {
+pub struct MonotonicClock {
     origin: Instant,
 }
 
-impl Timeline {
-    /// Creates a timeline whose origin is the current instant.
+impl MonotonicClock {
+    /// Creates a clock whose origin is the current instant.
     pub fn start() -> Self {
         Self { origin: Instant::now() }
     }
@@ -61,7 +61,7 @@ pub struct SharedClock {
     clock: Mutex<Clock>,
     /// The path of the reservation file. The lock is held during a write, so that reservations reach the disk
     /// in order.
-    file: Mutex<PathBuf>,
+    reservation_path: Mutex<PathBuf>,
     /// True if the clock has been used since the renewal thread last checked.
     recently_used: AtomicBool,
     /// The thread that renews the reservation. It is parked while the clock is idle.
@@ -82,13 +82,13 @@ impl SharedClock {
             saved.and_then(|saved| Some(u64::from_be_bytes(saved.bytes.try_into().ok()?))).unwrap_or(0);
         let clock = Arc::new(Self {
             clock: Mutex::new(Clock::new(Hlc::from_u64(reservation_bits))),
-            file: Mutex::new(file),
+            reservation_path: Mutex::new(file),
             recently_used: AtomicBool::new(true),
             renewal_thread: OnceLock::new(),
             last_save_error: Mutex::default(),
         });
         let weak = Arc::downgrade(&clock);
-        // A failure to spawn only costs latency: writes then have to save reservations themselves.
+        // If the thread cannot be spawned, writes save the reservations themselves, which only costs latency.
         let _ = thread::Builder::new().name("clock".into()).spawn(move || run_renewal_loop(&weak));
         Ok(clock)
     }
@@ -123,12 +123,12 @@ impl SharedClock {
         clock.tick(now)
     }
 
-    /// Saves a reservation that covers `at_least`. This blocks until the reservation is durable.
+    /// Saves a reservation that covers `min_reservation`. This blocks until the reservation is durable.
     ///
     /// # Errors
     /// Returns an error if the file cannot be written. The previous reservation then remains the limit.
     pub fn reserve(&self, at_least: Hlc) -> Result<(), SmallFileError> {
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = self.reservation_path.lock().unwrap_or_else(PoisonError::into_inner);
         let clock = self.lock();
         if clock.reservation() >= at_least {
             return Ok(());
@@ -154,15 +154,15 @@ impl SharedClock {
         loop {
             match self.stamp(Hlc::ZERO) {
                 Ok(stamp) => return Some(stamp),
-                Err(needed) => self.reserve(needed.at_least).ok()?,
+                Err(needed) => self.reserve(needed.min_reservation).ok()?,
             }
         }
     }
 
-    /// Makes all future timestamps greater than `timestamp`. An earlier incarnation of this node may already
-    /// have sent that timestamp to peers.
+    /// Makes all future timestamps greater than `timestamp`, which this node may have sent to peers before it
+    /// restarted.
     pub fn start_above(&self, timestamp: Hlc) {
-        self.lock().start_above(timestamp);
+        self.lock().advance_past(timestamp);
     }
 
     fn renew(&self) -> Result<(), SmallFileError> {
@@ -199,7 +199,7 @@ impl TimeSource for IncarnationClock {
         self.clock.tick()
     }
 
-    fn stamp(&self, observed: Hlc, _wall_ms: u64) -> Result<Hlc, ReservationRequired> {
+    fn tick_after(&self, observed: Hlc, _wall_ms: u64) -> Result<Hlc, ReservationRequired> {
         self.clock.stamp(observed)
     }
 

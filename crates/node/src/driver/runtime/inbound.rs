@@ -13,8 +13,9 @@ use gossip::wire::{self, Frame, WireError};
 use model::{NodeId, WriterId};
 use transport::{Inbox, TransportEvent};
 
-/// Frames in this size range are decoded on another thread. A smaller frame decodes faster than a thread
-/// wakes. A larger frame is cheap at this stage, because it stays packed until its session has accepted it.
+/// Frames in this size range are decoded on another thread. Decoding a smaller frame takes less time than
+/// waking a thread. Decoding a larger frame is also cheap, because such a frame is not unpacked until its
+/// session has accepted it.
 const OFFLOADED_FRAME_BYTES: RangeInclusive<usize> = 32 << 10..=wire::EAGER_UNPACK_BYTES_MAX;
 /// The maximum number of messages that have left the inbox but are not handled yet. It is small because the
 /// inbox's memory limit counts only packed bytes, and an unpacked frame is much larger.
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keeps_frame_order_when_next_is_cancelled() {
+    async fn keeps_frame_order_when_receive_is_cancelled() {
         let ((sender, _inbox), (receiver, inbox)) = (start_transport(1).await, start_transport(2).await);
         sender.set_peer_address(NodeId(2), &receiver.local_address().to_string());
         for number in 0..200 {

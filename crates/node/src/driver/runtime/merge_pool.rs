@@ -18,7 +18,7 @@ use tokio::sync::mpsc::UnboundedSender;
 const THREADS_MAX: usize = 2;
 /// The maximum number of merges queued or running per worker. Two keep the worker busy. More would delay
 /// incoming heartbeats, which the protocol handles only after all merges have finished.
-const IN_FLIGHT_MAX: usize = 2;
+const MERGES_PER_WORKER_MAX: usize = 2;
 /// The minimum number of entries in a batch that goes to a worker. A smaller batch is merged on the calling
 /// thread, which is faster than waking a worker.
 const OFFLOAD_ENTRIES_MIN: usize = 128;
@@ -47,8 +47,8 @@ struct Worker {
 }
 
 impl MergePool {
-    /// Starts one worker per core beyond the first, up to `THREADS_MAX`, skipping any that cannot be spawned.
-    /// The result of each merge is sent to `completion_tx`.
+    /// Starts one worker per CPU core beyond the first, up to `THREADS_MAX`. If a thread cannot be spawned,
+    /// the pool has fewer workers. The result of each merge is sent to `completion_tx`.
     pub fn start(store: Arc<Store>, completion_tx: UnboundedSender<Event>, cores: usize) -> MergePool {
         let merger = Merger { store, completion_tx };
         let workers =
@@ -68,7 +68,7 @@ impl MergePool {
             self.merger.merge(op, &entries);
             return Ok(());
         };
-        worker.wait_until_in_flight_at_most(IN_FLIGHT_MAX - 1)?;
+        worker.wait_until_in_flight_at_most(MERGES_PER_WORKER_MAX - 1)?;
         worker.jobs.send((op, entries)).map_err(|_| RuntimeError::MergeThreadExited)?;
         worker.in_flight += 1;
         self.workers.rotate_left(1);
@@ -96,6 +96,7 @@ impl Drop for MergePool {
 impl Merger {
     fn merge(&self, op: u64, entries: &[(Key, Entry)]) {
         let (event, dot_collisions) = gossip::policy::store::merge(&self.store, op, entries);
+        // A dot identifies one write. A collision means that two different values have the same dot.
         if dot_collisions > 0 {
             tracing::error!(
                 dots = dot_collisions,

@@ -1,4 +1,4 @@
-//! Matches requests sent to the protocol thread with their responses.
+//! Matches requests with their responses from the *protocol thread*, which runs the gossip protocol.
 //!
 //! The requests are leave and evict commands from operators, and quorum reads and writes from clients.
 
@@ -31,7 +31,8 @@ pub struct PendingRequests {
     senders: Mutex<BTreeMap<ReplyId, oneshot::Sender<CoreResponse>>>,
 }
 
-/// A guard that cancels its request in the protocol if it is dropped before the response arrives.
+/// A guard that tells the protocol thread to cancel the request if the guard is dropped before the response
+/// arrives.
 struct CancelOnDrop<'a> {
     pending: &'a PendingRequests,
     events: &'a mpsc::Sender<Event>,

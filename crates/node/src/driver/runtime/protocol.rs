@@ -1,5 +1,6 @@
 //! The event loop of the protocol thread. It passes events to the protocol state machine (`Core`) one at a
-//! time and executes the resulting actions in order. Only the merges of a repair session run concurrently.
+//! time and executes the resulting actions in order. The exception is a repair session's merges of received
+//! entries into the store, which run concurrently.
 //!
 //! The protocol has a dedicated thread because `Core` reads from and merges into the store, which may block
 //! on the disk. Client requests are served in the meantime.
@@ -42,12 +43,12 @@ pub struct ProtocolDriver {
     pub files: Arc<NodeFiles>,
     /// Publishes the status that operators see.
     pub status: watch::Sender<Status>,
-    /// Tells the replica whether it may serve watches.
+    /// Tells the local replica whether it may serve watch requests.
     pub serving: watch::Sender<bool>,
     /// The reply channels of join requests that are waiting for a response.
     pub join_replies: BTreeMap<ReplyId, JoinReply>,
-    /// The open tracing spans for quorum requests from peers. Each span belongs to a client request that the
-    /// peer is tracing.
+    /// The open tracing spans for quorum requests from peers. Each span is part of the trace of a client
+    /// request that the peer coordinates.
     pub replica_spans: ReplicaSpans,
     /// True once this node has left its cluster.
     pub has_left: bool,
@@ -55,7 +56,7 @@ pub struct ProtocolDriver {
 
 /// The result of a protocol thread that exited without an error.
 pub struct ProtocolOutput {
-    /// The transport's inbox, which is returned so that the next incarnation can use it.
+    /// The transport's inbox. It is returned so that the node can reuse it if it starts the protocol again.
     pub inbox: Inbox,
     pub has_left: bool,
 }
@@ -85,9 +86,9 @@ impl ProtocolDriver {
         stop: CancellationToken,
     ) -> Result<ProtocolOutput, String> {
         let (completion_tx, mut completion_rx) = mpsc::unbounded_channel();
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
         let merge_pool =
-            MergePool::start(Arc::clone(&self.member.replica.store), completion_tx.clone(), cores);
+            MergePool::start(Arc::clone(&self.member.replica.store), completion_tx.clone(), cpu_count);
         let mut background = BackgroundWork {
             merge_pool,
             completion_tx,
@@ -100,7 +101,8 @@ impl ProtocolDriver {
         let mut inbound = InboundDecoder::new(inbox);
         let mut connectivity_logger = ConnectivityLogger::default();
         while !self.has_left {
-            let deadline = self.core.next_deadline().map(|wake_at| self.member.timeline.to_instant(wake_at));
+            let deadline =
+                self.core.next_deadline().map(|wake_at| self.member.monotonic_clock.to_instant(wake_at));
             // `select!` picks a ready branch at random, so no event source can starve another.
             let event = tokio::select! {
                 () = stop.cancelled() => break,
@@ -114,7 +116,8 @@ impl ProtocolDriver {
                 () = sleep_until(latency_window_end) => {
                     connectivity_logger.poll(&self.node_state);
                     let window = self.node_state.latency.finish_window();
-                    // An idle node, with no requests and no repair, reports its client latency less often.
+                    // An idle node, with no requests and no repair, reports client latency to `Core` less
+                    // often.
                     let is_active = window.requests > 0 || self.core.is_repairing();
                     latency_window_end = Instant::now() + if is_active { LATENCY_WINDOW } else { 4 * LATENCY_WINDOW };
                     Event::ForegroundLoad(window)
@@ -144,7 +147,7 @@ impl ProtocolDriver {
                 background.merge_pool.wait().map_err(|error| error.to_string())?;
             }
             let env = Env {
-                now: self.member.timeline.now(),
+                now: self.member.monotonic_clock.now(),
                 store: &self.member.replica.store,
                 clock: &*self.member.clock,
             };
@@ -190,7 +193,7 @@ impl ProtocolDriver {
             TransportEvent::PartialFrame { peer, bytes } => Some(Event::PartialFrame { peer, bytes }),
             TransportEvent::Disconnected { peer, direction, reason, .. } => {
                 tracing::debug!(%peer, ?direction, %reason, "connection ended");
-                Some(Event::Disconnected { peer, dialed: direction == Direction::Outbound })
+                Some(Event::Disconnected { peer, is_outbound: direction == Direction::Outbound })
             }
             TransportEvent::Refused { peer, refusal } => {
                 tracing::debug!(%peer, ?refusal, "connection refused");
@@ -234,7 +237,7 @@ impl Runtime for NodeRuntime<'_> {
         let ProtocolDriver { member, files, .. } = &self.driver;
         let event = match files.append_to_quarantine(
             member.replica.cluster,
-            member.timeline.now().wall_ms,
+            member.monotonic_clock.now().wall_ms,
             entries,
         ) {
             Ok(()) => store::remove_quarantined(&member.replica.store, op, entries),

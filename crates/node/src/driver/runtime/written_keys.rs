@@ -7,7 +7,8 @@ use gossip::policy::written_keys::WrittenKeys;
 use model::Key;
 use tokio::sync::Notify;
 
-/// A queue of the keys that clients have written. They wait here until the protocol sends them as rumors.
+/// A queue of the keys that clients have written. They wait here until the protocol thread gossips their
+/// entries to other members.
 #[derive(Debug, Default)]
 pub struct WrittenKeyQueue {
     keys: Mutex<WrittenKeys>,
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cancelled_receive_loses_no_keys() {
+    fn cancelling_next_batch_loses_no_keys() {
         let keys: Vec<Key> = (0..3_000).map(|number| Key::new(format!("k{number}")).unwrap()).collect();
         let queue = WrittenKeyQueue::default();
         let mut cancelled = Box::pin(queue.next_batch());

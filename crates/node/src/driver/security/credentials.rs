@@ -67,7 +67,7 @@ impl CredentialReloader {
             }
             _ => None,
         };
-        // The port may still be 0 here, which is harmless because only the host is used.
+        // The address is used only for its host, so it does not matter that the port may still be 0.
         let address = settings.advertised_gossip_address(settings.gossip);
         let source = CredentialSource { node, address, secrets, certificates };
         let loaded = reload::load(|| source.read(), |credentials| source.build_keys(credentials)).await;
@@ -79,7 +79,7 @@ impl CredentialReloader {
                 "the certificate of tls_cert {reason}: other nodes refuse this node until that changes"
             );
         }
-        source.log_in_use(&current, "members authenticate with the cluster secret");
+        source.log_credentials_in_use(&current, "members authenticate with the cluster secret");
         Ok(Some((Self { source, current }, keys)))
     }
 
@@ -92,7 +92,7 @@ impl CredentialReloader {
                 return Err(format!("the certificate of tls_cert {reason}"));
             }
             transport.set_keys(keys);
-            source.log_in_use(credentials, "what proves members was read anew");
+            source.log_credentials_in_use(credentials, "what proves members was read anew");
             Ok(())
         };
         if source.can_change() {
@@ -131,7 +131,7 @@ impl CredentialSource {
             Some(TlsFiles { cert, key, ca }) => Some(Certificates {
                 chain: read_setting_file("tls_cert", cert)?,
                 key: read_setting_file("tls_key", key)?,
-                authorities: read_setting_file("tls_ca", ca)?,
+                ca_certificates: read_setting_file("tls_ca", ca)?,
             }),
             None => None,
         };
@@ -149,7 +149,7 @@ impl CredentialSource {
     }
 
     /// Logs the credentials in use. Each secret appears only as an ID that reveals nothing about the secret.
-    fn log_in_use(&self, Credentials { secrets, certificates }: &Credentials, message: &str) {
+    fn log_credentials_in_use(&self, Credentials { secrets, certificates }: &Credentials, message: &str) {
         let accepted: Vec<String> = secrets.accepted().map(|secret| secret.id().to_string()).collect();
         let own_certificates = certificates.is_some();
         tracing::info!(used = %secrets.primary().id(), accepted = %accepted.join(","), own_certificates, "{message}");

@@ -60,6 +60,7 @@ impl CertificateResolver {
     /// certificate, but other members and `mangrove status` use the advertised host.
     fn warn_on_host_mismatch(&self, certified_key: &CertifiedKey) {
         if !certified_key.cert.first().is_some_and(|leaf| certificate::is_valid_for_host(leaf, &self.host)) {
+            // The warning mentions the setting `http_names`, because its first name is the advertised host.
             let host = &self.host;
             tracing::warn!(
                 "the certificate of http_cert does not name {host}, the host that this node advertises: see http_names"

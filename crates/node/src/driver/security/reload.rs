@@ -1,8 +1,8 @@
 //! Loads and reloads files that may change while the node runs, such as secrets and certificates.
 //!
-//! The files are polled every second instead of being reloaded on SIGHUP, because a closed terminal also
-//! sends that signal. A read may see a partial write: during `cat old new > secret`, the file briefly
-//! contains only one of the two secrets.
+//! The node polls the files every second. It does not reload them on SIGHUP, because closing a terminal also
+//! sends that signal. A poll may see a partially written file. For example, during `cat old new > secret` the
+//! file briefly contains only one of the two secrets.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ const LOAD_ATTEMPTS_MAX: usize = 10;
 /// a failure is retried.
 ///
 /// # Errors
-/// Returns the read or parse error once two consecutive reads agree, or after `LOAD_ATTEMPTS_MAX` reads.
+/// Returns the read or parse error if two consecutive reads give the same result, or after
+/// `LOAD_ATTEMPTS_MAX` reads.
 pub async fn load<F: PartialEq, T>(
     read: impl Fn() -> Result<F, String>,
     parse: impl Fn(&F) -> Result<T, String>,
@@ -42,14 +43,14 @@ pub async fn load<F: PartialEq, T>(
 
 /// Polls the files forever and calls `apply` when their contents change.
 ///
-/// If reading or applying fails, the current value stays in use. The error is logged once, with
-/// `fallback_note` appended to the message. Rejected contents are retried, because a certificate may become
-/// valid later.
+/// If reading or applying fails, the current value stays in use. The error is logged once, followed by
+/// `error_suffix`. Later polls pass the rejected contents to `apply` again, because a certificate may become
+/// valid in the meantime.
 pub async fn poll_for_changes<T: PartialEq>(
     mut current: T,
     read: impl Fn() -> Result<T, String>,
     mut apply: impl FnMut(&T) -> Result<(), String>,
-    fallback_note: &str,
+    error_suffix: &str,
 ) {
     let (mut previous_read, mut last_rejected) = (None, None);
     loop {
@@ -66,7 +67,7 @@ pub async fn poll_for_changes<T: PartialEq>(
         };
         match error {
             Some(error) if last_rejected.as_ref() != Some(&contents) => {
-                tracing::error!("{error}; {fallback_note}");
+                tracing::error!("{error}; {error_suffix}");
                 last_rejected = Some(contents);
             }
             Some(_) => {}

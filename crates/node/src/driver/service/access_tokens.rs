@@ -1,7 +1,8 @@
 //! Creates, lists, checks and revokes access tokens.
 //!
-//! Each token is stored under a reserved key, so it is replicated like any other data. Revocation is a
-//! delete, and expiry is a TTL. A separate table would need its own rumors, repair and tombstones.
+//! Each token is stored under an internal key that clients cannot access, and is replicated like any other
+//! data. Revocation is a delete, and expiry is a TTL. A separate table would need its own rumors, repair and
+//! tombstones.
 //!
 //! If both sides of a partition create a token with the same name, the two become siblings. Both are valid,
 //! and revoking the name revokes both.
@@ -37,7 +38,9 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
 struct StoredAccessToken {
     /// The hash of the token's secret, in hex.
     hash: String,
+    /// The key prefixes that the token may read.
     read: Vec<String>,
+    /// The key prefixes that the token may write.
     write: Vec<String>,
     admin: bool,
 }
@@ -93,7 +96,8 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
         reason: "the access token is malformed or truncated; `mangrove token new` creates one".into(),
     })?;
     let hash = access_token.hash();
-    // Operator tokens are not stored. They are derived from the cluster secrets.
+    // The built-in admin token, named `operator`, is not stored. Each node derives it from the cluster
+    // secret.
     if access_token.name == OPERATOR_NAME {
         let operator_hashes = service.node_state.operator_token_hashes();
         let rights = Rights { admin: true, ..Rights::default() };
@@ -105,11 +109,11 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
             }),
         };
     }
-    // Authentication also works on a node that is not serving clients, because that is when operators most
-    // need access. Such a node still rejects reads and writes, after authentication.
+    // Authenticate even if the node is not ready to serve data, because that is when operators most need
+    // access. The node rejects reads and writes in a later step.
     let member = service.node_state.member().ok_or_else(|| service.not_ready_error())?;
     let Some(key) = storage_key(&access_token.name) else { return Err(unknown_token_error()) };
-    let result = member.replica.blocking.run(|| member.replica.store.get(&key)).await;
+    let result = member.replica.blocking_limiter.run(|| member.replica.store.get(&key)).await;
     let entry = result.map_err(|error| store_error(&error))?.ok_or_else(unknown_token_error)?;
     let visible = coordinator::visible_siblings(&entry, member.replica.expiry_time().now_ms);
     let mut records = visible.iter().filter_map(|sibling| StoredAccessToken::decode(sibling));
@@ -129,7 +133,7 @@ pub(crate) async fn create(
 ) -> Result<NewAccessToken, ServiceError> {
     let AccessTokenRequest { name, rights, ttl } = request;
     let exists_error = || ServiceError::AccessTokenExists { name: name.clone() };
-    // The operator's name is reserved, so it counts as taken.
+    // The name of the built-in `operator` token always counts as taken.
     let key = storage_key(&name).filter(|_| name != OPERATOR_NAME).ok_or_else(exists_error)?;
     let access_token = AccessToken::random(&name);
     let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights));
@@ -147,8 +151,8 @@ pub(crate) async fn create(
         ttl,
         options: options.clone(),
     };
-    let stored = service.write(&key, None, &options, &to_put_op(request)).await;
-    let (member, _, entry) = stored.map_err(|error| match error {
+    let write_result = service.write(&key, None, &options, &to_put_op(request)).await;
+    let (member, _, entry) = write_result.map_err(|error| match error {
         ServiceError::ConditionFailed { .. } => exists_error(),
         error => error,
     })?;
@@ -165,12 +169,13 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
     let no_such_token_error = || ServiceError::NoSuchAccessToken { name: name.to_owned() };
     let key = storage_key(name).ok_or_else(no_such_token_error)?;
     let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
-    let local_options = WriteOptions { conditions, ..WriteOptions::default() };
+    let single_node_options = WriteOptions { conditions, ..WriteOptions::default() };
     // The delete uses a quorum if possible, so that the revocation survives the loss of any node.
-    let options = WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..local_options.clone() };
-    let result = match service.write(&key, None, &options, &WriteOp::Delete).await {
+    let quorum_options =
+        WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..single_node_options.clone() };
+    let result = match service.write(&key, None, &quorum_options, &WriteOp::Delete).await {
         Err(ServiceError::TooFewMembers { .. }) => {
-            service.write(&key, None, &local_options, &WriteOp::Delete).await
+            service.write(&key, None, &single_node_options, &WriteOp::Delete).await
         }
         result => result,
     };
@@ -188,17 +193,18 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
 fn read_all(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError> {
     let time = replica.expiry_time();
     let now = Hlc::new(time.now_ms, u16::MAX);
-    let mut listing = ListingQuery {
+    let mut query = ListingQuery {
         prefix: key_prefix(),
         include_entries: true,
         now,
-        reserved: true,
+        // List the internal keys instead of the user keys.
+        list_reserved_keys: true,
         ..ListingQuery::default()
     };
     let mut access_tokens = Vec::new();
     loop {
         let page =
-            replica.store.list(&listing, PAGE_ROWS, LIST_BYTES_MAX).map_err(|error| store_error(&error))?;
+            replica.store.list(&query, PAGE_ROWS, LIST_BYTES_MAX).map_err(|error| store_error(&error))?;
         for row in &page.rows {
             if let ListingRow::Key(key, Some(entry)) = row {
                 let name = key.as_bytes().strip_prefix(key_prefix().as_slice()).unwrap_or_default();
@@ -211,7 +217,7 @@ fn read_all(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError
             }
         }
         let Some(next) = page.next else { return Ok(access_tokens) };
-        listing.start = Some(next.as_bytes().to_vec());
+        query.start = Some(next.as_bytes().to_vec());
     }
 }
 

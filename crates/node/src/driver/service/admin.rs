@@ -43,10 +43,11 @@ impl AdminService for NodeService {
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
+        // `watermark` is the time up to which every member has every write.
         let (member, ServingSnapshot { watermark, .. }) = self.member_for_write()?;
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
-            self.node_state.disk_space.admit(siblings.map(|sibling| sibling.value().len()).sum())?;
+            self.node_state.disk_space.admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
         let _write_permit = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         self.abort_on_disk_hang(export_import::import(&member, watermark, request)).await
@@ -82,6 +83,7 @@ impl AdminService for NodeService {
     }
 
     fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError> {
+        // A drill is a fault that an operator injects on purpose, such as isolating the node.
         self.node_state.drills.isolate(duration)
     }
 }

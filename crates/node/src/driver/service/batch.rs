@@ -18,7 +18,8 @@ use super::write::{apply_write, to_put_op};
 use super::{NodeService, ServingMember};
 use crate::driver::state::ActiveMember;
 
-/// The maximum total size of the values that one batch reads. It equals the largest possible value.
+/// The maximum total size of the values that one batch reads. It equals the size of the largest possible
+/// value.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum number of running batches, including those whose clients have disconnected. Further batches
@@ -53,8 +54,8 @@ pub(crate) async fn run_batch(
     request: BatchRequest,
 ) -> Result<BatchOutcomes, ServiceError> {
     let internal_error = |reason: String| ServiceError::Internal { reason };
-    // A batch that waits for a hung disk keeps its permit. If no permit is left, fail instead of waiting
-    // indefinitely.
+    // // A batch that waits for a hung disk keeps its permit. So if the disk is hung and no permit is left,
+    // fail instead of waiting indefinitely.
     if let Some(reason) =
         service.node_state.watchdog.hang_reason().filter(|_| service.batch_permits.available_permits() == 0)
     {
@@ -101,7 +102,10 @@ async fn run_operations(
         match operation {
             BatchOperation::Get(key) => progress.get(member, &key).await,
             BatchOperation::Put(request) => {
-                match service.node_state.disk_space.admit(request.key.as_bytes().len() + request.value.len())
+                match service
+                    .node_state
+                    .disk_space
+                    .admit_write(request.key.as_bytes().len() + request.value.len())
                 {
                     Ok(()) => progress.write(&serving_member, BatchOperation::Put(request)).await,
                     Err(error) => progress.outcomes.push(Err(error)),
@@ -119,16 +123,17 @@ async fn run_operations(
 
 impl BatchProgress {
     async fn get(&mut self, member: &ActiveMember, key: &Key) {
-        let read = member.replica.read_entry(key).await.and_then(|entry| {
-            let read = member.replica.batch_get_response(key, entry.as_ref(), member.membership_version());
-            let bytes = read.winner.as_ref().map_or(0, |winner| winner.value.len());
+        let outcome = member.replica.read_entry(key).await.and_then(|entry| {
+            let response =
+                member.replica.batch_get_response(key, entry.as_ref(), member.membership_version());
+            let bytes = response.winner.as_ref().map_or(0, |winner| winner.value.len());
             if self.response_bytes + bytes > RESPONSE_BYTES_MAX {
                 return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
             }
             self.response_bytes += bytes;
-            Ok(BatchOutcome::Get(read))
+            Ok(BatchOutcome::Get(response))
         });
-        self.outcomes.push(read);
+        self.outcomes.push(outcome);
     }
 
     async fn write(&mut self, serving_member: &ServingMember, operation: BatchOperation) {
@@ -140,8 +145,8 @@ impl BatchProgress {
                     apply_write(serving_member, &key, context.as_deref(), &conditions, &to_put_op(request))
                         .await;
                 applied.map(|(created, updated)| {
-                    let written = serving_member.0.put_response(&key, created, &updated.entry);
-                    (key, updated, BatchOutcome::Put(written))
+                    let response = serving_member.0.put_response(&key, created, &updated.entry);
+                    (key, updated, BatchOutcome::Put(response))
                 })
             }
             BatchOperation::Delete(DeleteRequest { key, context, options }) => {
@@ -154,8 +159,8 @@ impl BatchProgress {
                 )
                 .await;
                 applied.map(|(_, updated)| {
-                    let deleted = serving_member.0.delete_response(&key, &updated.entry);
-                    (key, updated, BatchOutcome::Delete(deleted))
+                    let response = serving_member.0.delete_response(&key, &updated.entry);
+                    (key, updated, BatchOutcome::Delete(response))
                 })
             }
             BatchOperation::Get(key) => return self.get(&serving_member.0, &key).await,

@@ -17,7 +17,7 @@ use crate::driver::runtime::clock::wall_ms;
 
 impl DataService for NodeService {
     async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
-        self.node_state.disk_space.admit(request.key.as_bytes().len() + request.value.len())?;
+        self.node_state.disk_space.admit_write(request.key.as_bytes().len() + request.value.len())?;
         let (key, context) = (request.key.clone(), request.context.clone());
         let options = request.options.clone();
         let (member, created, entry) =
@@ -26,13 +26,15 @@ impl DataService for NodeService {
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
-        let (member, ServingSnapshot { watermark, .. }) = self.member_for(AccessKind::Read)?;
+        // The watermark is the time up to which every member has every write.
+        let (member, ServingSnapshot { watermark, .. }) = self.member_for_access(AccessKind::Read)?;
         let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
         let LocalRead { entry: local_entry, client_context, plan } =
             member.replica.read_local(&key, options.context.as_deref(), watermark, quorum.required).await?;
         drop(timer);
-        // A read from other members goes through the protocol thread, which blocks on a hung disk.
+        // A read from other members goes through the thread that runs the gossip protocol. That thread blocks
+        // if the local disk hangs, so reject the read immediately.
         if plan != ReadPlan::Local
             && let Some(reason) = self.node_state.watchdog.hang_reason()
         {
@@ -42,10 +44,10 @@ impl DataService for NodeService {
             ReadPlan::Local => local_entry,
             ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
             // The client's context token shows writes that the local entry lacks, so fetch them from peers.
-            ReadPlan::CatchUp => member.full_quorum_read(quorum, key.clone(), client_context).await?,
+            ReadPlan::CatchUp => member.quorum_read_via_protocol(quorum, key.clone(), client_context).await?,
         };
-        let membership = member.membership_version();
-        Ok(entry.map(|entry| member.replica.get_response(&key, &entry, options.siblings, membership)))
+        let membership_version = member.membership_version();
+        Ok(entry.map(|entry| member.replica.get_response(&key, &entry, options.siblings, membership_version)))
     }
 
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {

@@ -94,11 +94,11 @@ mod tests {
             assert!(drills.isolate(invalid_duration).is_err());
         }
         assert_eq!(drills.view().isolated_until_ms, None);
-        let until = drills.isolate(Duration::from_secs(600)).unwrap().isolated_until_ms.unwrap();
-        assert!(until >= wall_ms() + 590_000);
-        assert_eq!(drills.view().isolated_until_ms, Some(until));
-        let sooner = drills.isolate(Duration::from_secs(1)).unwrap().isolated_until_ms.unwrap();
-        assert!(sooner < until);
+        let end_ms = drills.isolate(Duration::from_secs(600)).unwrap().isolated_until_ms.unwrap();
+        assert!(end_ms >= wall_ms() + 590_000);
+        assert_eq!(drills.view().isolated_until_ms, Some(end_ms));
+        let earlier_end_ms = drills.isolate(Duration::from_secs(1)).unwrap().isolated_until_ms.unwrap();
+        assert!(earlier_end_ms < end_ms);
         tokio::time::sleep(Duration::from_millis(1_050)).await;
         assert_eq!(drills.view().isolated_until_ms, None, "the drill must end automatically");
     }

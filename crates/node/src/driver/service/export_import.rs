@@ -83,8 +83,8 @@ impl<'a> Exporter<'a> {
             } else {
                 self.read_in_key_order(&mut cursor)?
             };
-            // A store that has found a damaged record may have removed it, which would leave the export
-            // incomplete.
+            // The store stops when it finds a damaged record, and may have removed that record. The export
+            // could then be incomplete, so it fails.
             if let Some(reason) = self.store.stop_reason() {
                 return Err(StoreError::Stopped(reason.into()));
             }
@@ -153,7 +153,8 @@ impl<'a> Exporter<'a> {
     }
 }
 
-/// Imports exported entries one by one, not atomically, and returns once all of them can be acknowledged.
+/// Imports exported entries one by one, not atomically. Returns once the writes meet the node's durability
+/// setting.
 ///
 /// `watermark` is the garbage collection watermark: every member has seen all writes up to that time.
 pub async fn import(
@@ -187,8 +188,8 @@ pub async fn import(
 }
 
 enum ImportWriteError {
-    /// The clock has reached its reservation, the persisted upper bound on its timestamps. It must save a
-    /// higher one before the write can be retried.
+    /// The clock has reached its *reservation*, the persisted upper bound on its timestamps. The node must
+    /// persist a higher bound before it retries the write.
     ReservationNeeded(ReservationRequired),
     /// The resulting entry would violate a write limit.
     LimitExceeded(WriteLimitError),
@@ -225,10 +226,13 @@ struct Importer<'a> {
     member: &'a Arc<ActiveMember>,
     watermark: Hlc,
     is_same_cluster: bool,
+    /// Whether to import values that have been deleted since the export.
     undelete: bool,
+    /// Whether the exported values replace the stored values.
     restore: bool,
     dry_run: bool,
     report: Imported,
+    /// The sequence number of the import's latest store write.
     last_seq: Seq,
     changed_keys: Vec<Key>,
 }
@@ -265,7 +269,7 @@ impl Importer<'_> {
                     .store
                     .update(key, |stored_entry| self.merge_exported(stored_entry, entry, &mut statuses))
             };
-            match member.replica.blocking.run_write(update).await {
+            match member.replica.blocking_limiter.run_write(update).await {
                 Ok(updated) => {
                     self.last_seq = self.last_seq.max(updated.seq);
                     self.changed_keys.extend(updated.changed.then(|| key.clone()));
@@ -273,8 +277,8 @@ impl Importer<'_> {
                     self.record_dry_run_change(key, &statuses);
                     return Ok(());
                 }
-                Err(UpdateError::Rejected(ImportWriteError::ReservationNeeded(needed))) => {
-                    reserve_clock(member, needed).await?
+                Err(UpdateError::Rejected(ImportWriteError::ReservationNeeded(reservation))) => {
+                    reserve_clock(member, reservation).await?
                 }
                 Err(UpdateError::Rejected(ImportWriteError::LimitExceeded(limit_error))) => {
                     self.reject(key, limit_error.to_string());
@@ -286,7 +290,7 @@ impl Importer<'_> {
     }
 
     /// Returns the stored entry with the imported values added, or `None` if there is nothing to write.
-    /// Stores the status of each exported sibling in `classes`.
+    /// Stores the status of each exported sibling in `statuses`.
     fn merge_exported(
         &self,
         stored_entry: Entry,
@@ -296,14 +300,14 @@ impl Importer<'_> {
         let member = self.member;
         let gc_bounds =
             GcBounds { watermark: self.watermark, horizon: member.replica.store.gc_bounds().horizon };
-        let import_context = ImportParams {
+        let import_params = ImportParams {
             is_same_cluster: self.is_same_cluster,
             gc_bounds,
-            expiry_clock_ms: member.replica.expiry_time().now_ms,
+            now_ms: member.replica.expiry_time().now_ms,
         };
         *statuses = match self.restore {
-            true => import::classify_for_restore(&stored_entry, exported, import_context),
-            false => import::classify(&stored_entry, exported, import_context),
+            true => import::classify_for_restore(&stored_entry, exported, import_params),
+            false => import::classify(&stored_entry, exported, import_params),
         };
         let pairs = exported.siblings().iter().zip(statuses.iter());
         let to_import: Vec<&Sibling> =

@@ -36,16 +36,17 @@ impl ActiveMember {
         if status.leaving.is_none() && status.serving == ServingState::Removed {
             return Err(self.leave_error(LeaveError::NotAMember));
         }
-        let unreplicated = self.count_unreplicated_keys(status.replicated_bound).await?;
-        Ok(leave_view(&status, unreplicated))
+        let unreplicated_keys = self.count_unreplicated_keys(status.replicated_bound).await?;
+        Ok(leave_view(&status, unreplicated_keys))
     }
 
     /// Starts or continues to leave the cluster. Returns once the node has left, or after
     /// `LEAVE_WAIT_TIMEOUT`.
     pub async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
-        // The keys are counted first, because a node that has left no longer knows what its peers store.
+        // Count the keys before leaving, because a node that has left no longer knows what its peers store.
         let replicated_bound = self.status.borrow().replicated_bound;
-        let unreplicated = if force { self.count_unreplicated_keys(replicated_bound).await? } else { None };
+        let unreplicated_keys =
+            if force { self.count_unreplicated_keys(replicated_bound).await? } else { None };
         let request = |reply| Event::LeaveRequest { reply, force };
         match self.pending_requests.request(&self.events, RESPONSE_TIMEOUT, request).await {
             Ok(CoreResponse::Leave(Ok(()))) => {}
@@ -62,17 +63,18 @@ impl ActiveMember {
         let finished = status.wait_for(is_finished);
         let _ = tokio::time::timeout(LEAVE_WAIT_TIMEOUT, finished).await;
         let status = self.status.borrow().clone();
-        // A removed node must move its unreplicated values to the quarantine file, but the store has failed.
+        // A node that has left must move its unreplicated values to the quarantine file, where an operator
+        // can recover them. It cannot do that if the store has failed.
         if let (true, Some(_)) = (status.quarantine_pending, &status.store_error) {
-            return Err(ServiceError::Stopped { reason: leave_progress(&status).1 });
+            return Err(ServiceError::WritesStopped { reason: leave_progress(&status).1 });
         }
         let has_left = status.leaving == Some(LeavingStatus::Left);
-        let unreplicated = if has_left || force {
-            unreplicated
+        let unreplicated_keys = if has_left || force {
+            unreplicated_keys
         } else {
             self.count_unreplicated_keys(status.replicated_bound).await?
         };
-        Ok(leave_view(&status, unreplicated))
+        Ok(leave_view(&status, unreplicated_keys))
     }
 
     fn leave_error(&self, error: LeaveError) -> ServiceError {
@@ -85,7 +87,7 @@ impl ActiveMember {
             }
             LeaveError::NotReady => return ServiceError::NotReady { reason: error.to_string() },
         };
-        let keys = self.replica.blocking.run_now(|| self.replica.store.counts()).keys;
+        let keys = self.replica.blocking_limiter.run_now(|| self.replica.store.counts()).keys;
         let detail = format!(
             "{error}. Its {keys} keys would remain in its data directory, but no node would serve them. Let another node \
              join first, or run `mangrove leave --force`, which moves them to a quarantine file in that directory."
@@ -93,8 +95,8 @@ impl ActiveMember {
         ServiceError::AdminActionRefused { kind, detail }
     }
 
-    /// Counts the keys whose values may exist only on this node. Writes within `replicated_bound` are known
-    /// to be on another member. Returns `None` if the store cannot be read.
+    /// Counts the keys whose values may exist only on this node. `replicated_bound` tells which writes are
+    /// known to be stored on another member too. Returns `None` if the store cannot be read.
     async fn count_unreplicated_keys(
         &self,
         replicated_bound: ReplicatedBound,
@@ -115,7 +117,7 @@ impl ActiveMember {
         let (target, name) = self.find_member(name_or_id)?;
         let request = |reply| Event::EvictRequest { reply, target, force };
         match self.pending_requests.request(&self.events, RESPONSE_TIMEOUT, request).await {
-            Ok(CoreResponse::Evict(Ok(eviction))) => Ok(evict_view(target, name, force, &eviction)),
+            Ok(CoreResponse::Evict(Ok(eviction))) => Ok(eviction_view(target, name, force, &eviction)),
             Ok(CoreResponse::Evict(Err(EvictError::TargetIsSelf))) => {
                 Err(self.self_eviction_error(&name).await?)
             }
@@ -138,8 +140,8 @@ impl ActiveMember {
             .ok_or_else(|| no_such_member_error(&status, name_or_id))
     }
 
-    /// Builds the error for a request to evict this node itself. Returns `Err` only if building that error
-    /// fails.
+    /// Builds the error for a request to evict this node itself, and returns it in `Ok`. Returns `Err` only
+    /// if counting the unreplicated keys fails.
     async fn self_eviction_error(&self, name: &str) -> Result<ServiceError, ServiceError> {
         let (is_last_member, replicated_bound) = {
             let status = self.status.borrow();
@@ -163,7 +165,7 @@ impl ActiveMember {
     }
 
     fn eviction_error(&self, name: &str, error: &EvictError) -> ServiceError {
-        let to_error = |kind, detail| ServiceError::AdminActionRefused { kind, detail };
+        let refusal_error = |kind, detail| ServiceError::AdminActionRefused { kind, detail };
         // This clause completes the sentence "Writes that NAME accepted ... may then be lost" below.
         let at_risk_clause = {
             let status = self.status.borrow();
@@ -183,7 +185,7 @@ impl ActiveMember {
             EvictError::NotReady | EvictError::Behind | EvictError::TargetIsSelf | EvictError::NotAMember => {
                 ServiceError::NotReady { reason: error.to_string() }
             }
-            EvictError::TargetNotDown => to_error(
+            EvictError::TargetNotDown => refusal_error(
                 RefusalKind::MemberReachable,
                 format!(
                     "{name} is reachable, or has not been down for long enough. Run `mangrove leave` on it, or stop it and try \
@@ -193,7 +195,7 @@ impl ActiveMember {
             // An eviction needs a promise (a vote in its favor) from a majority of the members.
             EvictError::NoMajority(..)
             | EvictError::TooFewPromises { .. }
-            | EvictError::PromiseConflict(_) => to_error(
+            | EvictError::PromiseConflict(_) => refusal_error(
                 RefusalKind::NoMajority,
                 format!(
                     "{}. More than half of all members, counting those that are down, must agree, so that two halves of a \
@@ -296,20 +298,20 @@ fn leave_view(status: &Status, unreplicated_keys: Option<u64>) -> Leave {
 pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
     let others = || status.members.iter().filter(|member| member.id != status.node);
     let handover_targets: Vec<_> = others().filter(|member| !member.leaving).collect();
-    let names = || handover_targets.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
+    let target_names = || handover_targets.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
     let any_reachable = handover_targets.iter().any(|member| member.state != LivenessState::Down);
-    // The word "Node" keeps the name from starting a sentence, where it would be capitalized.
-    let node = format!("Node {}", status.name);
-    let prefix = format!("{node} is leaving the cluster and no longer accepts writes");
+    // The word "Node" comes first so that the node's name is not capitalized as the start of a sentence.
+    let subject = format!("Node {}", status.name);
+    let prefix = format!("{subject} is leaving the cluster and no longer accepts writes");
     match status.leaving {
-        None => (Vec::new(), format!("{node} is not leaving.")),
+        None => (Vec::new(), format!("{subject} is not leaving.")),
         Some(LeavingStatus::Left) => {
-            (Vec::new(), format!("{node} has left the cluster.{}", pending_quarantine_note(status)))
+            (Vec::new(), format!("{subject} has left the cluster.{}", pending_quarantine_note(status)))
         }
         Some(LeavingStatus::Announcing) => (
-            names(),
+            target_names(),
             format!(
-                "{node} has left the cluster and is announcing this until another member confirms it.{}",
+                "{subject} has left the cluster and is announcing this until another member confirms it.{}",
                 pending_quarantine_note(status)
             ),
         ),
@@ -327,19 +329,20 @@ pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
             format!("{prefix}; no member remains to take over its data. Let a node join, or use --force."),
         ),
         Some(LeavingStatus::HandingOver) if !any_reachable => (
-            names(),
+            target_names(),
             format!(
                 "{prefix}; it will continue automatically once one of {} is reachable. Use --force to stop waiting.",
-                names().join(", ")
+                target_names().join(", ")
             ),
         ),
-        Some(LeavingStatus::HandingOver) => {
-            (names(), format!("{prefix}; it is handing over its data to one of {}.", names().join(", ")))
-        }
+        Some(LeavingStatus::HandingOver) => (
+            target_names(),
+            format!("{prefix}; it is handing over its data to one of {}.", target_names().join(", ")),
+        ),
     }
 }
 
-fn evict_view(
+fn eviction_view(
     target: NodeId,
     name: String,
     forced: bool,

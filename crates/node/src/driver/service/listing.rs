@@ -29,7 +29,7 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
     let ListRequest { range, reverse, delimiter, show, limit } = request;
     let time = replica.expiry_time();
     let now = Hlc::new(time.now_ms, u16::MAX);
-    let listing = ListingQuery {
+    let query = ListingQuery {
         reverse,
         delimiter,
         include_entries: show != Show::Keys,
@@ -41,7 +41,7 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
         ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
         ListingRow::Key(key, Some(entry)) => Some(ListRow::Key(key, Some(to_list_item(&entry, time, show)?))),
     };
-    read_page(replica, listing, limit, move |page| ListPage {
+    read_page(replica, query, limit, move |page| ListPage {
         rows: page.rows.into_iter().filter_map(to_list_row).collect(),
         next_page_key: page.next,
     })
@@ -50,15 +50,15 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
 
 pub(crate) async fn count(service: &NodeService, range: KeyRange) -> Result<u64, ServiceError> {
     let now = Hlc::new(service.replica_for_read()?.expiry_time().now_ms, u16::MAX);
-    let mut listing = ListingQuery { now, ..to_listing_query(range) };
+    let mut query = ListingQuery { now, ..to_listing_query(range) };
     let mut count = 0;
     loop {
         let count_page = |page: ListingPage| (page.rows.len() as u64, page.next);
-        let (keys, next) =
-            read_page(service.replica_for_read()?, listing.clone(), COUNT_PAGE_KEYS, count_page).await?;
-        count += keys;
+        let (page_key_count, next) =
+            read_page(service.replica_for_read()?, query.clone(), COUNT_PAGE_KEYS, count_page).await?;
+        count += page_key_count;
         let Some(next) = next else { return Ok(count) };
-        listing.start = Some(next.as_bytes().to_vec());
+        query.start = Some(next.as_bytes().to_vec());
     }
 }
 
@@ -74,13 +74,14 @@ pub(crate) async fn delete_range(
     let deadline = Instant::now() + DELETE_TIME_BUDGET;
     // With `now` at zero, the listing includes expired values. They are deleted too, because they may still
     // be visible on other nodes.
-    let mut listing = ListingQuery { now: Hlc::ZERO, ..to_listing_query(range) };
+    let mut query = ListingQuery { now: Hlc::ZERO, ..to_listing_query(range) };
     let (mut progress, mut remaining) = (RangeDeleted::default(), limit);
     loop {
         let page_size =
             usize::try_from(remaining).map_or(DELETE_PAGE_KEYS, |remaining| remaining.min(DELETE_PAGE_KEYS));
-        let (deleted_count, scanned, next) = match delete_page(service, &listing, page_size).await {
+        let (deleted_count, scanned, next) = match delete_page(service, &query, page_size).await {
             Ok(page_result) => page_result,
+            // `progress.next` is unset only on the first page, when nothing has been deleted yet.
             Err(error) if progress.next.is_none() => return Err(error),
             Err(_) => return Ok(progress),
         };
@@ -91,7 +92,7 @@ pub(crate) async fn delete_range(
         if remaining == 0 || Instant::now() >= deadline {
             return Ok(progress);
         }
-        listing.start = Some(next.as_bytes().to_vec());
+        query.start = Some(next.as_bytes().to_vec());
     }
 }
 
@@ -101,19 +102,19 @@ pub(crate) async fn delete_range(
 /// of the next page.
 async fn delete_page(
     service: &NodeService,
-    listing: &ListingQuery,
+    query: &ListingQuery,
     keys_max: usize,
 ) -> Result<(u64, u64, Option<Key>), ServiceError> {
     let serving_member: ServingMember = service.member_for_write()?;
     let member = &serving_member.0;
     let ListingPage { rows, next } =
-        read_page(Arc::clone(&member.replica), listing.clone(), keys_max, |page| page).await?;
+        read_page(Arc::clone(&member.replica), query.clone(), keys_max, |page| page).await?;
     let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
     let (mut next, mut last_seq) = (next, None);
     let (mut deleted_count, mut scanned, mut changed_keys) = (0, 0, Vec::new());
-    for (row, count) in rows.iter().zip(1..) {
+    for (row, row_number) in rows.iter().zip(1..) {
         let ListingRow::Key(key, _) = row else { continue };
-        let (was_empty, updated) = match apply_write(
+        let (had_no_value, outcome) = match apply_write(
             &serving_member,
             key,
             None,
@@ -123,24 +124,27 @@ async fn delete_page(
         .await
         {
             Ok(applied) => applied,
+            // Fail if nothing was deleted yet. Otherwise end the page here, so that the next one retries this
+            // key.
             Err(error) if last_seq.is_none() => return Err(error),
             Err(_) => {
                 next = Some(key.clone());
                 break;
             }
         };
-        (last_seq, scanned) = (last_seq.max(Some(updated.seq)), count);
-        if updated.changed {
+        (last_seq, scanned) = (last_seq.max(Some(outcome.seq)), row_number);
+        if outcome.changed {
             changed_keys.push(key);
-            deleted_count += u64::from(!was_empty);
+            deleted_count += u64::from(!had_no_value);
         }
-        if count % WRITES_PER_YIELD == 0 {
+        if row_number % WRITES_PER_YIELD == 0 {
             tokio::task::yield_now().await;
         }
     }
     if let Some(seq) = last_seq {
         member.wait_until_acknowledgeable(seq).await.map_err(|error| member.handle_write_error(&error))?;
     }
+    // Queue the deleted keys, so that they are sent to the peers as rumors.
     changed_keys.into_iter().for_each(|key| member.written_keys.push(key.clone()));
     Ok((deleted_count, scanned as u64, next))
 }
@@ -153,11 +157,11 @@ fn to_listing_query(range: KeyRange) -> ListingQuery {
 /// Reads and converts a page on a blocking thread.
 async fn read_page<T: Send + 'static>(
     replica: Arc<Replica>,
-    listing: ListingQuery,
+    query: ListingQuery,
     limit: usize,
     convert: impl FnOnce(ListingPage) -> T + Send + 'static,
 ) -> Result<T, ServiceError> {
-    let read = move || replica.store.list(&listing, limit, LIST_BYTES_MAX).map(convert);
+    let read = move || replica.store.list(&query, limit, LIST_BYTES_MAX).map(convert);
     let result = tokio::task::spawn_blocking(read).await;
     result
         .map_err(|error| ServiceError::Internal { reason: error.to_string() })?

@@ -47,7 +47,8 @@ pub struct NodeService {
     pub(crate) replication_permits: Arc<Semaphore>,
 }
 
-/// An active member, and a snapshot of its serving state from the moment when the request was admitted.
+/// This node's state as a cluster member, and a snapshot of its serving state from when the request was
+/// admitted.
 pub(crate) type ServingMember = (Arc<ActiveMember>, ServingSnapshot);
 
 impl NodeService {
@@ -79,7 +80,7 @@ impl NodeService {
 
     /// Returns the active member, or an error if the node cannot serve reads.
     pub(crate) fn member_for_read(&self) -> Result<Arc<ActiveMember>, ServiceError> {
-        Ok(self.member_for(AccessKind::Read)?.0)
+        Ok(self.member_for_access(AccessKind::Read)?.0)
     }
 
     /// Returns the active member, or an error if the node cannot accept writes.
@@ -87,7 +88,7 @@ impl NodeService {
         if let Some(reason) = self.node_state.watchdog.hang_reason() {
             return Err(ServiceError::NotReady { reason });
         }
-        self.member_for(AccessKind::Write)
+        self.member_for_access(AccessKind::Write)
     }
 
     /// Runs a request that may write, and aborts it if the disk starts to hang.
@@ -101,11 +102,11 @@ impl NodeService {
         tokio::select! {
             biased;
             result = request => result,
-            reason = self.node_state.watchdog.wait_until_hung(), if was_healthy => Err(ServiceError::Stalled { reason }),
+            reason = self.node_state.watchdog.wait_until_hung(), if was_healthy => Err(ServiceError::DiskStalled { reason }),
         }
     }
 
-    fn member_for(&self, access: AccessKind) -> Result<ServingMember, ServiceError> {
+    fn member_for_access(&self, access: AccessKind) -> Result<ServingMember, ServiceError> {
         let member = self.node_state.member().ok_or_else(|| self.not_ready_error())?;
         let snapshot = requests::serving_snapshot(&member.status.borrow(), access, member.limits.rules);
         snapshot.map(|snapshot| (member, snapshot)).ok_or_else(|| self.not_ready_error())
@@ -126,10 +127,10 @@ impl NodeService {
 
 pub(crate) fn store_error(error: &StoreError) -> ServiceError {
     match error {
-        StoreError::Stopped(reason) => ServiceError::Stopped { reason: reason.to_string() },
+        StoreError::Stopped(reason) => ServiceError::WritesStopped { reason: reason.to_string() },
         StoreError::Closed => ServiceError::NotReady { reason: error.to_string() },
         StoreError::Corrupt { .. } | StoreError::Engine(_) => {
-            ServiceError::Stopped { reason: error.to_string() }
+            ServiceError::WritesStopped { reason: error.to_string() }
         }
         _ => ServiceError::Internal { reason: error.to_string() },
     }

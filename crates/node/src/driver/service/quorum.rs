@@ -1,7 +1,8 @@
 //! Quorum reads and writes: requests that involve other members through the `r` or `w` parameter.
 //!
-//! A quorum read first compares digests with its peers, and runs the full read protocol only if a peer
-//! differs or is slow.
+//! A quorum read first compares the entry's digest with its peers. Only if a peer differs or is slow does it
+//! run a *full read*, which merges the members' entries. Full reads and quorum writes run in the *protocol*,
+//! the state machine of the `gossip` crate.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,8 +26,8 @@ use crate::driver::telemetry::traces::ReplicaSpan;
 
 /// How long a request waits for other members, unless the client specifies a timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Added to the request's timeout. The protocol enforces that timeout itself, so the margin only matters if
-/// the protocol has stopped.
+/// The extra time to wait for the protocol after the request's timeout. The protocol enforces that timeout
+/// itself, so the margin only matters if the protocol has stopped.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
 /// The number of members that a request needs, with the request's timeout and trace span.
@@ -37,7 +38,7 @@ pub struct Quorum {
     /// The client's `r` or `w` parameter (the consistency level).
     requested: HowMany,
     /// The membership version from which `required` was computed.
-    membership: MembershipVersion,
+    membership_version: MembershipVersion,
     started_at: Instant,
     timeout: Duration,
     trace: Option<SpanRef>,
@@ -49,7 +50,7 @@ impl Quorum {
         self.required <= 1
     }
 
-    fn remaining(&self) -> Duration {
+    fn remaining_time(&self) -> Duration {
         self.timeout.saturating_sub(self.started_at.elapsed())
     }
 }
@@ -67,7 +68,7 @@ impl ActiveMember {
         trace: Option<SpanRef>,
     ) -> Result<Quorum, ServiceError> {
         let status = self.status.borrow();
-        let membership = status.membership_version;
+        let membership_version = status.membership_version;
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
         let required = required_members(&status, requested).map_err(
             |TooFewMembers { required: needed, live, members }| {
@@ -78,16 +79,16 @@ impl ActiveMember {
                 }
             },
         )?;
-        Ok(Quorum { required, requested, membership, started_at: Instant::now(), timeout, trace })
+        Ok(Quorum { required, requested, membership_version, started_at: Instant::now(), timeout, trace })
     }
 
     /// Replicates an entry and waits until a quorum has stored it. The protocol also spreads the write to the
-    /// remaining members, so the caller need not queue a rumor.
+    /// remaining members, so the caller need not queue a rumor (a gossip message with the write).
     ///
     /// # Errors
     /// Returns [`ServiceError::TooFewCopies`] if too few members confirm the write in time.
     pub async fn replicate_write(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
-        let (requested, timeout, trace) = (quorum.requested, quorum.remaining(), quorum.trace);
+        let (requested, timeout, trace) = (quorum.requested, quorum.remaining_time(), quorum.trace);
         let rumor_key = key.clone();
         let request = |reply| {
             Event::QuorumWrite(Box::new(QuorumWrite { reply, key, entry, quorum: requested, timeout, trace }))
@@ -112,7 +113,7 @@ impl ActiveMember {
     /// the protocol only if a digest differs or a response is slow.
     ///
     /// # Errors
-    /// Returns the same errors as [`ActiveMember::full_quorum_read`].
+    /// Returns the same errors as [`ActiveMember::quorum_read_via_protocol`].
     pub async fn quorum_read(
         &self,
         quorum: Quorum,
@@ -132,7 +133,7 @@ impl ActiveMember {
         };
         let full_read = async {
             start_full_read.notified().await;
-            self.full_quorum_read(quorum, key, client_context).await
+            self.quorum_read_via_protocol(quorum, key, client_context).await
         };
         tokio::select! {
             biased;
@@ -142,9 +143,9 @@ impl ActiveMember {
         }
     }
 
-    /// Asks enough peers to form a quorum whether their digest for the key equals this node's. Returns true
-    /// if all of them confirm it, and false if any differs or cannot be queried. Notifies `slow_response` if
-    /// a peer is slow.
+    /// Compares this node's digest for the key with enough peers to form a quorum. Returns true if all their
+    /// digests match, and false if any peer differs or cannot be queried. Notifies `slow_response` if a peer
+    /// is slow.
     async fn digests_match(
         &self,
         quorum: Quorum,
@@ -188,7 +189,7 @@ impl ActiveMember {
         // that it lacks data (`Rule::BehindNodeRejectsClients`). Or the membership may have changed, so that
         // a responding peer no longer counts towards the quorum (`Rule::ResyncAfterReconfiguration`).
         let status = self.status.borrow();
-        can_answer_quorum_reads(&status) && status.membership_version == quorum.membership
+        can_answer_quorum_reads(&status) && status.membership_version == quorum.membership_version
     }
 
     /// Reads a key through the protocol. Returns the merged entry once a quorum has responded and the entry
@@ -197,13 +198,13 @@ impl ActiveMember {
     /// # Errors
     /// Returns [`ServiceError::TooFewResponses`] or [`ServiceError::ContextNotReplicated`] if either
     /// condition is not met in time, and [`ServiceError::NotReady`] if the protocol cannot run the read.
-    pub async fn full_quorum_read(
+    pub async fn quorum_read_via_protocol(
         &self,
         quorum: Quorum,
         key: Key,
         client_context: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
-        let (requested, timeout, trace) = (quorum.requested, quorum.remaining(), quorum.trace);
+        let (requested, timeout, trace) = (quorum.requested, quorum.remaining_time(), quorum.trace);
         let request = |reply| {
             Event::QuorumRead(Box::new(QuorumRead {
                 reply,
@@ -254,7 +255,7 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
     let compare = || {
         member
             .replica
-            .blocking
+            .blocking_limiter
             .run_now(|| digest_request.matches_store(&member.replica.store, &member.replica.digest_key).ok())
     };
     let comparison = can_answer.then(compare).flatten();

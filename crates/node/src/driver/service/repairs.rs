@@ -21,6 +21,7 @@ impl NodeState {
             node_id: self.node,
             now_ms: wall_ms(),
             repairs: Vec::new(),
+            // The number of sessions that only compared roots and found them equal.
             checks: 0,
             outcomes: Default::default(),
             failures: Default::default(),
@@ -31,7 +32,7 @@ impl NodeState {
             let status = member.status.borrow();
             view.node = status.name.clone();
             view.repairs = status.repairs.clone();
-            view.checks = status.equal_root_checks;
+            view.checks = status.equal_root_sessions;
             view.outcomes =
                 status.session_outcomes.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect();
             view.failures = status.session_failures.clone();
@@ -45,8 +46,8 @@ impl NodeState {
 impl ActiveMember {
     /// Requests a repair session with the member that has this name or ID.
     pub async fn start_repair(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
-        let (peer_id, peer) = self.find_live_peer(name_or_id)?;
-        let response = RepairBegun { peer, peer_id, since_ms: wall_ms() };
+        let (peer_id, peer_name) = self.find_live_peer(name_or_id)?;
+        let response = RepairBegun { peer: peer_name, peer_id, since_ms: wall_ms() };
         // The protocol drains its event queue continuously, so the queue is full only briefly and under load.
         let send = self.events.send(Event::RepairRequest { peer: peer_id });
         match tokio::time::timeout(Duration::from_secs(5), send).await {
@@ -60,7 +61,7 @@ impl ActiveMember {
     pub fn find_live_peer(&self, name_or_id: &str) -> Result<(model::NodeId, String), ServiceError> {
         let status = self.status.borrow();
         if let ServingState::StoreFailed(reason) = &status.serving {
-            return Err(ServiceError::Stopped { reason: format!("the store has stopped: {reason}") });
+            return Err(ServiceError::WritesStopped { reason: format!("the store has stopped: {reason}") });
         }
         let Some(member) = find_node(&status.members, name_or_id, |member| (member.id, &member.name)) else {
             return Err(no_such_member_error(&status, name_or_id));

@@ -1,7 +1,8 @@
 //! Converts entries to the responses that clients receive.
 //!
-//! A write that carries a context token replaces all values that the token covers. A response therefore
-//! includes a token only if the client has seen those values.
+//! A *context token* is a signed string that records which writes a client has seen. A write that carries one
+//! replaces all values that the token covers. A response therefore includes a token only if the client has
+//! seen those values.
 
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
@@ -13,16 +14,17 @@ use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, Servic
 use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
-/// Returns the unexpired siblings of an entry, ordered by descending dot.
-pub(crate) fn visible_versions(entry: &Entry, time: ExpiryTime) -> Vec<SiblingData> {
+/// Returns the unexpired siblings of an entry, ordered by descending dot (the ID of the write), so the latest
+/// comes first.
+pub(crate) fn visible_sibling_data(entry: &Entry, time: ExpiryTime) -> Vec<SiblingData> {
     coordinator::visible_siblings(entry, time.now_ms)
         .into_iter()
         .rev()
-        .map(|sibling| to_version(sibling, time))
+        .map(|sibling| to_sibling_data(sibling, time))
         .collect()
 }
 
-pub(crate) fn to_version(sibling: &Sibling, time: ExpiryTime) -> SiblingData {
+pub(crate) fn to_sibling_data(sibling: &Sibling, time: ExpiryTime) -> SiblingData {
     SiblingData {
         value: sibling.value().clone(),
         content_type: sibling.content_type().map(str::to_owned),
@@ -44,7 +46,7 @@ impl Replica {
         let time = self.expiry_time();
         let outcome = self.read_coordinator(time).select(entry, selection);
         GetResponse {
-            siblings: outcome.siblings.iter().map(|sibling| to_version(sibling, time)).collect(),
+            siblings: outcome.siblings.iter().map(|sibling| to_sibling_data(sibling, time)).collect(),
             sibling_count: outcome.sibling_count,
             context: outcome.issues_context_token.then(|| self.issue_context_token(key, entry, membership)),
         }
@@ -76,6 +78,7 @@ impl ActiveMember {
     /// Builds the response to a PUT that resulted in `entry`.
     pub(crate) fn put_response(&self, key: &Key, created: bool, entry: &Entry) -> PutResponse {
         let time = self.replica.expiry_time();
+        // The value that this PUT wrote is the latest sibling from this node's current incarnation.
         let written_sibling = entry
             .siblings()
             .iter()
@@ -92,9 +95,9 @@ impl ActiveMember {
 
     /// Builds the response to a DELETE that resulted in `entry`.
     pub(crate) fn delete_response(&self, key: &Key, entry: &Entry) -> DeleteResponse {
-        let siblings = coordinator::visible_siblings(entry, self.replica.expiry_time().now_ms).len();
+        let visible_count = coordinator::visible_siblings(entry, self.replica.expiry_time().now_ms).len();
         DeleteResponse {
-            remaining_sibling_count: siblings,
+            remaining_sibling_count: visible_count,
             context: self.context_token_after_write(key, entry, 0),
         }
     }

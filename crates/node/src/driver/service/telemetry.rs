@@ -11,7 +11,7 @@ use super::NodeService;
 impl TelemetryService for NodeService {
     async fn cluster_view(&self) -> ClusterView {
         match self.node_state.member() {
-            Some(member) => member.replica.blocking.run(|| self.node_state.cluster_view()).await,
+            Some(member) => member.replica.blocking_limiter.run(|| self.node_state.cluster_view()).await,
             None => self.node_state.cluster_view(),
         }
     }

@@ -1,9 +1,9 @@
 //! Inspects a range of tokens (key hashes) in the Merkle tree, and compares a range with a peer.
 //!
 //! Responses contain counts and keyed hashes, but never raw digests. A client that knew the digests could
-//! construct different data with the same root. Each response is read from one snapshot, and depends only on
-//! the entries and the garbage collection bounds. If a range is smaller than a leaf of this node's tree, its
-//! digests are computed from the entries.
+//! construct different data with the same root. Each response is read from one snapshot. It depends only on
+//! the entries and on how far garbage collection has advanced. If a range is smaller than a leaf of this
+//! node's tree, its digests are computed from the entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::driver::state::ActiveMember;
 /// need them too.
 pub const TREE_READS_MAX: usize = 2;
 /// A range with more entries than this is reported without its entries.
-const ENTRIES_MAX: u64 = 1_024;
+const CLIENT_LISTED_ENTRIES_MAX: u64 = 1_024;
 const HEX_DIGIT_BITS: u8 = 4;
 
 /// How long to wait for a peer's summary of a range.
@@ -53,10 +53,12 @@ pub async fn read_tree_range(
     permits: &Arc<Semaphore>,
 ) -> Result<TreeRange, ServiceError> {
     let (cluster, digest_key) = (replica.cluster, replica.digest_key.clone());
-    // A `TreePart` is the count and hash of any range. The first is the whole range; `parts` are its
-    // subranges.
-    let (TreePart { count, hash }, parts, entries) =
-        to_hashed_range(read_range(replica, to_prefix(path)?, ENTRIES_MAX, permits).await?, &digest_key.0);
+    // A `TreePart` is the count and hash of a range. The first value describes the whole range, and `parts`
+    // describes its subranges.
+    let (TreePart { count, hash }, parts, entries) = to_hashed_range(
+        read_range(replica, to_prefix(path)?, CLIENT_LISTED_ENTRIES_MAX, permits).await?,
+        &digest_key.0,
+    );
     Ok(TreeRange { cluster, node_id, node: node_name, path: path.to_hex(), count, hash, parts, entries })
 }
 
@@ -68,7 +70,6 @@ pub async fn compare(
     permits: &Arc<Semaphore>,
 ) -> Result<TreeComparison, ServiceError> {
     let range = to_prefix(path)?;
-    // This only looks up the peer's name and ID. Despite the type's name, no repair starts.
     let (peer_id, peer) = member.find_live_peer(peer)?;
     let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: range });
     let response = member.pending_requests.request(&member.events, PEER_TIMEOUT, request).await;
@@ -93,8 +94,8 @@ fn build_comparison(
         remote_entries: remote.count,
         equal: local == remote,
     };
-    let total = compare_range((&local.total, &remote.total));
-    let parts = subrange_pairs.map(compare_range).collect();
+    let whole_range = compare_range((&local.total, &remote.total));
+    let subranges = subrange_pairs.map(compare_range).collect();
     let differences = local.entries.zip(remote.entries).map(|(local, remote)| {
         let (local, remote): (BTreeMap<Key, u128>, BTreeMap<Key, u128>) =
             (local.into_iter().collect(), remote.into_iter().collect());
@@ -107,7 +108,7 @@ fn build_comparison(
         };
         differing_keys.map(to_difference).collect()
     });
-    TreeComparison { peer, path, whole_range: total, subranges: parts, differing_keys: differences }
+    TreeComparison { peer, path, whole_range, subranges, differing_keys: differences }
 }
 
 fn to_prefix(path: TreePath) -> Result<TokenPrefix, ServiceError> {
@@ -129,7 +130,7 @@ async fn read_range(
         let _permit = permit;
         let (id, _) = replica.store.take_snapshot().map_err(|error| store_error(&error))?;
         let snapshot = SnapshotGuard { store: &replica.store, id };
-        let listed_entries_max = ranges::entry_limit(&replica.store, range, entries_max);
+        let listed_entries_max = ranges::effective_entry_limit(&replica.store, range, entries_max);
         ranges::summarize(&snapshot.store.snapshot(id), range, listed_entries_max)
             .map_err(|error| snapshot_error(&error))
     });
@@ -138,7 +139,7 @@ async fn read_range(
 
 fn snapshot_error(error: &SnapshotError) -> ServiceError {
     match error {
-        SnapshotError::Unreadable(reason) => ServiceError::Stopped { reason: reason.clone() },
+        SnapshotError::Unreadable(reason) => ServiceError::WritesStopped { reason: reason.clone() },
         SnapshotError::Overflowed => ServiceError::NotReady {
             reason: "the write rate is currently too high to read a snapshot".to_owned(),
         },
@@ -190,12 +191,12 @@ mod tests {
         store
     }
 
-    fn read_at(store: &Store, digits: u8, value: u64) -> HashedRange {
+    fn read_hashed_range(store: &Store, digits: u8, value: u64) -> HashedRange {
         let (id, _) = store.take_snapshot().unwrap();
         let snapshot = SnapshotGuard { store, id };
         let range = TokenPrefix::new(digits * 4, value).unwrap();
         to_hashed_range(
-            ranges::summarize(&snapshot.store.snapshot(id), range, ENTRIES_MAX).unwrap(),
+            ranges::summarize(&snapshot.store.snapshot(id), range, CLIENT_LISTED_ENTRIES_MAX).unwrap(),
             &DIGEST_KEY.0,
         )
     }
@@ -203,16 +204,16 @@ mod tests {
     /// Descends to a single token, far below the tree's leaves, and checks the hashes and counts at each
     /// level.
     #[test]
-    fn range_hash_and_count_match_those_listed_by_its_parent() {
+    fn range_hash_and_count_match_parent_listing() {
         let store = store_with_keys(3_000);
-        let (total, parts, entries) = read_at(&store, 0, 0);
+        let (total, parts, entries) = read_hashed_range(&store, 0, 0);
         assert_eq!((total.hash, total.count), (store.root().root_hash(&DIGEST_KEY.0), 3_000));
         assert!(entries.is_none() && parts.len() == 16);
         let token = Key::new("k7").unwrap().token().0;
         let mut parts = parts;
         for digits in 1..=16 {
             let (total, child_parts, entries) =
-                read_at(&store, digits, token >> (64 - 4 * u32::from(digits)));
+                read_hashed_range(&store, digits, token >> (64 - 4 * u32::from(digits)));
             let digit = (token >> (64 - 4 * u32::from(digits))) & 0xf;
             assert_eq!(parts[digit as usize], total, "{digits}");
             assert_eq!(

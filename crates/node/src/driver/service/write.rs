@@ -20,7 +20,7 @@ impl NodeService {
     /// Applies a client's write if its preconditions hold, and waits until it is durable on as many members
     /// as `options` requires.
     ///
-    /// Returns the member, whether the write created the key, and the resulting entry.
+    /// Returns this node's member state, whether the write created the key, and the resulting entry.
     pub(crate) async fn write(
         &self,
         key: &Key,
@@ -41,22 +41,24 @@ impl NodeService {
         let serving_member = self.member_for_write()?;
         let member = &serving_member.0;
         let quorum = member.resolve_quorum(options.w, options.timeout, options.trace)?;
-        let timer = self.node_state.latency.start_timer();
+        let latency_timer = self.node_state.latency.start_timer();
         let write_permit = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let (created, updated) =
             apply_write(&serving_member, key, context_token, &options.conditions, op).await?;
-        // A write must be on the local disk before it is replicated, even with `--durability interval`.
+        // With `--durability interval`, a local-only write is acknowledged before it is on disk. A quorum
+        // write must always be on the local disk before it is replicated.
         let result = match quorum.is_local_only() {
             true => member.wait_until_acknowledgeable(updated.seq).await,
             false => member.replica.flusher.wait_durable(updated.seq).await,
         };
         result.map_err(|error| member.handle_write_error(&error))?;
         if updated.changed && quorum.is_local_only() {
+            // The gossip protocol spreads these keys as rumors.
             member.written_keys.push(key.clone());
         }
-        // The local write is complete, so the wait for replicas must not count as a write in flight. It must
-        // not count as latency either, or the node would look busy and throttle its repairs.
-        drop((write_permit, timer));
+        // The local write is complete. Stop counting it as in flight before waiting for the replicas. Also
+        // stop the timer, because a high latency makes the node look busy and throttles its repairs.
+        drop((write_permit, latency_timer));
         // A delete of an absent key leaves a blank entry, which needs no replication.
         if !quorum.is_local_only() && !updated.entry.is_blank() {
             member.replicate_write(quorum, key.clone(), updated.entry.clone()).await?;
@@ -92,7 +94,7 @@ pub(crate) async fn apply_write(
         let write_coordinator = requests::WriteCoordinator {
             store: &member.replica.store,
             clock: &*member.clock,
-            now: &|| member.timeline.now(),
+            now: &|| member.monotonic_clock.now(),
             incarnation: member.incarnation,
             limits: &member.limits,
             snapshot: *snapshot,
@@ -101,7 +103,7 @@ pub(crate) async fn apply_write(
     };
     loop {
         member.wait_for_write_capacity().await;
-        match member.replica.blocking.run_write(write).await {
+        match member.replica.blocking_limiter.run_write(write).await {
             Ok(outcome) => return Ok((outcome.created, outcome.updated)),
             Err(UpdateError::Rejected(WriteRejection::LimitExceeded(limit_error))) => {
                 return Err(write_limit_error(limit_error));
@@ -110,9 +112,10 @@ pub(crate) async fn apply_write(
                 return Err(member.condition_failed_error(key, &stored_entry));
             }
             Err(UpdateError::Store(error)) => return Err(member.handle_write_error(&error)),
-            // The clock has reached the persisted upper bound on its timestamps. Raise the bound and retry.
-            Err(UpdateError::Rejected(WriteRejection::NeedsReservation(needed))) => {
-                reserve_clock(member, needed).await?
+            // The clock has reached its *reservation*, the persisted upper bound on its timestamps. Raise the
+            // bound and retry.
+            Err(UpdateError::Rejected(WriteRejection::NeedsReservation(required_reservation))) => {
+                reserve_clock(member, required_reservation).await?
             }
         }
     }
@@ -120,18 +123,21 @@ pub(crate) async fn apply_write(
 
 pub(crate) fn to_put_op(request: PutRequest) -> WriteOp {
     let PutRequest { value, content_type, add_as_sibling: add, ttl, .. } = request;
-    WriteOp::Put { value, content_type, ttl, add }
+    WriteOp::Put { value, content_type, ttl, add_as_sibling: add }
 }
 
 /// Persists a new clock reservation (an upper bound for the timestamps that the clock may issue) on a
 /// blocking thread.
 pub(crate) async fn reserve_clock(
     member: &Arc<ActiveMember>,
-    needed: ReservationRequired,
+    required_reservation: ReservationRequired,
 ) -> Result<(), ServiceError> {
     let (clock, _guard) = (Arc::clone(&member.clock), member.write_gate.disk_wait_lock.lock().await);
     let tracker = member.clock_save_tracker.clone();
-    let result = tokio::task::spawn_blocking(move || tracker.track(|| clock.reserve(needed.at_least))).await;
+    let result = tokio::task::spawn_blocking(move || {
+        tracker.track(|| clock.reserve(required_reservation.min_reservation))
+    })
+    .await;
     match result {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(ServiceError::NotReady {

@@ -25,8 +25,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use transport::{Inbox, Transport, TransportEvent};
 
+use crate::driver::MonotonicClock;
 use crate::driver::Node;
-use crate::driver::Timeline;
 use crate::driver::random_bytes;
 use crate::driver::state::ActiveMember;
 use crate::driver::telemetry::connectivity::join_truncated;
@@ -44,7 +44,7 @@ const SEED_LOG_DELAY: Duration = Duration::from_secs(2);
 /// Returns an error if the node cannot found a cluster: the clock cannot issue a timestamp, or the store of
 /// an earlier cluster still exists.
 pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalError> {
-    let (timeline, rules) = (Timeline::start(), node.node_state.limits.rules);
+    let (monotonic_clock, rules) = (MonotonicClock::start(), node.node_state.limits.rules);
     let settings = BootstrapSettings {
         request: node.join_request.clone(),
         seeds: node.settings.join.clone(),
@@ -52,17 +52,18 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
         digest_key: DigestKey(random_bytes()),
         require_all_seeds: node.settings.found == FoundingPolicy::Together,
     };
-    let mut bootstrap = Bootstrap::new(timeline.now(), settings, rand::random());
+    let mut bootstrap = Bootstrap::new(monotonic_clock.now(), settings, rand::random());
     let mut attempts: JoinSet<(u64, SeedResult)> = JoinSet::new();
     let mut logged_statuses = BTreeMap::new();
     loop {
-        let deadline = bootstrap
-            .next_deadline()
-            .map_or_else(|| Instant::now() + SEED_REQUEST_TIMEOUT, |wake_at| timeline.to_instant(wake_at));
+        let deadline = bootstrap.next_deadline().map_or_else(
+            || Instant::now() + SEED_REQUEST_TIMEOUT,
+            |wake_at| monotonic_clock.to_instant(wake_at),
+        );
         let steps = tokio::select! {
-            () = sleep_until(deadline) => bootstrap.poll(timeline.now()),
-            Some(Ok((attempt, result))) = attempts.join_next() => bootstrap.handle_result(timeline.now(), attempt, result),
-            incoming = inbox.recv() => { handle_join_request(incoming, &mut bootstrap, &timeline); Vec::new() }
+            () = sleep_until(deadline) => bootstrap.poll(monotonic_clock.now()),
+            Some(Ok((attempt, result))) = attempts.join_next() => bootstrap.handle_result(monotonic_clock.now(), attempt, result),
+            incoming = inbox.recv() => { handle_join_request(incoming, &mut bootstrap, &monotonic_clock); Vec::new() }
         };
         for step in steps {
             match step {
@@ -81,18 +82,18 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
                 }
             }
         }
-        report_progress(&bootstrap, &timeline, node, &mut logged_statuses);
+        report_progress(&bootstrap, &monotonic_clock, node, &mut logged_statuses);
     }
 }
 
 /// Updates the startup status that clients see, and logs each seed's status when it changes.
 fn report_progress(
     bootstrap: &Bootstrap,
-    timeline: &Timeline,
+    monotonic_clock: &MonotonicClock,
     node: &Node,
     logged_statuses: &mut BTreeMap<String, String>,
 ) {
-    let now = timeline.now();
+    let now = monotonic_clock.now();
     let report = bootstrap.report(now);
     node.node_state.set_starting(report.to_string());
     if report.rounds > 0 {
@@ -124,10 +125,15 @@ pub(crate) async fn query_seed(transport: &Transport, seed: &str, request: Bytes
 }
 
 /// Responds to another node's join request while this node has no cluster either.
-fn handle_join_request(incoming: Option<TransportEvent>, bootstrap: &mut Bootstrap, timeline: &Timeline) {
+fn handle_join_request(
+    incoming: Option<TransportEvent>,
+    bootstrap: &mut Bootstrap,
+    monotonic_clock: &MonotonicClock,
+) {
     let Some(TransportEvent::JoinRequest { request, reply, .. }) = incoming else { return };
-    let response =
-        JoinResponse::for_request(&request, |request| bootstrap.handle_join_request(timeline.now(), request));
+    let response = JoinResponse::for_request(&request, |request| {
+        bootstrap.handle_join_request(monotonic_clock.now(), request)
+    });
     reply.send(response.encode().into());
 }
 
@@ -148,7 +154,7 @@ fn create_cluster(node: &Node, cluster: ClusterId, digest_key: DigestKey) -> Res
 // `gossip::policy::seeds`.
 
 impl Node {
-    fn seed_request(&self, cluster: ClusterId) -> Bytes {
+    fn encode_join_request(&self, cluster: ClusterId) -> Bytes {
         JoinRequest { cluster: Some(cluster), ..self.join_request.clone() }.encode().into()
     }
 
@@ -156,7 +162,7 @@ impl Node {
         let mut attempts = JoinSet::new();
         for seed in &self.settings.join {
             let (transport, seed, request) =
-                (self.transport.clone(), seed.clone(), self.seed_request(cluster));
+                (self.transport.clone(), seed.clone(), self.encode_join_request(cluster));
             attempts.spawn(async move {
                 let result = query_seed(&transport, &seed, request).await;
                 (seed, result)
@@ -195,13 +201,13 @@ fn local_cluster_summary(member: &ActiveMember) -> ClusterSummary {
     let member_count = member.status.borrow().members.len();
     member
         .replica
-        .blocking
+        .blocking_limiter
         .run_now(|| ClusterSummary::from_store(member.replica.cluster, member_count, &member.replica.store))
 }
 
-/// Polls the seeds, and returns only if this node must dissolve its cluster in order to join the seeds'
-/// cluster. Two clusters never merge (`Rule::RandomClusterId`), so the node must discard its own. It does so
-/// only if that cluster has one member and no keys. Client writes are already blocked when this returns.
+/// Polls the seeds, and returns only if this node must dissolve its own cluster in order to join the seeds'
+/// cluster. Two clusters never merge, so the node cannot keep both. It dissolves its own cluster only if it
+/// is the only member and has no keys. Client writes are already blocked when this function returns.
 ///
 /// `is_restart` is true if the process started with an existing `member` file.
 ///
@@ -219,7 +225,8 @@ pub(crate) async fn wait_until_must_dissolve(
         return std::future::pending().await;
     }
     loop {
-        // A foreign seed is queried again, so that the warning clears once the seed is corrected.
+        // While a seed belongs to another cluster, keep polling, so that the warning clears once that seed is
+        // corrected.
         if just_restarted
             || member.foreign_seeds.warning().is_some()
             || should_poll_seeds(&member.status.borrow())
@@ -246,7 +253,7 @@ async fn handle_seed_round(
     just_restarted: bool,
 ) -> Result<bool, FatalError> {
     let local_cluster = member.replica.cluster;
-    match decide(member, &round, just_restarted).await {
+    match decide_on_seed_round(member, &round, just_restarted).await {
         SeedDecision::Dissolve(remote) => {
             tracing::warn!(ours = %local_cluster, theirs = %remote.cluster, "dissolving this empty single-node cluster to join the seed's cluster");
             node.node_state
@@ -275,9 +282,14 @@ async fn handle_seed_round(
     }
 }
 
-/// Decides how to react to a round. A decision to dissolve is checked again with client writes blocked,
-/// because a write may have arrived in between. If the decision holds, writes stay blocked.
-async fn decide(member: &ActiveMember, round: &SeedRound, just_restarted: bool) -> SeedDecision {
+/// Decides how to react to a round of seed responses. If the decision is to dissolve the cluster, blocks
+/// client writes and decides again, because a write may have arrived since the first check. If the second
+/// decision is the same, writes stay blocked.
+async fn decide_on_seed_round(
+    member: &ActiveMember,
+    round: &SeedRound,
+    just_restarted: bool,
+) -> SeedDecision {
     // Return early, because computing the local summary takes the store's lock. The summary is needed only
     // for comparison with another cluster.
     if round.foreign_seeds.is_empty() {

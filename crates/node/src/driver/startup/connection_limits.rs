@@ -7,11 +7,11 @@ use std::fs;
 
 use crate::settings::Settings;
 
-/// The limit on client connections if the settings have none.
+/// The default limit on client connections.
 const CONNECTIONS_DEFAULT: usize = 4_096;
 
 /// The file descriptors reserved for the store, peer connections and all other uses.
-const RESERVED_FILES: usize = 256;
+const RESERVED_FILE_DESCRIPTORS: usize = 256;
 
 /// The maximum numbers of concurrent client connections and watches.
 pub struct ConnectionLimits {
@@ -41,10 +41,10 @@ fn compute_limits(settings: &Settings, file_limit: Option<usize>) -> ConnectionL
     }
 }
 
-/// Caps `configured` so that clients use at most half of the file descriptors and leave `RESERVED_FILES`
-/// free. The cap is never below 8.
+/// Caps `configured` so that clients use at most half of the file descriptors and leave
+/// `RESERVED_FILE_DESCRIPTORS` free. The cap is never below 8.
 fn cap_connections(file_limit: usize, configured: usize) -> usize {
-    configured.min((file_limit / 2).min(file_limit.saturating_sub(RESERVED_FILES)).max(8))
+    configured.min((file_limit / 2).min(file_limit.saturating_sub(RESERVED_FILE_DESCRIPTORS)).max(8))
 }
 
 /// Parses the soft limit on open files from the contents of `/proc/self/limits`.

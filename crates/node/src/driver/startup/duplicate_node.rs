@@ -44,7 +44,7 @@ impl Node {
                 stamp: contact.stamp.as_u64(),
             },
         };
-        // Without a restart the list of peers is empty, so the check is skipped.
+        // The check runs only after a restart. Otherwise the filter leaves no peers to ask.
         let peers = meta.membership.members().filter(|id| is_restart && *id != meta.node);
         let peers: Vec<_> =
             peers.filter_map(|id| Some((id, meta.membership.contact(id)?.gossip.clone()))).collect();
@@ -59,7 +59,7 @@ impl Node {
     pub(crate) async fn wait_until_duplicate_detected(&self, member: &Arc<ActiveMember>) -> FatalError {
         let refusal = loop {
             let reporter = member.peer_refusals.wait_for_duplicate_report().await;
-            // This isolates the node and asks the reporting member again.
+            // Disconnect from all peers, and ask the reporting member to confirm its report.
             if let Some(refusal) = self.transport.isolate_and_recheck_duplicate(reporter).await {
                 break refusal;
             }

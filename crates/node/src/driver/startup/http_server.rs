@@ -19,7 +19,8 @@ use crate::driver::telemetry::history;
 use crate::settings::Settings;
 
 impl Node {
-    /// Spawns the HTTP server, the history sampler, the disk space monitor and the systemd notifier.
+    /// Spawns the HTTP server, the sampler of the metrics history, the disk space monitor and the systemd
+    /// notifier.
     ///
     /// All of them run until `draining` is cancelled. The returned task finishes when the last connection has
     /// closed.
@@ -66,7 +67,8 @@ fn serve_options(settings: &Settings, limits: &ConnectionLimits) -> ServeOptions
     ServeOptions {
         connections_max: limits.connections,
         connections_per_address_max: limits.connections_per_address,
-        // The setting `connections_idle_max` is the idle timeout of a connection.
+        // Despite its name, the setting `connections_idle_max` is a duration: the idle timeout of a
+        // connection. It maps to `header_timeout`, which includes the idle time between requests.
         header_timeout: settings.connections_idle_max,
         ..ServeOptions::default()
     }

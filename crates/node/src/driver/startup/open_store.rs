@@ -48,8 +48,10 @@ struct StoreOpener {
 
 impl Node {
     /// Opens the store and reports progress in the startup status. Transient errors are retried for as long
-    /// as the `start_wait` setting allows. `engine` is the still open engine of a previous store that found
-    /// damaged records. If it is given, the new store reuses it.
+    /// as the `start_wait` setting allows.
+    ///
+    /// When a running store finds damaged records, the node reopens it. In that case, `reusable_engine` is
+    /// the previous store's engine, which is still open.
     ///
     /// Returns `None` if shutdown is requested first. The engine's log replay cannot be interrupted, so the
     /// opening thread is abandoned and dies with the process. This is as safe as a crash: the next start can
@@ -60,7 +62,7 @@ impl Node {
     pub(crate) async fn open_store(
         &self,
         meta: Meta,
-        engine: Option<Arc<dyn Engine>>,
+        reusable_engine: Option<Arc<dyn Engine>>,
         shutdown: &CancellationToken,
     ) -> Result<Option<OpenedStore>, FatalError> {
         let (files, node_state) = (Arc::clone(&self.files), Arc::clone(&self.node_state));
@@ -70,7 +72,7 @@ impl Node {
         let task = tokio::task::spawn_blocking(move || {
             let open_started_ms = wall_ms();
             opener.node_state.set_starting("opening the store".into());
-            let mut result = match engine {
+            let mut result = match reusable_engine {
                 Some(engine) => opener.open_with_engine(engine),
                 None => opener.open(),
             };
@@ -99,8 +101,8 @@ impl Node {
 }
 
 impl StoreOpener {
-    /// Reports the data directory as temporarily unusable. It was locked successfully, so the cause is likely
-    /// to pass, as a full disk does.
+    /// Reports the data directory as temporarily unusable. The node has already locked the directory, so the
+    /// cause is probably temporary, such as a full disk.
     fn transient_error(&self, reason: impl ToString) -> FatalError {
         transient_error(&self.files, reason)
     }
@@ -133,14 +135,16 @@ impl StoreOpener {
         // The loss is recorded before the engine recreates its directory, so that a node killed in between
         // still knows that it is behind.
         if !self.files.has_engine_data() {
-            // A node that has just joined (it is not `caught_up` yet) or has just created its cluster never
-            // had an engine directory. It therefore reports no loss to operators.
+            // // A node that has just joined (it is not `caught_up` yet) or has just created its cluster
+            // never had an engine directory. Such a node reports no loss to operators.
             if self.meta.caught_up && self.meta.should_record_data_loss() {
                 self.node_state.damage.record_bulk_loss("the engine directory was missing");
             }
             self.record_data_loss()?;
         }
         let mut store = self.open_directory(kind)?;
+        // The first attempt salvages (copies) the readable records. The second starts with an empty
+        // directory.
         for may_salvage in [true, false] {
             let Some(reason) = unreadable_reason(&store).filter(|_| self.meta.has_other_members()) else {
                 break;
@@ -188,7 +192,7 @@ impl StoreOpener {
         // Test that the directory is writable. This runs after the engine has opened, because opening frees
         // the space left by an interrupted compaction.
         self.files.dir().check_writable().map_err(|error| self.transient_error(error))?;
-        let OpenedEngine { engine, losses, created } = opened;
+        let OpenedEngine { engine, loss_description: losses, created } = opened;
         if let Some(losses) = &losses {
             self.node_state.damage.record_bulk_loss(losses);
         }
@@ -215,7 +219,7 @@ impl StoreOpener {
             }
             DataLoss::Damaged(records) => node_state
                 .damage
-                .record_damaged(files, records)
+                .save_and_report_records(files, records)
                 .map_err(|error| LossHandlerError::SaveRecords(Arc::new(error))),
         };
         let result =
@@ -223,7 +227,7 @@ impl StoreOpener {
         let store = result.map_err(|error| self.transient_error(error))?;
         let report = store.open_report();
         if report.wrong_digest_key {
-            let (corrupt, total) = (report.damaged_count, report.damaged_count + report.entries);
+            let (corrupt, total) = (report.damaged_count, report.damaged_count + report.intact_record_count);
             let reason =
                 format!("{corrupt} of its {total} records do not match the digest key in the file `member`");
             return Err(FatalError::IdentityMismatch { path: self.files.path(), reason });
@@ -262,8 +266,9 @@ const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Waits while the data directory is empty and a marker file shows that its data is elsewhere, for example on
 /// a volume that is not mounted yet. Returns false if shutdown is requested first.
 ///
-/// If the directory was moved away, the node waits only if it has no seeds. A node with seeds can refill an
-/// empty directory from them, and moving the directory is the normal way to replace such a node.
+/// If the directory was moved away, the node waits only if it has no seeds (the addresses in the `join`
+/// setting). A node with seeds can refill an empty directory from the cluster. For such a node, moving the
+/// directory away is the normal way to start over.
 pub(crate) async fn wait_for_data_dir(settings: &Settings, shutdown: &CancellationToken) -> bool {
     let (dir, mut warned) = (&settings.data_dir, false);
     while let Some(marker) = find_missing_data_marker(dir, NODE_FILE, settings.join.is_empty()) {

@@ -24,6 +24,7 @@ use crate::settings::Settings;
 /// The exclusive resources of a node.
 pub struct NodeResources {
     pub files: Arc<NodeFiles>,
+    /// The node's persisted metadata, such as its cluster ID and membership, if the data directory has any.
     pub meta: Option<Meta>,
     pub node: NodeId,
     /// The runtime on which the transport runs.
@@ -72,8 +73,8 @@ impl NodeResources {
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Calls `run_node` with a cancellation token. The token fires on `shutdown`, and also if the configured path
-/// no longer leads to the locked data directory, for example after a move. The node must stop then, because
-/// its next start would not find anything that it writes.
+/// no longer leads to the locked data directory, for example after a move. The node must stop then. Otherwise
+/// it would keep writing to a directory that it would not find after a restart.
 ///
 /// # Errors
 /// Returns an error if the path no longer leads to the locked directory, or if `run_node` failed.
@@ -162,8 +163,8 @@ impl Drop for TransportRuntime {
     }
 }
 
-/// Returns the transport's durability gate. It delays each outgoing frame until the store has made the
-/// frame's writes durable.
+/// Returns the transport's durability gate. The gate delays each outgoing frame until the writes in that
+/// frame are durable in the local store.
 pub fn durability_gate(node_state_cell: Arc<OnceLock<Arc<NodeState>>>) -> DurabilityGate {
     DurabilityGate::new(move |seq| {
         let member = node_state_cell.get().and_then(|node_state| node_state.member());

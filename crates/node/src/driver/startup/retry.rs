@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::systemd;
 use crate::exit::FatalError;
 
-/// The backoff equals the duration of the last attempt, clamped to these bounds.
+/// The delay before a retry equals the duration of the failed attempt, clamped to these bounds.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 

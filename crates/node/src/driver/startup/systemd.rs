@@ -35,14 +35,14 @@ pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) 
     let node_state = Arc::clone(node_state);
     tokio::spawn(async move {
         notify("READY=1");
-        let mut last_state = String::new();
+        let mut last_status = String::new();
         loop {
-            let state = node_state.not_ready_reason().unwrap_or_else(|| {
+            let status = node_state.not_ready_reason().unwrap_or_else(|| {
                 serving_status(node_state.disk_space.check_free_space().is_ok()).to_owned()
             });
-            if state != last_state {
-                notify_status(&state);
-                last_state = state;
+            if status != last_status {
+                notify_status(&status);
+                last_status = status;
             }
             if draining.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_none() {
                 break;
@@ -59,8 +59,8 @@ pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) 
 }
 
 /// Sends a one-line description of the node's current state to the service manager.
-pub fn notify_status(state: &str) {
-    notify(&format!("STATUS={}", state.replace('\n', " ")));
+pub fn notify_status(status: &str) {
+    notify(&format!("STATUS={}", status.replace('\n', " ")));
 }
 
 fn serving_status(has_free_space: bool) -> &'static str {
@@ -71,17 +71,17 @@ fn serving_status(has_free_space: bool) -> &'static str {
     }
 }
 
-fn notify(state: &str) {
+fn notify(message: &str) {
     let Some(socket) = std::env::var_os(SOCKET_ENV_VAR) else { return };
-    if let Err(error) = send(&socket, state) {
+    if let Err(error) = send(&socket, message) {
         tracing::debug!(%error, "failed to notify the service manager");
     }
 }
 
-fn send(socket_name: &OsStr, state: &str) -> io::Result<()> {
+fn send(socket_name: &OsStr, message: &str) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     socket.set_write_timeout(Some(SEND_TIMEOUT))?;
-    socket.send_to_addr(format!("{state}\n").as_bytes(), &socket_address(socket_name)?).map(drop)
+    socket.send_to_addr(format!("{message}\n").as_bytes(), &socket_address(socket_name)?).map(drop)
 }
 
 /// Parses a socket name. A name that starts with `@` is in Linux's abstract namespace, and any other name is

@@ -20,14 +20,15 @@ use crate::driver::telemetry::connectivity::PeerRefusals;
 
 impl NodeState {
     pub(crate) fn cluster_view(&self) -> ClusterView {
-        let reason = self.not_ready_reason();
+        let not_ready_reason = self.not_ready_reason();
         let node_view = |id, name: &str| NodeView {
-            ready: Some(reason.is_none()),
-            reason: reason.clone(),
+            ready: Some(not_ready_reason.is_none()),
+            reason: not_ready_reason.clone(),
             warnings: self.warnings(),
             id,
             name: name.to_owned(),
             version: env!("CARGO_PKG_VERSION").into(),
+            // The lowest and the highest protocol version that this node supports.
             wire: Some([WIRE_VERSION; 2]),
             uptime_ms: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
             http: self.http.clone(),
@@ -61,7 +62,8 @@ impl NodeState {
             .iter()
             .map(|member_status| member_view(member_status, &status, &root, &member.peer_refusals))
             .collect();
-        let (converged_at, difference_age_ms) = convergence(&status, &members, wall_ms());
+        let (converged_at, difference_age_ms) =
+            convergence_time_and_difference_age(&status, &members, wall_ms());
         ClusterView {
             cluster: Some(status.cluster),
             node: node_view(status.node, &status.name),
@@ -95,7 +97,11 @@ impl NodeState {
 /// Returns two values. The first is the time at which all members were last verified in sync. The second is
 /// the maximum age of any difference between them, and is `None` if they are in sync now. A single node is
 /// always in sync.
-fn convergence(status: &Status, members: &[MemberView], now_ms: u64) -> (Option<UnixMillis>, Option<u64>) {
+fn convergence_time_and_difference_age(
+    status: &Status,
+    members: &[MemberView],
+    now_ms: u64,
+) -> (Option<UnixMillis>, Option<u64>) {
     if members.len() == 1 {
         return (Some(UnixMillis(now_ms)), None);
     }
@@ -137,8 +143,8 @@ fn removed_view(removed: &RemovedStatus) -> RemovedView {
 /// Describes the garbage collection of tombstones.
 ///
 /// The *watermark* is the time up to which every member has seen every write, so older tombstones can be
-/// removed. The *blocker* is the member that keeps it from advancing. The *horizon* is the time up to which
-/// expired values can be removed.
+/// removed. The *blocker* is the member that keeps the watermark from advancing. The *horizon* is the time up
+/// to which expired values can be removed.
 fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusals: &PeerRefusals) -> GcView {
     let gc = &status.gc;
     let to_time = |timestamp: Hlc| (timestamp != Hlc::ZERO).then(|| UnixMillis(timestamp.millis()));
@@ -148,8 +154,9 @@ fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusa
         id: blocker.member,
         name: name(blocker.member).unwrap_or_else(|| blocker.member.to_string()),
         since: to_time(blocker.since),
-        // `Wire` means that the blocker has no protocol version in common with this node. `Apart` means that
-        // it has not been verified to have some other member's recent writes.
+        // The reason that the blocker holds the watermark back. `Wire` means that the blocker has no protocol
+        // version in common with this node. `Apart` means that the blocker is not known to have another
+        // member's recent writes.
         why: Some(match refusals.reason_for(blocker.member) {
             Some(_) => WaitsWhy::Wire,
             None => gc.blocker_reason.unwrap_or(WaitsWhy::Apart),
@@ -170,8 +177,8 @@ fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusa
         waiting: WaitingTombstones {
             tombstones: tombstone_stats.tombstones,
             tombstone_bytes: tombstone_stats.tombstone_bytes,
-            // The public field `purged` counts tombstones that have left the Merkle tree but are still on
-            // disk.
+            // The public field `purged` counts garbage-collected tombstones, which have left the Merkle tree
+            // but are still on disk.
             purged: tombstone_stats.collected,
             purged_bytes: tombstone_stats.collected_bytes,
         },
@@ -192,10 +199,10 @@ fn member_view(
         leaving: member.leaving,
         joined: member.joined_ms.map(UnixMillis),
         root: if is_local { Some(local_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) },
-        // A node is always in sync with itself.
+        // The time of the last verified sync with this node. A node is always in sync with itself.
         last_identical: if is_local { Some(wall_ms()) } else { member.last_identical_ms }.map(UnixMillis),
         // The member is known to have all members' data up to this time.
-        holds_until: member.complete_until_ms.map(UnixMillis),
+        holds_until: member.has_all_data_until_ms.map(UnixMillis),
         clock_ahead_ms: member.skew_ms,
         repair: member.session.map(|_| "running".to_owned()),
         // The reason why the member refuses this node's connections, if it does.
@@ -228,7 +235,7 @@ mod tests {
             http: None,
             root: Some([7; 16]),
             last_identical_ms: Some(NOW - 9_000),
-            complete_until_ms: Some(NOW - 12_000),
+            has_all_data_until_ms: Some(NOW - 12_000),
             session: None,
             skew_ms: 0,
         };
@@ -242,17 +249,26 @@ mod tests {
     #[test]
     fn stale_root_does_not_imply_convergence() {
         let (mut status, views) = converged_cluster();
-        assert_eq!(convergence(&status, &views, NOW), (Some(UnixMillis(NOW - 12_000)), None));
+        assert_eq!(
+            convergence_time_and_difference_age(&status, &views, NOW),
+            (Some(UnixMillis(NOW - 12_000)), None)
+        );
         // Node 3 still sends heartbeats, but has not completed an anti-entropy session for five minutes.
         let verified_ms = NOW - 300_000;
         let mut stale = views.clone();
         (stale[2].last_identical, stale[2].holds_until) =
             (Some(UnixMillis(verified_ms)), Some(UnixMillis(verified_ms)));
         status.converged_ms = Some(verified_ms);
-        assert_eq!(convergence(&status, &stale, NOW), (Some(UnixMillis(verified_ms)), Some(300_000)));
+        assert_eq!(
+            convergence_time_and_difference_age(&status, &stale, NOW),
+            (Some(UnixMillis(verified_ms)), Some(300_000))
+        );
         let mut with_refusal = views;
         with_refusal[2].refused = Some("the two speak no common wire version".into());
-        assert_eq!(convergence(&status, &with_refusal, NOW), (Some(UnixMillis(verified_ms)), Some(300_000)));
+        assert_eq!(
+            convergence_time_and_difference_age(&status, &with_refusal, NOW),
+            (Some(UnixMillis(verified_ms)), Some(300_000))
+        );
     }
 
     #[test]
@@ -260,11 +276,15 @@ mod tests {
         let (mut status, views) = converged_cluster();
         for converged_ms in [None, Some(NOW + 1)] {
             status.converged_ms = converged_ms;
-            assert_eq!(convergence(&status, &views, NOW), (None, Some(5_000_001)));
+            assert_eq!(convergence_time_and_difference_age(&status, &views, NOW), (None, Some(5_000_001)));
             // A wrong clock has put one member's join time in the future.
             status.members[0].joined_ms = Some(NOW + 60_000);
         }
-        assert_eq!(convergence(&status, &views[..1], NOW), (Some(UnixMillis(NOW)), None), "a single node");
+        assert_eq!(
+            convergence_time_and_difference_age(&status, &views[..1], NOW),
+            (Some(UnixMillis(NOW)), None),
+            "a single node"
+        );
     }
 
     /// With garbage collection disabled, the watermark received from peers is irrelevant, so its lag must not
@@ -281,6 +301,7 @@ mod tests {
         );
         status.gc.enabled = true;
         status.gc.blocker = Some(WatermarkBlocker { member: NodeId(2), since: Hlc::ZERO });
+        // `Silent` is an arbitrary reason here. The view must pass it on unchanged.
         status.gc.blocker_reason = Some(WaitsWhy::Silent);
         let enabled_view = view(&status);
         assert_eq!(enabled_view.watermark_lag_ms, Some(5_000));

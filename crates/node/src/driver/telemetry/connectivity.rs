@@ -21,8 +21,8 @@ const HEARTBEAT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The interval between checks, and thus the longest delay before a problem is logged.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The minimum time between log lines about a changed cause of isolation. The connection error may differ on
-/// every attempt.
+/// The minimum time between two log lines about the cause of an isolation. The limit is needed because the
+/// connection error, and thus the cause, may differ on every attempt.
 const CAUSE_CHANGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The number of members that a message lists by name. The rest are only counted.
@@ -53,12 +53,12 @@ impl NodeState {
     ///
     /// An isolated node may still serve clients, but it cannot replicate their writes.
     pub fn isolation(&self) -> Option<Isolation> {
-        let member = self.member()?;
-        let now = member.timeline.now().mono;
-        let since = member.status.borrow().last_exchange.isolated_since(now)?;
-        let status = member.status.borrow().clone();
+        let local_member = self.member()?;
+        let now = local_member.monotonic_clock.now().mono;
+        let since = local_member.status.borrow().last_exchange.isolated_since(now)?;
+        let status = local_member.status.borrow().clone();
         let elapsed_ms = u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX);
-        let reason = describe_isolation(&status, &|peer| PeerConnection::lookup(&member, peer));
+        let reason = describe_isolation(&status, &|peer| PeerConnection::lookup(&local_member, peer));
         Some(Isolation { since_ms: wall_ms().saturating_sub(elapsed_ms), reason })
     }
 
@@ -67,8 +67,8 @@ impl NodeState {
     ///
     /// Replication still works in this state, but a failed machine takes longer to detect.
     pub fn blocked_heartbeats_message(&self) -> Option<String> {
-        let member = self.member()?;
-        let names = members_without_heartbeats(&member);
+        let local_member = self.member()?;
+        let names = members_without_heartbeats(&local_member);
         (!names.is_empty()).then(|| {
             let names = join_truncated(&names);
             format!("no heartbeat gets through between this node and {names}: allow UDP as well as TCP on the gossip port, in both directions")
@@ -77,8 +77,8 @@ impl NodeState {
 
     /// Returns true if heartbeats arrive from at least one other member.
     fn receives_heartbeats(&self) -> bool {
-        let Some(member) = self.member() else { return false };
-        let status = member.status.borrow();
+        let Some(local_member) = self.member() else { return false };
+        let status = local_member.status.borrow();
         let sends_heartbeats = |peer: &MemberStatus| {
             peer.id != status.node
                 && peer.state != LivenessState::Down
@@ -108,7 +108,7 @@ impl ConnectivityLogger {
         self.last_check = Some(now);
         let isolation = node_state.isolation().map(|isolation| isolation.message());
         match isolation {
-            Some(message) if self.should_log(&message, now) => tracing::warn!("{message}"),
+            Some(message) if self.record_if_should_log(&message, now) => tracing::warn!("{message}"),
             None if self.last_isolation.take().is_some() => {
                 tracing::info!("this node is no longer isolated from the other members")
             }
@@ -121,9 +121,9 @@ impl ConnectivityLogger {
             _ => {}
         }
         match (self.heartbeats_blocked, node_state.blocked_heartbeats_message()) {
-            (false, Some(reason)) => {
+            (false, Some(message)) => {
                 self.heartbeats_blocked = true;
-                tracing::warn!("{reason}");
+                tracing::warn!("{message}");
             }
             // The warning also disappears when all peers are down. Recovery is therefore logged only once
             // heartbeats actually arrive.
@@ -136,7 +136,7 @@ impl ConnectivityLogger {
     }
 
     /// Returns true if an isolation message should be logged now, and if so records it as logged.
-    fn should_log(&mut self, message: &str, now: Instant) -> bool {
+    fn record_if_should_log(&mut self, message: &str, now: Instant) -> bool {
         let should_log = self.last_isolation.as_ref().is_none_or(|(previous, logged_at)| {
             previous != message && now.duration_since(*logged_at) >= CAUSE_CHANGE_LOG_INTERVAL
         });
@@ -148,8 +148,8 @@ impl ConnectivityLogger {
 }
 
 /// Returns the names of the members that are reachable by TCP but not by heartbeats.
-fn members_without_heartbeats(member: &ActiveMember) -> Vec<String> {
-    let now = member.timeline.now().mono;
+fn members_without_heartbeats(local_member: &ActiveMember) -> Vec<String> {
+    let now = local_member.monotonic_clock.now().mono;
     // A long repair over a slow link can crowd out heartbeats, which does not indicate a firewall problem.
     let is_long_session = |session: SessionStatus| {
         u128::from(wall_ms().saturating_sub(session.started_ms)) >= HEARTBEAT_GRACE_PERIOD.as_millis()
@@ -158,7 +158,7 @@ fn members_without_heartbeats(member: &ActiveMember) -> Vec<String> {
         peer.connection_only_since.is_some_and(|since| now >= since + HEARTBEAT_GRACE_PERIOD)
             && !peer.session.is_some_and(is_long_session)
     };
-    let status = member.status.borrow();
+    let status = local_member.status.borrow();
     // Peers send no heartbeats to a removed node.
     let is_member = status.serving != ServingState::Removed;
     status
@@ -180,10 +180,10 @@ pub(crate) enum PeerConnection {
 }
 
 impl PeerConnection {
-    fn lookup(member: &ActiveMember, peer: NodeId) -> PeerConnection {
-        match member.transport.last_dial_error(peer) {
+    fn lookup(local_member: &ActiveMember, peer: NodeId) -> PeerConnection {
+        match local_member.transport.last_dial_error(peer) {
             Some(error) => PeerConnection::Failed(error),
-            None if member.transport.is_connected(peer) => PeerConnection::Connected,
+            None if local_member.transport.is_connected(peer) => PeerConnection::Connected,
             None => PeerConnection::Unknown,
         }
     }
@@ -234,11 +234,11 @@ pub(crate) fn join_truncated(items: &[String]) -> String {
 /// Tracks the two kinds of connection refusal that do not resolve by themselves.
 ///
 /// - A peer has no wire protocol version in common with this node. This blocks the garbage collection of
-///   tombstones, and nothing else reveals it, because heartbeats continue.
+///   tombstones. The peer still looks healthy, because heartbeats continue.
 /// - A peer reports a duplicate node: another process with this node's identity.
 #[derive(Debug, Default)]
 pub struct PeerRefusals {
-    reasons: Mutex<BTreeMap<NodeId, String>>,
+    version_refusals: Mutex<BTreeMap<NodeId, String>>,
     duplicate_reporter: watch::Sender<Option<NodeId>>,
 }
 
@@ -246,7 +246,10 @@ impl PeerRefusals {
     /// Records a peer's refusal if the cause is an incompatible wire version.
     pub fn record_refusal(&self, peer: NodeId, refusal: &Refusal) {
         if refusal.code == RefusalCode::NoCommonVersion {
-            self.reasons.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, refusal.reason.clone());
+            self.version_refusals
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(peer, refusal.reason.clone());
         }
     }
 
@@ -269,12 +272,12 @@ impl PeerRefusals {
 
     /// Clears the refusal of a peer that has accepted a connection.
     pub fn clear_refusal(&self, peer: NodeId) {
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
+        self.version_refusals.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
     }
 
     /// Returns the reason that a peer gave, if it is refusing connections.
     pub fn reason_for(&self, peer: NodeId) -> Option<String> {
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).cloned()
+        self.version_refusals.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).cloned()
     }
 }
 
@@ -296,7 +299,7 @@ mod tests {
             http: None,
             root: None,
             last_identical_ms: None,
-            complete_until_ms: None,
+            has_all_data_until_ms: None,
             session: None,
             skew_ms: 0,
         }
@@ -326,10 +329,11 @@ mod tests {
     }
 
     #[test]
-    fn logs_isolation_cause_only_if_changed_and_at_limited_rate() {
+    fn logs_changed_isolation_cause_at_most_once_per_interval() {
         let (mut logger, start) = (ConnectivityLogger::default(), Instant::now());
-        let mut should_log =
-            |message: &str, seconds| logger.should_log(message, start + Duration::from_secs(seconds));
+        let mut should_log = |message: &str, seconds| {
+            logger.record_if_should_log(message, start + Duration::from_secs(seconds))
+        };
         assert!(should_log("n2 is down", 0));
         assert!(!should_log("n2 is down", 100) && !should_log("n2 cannot be resolved", 59));
         assert!(should_log("n2 cannot be resolved", 60) && !should_log("n2 is down", 61));

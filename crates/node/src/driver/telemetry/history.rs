@@ -89,9 +89,9 @@ impl NodeState {
 
 /// Returns the bytes sent and received by all sessions, both finished and running.
 fn total_repair_bytes(status: &Status) -> u64 {
-    let running = status.repairs.iter().filter(|report| report.outcome.is_none());
-    let running: u64 = running.map(|report| report.bytes_sent + report.bytes_received).sum();
-    status.totals.bytes_sent + status.totals.bytes_received + running
+    let running_sessions = status.repairs.iter().filter(|report| report.outcome.is_none());
+    let running_bytes: u64 = running_sessions.map(|report| report.bytes_sent + report.bytes_received).sum();
+    status.totals.bytes_sent + status.totals.bytes_received + running_bytes
 }
 
 fn build_sample(
@@ -100,7 +100,7 @@ fn build_sample(
     previous: CumulativeCounters,
     current: CumulativeCounters,
 ) -> SampleView {
-    // The subtraction saturates because a new incarnation resets the counters.
+    // // The subtraction saturates because the counters reset when the node restarts within this process.
     let rate = |previous: u64, current: u64| current.saturating_sub(previous) / SAMPLE_INTERVAL.as_secs();
     SampleView {
         at_ms: wall_ms(),

@@ -106,7 +106,7 @@ fn bucket_upper_bound(bucket: usize) -> u64 {
 mod tests {
     use super::*;
 
-    const US: Duration = Duration::from_micros(1);
+    const MICROSECOND: Duration = Duration::from_micros(1);
 
     #[test]
     fn buckets_are_contiguous_and_bound_their_values() {
@@ -130,24 +130,24 @@ mod tests {
         let tracker = LatencyTracker::default();
         assert_eq!(tracker.finish_window(), ForegroundLoad::default());
         for n in 1..=1_000 {
-            tracker.record(n * 10 * US);
+            tracker.record(n * 10 * MICROSECOND);
         }
         let window = tracker.finish_window();
         assert_eq!(window.requests, 1_000);
         assert!((9_900..=10_600).contains(&window.p99_us), "{window:?}");
         assert_eq!(tracker.finish_window(), ForegroundLoad::default());
-        tracker.record(3_600_000_000 * US);
+        tracker.record(3_600_000_000 * MICROSECOND);
         assert_eq!(tracker.finish_window(), ForegroundLoad { requests: 1, p99_us: MICROS_MAX });
     }
 
     #[test]
     fn p99_ignores_one_outlier_in_101() {
         let tracker = LatencyTracker::default();
-        (0..100).for_each(|_| tracker.record(10 * US));
-        tracker.record(1_000_000 * US);
+        (0..100).for_each(|_| tracker.record(10 * MICROSECOND));
+        tracker.record(1_000_000 * MICROSECOND);
         assert_eq!(tracker.finish_window().p99_us, 10);
-        (0..98).for_each(|_| tracker.record(10 * US));
-        (0..2).for_each(|_| tracker.record(1_000 * US));
+        (0..98).for_each(|_| tracker.record(10 * MICROSECOND));
+        (0..2).for_each(|_| tracker.record(1_000 * MICROSECOND));
         assert!(tracker.finish_window().p99_us >= 1_000);
     }
 

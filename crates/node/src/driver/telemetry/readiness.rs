@@ -110,11 +110,11 @@ impl NodeState {
         });
         let foreign_seeds = self.member().and_then(|member| member.foreign_seeds.warning());
         let warnings = [isolated, stalled, heartbeats_blocked, foreign_seeds].into_iter().flatten();
-        warnings.chain(damaged_dirs.iter().map(moved_aside_warning)).collect()
+        warnings.chain(damaged_dirs.iter().map(damaged_store_warning)).collect()
     }
 }
 
-fn moved_aside_warning(DamagedDir { path: directory, moved_at_ms, reason }: &DamagedDir) -> Warning {
+fn damaged_store_warning(DamagedDir { path: directory, moved_at_ms, reason }: &DamagedDir) -> Warning {
     let reason = reason.as_deref().unwrap_or("the reason was not recorded");
     Warning {
         kind: WarningType::StoreMovedAside.name().to_owned(),
@@ -126,9 +126,10 @@ fn moved_aside_warning(DamagedDir { path: directory, moved_at_ms, reason }: &Dam
     }
 }
 
-// The following messages describe a node that was evicted or left by force. Such a node saves the values that
-// no other member is known to have in its quarantine file. The messages must state whether that file is
-// complete, because an operator may rely on them to decide that the data directory can be deleted.
+// The following messages describe a node that was evicted or that left with `--force`. Such a node may have
+// values that no other member is known to have. It saves them in its quarantine file. The messages must state
+// whether that file is complete, because an operator may rely on them to decide that the data directory can
+// be deleted.
 
 impl ActiveMember {
     /// Returns the message that tells operators that this node was evicted, and where its data is.

@@ -31,7 +31,7 @@ impl NodeState {
     pub fn repair_stall(&self) -> Option<RepairStall> {
         let member = self.member()?;
         let status = member.status.borrow();
-        let duration = status.majority_repair.stalled_for(member.timeline.now().mono)?;
+        let duration = status.majority_repair.stalled_for(member.monotonic_clock.now().mono)?;
         let error = status.majority_repair.last_error.as_ref();
         Some(RepairStall {
             duration,
@@ -43,21 +43,21 @@ impl NodeState {
 }
 
 fn describe_stall(status: &Status) -> String {
-    let names_where = |predicate: &dyn Fn(&MemberStatus) -> bool| {
+    let member_names_matching = |predicate: &dyn Fn(&MemberStatus) -> bool| {
         let matching = status.members.iter().filter(|member| predicate(member));
         let names: Vec<String> = matching.map(|member| member.name.clone()).collect();
         (!names.is_empty()).then(|| join_truncated(&names))
     };
-    let down_note =
-        names_where(&|member| member.state == LivenessState::Down).map(|names| format!(". Down: {names}"));
-    let running_note = names_where(&|member| member.session.is_some())
+    let down_note = member_names_matching(&|member| member.state == LivenessState::Down)
+        .map(|names| format!(". Down: {names}"));
+    let running_note = member_names_matching(&|member| member.session.is_some())
         .map(|names| format!(". A session is running with {names}"));
-    let error_note = status.majority_repair.last_error.as_ref().map(|error_note| {
-        let peer = names_where(&|member| member.id == error_note.peer)
-            .unwrap_or_else(|| error_note.peer.to_string());
-        format!(". The last error, with {peer}: {}", error_note.message)
+    let last_error = status.majority_repair.last_error.as_ref().map(|last_error| {
+        let peer = member_names_matching(&|member| member.id == last_error.peer)
+            .unwrap_or_else(|| last_error.peer.to_string());
+        format!(". The last error, with {peer}: {}", last_error.message)
     });
-    let details: String = [down_note, running_note, error_note].into_iter().flatten().collect();
+    let details: String = [down_note, running_note, last_error].into_iter().flatten().collect();
     format!(
         "no repair with a majority of the members has completed recently, so this node may lack their writes{details}"
     )

@@ -1,5 +1,5 @@
-//! Adds keys to the change log when their values expire by this node's clock, so that watches report the
-//! expiry as soon as reads stop returning the value.
+//! Adds a key to the change log when its value expires, according to this node's clock. Watch requests
+//! therefore report the expiry as soon as reads stop returning the value.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,9 +29,10 @@ pub fn spawn_notifier(replica: &Arc<Replica>, draining: CancellationToken) {
 
 async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {
     loop {
-        let Some(live_replica) = replica.upgrade() else { return };
+        let Some(strong_replica) = replica.upgrade() else { return };
         let log_expired_keys = move || {
-            live_replica.store.log_expired_keys(Hlc::new(live_replica.expiry_time().now_ms, u16::MAX))
+            // The maximum logical counter makes the timestamp cover the whole current millisecond.
+            strong_replica.store.log_expired_keys(Hlc::new(strong_replica.expiry_time().now_ms, u16::MAX))
         };
         // An error means that the store has stopped, so there is nothing more to report.
         let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(log_expired_keys).await else { return };
@@ -40,7 +41,7 @@ async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {
             match next_expiry {
                 Some(expires_at) => {
                     let Some(now_ms) =
-                        replica.upgrade().map(|live_replica| live_replica.expiry_time().now_ms)
+                        replica.upgrade().map(|strong_replica| strong_replica.expiry_time().now_ms)
                     else {
                         return;
                     };

@@ -11,8 +11,8 @@
 //! until the value is durable, and queues the event for each subscriber. Rapid changes to a key are therefore
 //! coalesced, and a write never waits for a client.
 //!
-//! If a subscriber's queue overflows, the subscriber's stream reads the log itself, at the client's pace. The
-//! client is disconnected if it lags so far that the log has dropped changes that it still needs.
+//! If a subscriber's queue overflows, the subscriber's stream reads the log itself, at the client's pace. If
+//! the log drops changes that the client has not received yet, the client is disconnected.
 
 mod expiry;
 mod queue;
@@ -43,7 +43,7 @@ pub struct Watches {
     permits: Arc<Semaphore>,
     registry: Mutex<Registry>,
     /// Wakes the dispatcher when there may be changes to deliver.
-    notify: Arc<Notify>,
+    dispatcher_wakeup: Arc<Notify>,
     queued_bytes: Arc<AtomicUsize>,
 }
 
@@ -71,8 +71,8 @@ struct Subscriber {
 enum Interest {
     /// An event for each change under the prefix.
     Events(EventFormat),
-    /// A signal whenever one specific key changes. The key is registered as a prefix, so `key_len` is needed
-    /// to exclude longer keys.
+    /// A signal whenever one specific key changes. The key is registered as a prefix, which also matches
+    /// longer keys. Comparing their length with `key_len` excludes those keys.
     KeyChange { key_len: usize },
 }
 
@@ -141,14 +141,14 @@ pub struct WatchStats {
 }
 
 impl Watches {
-    /// Creates an empty registry that allows `max` concurrent watches.
+    /// Creates an empty registry that allows `watches_max` concurrent watches.
     pub fn new(incarnation: WriterId, watches_max: usize) -> Arc<Self> {
         Arc::new(Self {
             incarnation,
             watches_max,
             permits: Arc::new(Semaphore::new(watches_max)),
             registry: Mutex::default(),
-            notify: Arc::default(),
+            dispatcher_wakeup: Arc::default(),
             queued_bytes: Arc::default(),
         })
     }
@@ -182,7 +182,7 @@ impl Watches {
         let handle = registry
             .subscribers
             .insert(prefix, Subscriber { start_seq, interest, queue: Arc::clone(&queue) });
-        self.notify.notify_one();
+        self.dispatcher_wakeup.notify_one();
         Subscription { watches: Arc::clone(self), handle, queue, start_seq }
     }
 
@@ -207,13 +207,15 @@ impl Watches {
             return None;
         }
         let Some(changes) = store.changes_after(registry.scanned_seq, CHANGE_BATCH_MAX, true) else {
-            // The log has dropped changes that were never scanned, so all subscribers get a reset event.
+            // The log has dropped changes that were never scanned. All subscribers get a reset event, which
+            // tells their clients that they may have missed changes.
             registry.scanned_seq = store.last_change_seq();
             registry.delivered_seq = registry.scanned_seq;
             let reset =
                 WatchEvent::Reset { id: self.event_id(registry.delivered_seq), reason: ResetReason::TooMany };
-            // The event is pushed with `Seq(1)`. If a queue is too full for it, the reader tries to resume
-            // from position 0. The log no longer contains that position, so the client is disconnected.
+            // The sequence number `Seq(1)` matters only if a queue is too full for the event. The
+            // subscriber's stream then tries to read the log from just before that number. The log no longer
+            // reaches back that far, so the client is disconnected.
             registry
                 .subscribers
                 .iter()
@@ -222,7 +224,7 @@ impl Watches {
         };
         let end_seq = changes.last_seq()?;
         registry.scanned_seq = end_seq;
-        let (mut seen, mut watched) = (HashSet::new(), Vec::new());
+        let (mut seen_keys, mut watched) = (HashSet::new(), Vec::new());
         for (seq, key_bytes) in
             changes.iter().rev().filter(|(_, key_bytes)| !key_bytes.starts_with(RESERVED_PREFIX))
         {
@@ -235,7 +237,7 @@ impl Watches {
                 }
             }
             if (needs_signal || !formats.is_empty())
-                && seen.insert(key_bytes)
+                && seen_keys.insert(key_bytes)
                 && let Ok(key) = Key::new(key_bytes.to_vec())
             {
                 watched.push(WatchedChange { seq, key, formats });
@@ -246,9 +248,9 @@ impl Watches {
     }
 
     /// Queues events for the subscribers of their keys, and marks all changes up to `end_seq` as delivered.
-    fn deliver(&self, events: &[RenderedChange], end_seq: Seq) {
+    fn deliver(&self, changes: &[RenderedChange], end_seq: Seq) {
         let mut registry = self.lock();
-        for change in events {
+        for change in changes {
             let key = change.key.as_bytes();
             for subscriber in
                 registry.subscribers.matching(key).filter(|subscriber| subscriber.start_seq < change.seq)
@@ -348,17 +350,17 @@ impl<T> PrefixIndex<T> {
     /// prefix shares with the key, so the search continues with that part. The search usually takes one or
     /// two steps, and at most one per byte of the key.
     pub fn matching<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a T> {
-        let mut remaining = Some(key);
+        let mut search_key = Some(key);
         let groups = std::iter::from_fn(move || {
             loop {
-                let range: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Included(remaining?));
+                let range: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Included(search_key?));
                 let (prefix, items) = self.by_prefix.range::<[u8], _>(range).next_back()?;
                 let common_len = prefix.iter().zip(key).take_while(|(left, right)| left == right).count();
                 if common_len == prefix.len() {
-                    remaining = common_len.checked_sub(1).and_then(|shorter| key.get(..shorter));
+                    search_key = common_len.checked_sub(1).and_then(|shorter| key.get(..shorter));
                     return Some(items.values());
                 }
-                remaining = key.get(..common_len);
+                search_key = key.get(..common_len);
             }
         });
         groups.flatten()
@@ -399,8 +401,11 @@ mod tests {
         // plus one of 0, 1, 4, 7 and 9, so keys sort before, between and after the prefixes.
         let mut words = vec![Vec::new()];
         for length in 0..4 {
-            let longer: Vec<Vec<u8>> = words.iter().filter(|word| word.len() == length).cloned().collect();
-            words.extend(longer.iter().flat_map(|word| [1, 7].map(|letter| [&word[..], &[letter]].concat())));
+            let words_to_extend: Vec<Vec<u8>> =
+                words.iter().filter(|word| word.len() == length).cloned().collect();
+            words.extend(
+                words_to_extend.iter().flat_map(|word| [1, 7].map(|letter| [&word[..], &[letter]].concat())),
+            );
         }
         for seed in 0_u64..200 {
             let is_selected =

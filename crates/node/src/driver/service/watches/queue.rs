@@ -1,4 +1,5 @@
-//! The bounded queue of events between the watch dispatcher and one reader.
+//! The bounded queue of events for one watch. The dispatcher task fills the queue, and a single reader drains
+//! it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -42,8 +43,8 @@ pub(crate) struct QueueState {
 pub enum QueueItem {
     /// One or more concatenated events.
     Events(Bytes),
-    /// The queue has overflowed. All events up to this sequence number were received, and the rest must be
-    /// read from the change log.
+    /// The queue has overflowed. The reader has received all events up to this sequence number, and must read
+    /// the rest from the store's change log.
     Overflowed(Seq),
     /// The queue was closed with this final event.
     Closed(Bytes),

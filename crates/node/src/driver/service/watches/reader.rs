@@ -1,7 +1,7 @@
 //! The event stream of each watch, and the dispatcher task that feeds all streams.
 //!
-//! A reader normally receives its events from the dispatcher. After a reconnect or a queue overflow, it reads
-//! the store's change log itself until it has caught up.
+//! Each watch has a *reader*, which normally receives its events from the dispatcher through a queue. After a
+//! reconnect or a queue overflow, the reader reads the store's change log directly until it has caught up.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, MutexGuard, Weak};
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::queue::QueueItem;
 use super::{EventFormat, Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry};
 use crate::driver::replica::Replica;
-use crate::driver::service::responses::visible_versions;
+use crate::driver::service::responses::visible_sibling_data;
 
 /// How often an idle stream sends a heartbeat, so that both sides can detect a dead connection.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
@@ -185,6 +185,8 @@ impl WatchReader {
             drop(registry);
             return self.handle_log_overflow(replica);
         };
+        // Read no further than the dispatcher has scanned, because the dispatcher delivers all later changes.
+        // A full batch may end earlier.
         let full_batch_end = changes.last_seq().filter(|_| changes.len() == REPLAY_BATCH_MAX);
         let end_seq =
             full_batch_end.map_or(registry.scanned_seq, |batch_end| batch_end.min(registry.scanned_seq));
@@ -194,11 +196,12 @@ impl WatchReader {
             drop(registry);
         }
         self.position = end_seq;
-        let mut seen = HashSet::new();
+        // Only the latest change of each key is sent, so iterate from the newest change.
+        let mut seen_keys = HashSet::new();
         for (seq, key_bytes) in changes.iter().rev().filter(|(seq, _)| *seq <= end_seq) {
             if key_bytes.starts_with(&self.prefix)
                 && !key_bytes.starts_with(RESERVED_PREFIX)
-                && seen.insert(key_bytes)
+                && seen_keys.insert(key_bytes)
                 && let Ok(key) = Key::new(key_bytes.to_vec())
             {
                 self.backlog.push_front((seq, key));
@@ -254,7 +257,7 @@ impl WatchReader {
 /// The minimum time between two batches. An isolated change is dispatched immediately.
 const DISPATCH_DELAY_MIN: Duration = Duration::from_millis(2);
 /// Each watched change in a batch delays the next batch by this much, so that batches grow under load. Waking
-/// a reader costs about half as much as a write, so each wakeup should then deliver several events.
+/// a reader costs about half as much as a write, so under load one wakeup should deliver several events.
 const DISPATCH_DELAY_PER_CHANGE: Duration = Duration::from_micros(200);
 const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(400);
 /// The number of keys after which the dispatcher yields to other tasks.
@@ -262,8 +265,8 @@ const READS_PER_YIELD: usize = 32;
 /// With `--durability interval`, how long changes accumulate before the dispatcher requests a flush. Events
 /// are delivered only once their values are durable.
 const FLUSH_DELAY: Duration = Duration::from_millis(50);
-/// Once the rendered values exceed this size, the dispatcher delivers them without waiting for the rest of
-/// the batch.
+/// Once the encoded events with values exceed this size, the dispatcher delivers them without waiting for the
+/// rest of the batch.
 const DISPATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The message for clients whose watches are disconnected. It omits the cause, which may contain keys that
@@ -281,7 +284,7 @@ impl Drop for CloseOnDrop {
 
 /// Spawns the dispatcher and the expiry task, which run until the node shuts down or the replica is dropped.
 pub fn spawn_dispatcher(replica: &Arc<Replica>, draining: CancellationToken) {
-    let notify = Arc::clone(&replica.watches.notify);
+    let notify = Arc::clone(&replica.watches.dispatcher_wakeup);
     replica.store.on_change(Box::new(move || notify.notify_one()));
     let close_guard = CloseOnDrop(Arc::clone(&replica.watches));
     expiry::spawn_notifier(replica, draining.clone());
@@ -295,7 +298,7 @@ async fn run_dispatcher(replica: Weak<Replica>, close_guard: CloseOnDrop, draini
     loop {
         let changed = async {
             sleep_until(next_dispatch_at).await;
-            watches.notify.notified().await;
+            watches.dispatcher_wakeup.notified().await;
         };
         tokio::select! {
             () = draining.cancelled() => return,
@@ -316,7 +319,7 @@ async fn run_dispatcher(replica: Weak<Replica>, close_guard: CloseOnDrop, draini
                     Ok(Some(change_count)) => {
                         let delay = DISPATCH_DELAY_PER_CHANGE.saturating_mul(u32::try_from(change_count).unwrap_or(u32::MAX));
                         next_dispatch_at = started_at + delay.clamp(DISPATCH_DELAY_MIN, DISPATCH_DELAY_MAX);
-                        watches.notify.notify_one();
+                        watches.dispatcher_wakeup.notify_one();
                     }
                     Err(error) => {
                         tracing::warn!(%error, "disconnecting all watches: the changed keys cannot be read");
@@ -328,12 +331,12 @@ async fn run_dispatcher(replica: Weak<Replica>, close_guard: CloseOnDrop, draini
     }
 }
 
-/// Dispatches the next batch of changes. Returns the number of watched changes, or `None` if there was
-/// nothing to scan.
+/// Dispatches the next batch of changes. Returns how many of them match a watch, or `None` if there were no
+/// new changes.
 async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> {
     let Some((changes, end_seq)) = replica.watches.scan_changes(&replica.store) else { return Ok(None) };
     let count = changes.len();
-    if replica.acknowledge_early && !changes.is_empty() {
+    if replica.acknowledges_before_flush && !changes.is_empty() {
         sleep(FLUSH_DELAY).await;
     }
     let (mut events, mut bytes) = (Vec::with_capacity(changes.len()), 0);
@@ -374,8 +377,8 @@ async fn deliver_when_durable(
 
 /// Returns the visible siblings of a key, newest first.
 async fn read_versions(replica: &Replica, key: &Key) -> Result<Vec<SiblingData>, StoreError> {
-    let stored_entry = replica.blocking.run(|| replica.store.get(key)).await?;
-    Ok(stored_entry.map(|entry| visible_versions(&entry, replica.expiry_time())).unwrap_or_default())
+    let stored_entry = replica.blocking_limiter.run(|| replica.store.get(key)).await?;
+    Ok(stored_entry.map(|entry| visible_sibling_data(&entry, replica.expiry_time())).unwrap_or_default())
 }
 
 /// Renders events for the first keys of `changed`, up to about `bytes_max`, and waits until their values are

@@ -85,9 +85,9 @@ impl MetricsCollector {
     /// Returns the expiry time of each certificate, labelled with its audience: `clients` for HTTPS, and
     /// `members` for connections between nodes.
     fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
-        let clients = self.certificate.as_ref().and_then(|resolver| resolver.expires_at());
-        let members = self.transport.keys().and_then(|keys| keys.expires_at());
-        [("clients", clients), ("members", members)]
+        let https_expiry = self.certificate.as_ref().and_then(|resolver| resolver.expires_at());
+        let peer_tls_expiry = self.transport.keys().and_then(|keys| keys.expires_at());
+        [("clients", https_expiry), ("members", peer_tls_expiry)]
             .into_iter()
             .filter_map(|(audience, expires_at)| Some((audience, expires_at?)))
             .collect()
@@ -173,7 +173,7 @@ fn encode_transport_metrics(encoder: &mut MetricsEncoder, counters: &CounterSnap
 /// The maximum number of files that are scanned per directory. An engine normally has only a few.
 const SCANNED_FILES_MAX: usize = 10_000;
 /// The name prefixes of the files that the node has moved aside for operators to inspect: damaged engine
-/// directories, damaged records, and quarantined values.
+/// directories, damaged records, and the quarantine (values that only a removed or restored node had).
 const MOVED_ASIDE_PREFIXES: [&str; 3] = ["engine.damaged", "damaged", "quarantine"];
 
 /// The space usage of the data directory and its file system, in bytes.

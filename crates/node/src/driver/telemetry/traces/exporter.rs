@@ -91,7 +91,7 @@ pub fn start_exporter(
         earliest_request_at: Instant::now(),
     };
     let task = tokio::spawn(exporter.run(stop.clone()));
-    let tracer = Tracer { sample_ratio: u64::from(settings.trace_ratio), queue, counters };
+    let tracer = Tracer { sample_ratio_ppm: u64::from(settings.trace_ratio), queue, counters };
     Ok(Some((Arc::new(tracer), ExporterHandle { task, stop })))
 }
 
@@ -177,8 +177,8 @@ impl SpanExporter {
         }
     }
 
-    /// Waits for spans and adds them to the batch. Returns false if the batch is full, or the channel is
-    /// closed and empty.
+    /// Waits for spans and adds them to the batch. Returns false if the batch was already full, or if the
+    /// channel is closed and empty.
     async fn receive_into_batch(&mut self) -> bool {
         let capacity = BATCH_SPANS_MAX.saturating_sub(self.batch.len());
         self.spans.recv_many(&mut self.batch, capacity).await > 0
@@ -199,8 +199,8 @@ impl SpanExporter {
         let rejected = self
             .post_with_retries(request)
             .await
-            .unwrap_or_else(|reason| Some(RejectedSpans { spans: count, reason }));
-        let lost = rejected.as_ref().map_or(0, |rejected| rejected.spans.min(count));
+            .unwrap_or_else(|reason| Some(RejectedSpans { span_count: count, reason }));
+        let lost = rejected.as_ref().map_or(0, |rejected| rejected.span_count.min(count));
         self.counters.sent.fetch_add(count - lost, Ordering::Relaxed);
         self.counters.lost.fetch_add(lost, Ordering::Relaxed);
         let endpoint = &self.collector;

@@ -37,7 +37,7 @@ const MILLION: u64 = 1_000_000;
 #[derive(Debug)]
 pub struct Tracer {
     /// The sampling ratio for requests that have no parent span, in parts per million.
-    sample_ratio: u64,
+    sample_ratio_ppm: u64,
     queue: Sender<Span>,
     counters: Arc<SpanCounters>,
 }
@@ -76,7 +76,7 @@ impl Tracer {
         }
         let (trace, span): (std::num::NonZeroU128, _) = (rand::random(), rand::random());
         // The trace ID is random, so it also serves as the random number for the sampling decision.
-        ((trace.get() as u64) % MILLION < self.sample_ratio).then_some(SpanRef { trace, span })
+        ((trace.get() as u64) % MILLION < self.sample_ratio_ppm).then_some(SpanRef { trace, span })
     }
 
     /// Records the span of a request that has completed, or whose client has disconnected.
@@ -149,7 +149,7 @@ fn is_standard_method(method: &str) -> bool {
 /// The maximum number of pending replica spans. It equals the number of requests that one member can have in
 /// flight.
 const PENDING_SPANS_MAX: usize = 4_096;
-/// No coordinator waits longer than this for a response.
+/// The longest time that a coordinator waits for a replica's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The traced requests that have no response yet, by sender and request ID.
@@ -180,8 +180,8 @@ impl ReplicaSpans {
             KeyOperation::Read { .. } => "replica read",
         };
         if self.0.len() == PENDING_SPANS_MAX {
-            // A request gets no response if its write was already superseded. Discard the spans of requests
-            // that no coordinator is still waiting for.
+            // This node never responds to a write that was already superseded, so some spans never finish.
+            // Discard those that are older than the coordinator's timeout.
             self.0.retain(|_, pending| pending.received_at.elapsed() < RESPONSE_TIMEOUT);
         }
         if self.0.len() == PENDING_SPANS_MAX {
@@ -232,8 +232,8 @@ impl ReplicaSpan {
 // Repair spans. Each side of a session records one span in a shared trace. The trace ID and the initiator's
 // span ID are derived from the session ID, so no extra data is sent.
 
-/// Spawns a task that records a span for each finished repair. Sessions that immediately find equal roots are
-/// too frequent to trace.
+/// Spawns a task that records a span for each finished repair. Sessions that immediately find equal Merkle
+/// roots are not traced, because they are too frequent.
 pub fn spawn_repair_tracing(tracer: &Arc<Tracer>, member: &ActiveMember) {
     let (tracer, mut status) = (Arc::clone(tracer), member.status.clone());
     tokio::spawn(async move {
@@ -304,9 +304,9 @@ mod tests {
     use super::*;
     use crate::driver::state::test_status;
 
-    pub fn test_tracer(sample_ratio: u64, capacity: usize) -> (Tracer, Receiver<Span>) {
+    pub fn test_tracer(sample_ratio_ppm: u64, capacity: usize) -> (Tracer, Receiver<Span>) {
         let (queue, spans) = channel(capacity);
-        (Tracer { sample_ratio, queue, counters: Arc::default() }, spans)
+        (Tracer { sample_ratio_ppm, queue, counters: Arc::default() }, spans)
     }
 
     #[test]

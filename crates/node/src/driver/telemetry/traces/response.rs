@@ -17,7 +17,7 @@ const MESSAGE_CHARS_MAX: usize = 256;
 #[derive(Debug, PartialEq, Eq)]
 pub struct RejectedSpans {
     /// The number of spans.
-    pub spans: u64,
+    pub span_count: u64,
     pub reason: String,
 }
 
@@ -34,14 +34,14 @@ pub fn parse_retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration
 /// Reads `partial_success` of an `ExportTraceServiceResponse`. Returns `None` if it reports no rejected span.
 pub fn parse_rejected_spans(response: &[u8]) -> Option<RejectedSpans> {
     let FieldValue::Bytes(partial_success) = find_field(response, 1)? else { return None };
-    let FieldValue::Number(spans @ 1..) = find_field(partial_success, 1)? else { return None };
+    let FieldValue::Number(span_count @ 1..) = find_field(partial_success, 1)? else { return None };
     let message = match find_field(partial_success, 2) {
         Some(FieldValue::Bytes(message)) => {
             String::from_utf8_lossy(message).chars().take(MESSAGE_CHARS_MAX).collect()
         }
         _ => String::new(),
     };
-    Some(RejectedSpans { spans, reason: format!("it rejected {spans} of the spans: {message:?}") })
+    Some(RejectedSpans { span_count, reason: format!("it rejected {span_count} of the spans: {message:?}") })
 }
 
 /// The value of a Protocol Buffers field.
@@ -100,7 +100,7 @@ mod tests {
     fn parses_rejected_spans_and_treats_other_bodies_as_success() {
         let response = b"\x10\x07\x0a\x07\x12\x02no\x08\xac\x02";
         let reason = "it rejected 300 of the spans: \"no\"".to_owned();
-        assert_eq!(parse_rejected_spans(response), Some(RejectedSpans { spans: 300, reason }));
+        assert_eq!(parse_rejected_spans(response), Some(RejectedSpans { span_count: 300, reason }));
         for end in 0..response.len() {
             assert_eq!(parse_rejected_spans(&response[..end]), None, "cut at {end}");
         }
