@@ -145,7 +145,7 @@ impl Meta {
     /// Like `mark_data_lost`, but lets the simulator disable rules.
     pub fn mark_data_lost_with_rules(&mut self, rules: Rules) {
         // This clears `caught_up`, unless the simulator has disabled the rule.
-        self.caught_up &= !rules.is_enabled(Rule::BehindOwnWatermark);
+        self.caught_up &= !rules.is_enabled(Rule::MarkBehindIfBelowWatermark);
         self.stability.handle_lost_records(rules);
         self.last_identical_ms.clear();
         self.converged_ms = 0;

@@ -122,7 +122,7 @@ rules! {
     DataLossStartsIncarnation(H24) = "a node that detects a lost record starts a new incarnation",
     /// A node restored from a backup would otherwise claim to have all of its own writes. It would not notice
     /// that it is behind, and its next write to a key would replace a value that it has never seen.
-    UnvalidatedNodeClaimsOnlyDisk(H25) = "until a session validates its disk, a node claims only what that disk last published",
+    CapOwnComponentUntilValidated(H25) = "until a session validates its disk, a node claims only what that disk last published",
     /// A member that is restored from a backup can lose a write that it had not yet forwarded. All summary
     /// vectors could otherwise look complete although a third member has never received that write.
     RestartIsReconfiguration(H26) = "every member that learns of a new incarnation treats it like a membership change",
@@ -137,7 +137,7 @@ rules! {
     MergeWhenAllBehind(H29) = "if every member is behind, sessions merge all entries as usual",
     /// A partitioned node that has lost a record would otherwise keep serving. Its next write to that key
     /// would use the watermark as its floor, and thereby claim to have seen the lost value.
-    BehindOwnWatermark(H30) = "a node is also behind if its own watermark covers data that it may lack",
+    MarkBehindIfBelowWatermark(H30) = "a node is also behind if its own watermark covers data that it may lack",
     /// A delete can reach a node before the value that it deletes. Without a tombstone, the value would
     /// survive an acknowledged delete.
     ContextDeleteMakesDot(H31) = "a delete with a context token creates a dot even if the key has no local value",

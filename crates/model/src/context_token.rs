@@ -108,7 +108,7 @@ impl ClientContext {
             let is_visible = !sibling.expiry().is_expired_at(now);
             is_visible && dot.hlc <= self.context.floor() && !self.dots_below_floor.contains(&dot)
         };
-        // // Once the watermark has passed all of the client's dots, the write that replaced a sibling cannot
+        // Once the watermark has passed all of the client's dots, the write that replaced a sibling cannot
         // still be in flight. If the sibling remains, that write was lost with the only disk that stored it.
         // Waiting would not help, so the node does not count as stale.
         let has_dots_above_watermark = self.context.max_timestamp() > watermark;
@@ -193,7 +193,7 @@ pub fn mint(
     client_context: &ClientContext,
 ) -> String {
     let dot_count = client_context.context().writer_count() + client_context.dots_below_floor().len();
-    // // The capacity covers the version (1), the membership hash (8), the expiry (8), the floor and the
+    // The capacity covers the version (1), the membership hash (8), the expiry (8), the floor and the
     // writer count (12), the dots (16 each) and the MAC.
     let mut bytes = Vec::with_capacity(1 + 8 + 8 + 12 + 16 * dot_count + MAC_BYTES);
     bytes.push(VERSION);

@@ -312,7 +312,7 @@ impl OpenDatabase {
         let gate = MergeGate::new(dir);
         let opened = catch_panic(OPERATION, || Ok(directory::open(dir, options, &gate, threads)));
         let (db, trees) = opened.map_err(OpenError::from_engine_error)?.map_err(to_open_error)?;
-        // // Dropping the database waits for its merges, and a paused merge would never finish. Every error
+        // Dropping the database waits for its merges, and a paused merge would never finish. Every error
         // path below therefore disables the gate first.
         let recovered = catch_panic(OPERATION, || {
             read_recovered_state(&trees).map_err(|e| to_engine_error(OPERATION, e))
@@ -322,7 +322,7 @@ impl OpenDatabase {
         let marker = FlushMarker::open(&dir.join("mark")).inspect_err(|_| gate.disable());
         let (marker, marker_flush_count) = marker.map_err(to_error)?;
         let journal = Journal::new(&db, dir);
-        // // Continue from `recovered_flush_count`, not from the marker's count, which is higher if flushes
+        // Continue from `recovered_flush_count`, not from the marker's count, which is higher if flushes
         // were lost. The counts in the journals thus stay contiguous, and a gap proves that a journal is
         // missing.
         let flush_state = FlushState { marker, flush_count: recovered_flush_count };
@@ -398,7 +398,7 @@ impl Engine for OpenDatabase {
         }
         catch_panic(OPERATION, || {
             let (mut start, end) = prefixed_bounds(space, from, to);
-            // // An unbounded scan of the expiry or tombstone index skips the deleted rows at the front. The
+            // An unbounded scan of the expiry or tombstone index skips the deleted rows at the front. The
             // scan records the first key that it finds, so that the next scan can start there.
             let mut tracked_scan =
                 self.scan_start(space).filter(|_| from == Bound::Unbounded).map(|scan_start| {

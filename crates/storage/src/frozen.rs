@@ -117,7 +117,7 @@ fn store_row_formats_are_stable() {
         // These are the golden file's labels for the spaces. "names" is the key index, and "notes" is the
         // metadata.
         let name = ["entries", "names", "expiry", "notes", "tombstones"][space.index()];
-        // // The identity row identifies the digest key (the secret for hashing entries). Earlier releases do
+        // The identity row identifies the digest key (the secret for hashing entries). Earlier releases do
         // not write this row, so it is checked separately below and left out of the second store.
         for (index, (key, value)) in
             read_rows(&*engine, space).into_iter().filter(|row| row.0 != IDENTITY_KEY).enumerate()

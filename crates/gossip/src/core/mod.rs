@@ -242,7 +242,7 @@ impl Core {
         env: Env<'_>,
     ) -> (Self, Vec<Action>) {
         let mut rng = StdRng::seed_from_u64(rng_seed);
-        // // The metadata may come from an older release, which does not garbage-collect the records of
+        // The metadata may come from an older release, which does not garbage-collect the records of
         // removed members. Drop the records that the rest of the cluster has already collected.
         meta.membership.collect_removed(meta.membership.gc_cutoff(), meta.node);
         let mut repair = RepairScheduler::new(config.sessions, config.governor, env.now.mono, &mut rng);
@@ -312,7 +312,7 @@ impl Core {
             Event::StoreStopped { reason } => self.handle_store_stopped(reason, env),
             Event::ForegroundLoad(load) => {
                 self.repair.record_foreground_load(env.now.mono, load);
-                // // This event is periodic, so it also serves to refresh the reported progress of running
+                // This event is periodic, so it also serves to refresh the reported progress of running
                 // repairs.
                 self.node.status_dirty |= self.repair.is_repairing();
             }
@@ -341,7 +341,7 @@ impl Core {
             Event::WritesClosed => self.handle_writes_closed(env),
             Event::Stop => self.stop(env),
         }
-        // // Skip the poll if a client is waiting for a read. Any other due work has its own deadline.
+        // Skip the poll if a client is waiting for a read. Any other due work has its own deadline.
         if can_skip_poll { self.node.take_actions() } else { self.poll(env) }
     }
 

@@ -69,7 +69,7 @@ impl Core {
         // A node that has lost records keeps serving while it is the only member, because no peer can repair
         // it. Once it learns of another member, it enters the *behind* state: it rejects clients until a
         // session has repaired it.
-        if self.node.config.rules.is_enabled(Rule::BehindOwnWatermark) && previous.len() == 1 {
+        if self.node.config.rules.is_enabled(Rule::MarkBehindIfBelowWatermark) && previous.len() == 1 {
             self.gc.mark_behind_if_lagging(&mut self.node, &mut self.repair);
         }
         let version = self.node.version_of(&self.node.meta.membership);

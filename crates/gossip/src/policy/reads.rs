@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(plan(Some(&entry), Some(&context), 2), ReadPlan::Quorum);
         assert_eq!(plan(None, Some(&context), 1), ReadPlan::CatchUp);
         assert_eq!(plan(None, Some(&context), 2), ReadPlan::CatchUp);
-        // // The watermark has passed the client's write, so this node must have received it. If the key is
+        // The watermark has passed the client's write, so this node must have received it. If the key is
         // absent, it was deleted since and its tombstone was garbage-collected.
         assert_eq!(coordinator(20).plan(None, Some(&context), Hlc::new(15, 0), 1), ReadPlan::Local);
     }

@@ -31,7 +31,7 @@ pub enum AccessKind {
 ///
 /// A serving node has received all writes up to its watermark, so a new write may treat them as seen. The
 /// watermark must not be read again after admission. By then, the node may have learned of a higher watermark
-/// from a peer, and may lack some writes below it (`Rule::BehindOwnWatermark`).
+/// from a peer, and may lack some writes below it (`Rule::MarkBehindIfBelowWatermark`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServingSnapshot {
     pub membership_version: MembershipVersion,

@@ -271,14 +271,14 @@ impl StabilityState {
     /// After a start, the disk is *unvalidated*: it may be a restored backup that lacks the node's own recent
     /// writes. The node's component for itself is normally `published_at`, the last time that it gossiped its
     /// vector. Until a session validates the disk, that component is `unvalidated_limit` instead
-    /// (`Rule::UnvalidatedNodeClaimsOnlyDisk`).
+    /// (`Rule::CapOwnComponentUntilValidated`).
     pub fn stable_time(&self, local_id: NodeId, membership: &Membership) -> Hlc {
         let own_component = self.unvalidated_limit.unwrap_or(self.published_at);
         self.full_vector(local_id, own_component, membership).min_component()
     }
 
     /// Returns whether this node may lack writes at or below the watermark (`Rule::DataLossResetsVector`,
-    /// `Rule::BehindOwnWatermark`). This is always false in a single-member cluster.
+    /// `Rule::MarkBehindIfBelowWatermark`). This is always false in a single-member cluster.
     pub fn lags_watermark(&self, local_id: NodeId, membership: &Membership) -> bool {
         let has_peers = membership.members().any(|member| member != local_id);
         // The check for a zero watermark avoids scanning the vector of a large cluster unnecessarily.

@@ -75,7 +75,7 @@ pub struct StabilityState {
     /// The upper bound on the own component while the node is unvalidated, or `None` once it is validated.
     ///
     /// The bound starts at the time of the last publication on disk, because a backup may lack any later
-    /// write (`Rule::UnvalidatedNodeClaimsOnlyDisk`). A completed session recovers the writes of this node
+    /// write (`Rule::CapOwnComponentUntilValidated`). A completed session recovers the writes of this node
     /// that the peer has, and raises the bound accordingly.
     pub unvalidated_limit: Option<Hlc>,
     /// Whether this unvalidated node is known to lack some of its own writes, because it lost records or runs
@@ -146,7 +146,7 @@ impl StabilityState {
     }
 
     /// Handles the loss of records from the local disk. The node resets its vector, including its own
-    /// component (`Rule::DataLossResetsVector`), and becomes behind (`Rule::BehindOwnWatermark`).
+    /// component (`Rule::DataLossResetsVector`), and becomes behind (`Rule::MarkBehindIfBelowWatermark`).
     pub fn handle_lost_records(&mut self, rules: Rules) {
         if rules.is_enabled(Rule::DataLossResetsVector) {
             self.vector = SummaryVector::default();
@@ -155,7 +155,7 @@ impl StabilityState {
             self.lost_own_writes |= self.published_at > Hlc::ZERO;
             self.unvalidated_limit = Some(Hlc::ZERO);
         }
-        if rules.is_enabled(Rule::BehindOwnWatermark) {
+        if rules.is_enabled(Rule::MarkBehindIfBelowWatermark) {
             self.behind_reason.get_or_insert(BehindReason::LostRecords);
         }
     }

@@ -449,7 +449,7 @@ fn stability_state(watermark: u64, published_at: u64, components: &[(u64, u64)])
 }
 
 /// Member 2 is restored from a backup whose last publication was at 355, and starts at 500. It may claim to
-/// have its own writes only up to 355 (`Rule::UnvalidatedNodeClaimsOnlyDisk`). It is therefore behind once
+/// have its own writes only up to 355 (`Rule::CapOwnComponentUntilValidated`). It is therefore behind once
 /// the watermark is 450.
 #[test]
 fn restored_node_detects_that_it_is_behind_from_its_last_publication() {
@@ -473,7 +473,7 @@ fn restored_node_detects_that_it_is_behind_from_its_last_publication() {
 }
 
 /// A node that loses records resets its vector, so its components fall below the watermark
-/// (`Rule::DataLossResetsVector`, `Rule::BehindOwnWatermark`).
+/// (`Rule::DataLossResetsVector`, `Rule::MarkBehindIfBelowWatermark`).
 #[test]
 fn node_lags_watermark_after_losing_records() {
     let membership = membership(3);

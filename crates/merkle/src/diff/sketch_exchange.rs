@@ -158,7 +158,7 @@ impl DiffSearch {
         let SearchMode::ReceiveSketch(receiver) = &mut self.mode else { return true };
         let is_decided = receiver.decode_step();
         if !is_decided {
-            // // Peeling has used up the time for this step. Charge the step's whole read budget, so that the
+            // Peeling has used up the time for this step. Charge the step's whole read budget, so that the
             // step ends.
             output.read_count += READS_PER_STEP;
         }
@@ -244,7 +244,7 @@ impl SketchSender {
         let error = DiffError::InvalidUnits { bytes: bytes.0.len() };
         let units = decode_units(&bytes.0, self.next_unit_min, self.field.prime()).ok_or(error.clone())?;
         self.units_received += units.len();
-        // // Every message of a turn except the last must be at least half full. Also, decoding yields at
+        // Every message of a turn except the last must be at least half full. Also, decoding yields at
         // most about one unit per cell, so the peer cannot have found many more units than it received cells.
         let is_undersized = has_more && bytes.0.len() < MESSAGE_BYTES_MAX / 2;
         if self.units_received > self.cells_sent + EXCESS_UNITS_MAX || is_undersized {

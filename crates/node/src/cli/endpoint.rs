@@ -281,7 +281,7 @@ impl RemoteClient {
     /// Returns a client for another node of the same cluster, using the same credentials.
     pub(crate) fn connect_to_peer(&self, address: &str, timeout: Duration) -> Result<Self, CliError> {
         let ClientOptions { token: access_token, authorities: ca_certificates, .. } = self.options.clone();
-        // // If the user chose HTTPS and the peer uses plain HTTP, omit the access token. It would otherwise
+        // If the user chose HTTPS and the peer uses plain HTTP, omit the access token. It would otherwise
         // be sent unencrypted.
         let access_token =
             access_token.filter(|_| !self.client.is_secure() || address.starts_with("https://"));

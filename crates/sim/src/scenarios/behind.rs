@@ -64,7 +64,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: all_members_behind,
     },
     Scenario {
-        rule: Rule::BehindOwnWatermark,
+        rule: Rule::MarkBehindIfBelowWatermark,
         description: "A partitioned node loses a record. If it served before syncing with another member, a \
                 new write to that key would replace the lost value without having seen it, because a write \
                 covers everything up to the watermark.",

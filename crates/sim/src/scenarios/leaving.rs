@@ -137,7 +137,7 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "value", None)?;
     world.run_for(secs(25))?;
-    // // Set host 3's clock back. Timestamps never decrease, so its timestamps stand still for a minute while
+    // Set host 3's clock back. Timestamps never decrease, so its timestamps stand still for a minute while
     // those of the other hosts advance.
     world.inject(&Fault::ClockJump { host: h(3), delta_ms: -60_000 });
     world.run_for(secs(10))?;

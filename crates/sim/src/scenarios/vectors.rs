@@ -45,7 +45,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: concurrent_joins,
     },
     Scenario {
-        rule: Rule::UnvalidatedNodeClaimsOnlyDisk,
+        rule: Rule::CapOwnComponentUntilValidated,
         description: "A node is restored from a backup that lacks one of its own writes, which the watermark \
                 has already passed. The other members' clocks are ahead. If the node claimed all of its own \
                 writes up to the present, its summary vector would look complete, and a new write would \
@@ -178,7 +178,7 @@ fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation
     world.inject(&Fault::Restore { host: h(3), downtime: Duration::from_millis(100) });
     world.run_for(secs(2))?;
     world.run_past_next_publication(secs(1))?;
-    // // The sessions with host 1 validate host 3's disk, because host 1 also lacks the write. Host 3 then
+    // The sessions with host 1 validate host 3's disk, because host 1 also lacks the write. Host 3 then
     // gets the write back from host 2.
     world.run_session(h(3), h(1))?;
     world.run_session(h(3), h(1))?;
@@ -230,7 +230,7 @@ mod tests {
             }
             world.put_acked(h(2), 1, "under its old times", None)?;
             let write_time = world.last_write_time(h(2), 1);
-            // // After this wait, every member has published its vector again. Host 2's new vector must not
+            // After this wait, every member has published its vector again. Host 2's new vector must not
             // move host 2's watermark past the write.
             world.run_past_next_publication(secs(1))?;
             world.run_past_next_publication(secs(1))?;

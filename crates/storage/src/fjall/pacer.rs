@@ -109,7 +109,7 @@ fn rotate_memtable_if_full(
     should_abort: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let memtable_bytes = tree.tree.active_memtable().size();
-    // // A memtable that does not fit on the disk stays in memory. The memtable cannot grow without limit,
+    // A memtable that does not fit on the disk stays in memory. The memtable cannot grow without limit,
     // because every write also goes to the journal and therefore fails once the disk is full.
     if memtable_bytes < memtable_limit || free_bytes(&journal.dir) < memtable_bytes + FREE_BYTES_MIN {
         return Ok(());

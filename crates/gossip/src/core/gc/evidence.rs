@@ -79,7 +79,7 @@ impl GarbageCollector {
                 node.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
             self.sync_evidence.incarnation_first_seen_ms.get(&member).copied().unwrap_or(contact_stamp_ms)
         };
-        // // Skip former members. `last_identical_ms` retains their times for another purpose: if this node
+        // Skip former members. `last_identical_ms` retains their times for another purpose: if this node
         // is removed, it uses them to find the values that it never replicated.
         let sync_times = node.meta.last_identical_ms.iter().map(|(member, at_ms)| (*member, *at_ms));
         SyncTimes::new(sync_times.filter(|(member, at_ms)| {
@@ -102,7 +102,7 @@ impl GarbageCollector {
             .publications
             .get(local_id)
             .map(|publication| to_local_sync_state(publication, env.now.wall_ms).complete_until_ms);
-        // // `complete_until_ms` is the time up to which a member has the data of all members. For a time
+        // `complete_until_ms` is the time up to which a member has the data of all members. For a time
         // before the first member was added, even an empty disk satisfies that. Such times are therefore
         // ignored.
         let first_added_ms = node
@@ -129,7 +129,7 @@ impl GarbageCollector {
         };
         let states: Vec<(NodeId, MemberSyncState)> =
             self.members.iter().map(|member| (*member, sync_state_of(member))).collect();
-        // // An idle member publishes rarely, so its published times become stale. This node can supply newer
+        // An idle member publishes rarely, so its published times become stale. This node can supply newer
         // times: if two peers both have this node's current Merkle root, they are also in sync with each
         // other.
         let same_root_verified_at_ms =

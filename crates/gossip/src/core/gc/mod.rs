@@ -153,7 +153,7 @@ impl GarbageCollector {
             // The disk may be a backup from when this node was the only member.
             stability.sole_member_since.get_or_insert(incarnation);
         }
-        if !rules.is_enabled(Rule::UnvalidatedNodeClaimsOnlyDisk) || just_founded {
+        if !rules.is_enabled(Rule::CapOwnComponentUntilValidated) || just_founded {
             stability.mark_validated();
         }
         let clock_lower_bound = stability.watermark.max(stability.published_at);
@@ -164,7 +164,7 @@ impl GarbageCollector {
         }
         validation::catch_up_if_sole_member(just_founded, node, repair);
         self.publish_timer.request_for_reconfiguration(env.now);
-        if node.config.rules.is_enabled(Rule::BehindOwnWatermark) {
+        if node.config.rules.is_enabled(Rule::MarkBehindIfBelowWatermark) {
             self.mark_behind_if_lagging(node, repair);
         }
         node.persist();

@@ -25,7 +25,7 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
         KeyOperation::Read { known_digest } => {
             return serve_read(from, request_id, &key, known_digest, cx.node, cx.env);
         }
-        // // A leaving node rejects writes. It hands its data to another member in one session. That session
+        // A leaving node rejects writes. It hands its data to another member in one session. That session
         // may already have started, and would then miss the new write.
         KeyOperation::Write { .. } if cx.node.is_leaving() => {
             return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
@@ -36,7 +36,7 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
     if !cx.env.store.admit_from_peer(&key, &entry) {
         return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
     }
-    // // The entry's newest dot identifies the client's write. Unless the write was a delete, a sibling has
+    // The entry's newest dot identifies the client's write. Unless the write was a delete, a sibling has
     // that dot. `filter_rumor_entry` drops siblings that appear to have been replaced or deleted. If it drops
     // the new sibling, the write must not be acknowledged.
     let newest_timestamp = entry.context().max_timestamp();

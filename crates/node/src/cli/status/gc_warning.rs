@@ -20,7 +20,7 @@ const CLOCK_SKEW_TOLERANCE_S: i64 = 5;
 pub(super) fn gc_warning(members: &[MemberRow], now: Timestamp) -> Option<String> {
     let gc = members.iter().find(|row| row.is_queried_node)?.gc.as_ref()?;
     let blocker = gc.waits_for.as_ref()?;
-    // // Without tombstones, garbage collection is idle. The cluster then rarely advances the watermark, so
+    // Without tombstones, garbage collection is idle. The cluster then rarely advances the watermark, so
     // an old watermark is harmless.
     if gc.is_idle() || gc_lag_ms(gc, blocker, now).is_some_and(|lag| lag < GC_LAG_WARNING_MS) {
         return None;
@@ -96,7 +96,7 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
             "; it has restarted and needs a session with a member that stayed up; if there is none, it waits one minute, or ten if it started alone"
                 .to_owned()
         }
-        // // The blocker's last update looks old. Its age is computed from the blocker's clock and the
+        // The blocker's last update looks old. Its age is computed from the blocker's clock and the
         // queried node's clock, and either may be wrong.
         Some(WaitsWhy::Slow) => {
             let queried_name =

@@ -54,7 +54,7 @@ pub(crate) async fn run_batch(
     request: BatchRequest,
 ) -> Result<BatchOutcomes, ServiceError> {
     let internal_error = |reason: String| ServiceError::Internal { reason };
-    // // A batch that waits for a hung disk keeps its permit. So if the disk is hung and no permit is left,
+    // A batch that waits for a hung disk keeps its permit. So if the disk is hung and no permit is left,
     // fail instead of waiting indefinitely.
     if let Some(reason) =
         service.node_state.watchdog.hang_reason().filter(|_| service.batch_permits.available_permits() == 0)

@@ -135,7 +135,7 @@ impl StoreOpener {
         // The loss is recorded before the engine recreates its directory, so that a node killed in between
         // still knows that it is behind.
         if !self.files.has_engine_data() {
-            // // A node that has just joined (it is not `caught_up` yet) or has just created its cluster
+            // A node that has just joined (it is not `caught_up` yet) or has just created its cluster
             // never had an engine directory. Such a node reports no loss to operators.
             if self.meta.caught_up && self.meta.should_record_data_loss() {
                 self.node_state.damage.record_bulk_loss("the engine directory was missing");

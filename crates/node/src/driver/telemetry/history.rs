@@ -100,7 +100,7 @@ fn build_sample(
     previous: CumulativeCounters,
     current: CumulativeCounters,
 ) -> SampleView {
-    // // The subtraction saturates because the counters reset when the node restarts within this process.
+    // The subtraction saturates because the counters reset when the node restarts within this process.
     let rate = |previous: u64, current: u64| current.saturating_sub(previous) / SAMPLE_INTERVAL.as_secs();
     SampleView {
         at_ms: wall_ms(),
