@@ -1,6 +1,7 @@
 //! The on-disk encoding of an entry: a version byte, followed by the entry's fields in bincode's standard
-//! format. An encoded entry is called a *record*. It starts with the entry's causal context, which consists
-//! of a version vector and a *floor* (a timestamp up to which the writes of all writers count as seen).
+//! format. The store adds a header to it to form a *record*. The entry starts with its causal context, which
+//! consists of a version vector and a *floor* (a timestamp up to which the writes of all writers count as
+//! seen).
 //!
 //! The codec is written by hand because every read and write of a record uses it, and serde would process
 //! each hash one byte at a time. A test checks that its output matches bincode's.
