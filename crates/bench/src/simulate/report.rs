@@ -76,8 +76,8 @@ fn format_stats(stats: RunStats) -> String {
         quarantined_writes: quarantined,
     } = stats;
     format!(
-        "{steps} steps, {faults} faults, {requests} requests, {acknowledged} writes acknowledged ({lost} lost with \
-         all their disks or outside the guarantees, {quarantined} in quarantine files), {frames} frames, {checks} checks"
+        "{steps} steps, {faults} faults, {requests} requests, {acknowledged} writes acknowledged ({lost} lost because \
+         every copy was destroyed or the guarantees exclude the case, {quarantined} in quarantine files), {frames} frames, {checks} checks"
     )
 }
 

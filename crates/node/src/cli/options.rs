@@ -23,12 +23,12 @@ pub(crate) struct WriteArgs {
     #[command(flatten)]
     pub(crate) quorum: WriteQuorumArgs,
 
-    /// Only if the value still has this ETag. For siblings, list all ETags, separated by commas. * matches
-    /// any value
+    /// Proceed only if the value still has this ETag. For siblings, list all ETags, separated by commas.
+    /// Use * to match any value
     #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     pub(crate) if_match: Option<Tags>,
 
-    /// Only if no value has this ETag. With *, only if the key has no value
+    /// Proceed only if no value has this ETag. With *, proceed only if the key has no value
     #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     pub(crate) if_none_match: Option<Tags>,
 }

@@ -463,7 +463,7 @@ define_settings! {
         }
 
         scrub_bytes_per_second: u64 {
-            summary: "How fast the node reads all its data once a day, to find damage",
+            summary: "The read rate of the daily scrub, which checks all stored data for damage",
             details: "This finds damage before a client needs the data. `0` turns this off.",
             syntax: SCRUB_RATE,
             // At the minimum rate, reading the largest value takes less than five minutes.
@@ -511,14 +511,14 @@ define_settings! {
         }
 
         repair_method: MethodPreference {
-            summary: "How this node looks for differences when it answers a session",
+            summary: "The method for finding differences when a peer starts a repair with this node",
             details: "`auto` picks the cheaper method for the expected number of differences.",
             syntax: REPAIR_METHOD,
             default: MethodPreference::Auto,
         }
 
         allow_drills: bool {
-            summary: "Allow clients to cut this node off from the others for a while",
+            summary: "Allow clients to isolate this node temporarily with mangrove drill",
             details: "This is for rehearsing failures: see `mangrove drill`.",
             syntax: SWITCH,
             default: false,

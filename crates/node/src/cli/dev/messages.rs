@@ -70,7 +70,7 @@ pub(super) fn exit_message(
     status: &std::io::Result<ExitStatus>,
 ) -> String {
     format!(
-        "{} has {}; restart it with:\n    {}\n",
+        "{} has {}; unless it has left the cluster, restart it with:\n    {}\n",
         plan.slot.name,
         describe_exit(status),
         plan.shell_command(executable)

@@ -89,7 +89,7 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
             "; it is behind: it needs a session with an up-to-date member; see its log".to_owned()
         }
         Some(WaitsWhy::Silent) => format!(
-            "; it is reachable, but does not publish which writes it has: start it without --forget-deletes off, or check that \
+            "; it is reachable, but does not publish which writes it has: remove --forget-deletes off and restart it, or check that \
              {name} knows all members"
         ),
         Some(WaitsWhy::Started) => {
@@ -109,7 +109,7 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
         }
         // "Apart" means that the member is not yet known to have another member's recent writes.
         Some(WaitsWhy::Apart) => {
-            "; it has not been verified in sync with every member since then: run `mangrove repairs` on that member".to_owned()
+            "; it has not been verified in sync with every member since its last update: run `mangrove repairs` on that member".to_owned()
         }
         Some(WaitsWhy::Unknown) | None => String::new(),
     }
