@@ -12,7 +12,7 @@ use crate::support::{
     Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, parse_json, random_bytes, run_cli, wait_until,
 };
 use jiff::Timestamp;
-use storage::{Batch, DAMAGED_REMOVED_MAX, Engine, EngineOptions, SledEngine, Space};
+use storage::{Batch, DAMAGED_RECORDS_MAX, Engine, EngineOptions, SledEngine, Space};
 
 const KEYS: usize = 400;
 
@@ -223,7 +223,7 @@ fn store_with_many_damaged_records_is_moved_aside_once() {
     let dir = cluster.nodes[1].data_dir.clone();
     let opened = SledEngine::open(&dir.join("engine"), &EngineOptions::default()).unwrap();
     let mut batch = Batch::new();
-    for number in 0..=DAMAGED_REMOVED_MAX {
+    for number in 0..=DAMAGED_RECORDS_MAX {
         batch.put(Space::Entries, [&number.to_be_bytes()[..], b"key"].concat(), &b"no record"[..]);
     }
     opened.engine.apply(&batch).unwrap();

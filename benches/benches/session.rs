@@ -98,7 +98,7 @@ impl<'a> SessionDriver<'a> {
         let session_env = self.session_env();
         while let Some(action) = actions.pop_front() {
             let follow_up = match action {
-                SessionAction::Send { frame, after_durable: after } => {
+                SessionAction::Send { frame, required_seq: after } => {
                     // A frame may be sent only after the writes that it depends on are durable.
                     if after > self.store.durable_seq() {
                         self.store.flush().unwrap();

@@ -183,7 +183,7 @@ fn run_seed(arguments: &SimulateArgs, seed: u64) -> Result<(), CliError> {
         output::print(format!("{line}\n"))?;
     }
     output::print(seed_report(seed, &outcome, arguments.json)?)?;
-    if outcome.violation.is_some() { Err(shrink_failure(arguments, seed)) } else { Ok(()) }
+    if outcome.violation.is_some() { Err(shrink_and_report_failure(arguments, seed)) } else { Ok(()) }
 }
 
 fn run_seed_range(arguments: &SimulateArgs) -> Result<(), CliError> {
@@ -193,13 +193,13 @@ fn run_seed_range(arguments: &SimulateArgs) -> Result<(), CliError> {
     let result = search(arguments.seeds.clone(), jobs, time_limit, arguments.plan_options());
     output::print(search_report(&result, arguments.json)?)?;
     match result.failed_seed {
-        Some(seed) => Err(shrink_failure(arguments, seed)),
+        Some(seed) => Err(shrink_and_report_failure(arguments, seed)),
         None => Ok(()),
     }
 }
 
 /// Shrinks the plan of a failed seed, and returns an error that describes how to replay it.
-fn shrink_failure(arguments: &SimulateArgs, seed: u64) -> CliError {
+fn shrink_and_report_failure(arguments: &SimulateArgs, seed: u64) -> CliError {
     let plan = Plan::random(seed, arguments.plan_options());
     let shrunk_plan = run::shrink(&plan, SHRINK_RUNS_MAX);
     let violation = run::run(&shrunk_plan, false).violation;

@@ -76,9 +76,9 @@ impl Client {
             BatchRepr { operations: operations.iter().map(encode_operation).collect::<Result<_, _>>()? };
         let body =
             serde_json::to_vec(&batch).map_err(|error| Error::BadRequest { reason: error.to_string() })?;
-        let mut call = batch_call("application/json", options)?;
-        call.body = body.into();
-        let response = self.send(call).await?;
+        let mut request = batch_request("application/json", options)?;
+        request.body = body.into();
+        let response = self.send(request).await?;
         let ResultsView { results } = response.json()?;
         if results.len() != operations.len() {
             return Err(response.decode_error(format!(
@@ -100,13 +100,13 @@ impl Client {
     /// # Errors
     /// See [`Client::batch`].
     pub async fn batch_lines(&self, lines: impl Into<Bytes>, options: BatchOptions) -> Result<Bytes, Error> {
-        let mut call = batch_call("application/x-ndjson", options)?;
-        call.body = lines.into();
-        Ok(self.send(call).await?.body)
+        let mut request = batch_request("application/x-ndjson", options)?;
+        request.body = lines.into();
+        Ok(self.send(request).await?.body)
     }
 }
 
-fn batch_call(content_type: &str, options: BatchOptions) -> Result<PreparedRequest, Error> {
+fn batch_request(content_type: &str, options: BatchOptions) -> Result<PreparedRequest, Error> {
     options.apply_to(PreparedRequest::new(Method::POST, "/v1/batch").header("content-type", content_type)?)
 }
 

@@ -154,10 +154,10 @@ impl Client {
         target: &str,
         body: &serde_json::Value,
     ) -> Result<T, Error> {
-        let mut call =
+        let mut request =
             PreparedRequest::new(Method::POST, target).header("content-type", "application/json")?;
-        call.body = body.to_string().into();
-        self.send(call).await?.json()
+        request.body = body.to_string().into();
+        self.send(request).await?.json()
     }
 }
 

@@ -56,10 +56,10 @@ pub enum Error {
     },
 }
 
-/// The prefix of the `reason` in [`Error::Unreachable`] if the endpoint has responded before and may have
+/// The prefix of the `reason` in [`Error::Unreachable`] if the endpoint responded earlier and may have
 /// received the failed request.
 pub(crate) const INTERRUPTED_PREFIX: &str = "the transfer was interrupted";
-/// The prefix of the `reason` if the endpoint has responded before, but the failed request was never sent.
+/// The prefix of the `reason` if the endpoint responded earlier, but the failed request was never sent.
 pub(crate) const STOPPED_RESPONDING_PREFIX: &str = "it responded earlier";
 
 impl Error {

@@ -27,8 +27,8 @@ use tower::{BoxError, Service};
 use super::endpoint;
 use crate::Error;
 
-/// How long an idle connection stays in the pool. This is shorter than any node's idle timeout, so the client
-/// never reuses a connection that the node is about to close.
+/// How long an idle connection stays in the pool. A node waits longer before it closes an idle connection, so
+/// the client never reuses one that is about to be closed.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The interval between TCP keepalive probes on an idle connection.

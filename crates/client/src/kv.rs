@@ -108,8 +108,8 @@ impl Client {
     /// write on disk.
     ///
     /// # Errors
-    /// After some errors, the write may still have been stored. These are an [`Error::Unreachable`] with
-    /// `sent` set, an [`Error::Decode`], and a [`crate::Problem`] whose `stored_nothing` returns `false`.
+    /// The write may have been stored despite these errors: an [`Error::Unreachable`] with `sent` set, an
+    /// [`Error::Decode`], and a [`crate::Problem`] whose `stored_nothing` returns `false`.
     pub async fn put(&self, key: &Key, value: impl Into<Bytes>) -> Result<Written, Error> {
         self.put_with(key, value, &PutOptions::default()).await
     }

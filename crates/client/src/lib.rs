@@ -34,7 +34,7 @@
 //! | `transfer` | Exports and imports |
 //! | `cluster`, `tokens` | Cluster administration and access tokens |
 //!
-//! These types have names that need a word of explanation:
+//! The following table explains the less obvious type names:
 //!
 //! | Type | Meaning |
 //! |---|---|

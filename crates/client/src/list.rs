@@ -189,9 +189,9 @@ impl Client {
         let mut range = KeyRange::prefix(prefix);
         let mut deleted_count = 0;
         loop {
-            let deleted = self.delete_range(&range, false).await?;
-            deleted_count += deleted.keys;
-            let Some(next) = deleted.next else { return Ok(deleted_count) };
+            let result = self.delete_range(&range, false).await?;
+            deleted_count += result.keys;
+            let Some(next) = result.next else { return Ok(deleted_count) };
             range.start = Some(next.as_bytes().to_vec());
         }
     }

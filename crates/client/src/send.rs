@@ -88,8 +88,8 @@ pub struct Client {
     /// The `Authorization` header that is sent with every request.
     authorization: Option<HeaderValue>,
     pub(crate) endpoints: Arc<[Endpoint]>,
-    /// Whether each endpoint has ever returned a successful response.
-    has_succeeded_by_endpoint: Arc<[AtomicBool]>,
+    /// For each endpoint, whether it has ever returned a successful response.
+    endpoint_has_succeeded: Arc<[AtomicBool]>,
     preferred: Arc<Mutex<PreferredEndpoint>>,
     hedge_delay: Duration,
     request_timeout: Duration,
@@ -238,13 +238,13 @@ impl Client {
         Ok(Client {
             http: Http::new(tls, options.connect_time_max),
             authorization: options.token.as_deref().map(bearer_header).transpose()?,
-            has_succeeded_by_endpoint: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
+            endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
             endpoints,
             preferred: Arc::default(),
             hedge_delay: DEFAULT_HEDGE_DELAY,
             request_timeout: options.request_time_max,
-            // A custom request timeout bounds the whole request. The default timeout is an idle timeout, so a
-            // slow transfer can continue while it makes progress.
+            // If the user set a request timeout, it bounds the whole request. The default timeout acts as an
+            // idle timeout instead, so a slow transfer can continue while it makes progress.
             allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,
@@ -253,12 +253,12 @@ impl Client {
 
     /// Sends a request, and fails over to the other endpoints if that is safe. If a read fails on all
     /// endpoints with a transient error, it is retried with backoff.
-    pub(crate) async fn send(&self, call: PreparedRequest) -> Result<BufferedResponse, Error> {
+    pub(crate) async fn send(&self, request: PreparedRequest) -> Result<BufferedResponse, Error> {
         let started_at = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            let error = match self.send_without_retry(&call).await {
-                Err(error) if call.is_read() && is_transient(&error) => error,
+            let error = match self.send_without_retry(&request).await {
+                Err(error) if request.is_read() && is_transient(&error) => error,
                 result => return result,
             };
             let delay = backoff.mul_f64(rand::random_range(0.5..1.0)).max(retry_after_delay(&error));
@@ -271,12 +271,15 @@ impl Client {
     }
 
     /// Like `send`, but tries each endpoint at most once.
-    pub(crate) async fn send_without_retry(&self, call: &PreparedRequest) -> Result<BufferedResponse, Error> {
-        if call.is_read() {
+    pub(crate) async fn send_without_retry(
+        &self,
+        request: &PreparedRequest,
+    ) -> Result<BufferedResponse, Error> {
+        if request.is_read() {
             return self
                 .hedge_and_read(
-                    call.long_poll_timeout,
-                    |endpoint| self.send_unbuffered(endpoint, call, None),
+                    request.long_poll_timeout,
+                    |endpoint| self.send_unbuffered(endpoint, request, None),
                     |endpoint, response| self.buffer_response(endpoint, response),
                 )
                 .await;
@@ -284,7 +287,7 @@ impl Client {
         self.probe_for_responsive_endpoint().await;
         let mut best_error = Error::NoEndpoint;
         for (index, endpoint) in self.endpoints_by_preference() {
-            match self.send_to(endpoint, call).await {
+            match self.send_to(endpoint, request).await {
                 Ok(response) => {
                     self.set_preferred(index);
                     return Ok(response);
@@ -298,8 +301,12 @@ impl Client {
         Err(best_error)
     }
 
-    async fn send_to(&self, endpoint: &Endpoint, call: &PreparedRequest) -> Result<BufferedResponse, Error> {
-        self.buffer_response(endpoint, self.send_unbuffered(endpoint, call, None).await?).await
+    async fn send_to(
+        &self,
+        endpoint: &Endpoint,
+        request: &PreparedRequest,
+    ) -> Result<BufferedResponse, Error> {
+        self.buffer_response(endpoint, self.send_unbuffered(endpoint, request, None).await?).await
     }
 
     /// Reads the whole response body, up to `response_bytes_max`.
@@ -313,8 +320,9 @@ impl Client {
         Ok(BufferedResponse { endpoint: endpoint.as_str().to_owned(), status, headers, body })
     }
 
-    /// Turns `request_time_max` into an idle timeout, which bounds the wait for a response and each pause in
-    /// it instead of the whole request. A large body gets the additional time that it needs at 32 kbit/s.
+    /// Turns `request_time_max` into an idle timeout. It then bounds the wait for the response to start and
+    /// each pause within the response, instead of the whole request. A large body also gets the time that it
+    /// takes to transfer at 32 kbit/s.
     #[must_use]
     pub fn allow_slow_transfers(self) -> Self {
         Self { allows_slow_transfers: true, ..self }
@@ -327,29 +335,29 @@ impl Client {
     pub(crate) async fn send_unbuffered(
         &self,
         endpoint: &Endpoint,
-        call: &PreparedRequest,
+        request: &PreparedRequest,
         timeout_override: Option<Duration>,
     ) -> Result<Response, Error> {
-        let mut request = Request::new(call.body.clone());
-        *request.method_mut() = call.method.clone();
-        *request.uri_mut() = endpoint.join(&call.target)?;
-        *request.headers_mut() = call.headers.clone();
+        let mut http_request = Request::new(request.body.clone());
+        *http_request.method_mut() = request.method.clone();
+        *http_request.uri_mut() = endpoint.join(&request.target)?;
+        *http_request.headers_mut() = request.headers.clone();
         if let Some(authorization) = &self.authorization {
-            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+            http_request.headers_mut().insert(AUTHORIZATION, authorization.clone());
         }
         let use_idle_timeout = self.allows_slow_transfers || timeout_override.is_some();
         let request_timeout =
-            timeout_override.unwrap_or(self.request_timeout.saturating_add(call.long_poll_timeout));
+            timeout_override.unwrap_or(self.request_timeout.saturating_add(request.long_poll_timeout));
         let result = if use_idle_timeout {
-            self.http.send_with_idle_timeout(request, request_timeout).await
+            self.http.send_with_idle_timeout(http_request, request_timeout).await
         } else {
-            self.http.send(request, request_timeout).await
+            self.http.send(http_request, request_timeout).await
         };
         // A failure is reported differently if this endpoint has worked before. See `interrupted_error`.
         let endpoint_and_flag = self
             .endpoints
             .iter()
-            .zip(&*self.has_succeeded_by_endpoint)
+            .zip(&*self.endpoint_has_succeeded)
             .find(|(candidate, _)| std::ptr::eq(*candidate, endpoint));
         let has_succeeded = endpoint_and_flag.map(|(_, has_succeeded)| has_succeeded);
         let response = result.map_err(|error| match has_succeeded {
@@ -367,7 +375,7 @@ impl Client {
         }
         let headers = response.headers.clone();
         let body = read_body(endpoint, response, ERROR_BODY_BYTES_MAX).await?;
-        Err(error_from_response(endpoint, call, status, &headers, &body))
+        Err(error_from_response(endpoint, request, status, &headers, &body))
     }
 }
 
@@ -409,8 +417,8 @@ fn unreachable_error(endpoint: &str, error: &HttpError) -> Error {
     Error::Unreachable { endpoint: endpoint.to_owned(), reason: with_causes(error), sent: !error.is_unsent() }
 }
 
-/// Builds the error for an endpoint that has worked before, and whose address is therefore correct. See
-/// [`Error::is_interruption`].
+/// Builds the error for an endpoint that has worked before. Its address is known to be correct, so the error
+/// reports an interruption. See [`Error::is_interruption`].
 fn interrupted_error(endpoint: &str, error: &HttpError) -> Error {
     let prefix = if error.is_unsent() { STOPPED_RESPONDING_PREFIX } else { INTERRUPTED_PREFIX };
     let reason = format!("{prefix}: {}", with_causes(error));
@@ -420,7 +428,7 @@ fn interrupted_error(endpoint: &str, error: &HttpError) -> Error {
 /// Converts an error response to `Error::Problem`, or to `Error::Decode` if it has no problem document.
 fn error_from_response(
     endpoint: &Endpoint,
-    call: &PreparedRequest,
+    request: &PreparedRequest,
     status: StatusCode,
     headers: &HeaderMap,
     body: &[u8],
@@ -430,7 +438,7 @@ fn error_from_response(
     let mut problem = match serde_json::from_slice::<Problem>(body) {
         Ok(problem) => problem,
         // A HEAD response has no body, so the problem is built from the status code.
-        Err(_) if is_problem_json && call.method == Method::HEAD => Problem {
+        Err(_) if is_problem_json && request.method == Method::HEAD => Problem {
             kind: String::new(),
             title: status.canonical_reason().unwrap_or("Unknown status").to_owned(),
             status: status.as_u16(),
@@ -507,10 +515,10 @@ impl Client {
     /// Sends a hedged read, and returns the response body as a stream.
     pub(crate) async fn send_streaming(
         &self,
-        call: PreparedRequest,
+        request: PreparedRequest,
     ) -> Result<impl Stream<Item = Result<Bytes, Error>> + Send + use<>, Error> {
         let (endpoint, response) =
-            self.open_stream(&call, STREAM_IDLE_TIMEOUT, STREAM_REQUEST_TIMEOUT).await?;
+            self.open_stream(&request, STREAM_IDLE_TIMEOUT, STREAM_REQUEST_TIMEOUT).await?;
         Ok(body_stream(endpoint, response))
     }
 
@@ -519,12 +527,13 @@ impl Client {
     /// the client's request timeout.
     pub(crate) async fn open_stream(
         &self,
-        call: &PreparedRequest,
+        request: &PreparedRequest,
         idle_timeout: Duration,
         request_timeout: Duration,
     ) -> Result<(String, Response), Error> {
-        self.hedge(call.long_poll_timeout, |endpoint| {
-            let attempt = timeout(idle_timeout, self.send_unbuffered(endpoint, call, Some(request_timeout)));
+        self.hedge(request.long_poll_timeout, |endpoint| {
+            let attempt =
+                timeout(idle_timeout, self.send_unbuffered(endpoint, request, Some(request_timeout)));
             async move {
                 let result = attempt
                     .await
@@ -652,11 +661,11 @@ impl Client {
         {
             return;
         }
-        let call = PreparedRequest::new(Method::GET, "/healthz");
+        let request = PreparedRequest::new(Method::GET, "/healthz");
         // If no endpoint responds to the probe, the write is sent anyway, with the normal request timeout.
         let _ = self
             .hedge(Duration::ZERO, |endpoint| {
-                let probe = timeout(self.hedge_delay, self.send_to(endpoint, &call));
+                let probe = timeout(self.hedge_delay, self.send_to(endpoint, &request));
                 async move {
                     match probe.await {
                         Err(_) => Err(idle_timeout_error(endpoint.as_str(), self.hedge_delay)),

@@ -54,8 +54,9 @@ impl Client {
     /// and deleted keys are recreated. A key whose exported values have all expired is left unchanged.
     ///
     /// # Errors
-    /// See [`Client::import`]. After an [`Error::Unreachable`] with `sent` set, the restore may have been
-    /// applied. A retry then also replaces any values that were written after the first attempt.
+    /// See [`Client::import`]. If the error is [`Error::Unreachable`] and its `sent` field is true, the
+    /// restore may have been applied. A retry then also replaces any values that were written after the first
+    /// attempt.
     pub async fn restore(&self, export: impl Into<Bytes>, dry_run: bool) -> Result<Imported, Error> {
         let target = with_parameter("/v1/import?restore=true", &format!("dry_run={dry_run}"));
         self.send_import(target, export.into()).await

@@ -52,7 +52,7 @@ pub enum Change {
     /// A key has a new value. Rapid changes may be coalesced into the latest one, and the same change may be
     /// delivered twice.
     Put {
-        /// The key and the value's metadata, as in a listing.
+        /// The key and the value's metadata, in the form in which a key listing returns them.
         listed: Listed,
         /// The value, if `WatchOptions::values` is set.
         value: Option<Bytes>,
@@ -184,11 +184,11 @@ impl Watcher {
 
     /// Opens the event stream on the first endpoint that responds, resuming after `last_event_id`.
     async fn connect(&mut self) -> Result<(), Error> {
-        let mut call = PreparedRequest::new(Method::GET, self.path_and_query.clone());
+        let mut request = PreparedRequest::new(Method::GET, self.path_and_query.clone());
         if let Some(last_event_id) = &self.last_event_id {
-            call = call.header("last-event-id", last_event_id)?;
+            request = request.header("last-event-id", last_event_id)?;
         }
-        let (endpoint, response) = self.client.open_stream(&call, IDLE_TIMEOUT, REQUEST_TIMEOUT).await?;
+        let (endpoint, response) = self.client.open_stream(&request, IDLE_TIMEOUT, REQUEST_TIMEOUT).await?;
         let parser = SseParser::new(self.client.response_bytes_max);
         self.connection = Some(Connection { endpoint, response, parser });
         Ok(())
@@ -226,7 +226,7 @@ impl Watcher {
             }
             "delete" => Change::Delete { key: parse_json::<KeyRepr>(&data)?.key },
             "reset" => Change::Reset { reason: parse_json::<WatchInterruption>(&data)?.reason },
-            // The node announces that it is closing the stream.
+            // With a `cut` event, the node announces that it is closing the stream.
             "cut" => {
                 let WatchInterruption::<String> { reason, detail } = parse_json(&data)?;
                 self.handle_disconnect(if detail.is_empty() { reason } else { detail });

@@ -141,8 +141,8 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Calls `probe` every `interval` until it returns true. Returns false if `time_limit` elapses first, or
-    /// an error if any node exits meanwhile.
+    /// Calls `condition` every `interval` until the condition holds. Returns false if `time_limit` elapses
+    /// first, or an error if any node exits meanwhile.
     pub async fn wait_until(
         &mut self,
         time_limit: Duration,

@@ -36,8 +36,8 @@ impl CliError {
         }
     }
 
-    /// Changes the exit code of a failure from 1 to 2, which means that a comparison had no result. Like
-    /// diff(1), the commands that compare data reserve exit code 1 for "the data differs".
+    /// Changes the exit code of a failure from 1 to 2. Commands that compare data follow diff(1): 1 means
+    /// that the data differs, and 2 means that the comparison could not be made.
     pub fn into_inconclusive(self) -> Self {
         match self {
             Self::Failed(text) => Self::Refused(text),
@@ -71,7 +71,10 @@ pub const EXIT_INTERRUPTED: u8 = 130;
 pub const EXIT_CODES: [(u8, &str); 5] = [
     (0, "success"),
     (EXIT_FAILED, "failed, or the result is negative (key not found, node not ready)"),
-    (EXIT_REFUSED, "not attempted: an argument, setting, port or directory is invalid or unavailable; for diff and verify, also an inconclusive result"),
+    (
+        EXIT_REFUSED,
+        "not attempted: an argument, setting, port or directory is invalid or unavailable; for diff and verify, also an inconclusive result",
+    ),
     (EXIT_PARTIAL, "partial success: files or keys were skipped; the output lists them with reasons"),
     (EXIT_INTERRUPTED, "stopped immediately by a second signal"),
 ];

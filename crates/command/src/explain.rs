@@ -25,6 +25,7 @@ impl ValueError {
     pub fn classify(error: Error, is_write: bool) -> Self {
         let is_value_specific = match &error {
             Error::Problem(problem) => {
+                // The `slug` (problem type) is empty if the response did not come from a node.
                 matches!(problem.status, 400 | 409 | 413) && !problem.slug().is_empty()
             }
             Error::BadRequest { .. } | Error::AnswerTooLarge { .. } => true,

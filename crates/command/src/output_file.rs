@@ -130,8 +130,8 @@ pub fn is_readable_only_once(path: &Path) -> bool {
     path == Path::new("-") || path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
-/// Returns whether `path` is `-` or refers to the same file as stdout. Reopening that file would discard the
-/// output that was already written to it.
+/// Returns whether `path` is `-` or refers to the same file as stdout. Callers must not reopen that file,
+/// because that would discard the output that was already written to it.
 pub fn is_stdout(path: &Path) -> bool {
     let read_stdout_metadata = || File::from(io::stdout().as_fd().try_clone_to_owned().ok()?).metadata().ok();
     path == Path::new("-")

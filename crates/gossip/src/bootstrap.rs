@@ -2,16 +2,18 @@
 //! means to create it, so `can_found` means "may create a cluster". This module does no I/O. Its caller, the
 //! *driver*, sends the requests and writes to disk.
 //!
-//! | seeds | `found` setting | behavior |
+//! | has seeds | `found` setting | behavior |
 //! |---|---|---|
-//! | none | any | founds a cluster immediately |
-//! | some | off | retries the seeds until a member admits the node |
-//! | some | `on` | also founds a cluster if no seed appears to be a member |
-//! | some | `together` | also founds a cluster if every seed reports that it has no cluster |
+//! | no | any | founds a cluster immediately |
+//! | yes | off | retries the seeds until a member admits the node |
+//! | yes | `on` | like off, but founds a cluster if no seed appears to be a member |
+//! | yes | `together` | like off, but founds a cluster if every seed reports that it has no cluster |
 //!
-//! A node that has data is already a member and skips bootstrapping. Suppose that the founder loses its disk,
-//! and restarts while the other members are down. It then cannot detect the existing cluster. With `on` it
-//! founds a second cluster. With `together` it waits for the other nodes.
+//! A node that has data is already a member and skips bootstrapping.
+//!
+//! `on` and `together` differ if the founder loses its disk and restarts while the other members are down.
+//! The founder then cannot detect the existing cluster. With `on` it founds a second cluster. With `together`
+//! it waits for the other nodes.
 //!
 //! Cluster IDs are random, so two founders would create two clusters that never merge
 //! (`Rule::RandomClusterId`). To avoid this, join requests and responses state whether the sender may found a
@@ -19,8 +21,8 @@
 //! a smaller node ID.
 //!
 //! After a node has decided to found a cluster, it needs time to persist that decision. Meanwhile it rejects
-//! join requests with `NotReady`. Only members send rejections, so the requester does not found a second
-//! cluster.
+//! join requests with `NotReady`. The requester takes any rejection as a sign that a cluster exists, so it
+//! does not found a second one.
 
 mod admission;
 mod messages;

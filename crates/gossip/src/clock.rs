@@ -1,5 +1,5 @@
-//! Defines the node's two clocks. The hybrid logical clock (HLC) issues timestamps, for example for the dots
-//! of writes. The expiry clock determines when values expire.
+//! Defines the node's two clocks. The hybrid logical clock (HLC) issues timestamps, for example for writes.
+//! The expiry clock determines when values expire.
 //!
 //! A timestamp must never be issued twice, even after a crash or a backward step of the wall clock. The node
 //! therefore persists an upper bound for its timestamps, called the *reservation*. The HLC never exceeds the
@@ -106,10 +106,11 @@ impl Clock {
     /// Advances the clock to `timestamp`, ignoring the skew limit.
     ///
     /// A node moves its clock past its join time, and past any time that it has reported to its peers. The
-    /// peers assume that they have already seen all of its writes up to those times. They could therefore
-    /// discard a new write with an earlier timestamp as already replaced (`Rule::ClockStartsAboveWatermark`).
+    /// peers assume that they already have all of this node's writes up to those times. They would treat a
+    /// new write with an earlier timestamp as already replaced, and discard it
+    /// (`Rule::ClockStartsAboveWatermark`).
     pub fn advance_past(&mut self, timestamp: Hlc) {
-        self.last = self.last.max(timestamp.min(advance_past_limit()));
+        self.last = self.last.max(timestamp.min(forced_advance_max()));
     }
 
     /// Returns the reservation to persist next, or `None` if the current one is sufficient.
@@ -151,7 +152,7 @@ fn wall_timestamp(now_wall_ms: u64) -> Hlc {
 /// Returns the largest timestamp that `advance_past` accepts. A joining node gets its start time from the
 /// member that admits it. Without the limit, a faulty member could leave the node with no timestamps to
 /// issue.
-fn advance_past_limit() -> Hlc {
+fn forced_advance_max() -> Hlc {
     Hlc::new(WALL_MS_MAX, 0)
 }
 
@@ -170,13 +171,13 @@ const EXPIRY_OFFSET_STEP_MS: u64 = 1_000;
 /// can remain far in the future after fast clocks are corrected. A new value must expire after the horizon,
 /// or no member would accept it.
 ///
-/// If the horizon is more than [`SKEW_MS_MAX`] ahead of the wall clock, this clock therefore starts at the
-/// horizon and advances with the monotonic clock. Values then still live for their TTL
+/// If the horizon is more than [`SKEW_MS_MAX`] ahead of the wall clock, the expiry clock therefore starts at
+/// the horizon and advances with the monotonic clock. Values then still live for their TTL
 /// (`Rule::AdvanceByElapsedTime`). Expiry times are converted back to wall-clock time for display.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExpiryClock {
-    /// The maximum of `horizon - uptime` over all readings. Adding the current uptime gives the horizon plus
-    /// the time that has elapsed since it was observed.
+    /// The horizon minus the node's uptime, at the reading where this difference was greatest. Adding the
+    /// current uptime gives that reading's horizon plus the time that has elapsed since then.
     horizon_minus_uptime_ms: u64,
     /// How far this clock is currently ahead of the wall clock.
     ahead_ms: u64,
@@ -197,10 +198,10 @@ impl ExpiryClock {
         let uptime_ms = u64::try_from(now.mono.as_millis()).unwrap_or(u64::MAX);
         self.horizon_minus_uptime_ms =
             self.horizon_minus_uptime_ms.max(horizon.millis().saturating_sub(uptime_ms));
-        let counts_from_horizon =
+        let may_run_ahead =
             rules.is_enabled(Rule::TtlCountsFromHorizon) && rules.is_enabled(Rule::AdvanceByElapsedTime);
         let ahead_ms = self.horizon_minus_uptime_ms.saturating_add(uptime_ms).saturating_sub(now.wall_ms);
-        if ahead_ms <= SKEW_MS_MAX || !counts_from_horizon {
+        if ahead_ms <= SKEW_MS_MAX || !may_run_ahead {
             self.ahead_ms = 0;
         } else if ahead_ms < self.ahead_ms || ahead_ms >= self.ahead_ms + EXPIRY_OFFSET_STEP_MS {
             self.ahead_ms = ahead_ms;
@@ -264,8 +265,8 @@ mod expiry_tests {
     #[test]
     fn expiry_follows_wall_clock_again_after_correction() {
         let mut clock = ExpiryClock::default();
-        let slow = Now { mono: Duration::ZERO, wall_ms: WALL_MS - YEAR_MS };
-        assert_eq!(clock.time_at(Hlc::new(WALL_MS, 0), slow, Rules::default()).now_ms, WALL_MS);
+        let now_on_slow_clock = Now { mono: Duration::ZERO, wall_ms: WALL_MS - YEAR_MS };
+        assert_eq!(clock.time_at(Hlc::new(WALL_MS, 0), now_on_slow_clock, Rules::default()).now_ms, WALL_MS);
         assert_eq!(time_at(&mut clock, WALL_MS, 60), ExpiryTime { now_ms: WALL_MS + 60_000, ahead_ms: 0 });
     }
 }

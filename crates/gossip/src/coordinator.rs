@@ -3,21 +3,21 @@
 //! Only the coordinator enforces limits. Other members merge an accepted write unconditionally, because
 //! replicas would otherwise never converge (`Rule::NoLimitsOnMerge`).
 //!
-//! A write with a context replaces exactly the siblings that the context covers. A write without a context
-//! replaces all of the coordinator's siblings. A client that ignores contexts therefore never accumulates
-//! siblings.
+//! A *context* records which writes to a key a client has seen. A write with a context replaces exactly the
+//! siblings that the context covers. A write without a context replaces all of the coordinator's siblings. A
+//! client that ignores contexts therefore never accumulates siblings.
 //!
-//! Like a put, a delete creates a dot, so that its tombstone is kept until every member has seen the delete
-//! (`Rule::DeleteMakesDot`). A delete with a context creates a dot even if the key has no local value,
-//! because the value may still be on its way to this node (`Rule::ContextDeleteMakesDot`).
+//! Like a put, a delete creates a *dot* (a unique write ID), so that its tombstone is kept until every member
+//! has seen the delete (`Rule::DeleteMakesDot`). A delete with a context creates a dot even if the key has no
+//! local value, because the value may still be on its way to this node (`Rule::ContextDeleteMakesDot`).
 //!
 //! The *watermark* is the time up to which every member has every write. A context covers the writes of all
 //! writers up to a time called its *floor*. Above the floor, a context has one timestamp per writer.
 //!
-//! Each node hides expired values according to its own clock. They are removed only when the *expiry horizon*
-//! passes their expiry time. The horizon is a time that the clocks of a majority have reached, so one fast
-//! clock cannot remove values (`Rule::HorizonByMajority`). Until its removal, an expired value is an ordinary
-//! sibling: writes replace it, and it counts towards the limits.
+//! Each node hides expired values according to its own clock. An expired value is removed only when the
+//! *expiry horizon* passes its expiry time. The horizon is a time that the clocks of a majority have reached,
+//! so one fast clock cannot remove values (`Rule::HorizonByMajority`). Until its removal, an expired value is
+//! an ordinary sibling: writes replace it, and it counts towards the limits.
 
 use std::time::Duration;
 

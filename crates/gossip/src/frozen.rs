@@ -1,7 +1,7 @@
 //! Golden-file tests for the encodings of wire messages and node metadata.
 //!
-//! The expected bytes are in `tests/frozen`. The string next to each example, such as `"a roster"`, is only
-//! the key of that example in its golden file. The `each!` macro checks that a list has an example of every
+//! The expected bytes are in `tests/frozen`. The string next to each example is only an opaque key into the
+//! golden file, and its wording has no meaning. The `each!` macro checks that a list has an example of every
 //! enum variant.
 //!
 //! The field values are arbitrary. The `stability` module explains the terms of tombstone garbage collection,
@@ -69,7 +69,7 @@ fn promise_request() -> PromiseRequest {
         evictor: NodeId(1 << 56),
         target: NodeId(2 << 56),
         stamp: at(70),
-        membership: membership().version(),
+        membership_version: membership().member_set_hash(),
     }
 }
 
@@ -97,7 +97,7 @@ fn tombstone() -> Entry {
 fn stability_info() -> StabilityInfo {
     let membership = membership();
     let members: Vec<NodeId> = membership.members().collect();
-    let member_index = MemberIndex { members: &members, version: membership.version() };
+    let member_index = MemberIndex { members: &members, version: membership.member_set_hash() };
     let vector: SummaryVector =
         members.iter().zip(1..).map(|(id, n)| (*id, Hlc::new(START_MS + 9_000 * n, n as u16))).collect();
     let publisher = PublisherState {
@@ -147,7 +147,7 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         item(KeyRef::NextRequested, &Delta::default()),
     ];
     let open = OpenRequest {
-        membership_version: membership().version(),
+        membership_version: membership().member_set_hash(),
         behind: true,
         tree: *tree_summary(),
         stability: stability_info(),

@@ -17,7 +17,7 @@ use crate::coordinator::visible_siblings;
 /// The status of an exported value relative to the stored entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ImportStatus {
-    /// The key already has this write, or an equal value that lives at least as long.
+    /// The key already has this write, or an equal value that expires no earlier.
     Present,
     /// Newer values have replaced this value.
     Superseded,
@@ -86,12 +86,12 @@ pub fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportPara
             .filter(is_unexpired)
             .any(|sibling| makes_redundant(stored_sibling, sibling))
     };
-    let is_unchanged = exported.siblings().iter().filter(is_unexpired).all(is_present)
+    let key_matches_export = exported.siblings().iter().filter(is_unexpired).all(is_present)
         && visible.iter().all(|sibling| is_in_export(sibling));
     let status = |sibling: &Sibling| {
         if !is_unexpired(&sibling) {
             ImportStatus::Expired
-        } else if is_unchanged {
+        } else if key_matches_export {
             ImportStatus::Present
         } else if !visible.is_empty() {
             ImportStatus::Superseded

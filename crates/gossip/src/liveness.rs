@@ -228,16 +228,18 @@ impl Liveness {
         }
         let filtered = self.filter_packet(body)?;
         self.compensate_for_pause(now);
-        if filtered.highest_local_epoch_seen > self.foca.identity().epoch {
-            self.advance_epoch_past(now, filtered.highest_local_epoch_seen);
+        if filtered.highest_own_epoch_in_packet > self.foca.identity().epoch {
+            self.advance_epoch_past(now, filtered.highest_own_epoch_in_packet);
         }
         let result = self.foca.handle_data(&filtered.bytes, &mut self.runtime);
         let is_rejected_by_foca = result.is_err();
         self.process_foca_output(now, result);
         let Identity { node: sender, epoch } = filtered.header.src;
-        let is_live_at_epoch =
+        let is_live_with_sender_epoch =
             |liveness: &MemberLiveness| liveness.epoch == epoch && liveness.state != LivenessState::Down;
-        if !filtered.overflow_updates.is_empty() && self.members.get(&sender).is_some_and(is_live_at_epoch) {
+        if !filtered.overflow_updates.is_empty()
+            && self.members.get(&sender).is_some_and(is_live_with_sender_epoch)
+        {
             let result = self.foca.apply_many(filtered.overflow_updates.into_iter(), true, &mut self.runtime);
             self.process_foca_output(now, result);
         }
@@ -280,7 +282,8 @@ impl Liveness {
         let active_count = self.foca.num_members();
         let result = self.foca.leave_cluster(&mut self.runtime);
         self.process_foca_output(now, result);
-        // Each round reaches a few random members. Run enough rounds to reach nearly all members directly.
+        // Each gossip round sends the goodbye to `indirect_probes` random members. Run enough rounds to reach
+        // nearly all members directly.
         let rounds = (2 * active_count / self.config.indirect_probes.max(1) + 1).min(12);
         for _ in 0..rounds {
             let result = self.foca.gossip(&mut self.runtime);
@@ -343,7 +346,7 @@ impl Liveness {
             .chain(up_to_cursor)
             .filter(is_down)
             .map(|(node, _)| *node)
-            .take(self.config.announce_members_max)
+            .take(self.config.announcements_per_round_max)
             .collect();
         self.announce_cursor = targets.last().copied().unwrap_or(self.announce_cursor);
         for node in targets {
@@ -352,8 +355,8 @@ impl Liveness {
         self.set_timer(now.mono.saturating_add(self.config.announce_period), LivenessTimer::Announce);
     }
 
-    /// Advances the local epoch past `epoch`. Peers already know this node by that epoch, and ignore earlier
-    /// ones.
+    /// Advances the local epoch past `epoch`. Peers already know this node by that epoch, so they ignore its
+    /// packets from earlier epochs.
     fn advance_epoch_past(&mut self, now: Now, epoch: u64) {
         if let Some(epoch) = epoch.checked_add(1) {
             let identity = Identity { node: self.local_id, epoch };
@@ -431,7 +434,7 @@ impl Liveness {
                     (member.id().node, self.connections.effective_state(member.id().node, liveness.state));
                 liveness.state = state;
                 if state == LivenessState::Down {
-                    self.connections.invalidate(node);
+                    self.connections.discard_unless_repairing(node);
                 }
                 if previous_state != self.connections.effective_state(node, state) {
                     liveness.since = now.mono;
@@ -449,7 +452,7 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
         probe_period: config.probe_period,
         probe_rtt: config.direct_probe_timeout,
         num_indirect_probes: at_least_one(config.indirect_probes),
-        max_transmissions: NonZeroU8::new(config.transmissions).unwrap_or(NonZeroU8::MIN),
+        max_transmissions: NonZeroU8::new(config.transmissions_per_update).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: config.suspect_to_down_after,
         // Members are removed only when they leave the membership. A down member returns with a later epoch.
         remove_down_after: None,
@@ -508,15 +511,15 @@ pub struct LivenessConfig {
     pub gossip_fanout: usize,
     /// The number of times that a node sends each update, from 1 to 255. A suspect must hear of the suspicion
     /// to refute it, so retransmissions prevent false failures on lossy networks.
-    pub transmissions: u8,
+    pub transmissions_per_update: u8,
     /// The interval at which this node announces itself to members that are down. Announcements never stop.
     pub announce_period: Duration,
     /// The number of down members per round of announcements, chosen round-robin. This bounds the traffic
     /// when most of a large cluster is down.
-    pub announce_members_max: usize,
-    /// The maximum number of members to which a starting node announces itself immediately. It reaches the
-    /// rest in later rounds. Otherwise a cluster whose members all start together would send a quadratic
-    /// number of packets.
+    pub announcements_per_round_max: usize,
+    /// The maximum number of members that get an immediate announcement when this node starts. The other
+    /// members get theirs in later rounds. Without this limit, members that all start together would send a
+    /// quadratic number of packets.
     pub eager_announce_members_max: usize,
     /// How late a timer can fire before the process is assumed to have been paused. See
     /// [`Liveness::poll_timers`].
@@ -535,9 +538,9 @@ impl Default for LivenessConfig {
             suspect_to_down_after: Duration::from_millis(2_000),
             gossip_period: Duration::from_millis(200),
             gossip_fanout: 3,
-            transmissions: 20,
+            transmissions_per_update: 20,
             announce_period: Duration::from_millis(1_000),
-            announce_members_max: 16,
+            announcements_per_round_max: 16,
             eager_announce_members_max: 64,
             pause_threshold: Duration::from_millis(500),
         }
@@ -568,11 +571,11 @@ const BODY_BYTES_MAX: usize = SENT_PACKET_BYTES_MAX - 1 - CLUSTER_PREFIX_BYTES;
 pub enum PacketError {
     /// The datagram exceeds [`PACKET_BYTES_MAX`], or is too short for the header.
     #[error("invalid heartbeat size of {0} bytes")]
-    Size(usize),
+    InvalidSize(usize),
     #[error("unsupported heartbeat version {0}; this node uses version {HEARTBEAT_VERSION}")]
-    Version(u8),
+    UnsupportedVersion(u8),
     #[error("heartbeat from another cluster")]
-    Cluster,
+    WrongCluster,
     #[error("malformed heartbeat")]
     Malformed,
     /// The sender, or the third party of an indirect probe, is not a member. It may have joined so recently
@@ -619,16 +622,16 @@ fn decode_beacon(body: &[u8]) -> Option<(NodeId, u64)> {
 /// Checks a datagram's header and returns its body.
 fn decode_packet(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketError> {
     if bytes.len() > PACKET_BYTES_MAX {
-        return Err(PacketError::Size(bytes.len()));
+        return Err(PacketError::InvalidSize(bytes.len()));
     }
-    let (version, rest) = bytes.split_first().ok_or(PacketError::Size(0))?;
+    let (version, rest) = bytes.split_first().ok_or(PacketError::InvalidSize(0))?;
     if *version != HEARTBEAT_VERSION {
-        return Err(PacketError::Version(*version));
+        return Err(PacketError::UnsupportedVersion(*version));
     }
     let (cluster_prefix, body) =
-        rest.split_at_checked(CLUSTER_PREFIX_BYTES).ok_or(PacketError::Size(bytes.len()))?;
+        rest.split_at_checked(CLUSTER_PREFIX_BYTES).ok_or(PacketError::InvalidSize(bytes.len()))?;
     if !cluster.0.starts_with(cluster_prefix) {
-        return Err(PacketError::Cluster);
+        return Err(PacketError::WrongCluster);
     }
     Ok(body)
 }
@@ -656,7 +659,7 @@ struct ConnectionState {
     outbound: bool,
     /// Whether the connection on which the peer sends frames is open.
     inbound: bool,
-    /// Whether a long repair is using the connections.
+    /// Whether a long-running repair is using the connections. Its traffic can crowd out heartbeats.
     in_long_repair: bool,
 }
 
@@ -673,7 +676,7 @@ impl PeerConnections {
     }
 
     /// Stops counting a member's current connections as a sign of life, unless a repair is using them.
-    fn invalidate(&mut self, node: NodeId) {
+    fn discard_unless_repairing(&mut self, node: NodeId) {
         if self.by_peer.get(&node).is_some_and(|connection| !connection.in_long_repair) {
             self.by_peer.remove(&node);
         }
@@ -753,14 +756,14 @@ impl Liveness {
         let mut codec = PostcardCodec;
         let header: Header<Identity> = codec.decode_header(&mut body).map_err(malformed)?;
         self.check_header(&header)?;
-        let mut highest_local_epoch_seen = header.dst.epoch;
+        let mut highest_own_epoch_in_packet = header.dst.epoch;
         let mut accepted_updates: Vec<Member<Identity>> = Vec::new();
         if let Some((count, mut updates)) = body.split_first_chunk::<2>() {
             for _ in 0..u16::from_be_bytes(*count) {
                 let member: Member<Identity> = codec.decode_member(&mut updates).map_err(malformed)?;
                 let id = *member.id();
                 if id.node == self.local_id {
-                    highest_local_epoch_seen = highest_local_epoch_seen.max(id.epoch);
+                    highest_own_epoch_in_packet = highest_own_epoch_in_packet.max(id.epoch);
                 }
                 if id == *self.foca.identity() || self.members.contains_key(&id.node) {
                     accepted_updates.push(member);
@@ -794,7 +797,7 @@ impl Liveness {
             bytes,
             overflow_updates: accepted_updates.split_off(encoded_count.into()),
             header,
-            highest_local_epoch_seen,
+            highest_own_epoch_in_packet,
             is_goodbye,
         })
     }
@@ -832,7 +835,7 @@ pub(crate) struct FilteredPacket {
     overflow_updates: Vec<Member<Identity>>,
     header: Header<Identity>,
     /// The highest epoch of the local node that the packet mentions.
-    highest_local_epoch_seen: u64,
+    highest_own_epoch_in_packet: u64,
     /// Whether the sender declares itself down.
     is_goodbye: bool,
 }

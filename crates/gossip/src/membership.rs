@@ -4,7 +4,7 @@
 //! [`Membership::merge`] is commutative, associative and idempotent, so members converge regardless of the
 //! order in which they exchange memberships. A removed ID can never be added again. The membership keeps the
 //! ID's addition and removal records until [`Membership::collect_removed`] garbage-collects them. Members
-//! compare memberships by [`Membership::version`]. The version is a hash, because a counter would not
+//! compare memberships by [`Membership::member_set_hash`]. The version is a hash, because a counter would not
 //! distinguish two concurrent admissions (`Rule::MembershipVersionIsHash`). The member that admits a node is
 //! called the node's *introducer*.
 //!
@@ -109,7 +109,7 @@ impl ContactRecord {
 /// The parts of a membership that a merge or an update changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange {
-    /// Whether the additions, removals or leaving markers changed. If so, `Membership::version` changed too.
+    /// Whether the additions, removals or leaving markers changed. If so, `Membership::member_set_hash` changed too.
     pub members_changed: bool,
     /// Whether the contact records changed. If so, `Membership::contacts_version` changed too.
     pub contacts_changed: bool,
@@ -220,7 +220,8 @@ impl Membership {
     /// # Errors
     /// Returns [`MembershipError::Full`] if the result would have more than [`IDS_HARD_MAX`] IDs.
     pub fn merge(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
-        // No node has the ID `GC_SENTINEL`, so this merge keeps no node's collected removal record.
+        // `GC_SENTINEL` is a reserved ID that no node has. Passing it as the local ID therefore exempts no
+        // removal record from garbage collection.
         self.merge_keeping_own_removal(GC_SENTINEL, other)
     }
 
@@ -231,14 +232,15 @@ impl Membership {
         local_id: NodeId,
         other: &Self,
     ) -> Result<MembershipChange, MembershipError> {
-        // A zero cutoff means that neither side has garbage-collected any removed IDs (see the `gc` module).
+        // `gc_cutoff` is the time up to which removed IDs have been garbage-collected. It is zero until the
+        // first collection.
         if self.gc_cutoff().max(other.gc_cutoff()) == Hlc::ZERO {
             return self.merge_records(other);
         }
-        let remote = self.copy_without_collected(other);
+        let other_uncollected = self.strip_collected_from(other);
         let mut merged = self.clone();
         let gc_change = merged.apply_remote_gc(other);
-        let records_change = merged.merge_records(&remote)?;
+        let records_change = merged.merge_records(&other_uncollected)?;
         merged.prune_collected(local_id);
         *self = merged;
         Ok(MembershipChange {
@@ -386,8 +388,8 @@ fn disambiguate_name(name: &str, id: NodeId) -> String {
 
 /// Keeps the earlier addition and returns whether the map changed.
 ///
-/// Two introducers can admit the same node. The node may learn of only one of the additions, and start its
-/// clock from that time. Only the earlier addition is therefore certain to be below all of the node's
+/// Two introducers can admit the same node, and the node may learn of only one addition. It starts its clock
+/// from the time of that addition. So only the earlier addition is certain to precede all of the node's
 /// timestamps.
 fn merge_addition(adds: &mut BTreeMap<NodeId, Addition>, id: NodeId, addition: &Addition) -> bool {
     match adds.get(&id) {

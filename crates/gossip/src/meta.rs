@@ -129,9 +129,10 @@ impl Meta {
     /// Returns whether a loss of data must be noted in the metadata, so that the node recovers the data from
     /// another member.
     ///
-    /// This is true even for the only member of a cluster, once it has gossiped its sync progress
-    /// (`published_at`). Its disk may be a backup from before other members joined, so those members may have
-    /// the data. A node that has just founded its cluster has nothing to lose.
+    /// This is true if the cluster has other members. It is also true for a sole member that has ever
+    /// gossiped its sync progress (`published_at`). That member's disk may be a backup from before other
+    /// members joined, and those members may have the data. A node that has just founded its cluster has
+    /// nothing to lose.
     pub fn should_record_data_loss(&self) -> bool {
         self.has_other_members() || self.stability.published_at > Hlc::ZERO
     }

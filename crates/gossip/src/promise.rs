@@ -2,9 +2,9 @@
 //!
 //! Two partitioned members must never evict each other: the merged membership would contain neither, and
 //! their acknowledged writes would be lost (`Rule::EvictionNeedsMajority`). An *evictor* therefore collects
-//! promises, as in Paxos, before it removes its *target*. A wiped node that rejoins under its old name
-//! replaces its old ID, which needs the same vote (`Rule::ReplacementIsEviction`). Each voter persists its
-//! promise before responding. An eviction needs two majorities:
+//! promises, as in Paxos, before it removes its *target*. Each voter persists its promise before responding.
+//! The same vote is needed when a wiped node rejoins under its old name, because that removes its old ID
+//! (`Rule::ReplacementIsEviction`). An eviction needs two majorities:
 //!
 //! * A majority of the **whole** membership. The target counts towards the total but never promises; the
 //!   evictor's own promise counts.
@@ -16,19 +16,19 @@
 //! The evictor counts member M as established in two cases:
 //!
 //! * M was added at or below the *watermark*, the time up to which every member has every write.
-//! * Every other member had M in its membership when it was last verified to be in sync with the evictor.
+//! * Every other member has been verified to be in sync with the evictor, and knew of M at that time.
 //!
 //! A voter promises only if all of the following hold:
 //!
 //! 1. The voter has the same membership as the evictor, the evictor is a member, and the voter considers the
 //!    target down.
 //! 2. The voter has not promised to evict the evictor.
-//! 3. The request's timestamp (its *stamp*) is later than the stamp of every eviction that the voter has
-//!    promised to the target, that is, in which the target is the evictor.
+//! 3. If the target has itself started evictions and the voter promised to support them, the new request has
+//!    a later timestamp (*stamp*) than all of them.
 //!
 //! These conditions rule out cycles of evictions under one membership. Suppose that A evicts B and B evicts
-//! C. The two majorities share a voter. That voter must have promised B first, because after a promise to
-//! evict B it would refuse B's request (condition 2). By condition 3, A's stamp is then later than B's.
+//! C. The two majorities share a voter. That voter must have accepted B's request before A's: after promising
+//! to evict B, it would refuse B's request (condition 2). By condition 3, A's stamp is then later than B's.
 //! Stamps would have to decrease all the way around a cycle, which is impossible, so at least one member
 //! always remains. The tests check all message orders.
 //!
@@ -54,7 +54,7 @@ pub struct PromiseRequest {
     /// The start time of this attempt on the evictor's clock. Each retry uses a later stamp.
     pub stamp: Hlc,
     /// The version of the membership in which the majority is counted.
-    pub membership: MembershipVersion,
+    pub membership_version: MembershipVersion,
 }
 
 /// The response to a [`PromiseRequest`].
@@ -139,7 +139,7 @@ impl Promises {
         {
             return Err(PromiseRejection::InvalidMembers);
         }
-        if membership.version() != request.membership {
+        if membership.member_set_hash() != request.membership_version {
             return Err(PromiseRejection::MembershipMismatch);
         }
         if !target_down || request.target == local_id {
@@ -185,10 +185,10 @@ impl Promises {
     ///
     /// This is safe because an abandoned attempt is never resumed; a retry collects new promises. Keeping
     /// these promises would make the node reject requests from a target that has recovered.
-    pub fn release_abandoned(&mut self, evictor: NodeId, is_pending: impl Fn(NodeId) -> bool) -> bool {
+    pub fn release_abandoned(&mut self, evictor: NodeId, is_still_evicting: impl Fn(NodeId) -> bool) -> bool {
         let len_before = self.len();
         self.by_target.retain(|target, evictors| {
-            if !is_pending(*target) {
+            if !is_still_evicting(*target) {
                 evictors.remove(&evictor);
             }
             !evictors.is_empty()
@@ -231,9 +231,9 @@ impl PromiseCounts {
         self.promised >= self.needed && self.established_promised >= self.established_needed
     }
 
-    /// Returns `(promised, needed)` for the majority that blocks the eviction. These are the counts of the
-    /// established members if only their majority is missing, and otherwise those of the whole membership.
-    pub fn blocking_majority_counts(self) -> (usize, usize) {
+    /// Returns `(promised, needed)` for the majority that is still missing. If both majorities are missing,
+    /// or neither, returns the counts for the whole membership.
+    pub fn promised_and_needed(self) -> (usize, usize) {
         if self.promised >= self.needed && !self.is_sufficient() {
             return (self.established_promised, self.established_needed);
         }
@@ -269,20 +269,24 @@ impl Eviction {
         own_promises: &Promises,
         target_down: bool,
     ) -> Result<(Self, Promises), PromiseRejection> {
-        let request = PromiseRequest { evictor: local_id, target, stamp, membership: membership.version() };
+        let request = PromiseRequest {
+            evictor: local_id,
+            target,
+            stamp,
+            membership_version: membership.member_set_hash(),
+        };
         let promises = own_promises.try_promise(local_id, membership, &request, target_down)?;
         let members = membership.members().collect();
         let established = BTreeSet::new();
         let mut eviction =
             Self { request, members, established, promised: [local_id].into(), rejections: BTreeMap::new() };
-        eviction.update_watermark(membership, watermark);
+        eviction.establish_members_added_up_to(membership, watermark);
         Ok((eviction, promises))
     }
 
     /// Marks the members added at or below `watermark` as established. Call this whenever the watermark
-    /// advances. The promises so far may all come from one side of a partition, and may no longer suffice
-    /// once more members are established.
-    pub fn update_watermark(&mut self, membership: &Membership, watermark: Hlc) {
+    /// advances. With more established members, the promises collected so far may no longer form a majority.
+    pub fn establish_members_added_up_to(&mut self, membership: &Membership, watermark: Hlc) {
         let is_established =
             |id: &NodeId| membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
         self.established.extend(self.members.iter().copied().filter(is_established));
@@ -347,7 +351,7 @@ impl Eviction {
     /// Returns whether the target may be removed: both majorities have promised, and the membership has not
     /// changed. A membership change requires a new attempt.
     pub fn can_remove(&self, membership: &Membership) -> bool {
-        membership.version() == self.request.membership && self.counts().is_sufficient()
+        membership.member_set_hash() == self.request.membership_version && self.counts().is_sufficient()
     }
 
     /// Returns the members that refused, with their reasons.

@@ -15,7 +15,7 @@ pub fn entry_digest(key: &Key, stored_entry: Option<&Entry>, digest_key: &Digest
     stored_entry.map_or(0, |entry| entry.digest(key, digest_key))
 }
 
-/// A digest read, which asks whether a member has the same entry as the coordinator.
+/// A digest read, as in Cassandra. It asks whether a member has the same entry as the coordinator.
 ///
 /// This is the fast path of a quorum read. If enough members match, the coordinator returns its own entry;
 /// otherwise it falls back to a [`KeyRequest`]. The check is read-only, so the receiver answers it directly
@@ -103,7 +103,8 @@ pub enum KeyOperation {
     /// Merge the entry and respond once it is durable.
     Write {
         entry: Entry,
-        /// The members that already have the entry or are also receiving it, and therefore need no rumor.
+        /// The members that already have the entry or are also receiving it. The receiver need not gossip the
+        /// entry to them.
         informed_members: Vec<NodeId>,
     },
     /// Return the stored entry, unless its digest equals `known_digest`.

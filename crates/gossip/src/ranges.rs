@@ -9,8 +9,9 @@ use storage::Store;
 /// The maximum number of entries listed in a response to a peer. For larger ranges, only the subrange digests
 /// are sent.
 pub const LISTED_ENTRIES_MAX: u64 = 256;
-/// The maximum number of unpurged tombstones that a listing may have to skip. Garbage collection first
-/// removes a tombstone from the tree, and *purges* it from disk later. Until then, a scan still reads it.
+/// If a range has more unpurged tombstones than this, its entries are not listed. Garbage collection first
+/// removes a tombstone from the tree, and *purges* it from disk later. Until then, a scan must read and skip
+/// it.
 const UNPURGED_TOMBSTONES_MAX: u64 = 65_536;
 const DIGIT_BITS: u8 = 4;
 /// The number of subranges of a range, one for each value of the next hexadecimal digit.
@@ -38,6 +39,7 @@ pub fn summarize(
 ) -> Result<RangeSummary, SnapshotError> {
     let prefixes: Vec<TokenPrefix> = range.children(range.bits() + DIGIT_BITS).collect();
     let subranges = match snapshot.ranges(&prefixes) {
+        // `OutOfRange` means that the subranges are narrower than the tree's leaves.
         Err(SnapshotError::OutOfRange) => scan_digests(snapshot, &prefixes)?,
         subranges => subranges?,
     };
@@ -52,7 +54,7 @@ pub fn summarize(
 pub fn effective_entry_limit(store: &Store, range: TokenPrefix, limit: u64) -> u64 {
     // Estimate the range's share of the unpurged tombstones. Tokens are uniformly distributed, so each bit of
     // the prefix halves that share.
-    let unpurged = store.tombstone_stats().collected.checked_shr(range.bits().into()).unwrap_or(0);
+    let unpurged = store.tombstone_stats().awaiting_purge.checked_shr(range.bits().into()).unwrap_or(0);
     if unpurged > UNPURGED_TOMBSTONES_MAX { 0 } else { limit }
 }
 

@@ -59,8 +59,9 @@ macro_rules! rules {
 }
 
 rules! {
-    /// Without a dot of its own, the tombstone of an old value would already be below the watermark. It would
-    /// be collected before a partitioned member sees it, and that member would resurrect the value.
+    /// If a delete created no dot, its tombstone would have the timestamp of the deleted value, which may
+    /// already be below the watermark. The tombstone would be collected before a partitioned member sees it,
+    /// and that member would resurrect the value.
     DeleteMakesDot(H1) = "a delete creates a dot, so its tombstone is kept until every member has seen it",
     /// A node can lose writes, for example when it is restored from a backup. If it kept its writer ID, its
     /// next write to a key would claim to have seen the lost writes and would silently replace them.
@@ -91,8 +92,8 @@ rules! {
     /// A node with a slow clock would otherwise write below the watermark, and the other members would
     /// discard its writes as already replaced.
     ClockStartsAboveWatermark(H11) = "a member's timestamps are above the time of its addition and above the watermark",
-    /// With a counter as the version, two partitioned members that each admit a node would have the same
-    /// version for different memberships, and would trust publications that omit a member.
+    /// Suppose that the version were a counter, and two partitioned members each admitted a node. They would
+    /// have the same version for different memberships, and would trust publications that omit a member.
     MembershipVersionIsHash(H12) = "a membership's version is a hash of its contents",
     /// A removed member may have accepted a delete that only some members have seen. The watermark could
     /// otherwise jump past that delete, and the remaining members would resurrect the value.
@@ -104,9 +105,9 @@ rules! {
     EvictionNeedsMajority(H15) = "an eviction requires promises from a majority of the members",
     /// Two independently founded clusters would otherwise mix their data when they meet.
     RandomClusterId(H16) = "cluster IDs are random, and clusters with different IDs never merge",
-    /// A node that lost a tombstone would otherwise still claim to have the delete. After a session with that
-    /// node, a member that still stores the value would claim the delete too, without having received the
-    /// tombstone. The other members would then collect the tombstone, and the value would be resurrected.
+    /// A node that lost a tombstone would otherwise still claim to have the delete. A member that still
+    /// stores the value would inherit this claim in a session, without receiving the tombstone. The other
+    /// members would then collect the tombstone, and the value would be resurrected.
     DataLossResetsVector(H17) = "a node that has lost records resets its summary vector",
     /// Writes accepted by a node with a fast clock would otherwise never reach the other members.
     SkewNeverRejectsData(H19) = "a skewed timestamp does not advance other clocks, but its data is always accepted",

@@ -1,12 +1,12 @@
-//! Pushes new writes to other members until they are widely known.
+//! Gossips new writes to other members. A *rumor* is a message that carries such writes.
 //!
 //! The algorithm is rumor mongering in the "feedback, counter" variant (Demers et al., "Epidemic Algorithms
-//! for Replicated Database Maintenance", 1987, section 1.4). In addition, a rumor lists its recipients so
-//! far, which are called *informed*. If the cluster is no larger than the fanout, each member therefore
-//! receives the rumor only once.
+//! for Replicated Database Maintenance", 1987, section 1.4). In addition, each rumor lists the members that
+//! have received it so far. These members are *informed*, and no node forwards the rumor to them. If the
+//! cluster is no larger than the fanout, each member therefore receives the rumor only once.
 //!
-//! Any rumor may be lost, because anti-entropy guarantees delivery. Every table here may therefore drop items
-//! when it is full.
+//! Losing a rumor is harmless, because anti-entropy also delivers every write. Every table here may therefore
+//! drop items when it is full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +17,8 @@ use rand::seq::IndexedRandom;
 
 /// The default number of members that receive a rumor in each round.
 pub const FANOUT: u8 = 3;
-/// The maximum number of pending ("hot" in Demers et al.) keys. Further keys are left to anti-entropy.
+/// The maximum number of keys that a node is still spreading ("hot" rumors in Demers et al.). Further keys
+/// are left to anti-entropy.
 pub const PENDING_KEYS_MAX: usize = 65_536;
 /// The maximum number of rumors that are waiting for a response.
 pub const AWAITED_RESPONSES_MAX: usize = 256;
@@ -129,11 +130,11 @@ impl RumorSpreader {
         // `wants_response` flag.
         let mut groups: BTreeMap<(NodeId, Vec<NodeId>, bool), Vec<Key>> = BTreeMap::new();
         let (local_id, fanout) = (self.local_id, self.fanout);
-        self.pending.retain(|key, pending| {
-            pending.informed.insert(local_id);
-            let (chosen, has_uninformed_left) = choose_targets(live, &pending.informed, fanout, rng);
-            pending.informed.extend(chosen.iter().copied());
-            let informed: Vec<NodeId> = pending.informed.iter().copied().collect();
+        self.pending.retain(|key, rumor| {
+            rumor.informed.insert(local_id);
+            let (chosen, has_uninformed_left) = choose_targets(live, &rumor.informed, fanout, rng);
+            rumor.informed.extend(chosen.iter().copied());
+            let informed: Vec<NodeId> = rumor.informed.iter().copied().collect();
             for to in chosen {
                 groups.entry((to, informed.clone(), has_uninformed_left)).or_default().push(key.clone());
             }
@@ -178,9 +179,9 @@ impl RumorSpreader {
     pub fn handle_response(&mut self, batch: u64, duplicate_indexes: &[u32]) {
         let Some(keys) = self.awaiting_response.remove(&batch) else { return };
         for key in duplicate_indexes.iter().filter_map(|index| keys.get(*index as usize)) {
-            if let Some(pending) = self.pending.get_mut(key) {
-                pending.duplicate_count += 1;
-                if pending.duplicate_count >= self.duplicates_max {
+            if let Some(rumor) = self.pending.get_mut(key) {
+                rumor.duplicate_count += 1;
+                if rumor.duplicate_count >= self.duplicates_max {
                     self.pending.remove(key);
                 }
             }
@@ -227,15 +228,15 @@ mod tests {
     #[test]
     fn each_member_of_a_small_cluster_receives_a_rumor_once() {
         let mut rng = StdRng::seed_from_u64(1);
-        let mut rumors = RumorSpreader::new(NodeId(1), 4);
-        rumors.enqueue(Duration::ZERO, key(1), []);
-        rumors.enqueue(Duration::ZERO, key(2), []);
-        let pushes = rumors.poll_round(Duration::ZERO, &members(3), &mut rng);
+        let mut spreader = RumorSpreader::new(NodeId(1), 4);
+        spreader.enqueue(Duration::ZERO, key(1), []);
+        spreader.enqueue(Duration::ZERO, key(2), []);
+        let pushes = spreader.poll_round(Duration::ZERO, &members(3), &mut rng);
         let summary: Vec<_> =
             pushes.iter().map(|push| (push.to, push.keys.len(), push.wants_response)).collect();
         assert_eq!(summary, [(NodeId(2), 2, false), (NodeId(3), 2, false)]);
         assert_eq!(pushes[0].informed, [NodeId(1), NodeId(2), NodeId(3)]);
-        assert_eq!((rumors.pending_count(), rumors.next_deadline()), (0, None));
+        assert_eq!((spreader.pending_count(), spreader.next_deadline()), (0, None));
         // The last recipient has no one to forward the rumor to.
         let mut last_receiver = RumorSpreader::new(NodeId(3), 4);
         last_receiver.enqueue(Duration::ZERO, key(1), pushes[1].informed.clone());
@@ -246,40 +247,40 @@ mod tests {
     #[test]
     fn batches_writes_into_next_round() {
         let mut rng = StdRng::seed_from_u64(1);
-        let mut rumors = RumorSpreader::new(NodeId(1), 4);
-        rumors.enqueue(Duration::ZERO, key(0), []);
-        assert_eq!(rumors.poll_round(Duration::ZERO, &members(2), &mut rng).len(), 1);
+        let mut spreader = RumorSpreader::new(NodeId(1), 4);
+        spreader.enqueue(Duration::ZERO, key(0), []);
+        assert_eq!(spreader.poll_round(Duration::ZERO, &members(2), &mut rng).len(), 1);
         for n in 1..=5 {
-            rumors.enqueue(Duration::from_micros(u64::from(n)), key(n), []);
+            spreader.enqueue(Duration::from_micros(u64::from(n)), key(n), []);
         }
-        assert_eq!(rumors.poll_round(Duration::from_millis(1), &members(2), &mut rng), []);
-        let pushes = rumors.poll_round(Duration::from_millis(2), &members(2), &mut rng);
+        assert_eq!(spreader.poll_round(Duration::from_millis(1), &members(2), &mut rng), []);
+        let pushes = spreader.poll_round(Duration::from_millis(2), &members(2), &mut rng);
         assert_eq!(pushes.iter().map(|push| push.keys.len()).collect::<Vec<_>>(), [5]);
     }
 
     #[test]
     fn stops_after_two_duplicate_responses() {
         let mut rng = StdRng::seed_from_u64(1);
-        let mut rumors = RumorSpreader::new(NodeId(1), 1);
-        rumors.enqueue(Duration::ZERO, key(1), []);
+        let mut spreader = RumorSpreader::new(NodeId(1), 1);
+        spreader.enqueue(Duration::ZERO, key(1), []);
         for n in 0..2 {
-            let pushes = rumors.poll_round(RESEND_INTERVAL * n, &members(9), &mut rng);
+            let pushes = spreader.poll_round(RESEND_INTERVAL * n, &members(9), &mut rng);
             assert!(pushes[0].wants_response);
-            rumors.handle_response(pushes[0].batch, &[0]);
+            spreader.handle_response(pushes[0].batch, &[0]);
             // A repeated response does not count again.
-            rumors.handle_response(pushes[0].batch, &[0]);
+            spreader.handle_response(pushes[0].batch, &[0]);
         }
-        assert_eq!(rumors.pending_count(), 0);
+        assert_eq!(spreader.pending_count(), 0);
     }
 
     #[test]
     fn never_pushes_twice_to_a_member_or_to_self() {
         let mut rng = StdRng::seed_from_u64(5);
-        let (live, mut rumors) = (members(100), RumorSpreader::new(NodeId(7), 5));
-        rumors.enqueue(Duration::ZERO, key(1), [NodeId(1), NodeId(2)]);
+        let (live, mut spreader) = (members(100), RumorSpreader::new(NodeId(7), 5));
+        spreader.enqueue(Duration::ZERO, key(1), [NodeId(1), NodeId(2)]);
         let mut informed = BTreeSet::from([NodeId(1), NodeId(2), NodeId(7)]);
         for round in 0..20 {
-            let pushes = rumors.poll_round(RESEND_INTERVAL * round, &live, &mut rng);
+            let pushes = spreader.poll_round(RESEND_INTERVAL * round, &live, &mut rng);
             assert_eq!(
                 pushes.len(),
                 if informed.len() < 98 { 5 } else { 100 - informed.len() },
@@ -287,11 +288,11 @@ mod tests {
             );
             assert!(pushes.iter().all(|push| informed.insert(push.to)), "round {round}");
         }
-        assert_eq!((informed.len(), rumors.pending_count()), (100, 0));
+        assert_eq!((informed.len(), spreader.pending_count()), (100, 0));
     }
 
-    /// Without message loss, a rumor reaches at least as many of 50 members as Demers et al. predict for k =
-    /// 2.
+    /// Without message loss, a rumor reaches at least 47 of 50 members. That matches the prediction of Demers
+    /// et al. for k = 2.
     #[test]
     fn reaches_nearly_all_members_of_large_cluster() {
         let live = members(50);

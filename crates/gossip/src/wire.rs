@@ -20,8 +20,7 @@ pub const WIRE_VERSION: u8 = 5;
 /// The maximum size of a frame, in bytes. Larger entries are sent in chunks.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum size of a session's data frame that is *unpacked* (has its items decoded) as soon as it
-/// arrives.
+/// A session's data frame of up to this size is *unpacked* as soon as it arrives: its items are decoded.
 ///
 /// Unpacked data can take forty times as much memory, so a larger frame stays packed until a session has
 /// accepted it. The limit is twice the size of a sender's batch, so only a frame with a single large value
@@ -142,7 +141,8 @@ pub struct Rumor {
     /// Whether the sender wants to know which items were duplicates. The sender sets this flag if it still
     /// has other members to send the rumor to.
     pub wants_response: bool,
-    /// The members that have already been sent this rumor and need not receive it again, in ascending order.
+    /// The members that have already been sent this rumor, in ascending order. The receiver need not forward
+    /// it to them.
     pub already_sent_to: Vec<NodeId>,
     pub items: Vec<(Key, Entry)>,
 }

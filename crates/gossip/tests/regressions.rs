@@ -108,11 +108,11 @@ fn value_expiring_below_stalled_watermark_is_purged() {
     assert!(cluster.nodes[&id(1)].meta.stability.watermark >= write_time);
     cluster.kill(id(3));
     let tombstone_stats = |cluster: &TestCluster| cluster.nodes[&id(1)].store.tombstone_stats();
-    while tombstone_stats(&cluster).collected == 0 {
+    while tombstone_stats(&cluster).awaiting_purge == 0 {
         cluster.run_for(Duration::from_millis(200));
         assert!(cluster.now < Duration::from_secs(120), "the value did not expire");
     }
     cluster.run_for(Duration::from_secs(60));
-    assert_eq!(tombstone_stats(&cluster).collected, 0);
+    assert_eq!(tombstone_stats(&cluster).awaiting_purge, 0);
     assert_eq!(cluster.get(id(1), &key("k")), None);
 }

@@ -94,7 +94,7 @@ fn run_session(stores: &[Store; 2], tracked_dot: Option<Dot>, after_snapshots: i
     let (mut send_log, mut finished) = (SendLog::default(), 0);
     while let Some((side, action)) = queue.pop_front() {
         let new_actions = match action {
-            SessionAction::Send { frame, after_durable: required_seq } => {
+            SessionAction::Send { frame, required_seq } => {
                 send_log.frames[side].push((frame_kind(&frame), required_seq));
                 let peer_side = 1 - side;
                 let actions = sides[peer_side].handle_frame(frame, session_env(&stores[peer_side]));

@@ -66,7 +66,7 @@ fn deletes_free_tree_within_a_minute_and_rows_after_grace_period() {
     let deleted_at = cluster.now;
     cluster.run_for(secs(60));
     for node in cluster.nodes.values() {
-        let TombstoneStats { tombstones, collected, .. } = node.store.tombstone_stats();
+        let TombstoneStats { tombstones, awaiting_purge: collected, .. } = node.store.tombstone_stats();
         assert_eq!((tombstones, collected, node.store.root().count), (0, KEY_COUNT, 0));
     }
     cluster.run_for(deleted_at + CoreConfig::default().purge_grace + secs(60) - cluster.now);

@@ -147,7 +147,7 @@ fn down_member_stalls_only_the_watermark() {
         );
         let blocker = member_status.gc.blocker.unwrap();
         assert_eq!(blocker.member, id(3));
-        let since_ms = blocker.since.millis() - 1_700_000_000_000;
+        let since_ms = blocker.stuck_at.millis() - 1_700_000_000_000;
         assert!(
             since_ms <= killed_at.as_millis() as u64 && since_ms + 30_000 > killed_at.as_millis() as u64,
             "{since_ms}"

@@ -1,9 +1,9 @@
 //! Extracts a request's access token, converts access errors to *problems* (RFC 9457 error responses), and
 //! writes the audit log.
 //!
-//! The service enforces all permissions. The middleware and the handlers repeat some of its checks early, so
-//! that a forbidden request is rejected before the rest of it is parsed or its body is read. The route
-//! determines which kind of token a request needs ([`AuthRequirement`]).
+//! The service enforces all permissions. The middleware and the handlers repeat some of those checks early,
+//! so that they can reject a forbidden request without parsing all of it or reading its body. The route
+//! determines which kind of access token a request needs ([`AuthRequirement`]).
 
 use std::mem;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -112,7 +112,7 @@ pub(crate) fn unauthorized(reason: &str) -> Problem {
 }
 
 /// The path whose audit events are coalesced, because one import may consist of thousands of requests.
-const CHUNKED_IMPORT_PATH: &str = "/v1/import";
+const IMPORT_PATH: &str = "/v1/import";
 
 /// How often the repeated requests of an import are summarized in the audit log.
 const COALESCE_INTERVAL: Duration = Duration::from_secs(60);
@@ -191,7 +191,7 @@ struct CoalescedEvents {
 
 impl AuditLog {
     fn record(&self, event: AuditEvent) {
-        if event.path != CHUNKED_IMPORT_PATH {
+        if event.path != IMPORT_PATH {
             return event.log(None);
         }
         let mut coalesced = self.0.lock().unwrap_or_else(PoisonError::into_inner);

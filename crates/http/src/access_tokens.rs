@@ -13,7 +13,7 @@ use service::{AccessTokenRequest, Rights, Service, check_access_token_name, chec
 use crate::app::{App, json_response};
 use crate::body::{JsonBody, JsonFields, bad_field};
 use crate::middleware::AdmittedRequest;
-use crate::options::parse_ttl;
+use crate::options::parse_duration;
 use crate::problem::{Problem, bad_ttl};
 use crate::target::NoQuery;
 
@@ -76,7 +76,7 @@ fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> 
         write: parse_prefixes(&mut fields, "write")?,
         admin: fields.take_bool("admin")?,
     };
-    let ttl = fields.take_optional_string("ttl")?.map(|text| parse_ttl(&text)).transpose();
+    let ttl = fields.take_optional_string("ttl")?.map(|text| parse_duration(&text)).transpose();
     let ttl = ttl.map_err(|error| bad_ttl(&error.to_string()))?;
     Ok(AccessTokenRequest { name, rights, ttl })
 }
@@ -122,11 +122,11 @@ pub(crate) mod spec {
                            may write or delete.";
         let prefixes = || {
             ArrayBuilder::new()
-                .items(params::percent_encoded_key())
+                .items(params::percent_encoded_key_schema())
                 .max_items(Some(ACCESS_TOKEN_PREFIXES_MAX))
         };
         let body = strict_object()
-            .property("name", params::access_token_name())
+            .property("name", params::access_token_name_schema())
             .required("name")
             .property("read", prefixes())
             .property("write", prefixes())

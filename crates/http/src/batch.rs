@@ -28,7 +28,7 @@ use crate::body::{BodyGuard, BodyLimits, strip_bom};
 use crate::budget::reserve_response_memory;
 use crate::list::{NDJSON, append_json_line, is_ndjson, to_content};
 use crate::middleware::AdmittedRequest;
-use crate::options::{self, CONTEXT, COPIES, SIBLINGS, parse_replica_count, parse_timeout, parse_ttl};
+use crate::options::{self, CONTEXT, COPIES, SIBLINGS, parse_duration, parse_replica_count, parse_timeout};
 use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found, overloaded};
 use crate::target::Query;
 use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
@@ -49,7 +49,7 @@ pub(crate) async fn run_batch<S: Service>(
     mut body: BodyGuard,
     request: Request,
 ) -> Result<Response, Problem> {
-    access.check_access_to_some_keys()?;
+    access.check_has_any_key_permission()?;
     let mut query = Query::parse(request.uri().query(), &["w", "timeout"])?;
     // `w` is the number of members that must store each write before it is acknowledged.
     let (write_replicas, timeout) = (parse_replica_count(&mut query, "w")?, parse_timeout(&mut query)?);
@@ -187,8 +187,8 @@ fn encode_results(
 
 enum OperationResult {
     Completed(BatchOutcome),
-    /// A get found no value. If the key has a tombstone, the response may still carry a context token, which
-    /// records the writes that the client has seen.
+    /// A get found no value. If the key has a tombstone, the response may still carry a context token. The
+    /// client can send that token with a later request to show which writes it has seen.
     NotFound(Problem, BatchGetResponse),
     Failed(Problem),
 }
@@ -230,7 +230,7 @@ impl OperationResult {
             hint: None,
         };
         match self {
-            // These fields carry the headers that a standalone request would have returned.
+            // A standalone request would have returned these fields as headers.
             OperationResult::Failed(problem) => ResultView {
                 etag: problem.header(&header::ETAG).map(|tag| tag.trim_matches('"').to_owned()),
                 siblings: problem.header(&SIBLINGS).and_then(|count| count.parse().ok()),
@@ -407,7 +407,7 @@ fn parse_put(
             "'content_type' must be printable ASCII of at most {CONTENT_TYPE_BYTES_MAX} bytes"
         )));
     }
-    let ttl = repr.ttl.as_deref().map(parse_ttl).transpose();
+    let ttl = repr.ttl.as_deref().map(parse_duration).transpose();
     let ttl = ttl.map_err(|error| bad_ttl(&format!("operation {position}: {error}")))?;
     let add = repr.add.unwrap_or(false);
     if add && repr.context.is_some() {
@@ -505,7 +505,7 @@ pub(crate) mod spec {
             let schema = strict_object()
                 .property("op", name)
                 .required("op")
-                .property("key", params::percent_encoded_key())
+                .property("key", params::percent_encoded_key_schema())
                 .required("key");
             OPTIONAL_FIELDS.iter().fold(schema, |schema, name| {
                 schema.property(*name, ObjectBuilder::new().schema_type(Type::Null))
@@ -644,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_wrong_field_type_before_reading_to_its_end() {
+    fn rejects_invalid_array_without_reading_all_of_it() {
         let long_array = format!("[{}0]", "0,".repeat(10_000));
         for error in [
             serde_json::from_str::<TextField>(&long_array).unwrap_err(),

@@ -42,7 +42,7 @@ const PREALLOCATE_BYTES_MAX: usize = 1024 * 1024;
 /// client that sends nothing still reserves nothing.
 const RESERVE_AHEAD_FACTOR: usize = 16;
 
-/// How long a body may stall before its request releases the concurrency permit.
+/// How long a body may stall before its request releases its permit under the server's concurrency limit.
 const PERMIT_RELEASE_DELAY: Duration = Duration::from_millis(50);
 
 /// How long a request that has released its permit waits for a new one, once its body is complete.
@@ -261,8 +261,8 @@ impl RequestPermit {
         }
     }
 
-    /// Acquires a permit again after `release`. This request waits in the semaphore's queue. New requests
-    /// never wait, so it gets the next free permit before them.
+    /// Acquires a permit again after `release`. This request waits in the semaphore's queue, whereas new
+    /// requests never wait. It therefore gets the next free permit.
     async fn reacquire(&mut self) -> Result<(), Problem> {
         if let Some(semaphore) = self.reacquire_from.take() {
             let permit = timeout(PERMIT_REACQUIRE_TIMEOUT, semaphore.acquire_owned()).await;

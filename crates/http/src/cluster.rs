@@ -179,8 +179,6 @@ pub(crate) mod spec {
             Endpoint(
                 "/healthz",
                 Get,
-                // `tool` puts the operation under the OpenAPI tag `tools`, which includes the monitoring
-                // endpoints.
                 OperationSpec::new_tooling_endpoint("health", "Check that the process is running", "")
                     .json_response::<Health>("The process is running."),
             ),

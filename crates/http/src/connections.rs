@@ -15,7 +15,7 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks whether a connection is in use. The connection's task updates it, and the table reads it.
 #[derive(Debug)]
-pub(crate) struct Activity(Mutex<ActivityState>);
+pub(crate) struct ConnectionActivity(Mutex<ActivityState>);
 
 #[derive(Debug)]
 struct ActivityState {
@@ -30,9 +30,9 @@ struct ActivityState {
 
 /// Prevents the eviction of a connection until this guard is dropped and the socket is flushed.
 #[derive(Debug)]
-pub(crate) struct ActiveRequest(Arc<Activity>);
+pub(crate) struct ActiveRequest(Arc<ConnectionActivity>);
 
-impl Activity {
+impl ConnectionActivity {
     /// A new connection is idle until its first request head is complete.
     pub fn new() -> Arc<Self> {
         let idle_since = Some(Instant::now());
@@ -70,8 +70,8 @@ impl Activity {
         self.lock().tolerates_slow_reader
     }
 
-    /// Marks the connection as evicted, unless it has been used after `idle_since`. Returns whether it was
-    /// evicted.
+    /// Marks the connection as evicted, unless a request has started since the time `idle_since`. Returns
+    /// whether the connection was evicted.
     fn try_evict(&self, idle_since: Instant) -> bool {
         let mut state = self.lock();
         state.evicted = state.idle_since == Some(idle_since);
@@ -99,7 +99,7 @@ impl Drop for ActiveRequest {
 struct ConnectionEntry {
     /// The client's IPv4 address or IPv6 /64 network.
     network: IpAddr,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
     task: AbortHandle,
     _address_permit: AddressPermit,
 }
@@ -150,7 +150,7 @@ impl Connections {
         &mut self,
         address: IpAddr,
         address_permit: AddressPermit,
-        activity: Arc<Activity>,
+        activity: Arc<ConnectionActivity>,
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
         let task = self.tasks.spawn(connection);
@@ -199,7 +199,8 @@ impl Connections {
     /// Closes the connection that has been idle for the longest time. If `only_network` is set, only
     /// connections from that client network are considered. Returns whether a connection was closed.
     ///
-    /// This scans the table. An ordered index would put a shared lock on the path of every request.
+    /// This scans the whole table. An index ordered by idle time would avoid the scan, but every request
+    /// would have to lock and update it.
     fn evict_longest_idle(&mut self, only_network: Option<IpAddr>) -> bool {
         let candidates = self
             .admitted
@@ -224,7 +225,7 @@ mod tests {
 
     #[test]
     fn request_and_eviction_are_mutually_exclusive() {
-        let activity = Activity::new();
+        let activity = ConnectionActivity::new();
         let idle_since = || activity.lock().idle_since;
         let accepted_at = idle_since().unwrap();
         let request = activity.start_request().unwrap();

@@ -25,7 +25,7 @@ use crate::app::{App, json_response};
 use crate::body::{BodyGuard, empty_body_without_length};
 use crate::middleware::AdmittedRequest;
 use crate::options::{
-    self, AS_OF, CONTEXT, EXPIRES, SIBLINGS, parse_etags, parse_ttl, read_precondition_failed,
+    self, AS_OF, CONTEXT, EXPIRES, SIBLINGS, parse_duration, parse_etags, read_precondition_failed,
 };
 use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
 use crate::target::{self, Query};
@@ -113,7 +113,7 @@ pub(crate) async fn put<S: Service>(
 fn parse_ttl_param(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = param else { return Ok(None) };
     let text = String::from_utf8_lossy(&bytes);
-    parse_ttl(&text).map(Some).map_err(|error| bad_ttl(&error.to_string()))
+    parse_duration(&text).map(Some).map_err(|error| bad_ttl(&error.to_string()))
 }
 
 /// Handles a DELETE of one key.
@@ -155,16 +155,16 @@ async fn get_immediately<S: Service>(
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
-    // The `Mangrove-As-Of` header contains a time, and promises that the response reflects every write that a
-    // majority had by then. So the time must be sampled before the read. A later sample could cover a write
-    // that the read has missed.
+    // The `Mangrove-As-Of` header contains a time. It guarantees that the response reflects every write that
+    // a majority of members had at that time. Sample the time before the read, because a later time could
+    // cover a write that the read missed.
     let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
     match (read_key(app, access, key, options, headers).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
             response.headers_mut().insert(AS_OF, as_of);
             Ok(response)
         }
-        // A 404 gets the header too, because it is equally up to date.
+        // A 404 gets the header too, because the guarantee also applies to the absence of a value.
         (Err(problem), Some(as_of)) if problem.kind == ProblemKind::KeyNotFound => {
             Err(problem.with_header(AS_OF, as_of))
         }

@@ -205,8 +205,8 @@ pub(crate) async fn delete<S: Service>(
     json_response(&DeletedView { keys, dry_run, next })
 }
 
-/// Rejects the headers that describe a single key and so cannot apply to a range. These are the preconditions
-/// and the context token, which records the writes to a key that the client has seen.
+/// Rejects the precondition headers and the context token header. They describe a single key, so they cannot
+/// apply to a range.
 fn reject_single_key_headers(headers: &HeaderMap) -> Result<(), Problem> {
     let mut single_key_headers =
         [CONTEXT, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE].into_iter();
@@ -379,13 +379,13 @@ fn to_row_view(row: ListRow, as_text: bool) -> RowView {
         ListRow::Key(key, None) => RowView::KeyOnly(NameView { key }),
         ListRow::Key(key, Some(item)) => {
             let Content { value, text } = to_content(item.value.as_ref(), as_text);
-            RowView::Item(ItemView { listed: Listed { value, ..to_listed(key, item) }, text })
+            RowView::Item(ItemView { listed: Listed { value, ..to_key_view(key, item) }, text })
         }
     }
 }
 
 /// Converts a key and its metadata to `Listed`, the JSON type that describes one key.
-pub(crate) fn to_listed(key: Key, item: ListItem) -> Listed {
+pub(crate) fn to_key_view(key: Key, item: ListItem) -> Listed {
     let ListItem { size, value, etag, content_type, dot, sibling_count: siblings, expires_ms } = item;
     let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
     Listed { key, size, etag, content_type, dot: dot.to_string(), time, siblings, expires, value }

@@ -133,8 +133,8 @@ async fn admit<S: Service>(
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),
         // The service has a separate limit for watches and long polls.
         _ if matches!(route.kind(&parts), RequestKind::Watch | RequestKind::Wait) => None,
-        // If the request has a body, the body holds the permit, so that it can release the permit while the
-        // upload is stalled.
+        // If the request has a body, the permit moves into the body. The body can then release the permit
+        // while the upload is stalled.
         _ => match (try_acquire_permit(&app.request_permits)?, body.as_mut()) {
             (permit, None) => Some(permit),
             (permit, Some(body)) => {
@@ -346,7 +346,7 @@ struct SpanGuard<'a, S: Service> {
 
 impl<'a, S: Service> SpanGuard<'a, S> {
     /// Starts a span if the request is traced. Also writes the new span into the `traceparent` header, so
-    /// that the handler uses it as the parent instead of the client's span.
+    /// that the handler's spans become children of the new span instead of the client's span.
     pub fn start(
         service: &'a ServiceHandle<S>,
         kind: RequestKind,

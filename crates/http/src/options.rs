@@ -19,7 +19,8 @@ use thiserror::Error;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::Query;
 
-/// The maximum value of `w` and `r`, the numbers of members that must store a write or respond to a read.
+/// The maximum value of `w` and `r`. These are the numbers of members that must store a write and respond to
+/// a read, respectively.
 pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
 
 pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Result<WriteOptions, Problem> {
@@ -70,8 +71,8 @@ pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMa
 
 pub(crate) fn parse_timeout(query: &mut Query) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = query.take("timeout") else { return Ok(None) };
-    // A timeout has the same syntax as a TTL.
-    let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).map_err(|_| ValidationError::InvalidTimeout)?;
+    let timeout =
+        parse_duration(&String::from_utf8_lossy(&bytes)).map_err(|_| ValidationError::InvalidTimeout)?;
     check_timeout(Some(timeout))?;
     Ok(Some(timeout))
 }
@@ -278,11 +279,11 @@ pub struct TtlError {
     pub excerpt: String,
 }
 
-/// Parses a time to live such as `30s`, `1.5h` or `1h 30m`. The range is not checked.
+/// Parses a time to live or a timeout, such as `30s`, `1.5h` or `1h 30m`. The range is not checked.
 ///
 /// # Errors
 /// Returns [`TtlError`] if the text is malformed or uses an unsupported unit.
-pub fn parse_ttl(text: &str) -> Result<Duration, TtlError> {
+pub fn parse_duration(text: &str) -> Result<Duration, TtlError> {
     let units = text.split(|character: char| !character.is_alphabetic()).filter(|unit| !unit.is_empty());
     let has_valid_units =
         units.clone().count() > 0 && units.clone().all(|unit| DURATION_UNITS.contains(&unit));
@@ -295,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_ttl_only_with_supported_units() {
+    fn parses_duration_only_with_supported_units() {
         for (text, millis) in [
             ("1ms", 1),
             ("30s", 30_000),
@@ -308,14 +309,14 @@ mod tests {
             ("2w", 1_209_600_000),
             ("0s", 0),
         ] {
-            assert_eq!(parse_ttl(text), Ok(Duration::from_millis(millis)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }
         for text in
             ["1M", "1month", "1y", "2years", "1us", "1ns", "30", "0", "", "s", "-1s", "1S", "1,5h", "1h M"]
         {
-            assert!(parse_ttl(text).is_err(), "{text}");
+            assert!(parse_duration(text).is_err(), "{text}");
         }
-        let error = parse_ttl(&"9".repeat(1_000)).unwrap_err();
+        let error = parse_duration(&"9".repeat(1_000)).unwrap_err();
         assert_eq!(error.excerpt.len(), EXCERPT_CHARS_MAX);
     }
 }

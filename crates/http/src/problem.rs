@@ -401,9 +401,11 @@ pub(crate) fn value_too_large(limit_bytes: usize) -> Problem {
     )
 }
 
-// The table of problem types. docs/errors.md is generated from it. In the table, *siblings* are the
-// concurrent values of one key, and a *context token* records the writes to a key that a client has seen. A
-// node is *behind* while it may lack data and waits for a repair. A *drill* is a simulated network partition.
+// The table of problem types, from which docs/errors.md is generated.
+//
+// - *Siblings* are the concurrent values of one key.
+// - A *context token* records which writes to a key a client has seen.
+// - A node is *behind* while it may lack data and waits for a repair.
 
 /// The failed request changed nothing.
 const NOT_STORED: Option<bool> = Some(false);

@@ -130,7 +130,7 @@ impl Route {
     pub fn kind(&self, parts: &Parts) -> RequestKind {
         let query = parts.uri.query();
         match self.kind {
-            // Most requests have no query, and `is_some` saves them the search for the parameter.
+            // Most requests have no query. The `is_some` check skips the parameter search for them.
             RequestKind::Get | RequestKind::List if query.is_some() && has_any_param(query, &["wait"]) => {
                 RequestKind::Wait
             }

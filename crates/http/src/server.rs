@@ -28,7 +28,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::server::TlsStream;
 use tower::Service;
 
-use crate::connections::{ActiveRequest, Activity, Connections};
+use crate::connections::{ActiveRequest, ConnectionActivity, Connections};
 use crate::problem::{Problem, ProblemKind};
 use crate::socket::ClientSocket;
 
@@ -149,7 +149,7 @@ pub async fn serve(
     let rejection_permits = Arc::new(Semaphore::new(CONCURRENT_REJECTIONS_MAX));
     let options = Arc::new(options);
     // Dropping the sender aborts unfinished TLS handshakes, so that shutdown does not wait for them.
-    let (closing_tx, closing_rx) = watch::channel(());
+    let (abort_handshakes_tx, abort_handshakes_rx) = watch::channel(());
     let mut rejection_logged_at: Option<Instant> = None;
     let mut shutdown = pin!(shutdown);
     loop {
@@ -169,7 +169,7 @@ pub async fn serve(
             () = &mut shutdown => break,
             address_permit = connections.admit(address.ip()) => address_permit,
         };
-        let activity = Activity::new();
+        let activity = ConnectionActivity::new();
         let socket = ClientSocket::new(stream, Arc::clone(&activity), &options);
         let client = ClientInfo { address, over_connection_limit: address_permit.is_none() };
         let context = ConnectionContext { client, router: router.clone(), activity: Arc::clone(&activity) };
@@ -187,15 +187,20 @@ pub async fn serve(
             }
             continue;
         };
-        let connection =
-            serve_connection(socket, context, Arc::clone(&options), graceful.watcher(), closing_rx.clone());
+        let connection = serve_connection(
+            socket,
+            context,
+            Arc::clone(&options),
+            graceful.watcher(),
+            abort_handshakes_rx.clone(),
+        );
         connections.spawn(address.ip(), address_permit, activity, async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, caller = %address, "connection ended");
             }
         });
     }
-    drop((listener, closing_tx));
+    drop((listener, abort_handshakes_tx));
     if tokio::time::timeout(options.drain_timeout, graceful.shutdown()).await.is_ok() {
         return 0;
     }
@@ -216,14 +221,14 @@ async fn serve_connection(
     context: ConnectionContext,
     options: Arc<ServeOptions>,
     watcher: Watcher,
-    mut closing_rx: watch::Receiver<()>,
+    mut abort_handshakes_rx: watch::Receiver<()>,
 ) -> io::Result<()> {
     let Some(tls) = options.tls.clone() else {
         return watcher.watch(serve_http(stream, context, &options)).await.map_err(io::Error::other);
     };
     let tls_stream = tokio::select! {
         tls_stream = timeout(HANDSHAKE_TIMEOUT, accept_tls(stream, tls)) => tls_stream??,
-        _ = closing_rx.changed() => None,
+        _ = abort_handshakes_rx.changed() => None,
     };
     let Some(stream) = tls_stream else { return Ok(()) };
     watcher.watch(serve_http(stream, context, &options)).await.map_err(io::Error::other)
@@ -261,7 +266,7 @@ async fn send_bad_request(mut stream: ClientSocket, problem: &str) -> io::Result
 struct ConnectionContext {
     client: ClientInfo,
     router: Router,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
 }
 
 fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(

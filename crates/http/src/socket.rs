@@ -11,13 +11,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_io_timeout::TimeoutStream;
 
-use crate::connections::Activity;
+use crate::connections::ConnectionActivity;
 use crate::server::ServeOptions;
 
 /// The socket underneath the TLS and HTTP layers.
 pub(crate) struct ClientSocket {
     stream: Pin<Box<TimeoutStream<TcpStream>>>,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
     write_timeout: Duration,
     slow_reader_timeout: Duration,
     /// Whether `slow_reader_timeout` currently applies instead of `write_timeout`. It applies to exports,
@@ -26,7 +26,7 @@ pub(crate) struct ClientSocket {
 }
 
 impl ClientSocket {
-    pub fn new(stream: TcpStream, activity: Arc<Activity>, options: &ServeOptions) -> Self {
+    pub fn new(stream: TcpStream, activity: Arc<ConnectionActivity>, options: &ServeOptions) -> Self {
         // Responses are written in one piece, so Nagle's algorithm would only delay them.
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "TCP_NODELAY");

@@ -53,7 +53,7 @@ fn percent_decode(raw: &str, plus_is_space: bool) -> Result<Vec<u8>, Problem> {
                 let high = bytes.next().and_then(|(_, digit)| hex_digit_value(digit));
                 let low = bytes.next().and_then(|(_, digit)| hex_digit_value(digit));
                 let (Some(high), Some(low)) = (high, low) else {
-                    return Err(bad_encoding(raw, offset));
+                    return Err(bad_percent_encoding(raw, offset));
                 };
                 decoded.push(high << 4 | low);
             }
@@ -68,7 +68,7 @@ fn hex_digit_value(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
-fn bad_encoding(raw: &str, offset: usize) -> Problem {
+fn bad_percent_encoding(raw: &str, offset: usize) -> Problem {
     let invalid_escape: String = raw.get(offset..).unwrap_or_default().chars().take(3).collect();
     Problem::new(
         ProblemKind::BadPercentEncoding,

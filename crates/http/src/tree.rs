@@ -45,16 +45,16 @@ pub(crate) mod spec {
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         vec![
-            Endpoint("/v1/tree", Get, tree("tree", "Hash all data on this node")),
+            Endpoint("/v1/tree", Get, tree_operation("tree", "Hash all data on this node")),
             Endpoint(
                 "/v1/tree/{path}",
                 Get,
-                tree("treePart", "Hash a range of tokens").parameters([params::tree_path()]),
+                tree_operation("treePart", "Hash a range of tokens").parameters([params::tree_path()]),
             ),
         ]
     }
 
-    fn tree(id: &str, summary: &str) -> OperationSpec {
+    fn tree_operation(id: &str, summary: &str) -> OperationSpec {
         let description = "Returns counts and keyed hashes for a range and its 16 subranges. Use them to \
                            compare members: equal hashes mean equal data.";
         OperationSpec::new(id, summary, description)

@@ -24,7 +24,7 @@ use crate::accept::{accepts_explicitly, with_vary_accept};
 use crate::app::App;
 use crate::list;
 use crate::middleware::AdmittedRequest;
-use crate::options::{parse_ttl, single_header};
+use crate::options::{parse_duration, single_header};
 use crate::problem::{Problem, ProblemKind};
 use crate::target::Query;
 
@@ -113,8 +113,7 @@ fn parse_last_event_id(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Opti
 
 fn parse_watch_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = param else { return Ok(None) };
-    // A timeout has the same syntax as a TTL.
-    let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
+    let timeout = parse_duration(&String::from_utf8_lossy(&bytes)).ok();
     let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=WATCH_TIMEOUT_MAX).contains(timeout));
     timeout.map(Some).ok_or_else(|| {
         let detail =
@@ -126,7 +125,7 @@ fn parse_watch_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Probl
 /// Parses the `wait` parameter of a GET.
 pub(crate) fn parse_long_poll_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = param else { return Ok(None) };
-    let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
+    let timeout = parse_duration(&String::from_utf8_lossy(&bytes)).ok();
     let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=LONG_POLL_TIMEOUT_MAX).contains(timeout));
     timeout.map(Some).ok_or_else(|| {
         let detail =
@@ -174,8 +173,9 @@ impl LongPoll {
         }
     }
 
-    /// Waits until the key should be read again, and returns true. Returns false if the timeout elapses, or
-    /// if an earlier call saw the change stream end.
+    /// Waits for a change to the key or for the end of the change stream. Returns true in both cases, so that
+    /// the caller reads the key again. Returns false if the timeout elapses, or if the stream had already
+    /// ended in an earlier call.
     pub async fn wait_for_change(&mut self) -> bool {
         if self.stream_ended {
             return false;
@@ -193,7 +193,7 @@ const SSE_ENCODER: EventEncoder = EventEncoder { name: "server-sent events", enc
 fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
     match *event {
         WatchEvent::Put { id, key, ref item } => {
-            encode_event("put", Some(id), &list::to_listed(key.clone(), item.clone()))
+            encode_event("put", Some(id), &list::to_key_view(key.clone(), item.clone()))
         }
         WatchEvent::Delete { id, key } => encode_event("delete", Some(id), &KeyRepr { key: key.clone() }),
         WatchEvent::Reset { id, reason } => encode_event(

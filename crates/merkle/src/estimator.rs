@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 /// estimate, but each group of four adds seven bytes to the tree summary that starts every session.
 pub(crate) const ESTIMATOR_COUNTERS: usize = 16;
 /// The width of a counter. If the stores differ in very many keys, the counter differences overflow and
-/// become effectively random. The estimate is then about 45 million. That is good enough, because any large
-/// estimate has the same effect: the tree method starts at the leaves, and the sketch method falls back to
-/// the tree after its first cells.
+/// become effectively random. The estimate is then about 45 million. That is good enough, because all large
+/// estimates have the same effect on the search for differences. A Merkle tree search starts at the leaves. A
+/// search with the sketch (a rateless IBLT) soon falls back to the tree.
 const COUNTER_BITS: u32 = 14;
 /// The number of counters that are packed into a whole number of bytes.
 const COUNTERS_PER_GROUP: usize = 4;
@@ -51,8 +51,8 @@ impl DiffEstimator {
     }
 }
 
-/// Returns the top 16 bits of a digest. The diff compares lower bits, so the counters are independent of the
-/// truncated digests in the diff.
+/// Returns the top 16 bits of a digest. The search for differences compares only lower bits, so its hash
+/// collisions are independent of the counters.
 fn top_bits(digest: Option<u128>) -> u16 {
     digest.map_or(0, |digest| (digest >> 112) as u16)
 }

@@ -8,7 +8,8 @@
 //! * [`Tree`] stores one flat array of [`RangeDigest`] per level, and the [`SketchCells`] of the sketch. The
 //!   store calls [`Tree::update`] whenever an entry changes.
 //! * [`TreeSnapshot`] is the tree at a point in time. It copies nothing from the tree. Instead it records a
-//!   bounded number of later changes, and undoes them when it reads the live tree.
+//!   bounded number of later changes. To answer a read, it reads the live tree and undoes those changes in
+//!   the result.
 //! * [`SnapshotReader`] is the interface through which a diff reads a snapshot. The store implements it.
 //! * [`SketchDecoder`] decodes the difference of two sketches into the *units* (small token ranges) that
 //!   differ.

@@ -240,9 +240,9 @@ impl Sketch {
         let end = end.min(self.len());
         let mut copied = Vec::with_capacity(end.saturating_sub(start));
         for chunk in &self.chunks {
-            let first = start.max(chunk.start).min(chunk.end()) - chunk.start;
-            let last = end.clamp(chunk.start, chunk.end()) - chunk.start;
-            copied.extend_from_slice(chunk.cells.get(first..last).unwrap_or(&[]));
+            let start_offset = start.max(chunk.start).min(chunk.end()) - chunk.start;
+            let end_offset = end.clamp(chunk.start, chunk.end()) - chunk.start;
+            copied.extend_from_slice(chunk.cells.get(start_offset..end_offset).unwrap_or(&[]));
         }
         SketchCells { field: self.field, start, cells: copied }
     }

@@ -390,7 +390,8 @@ pub fn root_remainder<'a>(
 /// summary takes about 50 bytes on the wire for a million keys.
 ///
 /// If the roots are equal, the session ends. The other fields affect only how the diff starts and which side
-/// sends the digests of individual entries. [`super::DiffSearch`] checks the peer's messages against them.
+/// sends the digests of individual entries. [`super::DiffSearch`] also uses the summaries to validate the
+/// peer's messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeSummary {
     /// The digest of all entries.
@@ -449,7 +450,8 @@ impl<'a> SnapshotOverlay<'a> {
 
     /// Adds the next live entry. Returns `Break` when the page is full.
     pub fn push_live(&mut self, token: u64, key: &[u8], digest: u128) -> ControlFlow<()> {
-        // The scan has skipped these changed keys, so they no longer have live entries.
+        // These changed keys sort before `key`, but the scan did not return them. They are no longer in the
+        // store, so add them from the snapshot.
         while let Some(changed) =
             self.changed_keys.next_if(|changed| (changed.token, changed.key) < (token, key))
         {

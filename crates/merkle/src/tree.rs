@@ -63,7 +63,7 @@ pub struct Tree {
     inner_levels: Vec<Level>,
     pub(crate) leaves: Level,
     resize: Option<Resize>,
-    /// The tree should not shrink below this prefix length, which the expected number of keys needs.
+    /// The prefix length that the expected number of keys needs. The tree should not shrink below it.
     min_leaf_bits: u8,
 }
 
@@ -160,8 +160,8 @@ impl Tree {
         Ok(level.sum_ranges((prefix.value() << extra_bits) as usize, 1 << extra_bits))
     }
 
-    /// Returns cells `from..to` of the sketch. The sketch has three cells per leaf, and any part of the range
-    /// beyond them is omitted.
+    /// Returns cells `from..to` of the sketch. The sketch has three cells per leaf. If `to` exceeds that
+    /// total, the result ends at the last cell.
     pub fn cells(&self, from: usize, to: usize) -> SketchCells {
         self.sketch.copy_range(from, to)
     }
@@ -205,8 +205,9 @@ impl Resize {
         self.leaves.memory_bytes() + size_of_val(self.cells.as_slice())
     }
 
-    /// Checks that the old and new leaves agree between the cursor and `next_cursor`. Each completed leaf of
-    /// the coarser level must equal the sum of its two leaves in the finer level.
+    /// Checks that the old and new leaves agree between the cursor and `next_cursor`. One of the two levels
+    /// has twice as many leaves as the other. Each completed leaf of the coarser level must equal the sum of
+    /// two leaves of the finer level.
     fn verify_leaves(&self, old_leaves: &Level, next_cursor: Option<u64>) -> Result<(), ResizeError> {
         let (coarse, fine) = if self.leaves.bits() > old_leaves.bits() {
             (old_leaves, &self.leaves)
@@ -496,9 +497,9 @@ fn shift_right(value: u64, shift: u8) -> u64 {
 
 /// The number of entries in a token range, and the wrapping sum of their digests.
 ///
-/// It depends only on the data, not on the order of writes or the depth of the tree. All arithmetic wraps, so
-/// the difference of two digests is also a digest. Only cluster members see the sum. Users and tools see
-/// [`RangeDigest::root_hash`] instead.
+/// A range's digest depends only on the data, not on the order of writes or the depth of the tree. All
+/// arithmetic wraps, so the difference of two digests is also a digest. Only cluster members see the sum.
+/// Users and tools see [`RangeDigest::root_hash`] instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RangeDigest {
     /// The number of entries, modulo 2^64.

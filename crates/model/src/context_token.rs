@@ -32,8 +32,9 @@ use crate::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling
 /// membership for which its floor is valid. It also lists the dots of the returned siblings at or below the
 /// floor. A write can then replace those siblings without relying on the floor.
 ///
-/// Finally, it records the entry's maximum expiry. A fully expired entry is removed from all disks. A node
-/// that lacks the entry needs this expiry to tell whether the entry has expired or has not arrived yet.
+/// Finally, a client context records the entry's maximum expiry. A fully expired entry is removed from all
+/// disks. A node that lacks the entry needs this expiry to tell whether the entry has expired or has not
+/// arrived yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientContext {
     context: Context,
@@ -78,7 +79,7 @@ impl ClientContext {
         self.membership_hash
     }
 
-    /// Returns the maximum expiry of all writes that the entry had seen.
+    /// Returns the latest expiry of any value that the entry has ever had.
     pub fn max_expiry(&self) -> Expiry {
         self.max_expiry
     }
@@ -89,10 +90,10 @@ impl ClientContext {
     /// or below `watermark`. All writes count as seen if the client's entry had fully expired by `horizon`,
     /// the time up to which expired values may be removed.
     ///
-    /// Returns `false` if the node would still return a replaced sibling at `now_ms`. A sibling is known to
-    /// be replaced if the client's floor covers it but the client did not receive it. Checking the dots alone
-    /// is not enough: a write with the client's token can add dots to the node's context without removing
-    /// such a sibling. See [`ClientContext::to_write_context`].
+    /// Returns `false` if the node would still return a replaced sibling at `now_ms`. A sibling must have
+    /// been replaced if the client's floor covers it but the client did not receive it. This needs a separate
+    /// check, because a node can have all of the client's dots and still store such a sibling. A write with
+    /// the client's token has that effect; see [`ClientContext::to_write_context`].
     pub fn is_satisfied_by(
         &self,
         stored_entry: Option<&Entry>,
@@ -283,8 +284,8 @@ mod tests {
     /// Returns an entry with two siblings, one of which is below the floor.
     fn entry_with_sibling_below_floor() -> Entry {
         let mut entry = Entry::default();
-        for write_dot in [dot(5, 1), dot(20, 2)] {
-            entry.write(&Context::default(), write_dot, Some(sibling(write_dot)));
+        for new_dot in [dot(5, 1), dot(20, 2)] {
+            entry.write(&Context::default(), new_dot, Some(sibling(new_dot)));
         }
         entry.raise_floor(Hlc::new(10, 0));
         entry

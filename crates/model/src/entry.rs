@@ -275,9 +275,9 @@ impl Entry {
     /// `dot` identifies the write and must be greater than all earlier dots of its writer. The write has the
     /// expiry of `new_sibling`; a delete never expires.
     ///
-    /// `write_context` may cover writes that the entry has not seen, whose expiry is therefore unknown. In
-    /// that case the entry never expires. Otherwise it could expire before those writes do. Nothing would
-    /// then record that they were replaced, and their values could reappear.
+    /// `write_context` may cover writes that the entry has not seen. Their expiry is unknown, so the entry
+    /// then never expires. If the entry expired before those writes, nothing would record that they were
+    /// replaced, and their values could reappear.
     pub fn write(&mut self, write_context: &Context, dot: Dot, new_sibling: Option<Sibling>) {
         if !self.context.includes(write_context) {
             self.max_expiry = Expiry::NEVER;
@@ -426,8 +426,8 @@ impl DeltaSibling {
 /// The error returned when a delta references a sibling that the receiver has never seen. The receiver's
 /// entry does not store the sibling, and its context does not cover it.
 ///
-/// The sender computed such a delta from a summary that does not match the receiver's entry. The anti-entropy
-/// session skips the key.
+/// This happens if the sender computed the delta from a summary that does not match the receiver's entry. The
+/// anti-entropy session then skips the key.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("the sibling {0} is referenced, but the local entry neither contains nor covers it")]
 pub struct MissingSiblingError(pub Dot);

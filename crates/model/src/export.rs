@@ -37,11 +37,11 @@ pub const EXPORT_RANGE_COUNT: usize = 256;
 const KIND_ENTRY: u8 = 0;
 const KIND_TRAILER: u8 = 1;
 
-/// A 16-byte hash that is safe to show outside the cluster.
+/// A 16-byte hash that may be shown to clients.
 ///
-/// For an entry or a range of entries, this is a keyed hash. It stands in for the Merkle tree's raw digest,
-/// which must not leave the cluster. The header hash and the frame hashes also have this type, but are plain
-/// checksums.
+/// For an entry or a range of entries, this is a keyed hash. Clients see it instead of the Merkle tree's raw
+/// digest, which must not leave the cluster. The header hash and the frame hashes also have this type, but
+/// are plain checksums.
 pub type ShownHash = [u8; HASH_BYTES];
 
 /// The header of an export.

@@ -57,7 +57,8 @@ id64! {
     /// random ID at each start, and whenever it detects that it has lost a record.
     ///
     /// A version vector that contains a write also covers all earlier writes with the same ID. A node that
-    /// may have lost writes needs a new ID, so that its new writes do not claim to have seen the lost ones.
+    /// may have lost writes therefore needs a new ID. Under the old ID, its next write would appear to
+    /// replace the lost ones.
     WriterId
 }
 

@@ -4,9 +4,9 @@
 //! The crate contains only pure values; it performs no I/O and reads no clock.
 //!
 //! The model is based on dotted version vectors, extended with a floor (a timestamp up to which the writes of
-//! all writers count as seen). An [`Entry`] consists of a [`Context`] (the set of writes that it has seen)
-//! and zero or more [`Sibling`]s (concurrent values). [`Entry::merge`] is a semilattice join, so replicas
-//! converge even if they exchange entries repeatedly and in any order.
+//! all writers count as seen). An [`Entry`] consists of a [`Context`] (the set of writes that the entry has
+//! seen) and zero or more [`Sibling`]s (concurrent values). [`Entry::merge`] is a semilattice join, so
+//! replicas converge even if they exchange entries repeatedly and in any order.
 //!
 //! See Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version Vectors", 2012, and the optimized OR-set
 //! merge in Bieniusa et al., "An optimized conflict-free replicated set", 2012.

@@ -27,9 +27,9 @@ pub enum SiblingSelection {
     Winner,
     /// All unexpired siblings.
     All,
-    /// All unexpired siblings, for a response without a body, such as the response to a HEAD request. A
-    /// client gets a context token only if it has seen every sibling. Without a body, the client does not see
-    /// the list of siblings, so it gets a context token only if `Winner` would issue one.
+    /// Like `All`, but for a response without a body, such as the response to a HEAD request. The two differ
+    /// in when the client gets a context token, which requires that it has seen every sibling. A response
+    /// without a body cannot list the siblings, so it includes a token only if `Winner` would.
     AllWithoutBody,
 }
 

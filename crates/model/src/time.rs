@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn never_expiring_sorts_last_and_expiry_time_is_inclusive() {
+    fn expiries_sort_by_time_and_value_is_expired_at_its_expiry_time() {
         assert!(Expiry::NEVER > Expiry::at(Hlc::new(Hlc::MILLIS_MAX, 0)));
         assert!(Expiry::UNSET < Expiry::at(Hlc::new(1, 0)));
         assert!(!Expiry::NEVER.is_expired_at(Hlc::MAX));

@@ -137,8 +137,8 @@ fn build_runtime(command: &Command) -> Result<Runtime, CliError> {
         }
         Command::Bench(_) | Command::Dev(_) | Command::Simulate(_) => Builder::new_current_thread(),
         // Between two requests, a command may block the main thread on output or on user input. A separate
-        // worker thread keeps polling the connections meanwhile. It notices when the node closes a
-        // connection, so the next request does not reuse that connection.
+        // worker thread keeps polling the connections meanwhile. If the node closes a connection, the worker
+        // notices, and the next request does not reuse that connection.
         _ => {
             let mut builder = Builder::new_multi_thread();
             builder.worker_threads(1);

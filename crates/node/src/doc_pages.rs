@@ -135,10 +135,10 @@ fn errors_page_is_up_to_date() {
     assert_up_to_date("errors.md", &errors_page());
 }
 
-/// The client calls `stored_nothing` to decide whether it can safely resend a write. That method must
-/// therefore never return `true` for a write that may have been stored.
+/// `Problem::stored_nothing` tells the client that a failed write had no effect, so the client may resend it.
+/// That method must never return `true` if the errors page says that the write may have been stored.
 #[test]
-fn client_stored_nothing_never_contradicts_errors_page() {
+fn client_treats_only_unstored_writes_as_safe_to_resend() {
     for kind in ProblemKind::ALL {
         let problem = client::Problem {
             kind: format!("{PROBLEM_TYPE_PREFIX}{}", kind.slug()),

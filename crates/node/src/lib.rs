@@ -1,5 +1,5 @@
-//! The library behind the `mangrove` binary: settings, logging, the driver that runs a node, and the command
-//! line.
+//! The library that implements the `mangrove` binary: settings, logging, the driver that runs a node, and the
+//! command line.
 //!
 //! | Module | Contents |
 //! |---|---|

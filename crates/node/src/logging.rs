@@ -135,7 +135,7 @@ pub(crate) struct QueueState {
 
 impl LogQueue {
     /// Creates a queue and starts its writer thread. If lines were dropped, that thread calls `on_dropped` as
-    /// soon as the queue is empty again, and passes the number of lines dropped since the previous call.
+    /// soon as the queue is empty again. The argument is the number of lines dropped since the previous call.
     fn spawn(
         mut output: impl Write + Send + 'static,
         on_dropped: impl Fn(u64) + Send + 'static,

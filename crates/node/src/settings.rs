@@ -43,8 +43,8 @@ pub const VALUE_BYTES_LIMIT: u64 = 16 * 1024 * 1024;
 pub enum FoundingPolicy {
     /// The node never creates a cluster, and waits until a member admits it. This is the default.
     Off,
-    /// The node creates a cluster unless a seed appears to belong to one. It does so even if no seed is
-    /// reachable.
+    /// The node creates a cluster unless a seed appears to belong to an existing one. It creates the cluster
+    /// even if no seed is reachable.
     On,
     /// The node creates a cluster once all seeds have responded that they have no cluster either.
     Together,

@@ -182,7 +182,7 @@ impl Access {
     }
 
     /// Checks that the client may read or write at least some keys.
-    pub fn check_access_to_some_keys(&self) -> Result<(), AccessError> {
+    pub fn check_has_any_key_permission(&self) -> Result<(), AccessError> {
         self.check_authenticated()?;
         let has_prefixes = |permission| !self.prefixes(permission).is_empty();
         if self.is_admin() || has_prefixes(Permission::Read) || has_prefixes(Permission::Write) {

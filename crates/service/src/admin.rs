@@ -98,8 +98,8 @@ pub trait AdminService {
     /// [`ServiceError::NotReady`], [`ServiceError::WritesStopped`] or [`ServiceError::Internal`].
     fn start_repair(&self, peer: String) -> impl Future<Output = Result<RepairBegun, ServiceError>> + Send;
 
-    /// Returns the progress of this node's leave. If the node is not leaving, returns a preview of a leave.
-    /// The result reports how much data may exist only on this node.
+    /// Returns the progress of this node's departure from the cluster, or a preview if the node is not
+    /// leaving. The result reports how much data may exist only on this node.
     ///
     /// # Errors
     /// Returns [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or

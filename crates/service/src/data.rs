@@ -1,8 +1,8 @@
 //! The interface for reading and writing keys, with its request and response types.
 //!
-//! Siblings are the concurrent values of one key. A dot is the unique ID of a write, and the sibling with the
-//! greatest dot is the winner, which a plain get returns. A context token is a signed record of the writes to
-//! a key that a client has seen. The token is said to cover those writes.
+//! *Siblings* are the concurrent values of one key. A *dot* is the unique ID of a write. The sibling with the
+//! greatest dot is the *winner*, which a plain get returns. A *context token* is a signed list of the writes
+//! to a key that a client has seen; the token *covers* those writes.
 
 use std::time::Duration;
 

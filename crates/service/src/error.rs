@@ -64,8 +64,8 @@ pub enum ServiceError {
         /// The maximum number of siblings.
         limit: usize,
     },
-    /// The key's context (its version vector) would have too many components after the write. Nothing was
-    /// stored.
+    /// The key's context (its version vector) would have too many components after the write. It has one
+    /// component per writer. Nothing was stored.
     #[error("context of more than {limit} components")]
     ContextTooLarge {
         /// The maximum number of components.
@@ -106,8 +106,7 @@ pub enum ServiceError {
         /// The number of members that the request requires.
         required: usize,
     },
-    /// The read had a context token, and the writes that the token covers did not reach this node before the
-    /// timeout.
+    /// The read had a context token, but the writes that the token covers did not reach this node in time.
     #[error("the writes covered by the context token have not arrived yet")]
     ContextNotReplicated,
     /// A precondition of the write failed. Nothing was stored.

@@ -145,7 +145,7 @@ impl<S: Service> ServiceHandle<S> {
 
     /// Runs no operation unless all of them are allowed.
     pub async fn batch(&self, access: &Access, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
-        access.check_access_to_some_keys()?;
+        access.check_has_any_key_permission()?;
         for operation in &request.operations {
             match operation {
                 BatchOperation::Get(key) => access.check_key(Read, key)?,
@@ -179,8 +179,8 @@ impl<S: Service> ServiceHandle<S> {
         self.service.watch_key(key).await.map_err(|error| access.redact_error(error))
     }
 
-    /// Returns a time in Unix milliseconds. This node has all writes that a majority of members had at that
-    /// time.
+    /// Returns the time, in Unix milliseconds, as of which this node has every write that a majority of
+    /// members had.
     pub fn majority_sync_time_ms(&self) -> Option<u64> {
         self.service.majority_sync_time_ms()
     }
@@ -297,9 +297,9 @@ impl<S: Service> ServiceHandle<S> {
         Ok(self.service.repairs().await)
     }
 
-    pub fn history(&self, access: &Access) -> Result<Vec<SampleView>, AccessError> {
+    pub fn status_history(&self, access: &Access) -> Result<Vec<SampleView>, AccessError> {
         access.check_authenticated()?;
-        Ok(self.service.history())
+        Ok(self.service.status_history())
     }
 
     pub fn drills(&self, access: &Access) -> Result<Drills, AccessError> {

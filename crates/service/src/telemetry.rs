@@ -20,7 +20,7 @@ pub trait TelemetryService {
     fn repairs(&self) -> impl Future<Output = Repairs> + Send;
 
     /// Returns up to [`crate::SAMPLES_MAX`] status samples from the last hour, oldest first.
-    fn history(&self) -> Vec<SampleView>;
+    fn status_history(&self) -> Vec<SampleView>;
 
     /// Returns the active drills (simulated partitions), even if the node is not ready.
     fn drills(&self) -> Drills;

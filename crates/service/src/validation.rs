@@ -26,7 +26,8 @@ pub enum ValidationError {
 pub fn check_access_token_name(name: &str) -> Result<(), ValidationError> {
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     let has_valid_length = (1..=ACCESS_TOKEN_NAME_BYTES_MAX).contains(&name.len());
-    // Clients normalize `.` and `..` in URL paths, so a token with such a name could not be revoked.
+    // A token's name appears in the URL path that revokes it. Clients normalize `.` and `..` in paths, so a
+    // token with such a name could not be revoked.
     let is_valid = has_valid_length && name.bytes().all(is_name_byte) && !name.starts_with('.');
     if is_valid { Ok(()) } else { Err(ValidationError::InvalidAccessTokenName) }
 }

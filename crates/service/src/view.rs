@@ -63,8 +63,8 @@ pub fn rfc3339(millis: u64) -> Option<String> {
     Some(format!("{:.3}", Timestamp::from_millisecond(millis).ok()?))
 }
 
-/// The fixed part of the grace period. Members may have different data for the length of that period before
-/// the difference is reported as a problem.
+/// The fixed part of the *grace period*: how long members may have different data before this is reported as
+/// a problem.
 const DIVERGENCE_GRACE_BASE_MS: u64 = 60_000;
 /// The extra grace per member. A larger cluster needs longer, because each member runs anti-entropy with one
 /// peer at a time.
@@ -80,9 +80,9 @@ pub fn divergence_grace_ms(member_count: usize) -> u64 {
 /// Returns the latest time up to which `member` and this node (`local`) are known to have the same writes.
 /// This is the later of two times:
 ///
-/// - The last time that an anti-entropy session between the two found equal data (`last_identical`).
-/// - The earlier of their `holds_until` times. A member has every write of the cluster up to its
-///   `holds_until`.
+/// - The last time that an anti-entropy session between the two nodes found equal data (`last_identical`).
+/// - The earlier of the two nodes' `holds_until` times. `holds_until` is the time up to which a node has
+///   every write of the cluster.
 pub fn in_sync_until(member: &MemberView, local: &MemberView) -> Option<UnixMillis> {
     member.last_identical.max(member.holds_until.min(local.holds_until))
 }

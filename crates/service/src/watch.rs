@@ -40,8 +40,8 @@ pub enum WatchEvent<'a> {
     Reset { id: EventId, reason: ResetReason },
     /// Keeps the connection alive and advances the client's position.
     Heartbeat { id: EventId },
-    /// The node ends the watch. Some earlier changes may not have been reported. This event therefore has no
-    /// id, so that the client resumes from the previous event.
+    /// The node is closing the watch, and may not have reported all earlier changes. This event has no ID, so
+    /// the client resumes from the previous event.
     Disconnect { reason: DisconnectReason, detail: &'a str },
 }
 
@@ -61,8 +61,8 @@ impl<'a> WatchEvent<'a> {
 }
 
 /// The wire format in which a front end, such as the HTTP server, sends events.
-///
-/// The node encodes events, instead of the front end, for two reasons. It can encode a change once for all
+/// The node, not the front end, calls the encoder. The node can then encode a change once for all watches
+/// with the same format, and can limit each watch's queue by its actual size in bytes.
 /// watches with the same format, and it can limit each watch's queue by the actual number of bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct EventEncoder {

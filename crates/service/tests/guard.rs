@@ -116,7 +116,7 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "cluster_view" => Ok(handle.cluster_view(access).await.map(drop)?),
         "member_pairs" => Ok(handle.member_pairs(access).map(drop)?),
         "repairs" => Ok(handle.repairs(access).await.map(drop)?),
-        "history" => Ok(handle.history(access).map(drop)?),
+        "history" => Ok(handle.status_history(access).map(drop)?),
         "drills" => Ok(handle.drills(access).map(drop)?),
         "write_metrics" => Ok(handle.write_metrics(access, &mut MetricsEncoder::default()).await?),
         _ => panic!("unknown operation {operation}"),

@@ -26,7 +26,7 @@ use storage::{UpdateError, UpdateOutcome};
 use crate::host::{HostId, Waiter};
 use crate::ledger::{AckedDelete, LedgerWrite};
 use crate::quorum::ReplicationTarget;
-use crate::reads::mint_token;
+use crate::reads::mint_context_token;
 use crate::world::World;
 
 /// The number of recent context tokens that the simulated clients retain.
@@ -69,7 +69,7 @@ pub enum OpKind {
 
 /// A context token that a client has received, together with details of the response that contained it.
 #[derive(Clone, Debug)]
-pub struct ClientToken {
+pub struct ReceivedContextToken {
     pub(crate) key: Key,
     pub(crate) encoded: String,
     pub(crate) cluster: ClusterId,
@@ -87,7 +87,7 @@ pub struct OpRequest<'a> {
     /// The key to read or write.
     pub key: &'a Key,
     /// The client's context token for the key.
-    pub token: Option<&'a ClientToken>,
+    pub context_token: Option<&'a ReceivedContextToken>,
     /// The quorum, timeout and condition.
     pub options: Option<RequestOptions>,
 }
@@ -98,8 +98,9 @@ pub enum OpResult {
     /// The request was refused for the given reason (HTTP 400, 409, 413 or 503).
     Refused(String),
     /// The values that a read returned, and the context token that came with them.
-    Read(Vec<Bytes>, Option<ClientToken>),
-    /// The write was applied. Contains its dot, if it created one. It is acknowledged once it is durable.
+    Read(Vec<Bytes>, Option<ReceivedContextToken>),
+    /// The write was applied, and will be acknowledged once it is durable. Contains the write's dot, unless
+    /// the write created none.
     Written(Option<Dot>),
     /// Too few members are available (HTTP 503), or a precondition failed (HTTP 412). Nothing was stored.
     RequirementUnmet(String),
@@ -139,13 +140,20 @@ impl World {
     /// Executes a request from the plan.
     pub(crate) fn execute_op(&mut self, op: Op) {
         let token_count = self.context_tokens.len();
-        let token = op
+        let context_token = op
             .context_token_index
             .filter(|_| token_count > 0)
             .map(|age| token_count - 1 - usize::from(age) % token_count);
-        let token = token.and_then(|index| self.context_tokens.get(index).cloned());
-        let key = token.as_ref().map_or_else(|| key(op.key_number), |token| token.key.clone());
-        let request = OpRequest { host: op.host, key: &key, token: token.as_ref(), options: op.options };
+        let context_token = context_token.and_then(|index| self.context_tokens.get(index).cloned());
+        let key = context_token
+            .as_ref()
+            .map_or_else(|| key(op.key_number), |context_token| context_token.key.clone());
+        let request = OpRequest {
+            host: op.host,
+            key: &key,
+            context_token: context_token.as_ref(),
+            options: op.options,
+        };
         let result = match op.kind {
             OpKind::Put(value_number) => {
                 self.put_with_options(request, value_number.to_string().into(), None)
@@ -166,13 +174,13 @@ impl World {
             OpKind::GetAll => self.get(op.host, &key, true),
         };
         self.trace.log(self.now, || format!("client {op:?} {key}: {result}"));
-        if let OpResult::Read(_, Some(token)) = result {
-            self.remember_context_token(token);
+        if let OpResult::Read(_, Some(context_token)) = result {
+            self.remember_context_token(context_token);
         }
     }
 
-    pub(crate) fn remember_context_token(&mut self, token: ClientToken) {
-        self.context_tokens.push(token);
+    pub(crate) fn remember_context_token(&mut self, context_token: ReceivedContextToken) {
+        self.context_tokens.push(context_token);
         if self.context_tokens.len() > CONTEXT_TOKENS_MAX {
             self.context_tokens.remove(0);
         }
@@ -197,8 +205,14 @@ impl World {
     }
 
     /// Writes a value.
-    pub fn put(&mut self, host: HostId, key: &Key, value: Bytes, token: Option<&ClientToken>) -> OpResult {
-        self.put_with_ttl(host, key, value, None, token)
+    pub fn put(
+        &mut self,
+        host: HostId,
+        key: &Key,
+        value: Bytes,
+        context_token: Option<&ReceivedContextToken>,
+    ) -> OpResult {
+        self.put_with_ttl(host, key, value, None, context_token)
     }
 
     /// Writes a value with an optional time to live.
@@ -208,9 +222,9 @@ impl World {
         key: &Key,
         value: Bytes,
         ttl: Option<Duration>,
-        token: Option<&ClientToken>,
+        context_token: Option<&ReceivedContextToken>,
     ) -> OpResult {
-        self.put_with_options(OpRequest { host, key, token, options: None }, value, ttl)
+        self.put_with_options(OpRequest { host, key, context_token, options: None }, value, ttl)
     }
 
     /// Writes a value with request options.
@@ -229,8 +243,13 @@ impl World {
     }
 
     /// Deletes a key.
-    pub fn delete(&mut self, host: HostId, key: &Key, token: Option<&ClientToken>) -> OpResult {
-        self.delete_with_options(OpRequest { host, key, token, options: None })
+    pub fn delete(
+        &mut self,
+        host: HostId,
+        key: &Key,
+        context_token: Option<&ReceivedContextToken>,
+    ) -> OpResult {
+        self.delete_with_options(OpRequest { host, key, context_token, options: None })
     }
 
     /// Deletes a key with request options.
@@ -242,7 +261,7 @@ impl World {
     fn coordinate_write(&mut self, request: OpRequest<'_>, write_op: &WriteOp) -> OpResult {
         let (OpRequest { host, key, options, .. }, conditions) = (request, request_conditions(request));
         let is_put = matches!(write_op, WriteOp::Put { .. });
-        let token = request.sent_token();
+        let context_token = request.sent_context_token();
         self.stats.requests += 1;
         if let Some(reason) = self.refusal_reason(host, true) {
             return OpResult::Refused(reason);
@@ -253,10 +272,10 @@ impl World {
         };
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return no_member_running() };
         let cluster = member.cluster;
-        let verify_token = |token: &ClientToken| {
-            context_token::verify(&member.context_token_key, &cluster, key, &token.encoded)
+        let verify_token = |context_token: &ReceivedContextToken| {
+            context_token::verify(&member.context_token_key, &cluster, key, &context_token.encoded)
         };
-        let client_context = match token.map(verify_token).transpose() {
+        let client_context = match context_token.map(verify_token).transpose() {
             Ok(client_context) => client_context,
             Err(error) => return OpResult::Refused(error.to_string()),
         };
@@ -266,17 +285,20 @@ impl World {
             Err(rejection) => return *rejection,
         };
         let entry = &updated.entry;
-        if self.keep_write_tokens && should_issue_context_token(entry, usize::from(is_put)) {
+        if self.retain_context_tokens_from_writes && should_issue_context_token(entry, usize::from(is_put)) {
             let own_dots = entry.siblings().iter().map(Sibling::dot).collect();
             let member = self.hosts.get(&host).and_then(|h| h.member());
-            let token = member.map(|member| mint_token(member, key, entry, own_dots));
-            // `record_write` below assigns this write id.
-            self.pending_write_tokens.extend(token.map(|token| (self.last_write_id + 1, token)));
+            let context_token = member.map(|member| mint_context_token(member, key, entry, own_dots));
+            // `record_write` below gives this write the ID `last_write_id + 1`.
+            self.pending_write_tokens
+                .extend(context_token.map(|context_token| (self.last_write_id + 1, context_token)));
         }
-        // A write without a token replaces all siblings that the node had stored.
-        let client_seen_dots = token.map_or(previous_dots, |token| token.returned_dots.clone());
+        // A write without a context token replaces all siblings that the node had stored.
+        let client_seen_dots =
+            context_token.map_or(previous_dots, |context_token| context_token.returned_dots.clone());
         let mut replaced_dots = client_seen_dots.clone();
         replaced_dots.extend(self.covered_deleted_or_expired_dots(cluster, key, client_context.as_ref()));
+        // Keep the dot only if the entry recorded it. A delete may not need one.
         let dot = Some(dot).filter(|dot| updated.changed && updated.entry.context().covers(*dot));
         self.record_write(host, cluster, key, dot.map(|dot| (dot, &updated.entry)), &replaced_dots);
         self.check_precondition(request, &conditions, dot);
@@ -286,7 +308,7 @@ impl World {
                 self.check_key(host, key);
                 self.check_root(host);
             }
-            if token.is_none_or(|token| token.cluster == cluster) {
+            if context_token.is_none_or(|context_token| context_token.cluster == cluster) {
                 let delete = AckedDelete { cluster, key: key.clone(), host, deleted_dots: client_seen_dots };
                 self.ledger.pending_deletes.insert(self.last_write_id, delete);
             }
@@ -352,8 +374,8 @@ impl World {
         }
     }
 
-    /// Returns the dots of the deletes and expired values that the client's context covers. The client knows
-    /// of these writes although no read returned them.
+    /// Returns the dots of the deletes and expired values that the client's context covers. Reads do not
+    /// return such writes, but the client's next write still replaces them.
     fn covered_deleted_or_expired_dots(
         &self,
         cluster: ClusterId,
@@ -361,7 +383,7 @@ impl World {
         client_context: Option<&ClientContext>,
     ) -> Vec<Dot> {
         let has_no_live_value = |write: &LedgerWrite| {
-            (write.acknowledged || !write.lost)
+            (write.acknowledged || !write.is_loss_expected)
                 && (write.value_hash.is_none() || self.ledger.is_expired(write))
         };
         let covers = |dot| client_context.is_some_and(|client_context| client_context.context().covers(dot));
@@ -375,17 +397,18 @@ impl World {
         host: HostId,
         cluster: ClusterId,
         key: &Key,
-        new_version: Option<(Dot, &Entry)>,
+        new_write: Option<(Dot, &Entry)>,
         replaced_dots: &BTreeSet<Dot>,
     ) {
         self.last_write_id += 1;
-        let Some((dot, entry)) = new_version else { return };
+        let Some((dot, entry)) = new_write else { return };
         self.trace.hash_event(self.now, host, "wrote", dot.hlc.as_u64() ^ dot.writer.0);
         self.check_new_dot(host, dot);
         let Some(node) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.node) else {
             return;
         };
-        // Peers discard a write below their GC watermark, so such a write is expected to be lost.
+        // The GC watermark is the time up to which every member has every write. Peers therefore treat a new
+        // write below it as already deleted, so such a write is expected to be lost.
         let lost = self.is_below_watermark_unknown_to_node(host, dot);
         let new_sibling = entry.sibling(dot);
         let (hash, expiry) =
@@ -400,11 +423,11 @@ impl World {
             replaced_by: Vec::new(),
             acknowledged: false,
             lost_a_copy: false,
-            lost,
+            is_loss_expected: lost,
             quarantined: false,
             deleted_without_dot: false,
             may_resurrect: false,
-            acked_by_majority_of: BTreeSet::new(),
+            members_at_majority_ack: BTreeSet::new(),
         };
         self.ledger.record_write(dot, ledger_write, replaced_dots);
         self.check_not_expired(host, dot, expiry);
@@ -419,8 +442,8 @@ impl World {
         if let Some(ledger_write) = dot.and_then(|dot| self.ledger.writes.get_mut(&dot)) {
             ledger_write.acknowledged = true;
         }
-        if let Some(token) = self.pending_write_tokens.remove(&write_id) {
-            self.remember_context_token(token);
+        if let Some(context_token) = self.pending_write_tokens.remove(&write_id) {
+            self.remember_context_token(context_token);
         }
         if let Some(delete) = self.ledger.pending_deletes.remove(&write_id) {
             self.check_acked_delete(&delete);
@@ -446,8 +469,8 @@ pub struct RequestOptions {
 
 impl RequestOptions {
     /// Creates options with the given quorum, the API's default timeout and no precondition.
-    pub fn new(members: HowMany) -> Self {
-        Self { quorum: members, timeout: Duration::from_secs(5), condition: None }
+    pub fn new(quorum: HowMany) -> Self {
+        Self { quorum, timeout: Duration::from_secs(5), condition: None }
     }
 }
 
@@ -476,7 +499,10 @@ pub(crate) fn request_conditions(request: OpRequest<'_>) -> Preconditions {
         Some(Condition::IfNoneMatch) => Preconditions { if_match: None, if_none_match: Some(Tags::Any) },
         Some(Condition::IfMatch { .. }) => {
             // A client whose read returned no value has no entity tags to send.
-            let etags = request.token.map(|token| token.etags.clone()).filter(|etags| !etags.is_empty());
+            let etags = request
+                .context_token
+                .map(|context_token| context_token.etags.clone())
+                .filter(|etags| !etags.is_empty());
             Preconditions { if_match: Some(etags.map_or(Tags::Any, Tags::These)), if_none_match: None }
         }
     }
@@ -484,8 +510,8 @@ pub(crate) fn request_conditions(request: OpRequest<'_>) -> Preconditions {
 
 impl<'a> OpRequest<'a> {
     /// Returns the context token that the client sends with a write.
-    pub(crate) fn sent_token(&self) -> Option<&'a ClientToken> {
+    pub(crate) fn sent_context_token(&self) -> Option<&'a ReceivedContextToken> {
         let condition = self.options.and_then(|options| options.condition);
-        self.token.filter(|_| condition != Some(Condition::IfMatch { with_context_token: false }))
+        self.context_token.filter(|_| condition != Some(Condition::IfMatch { with_context_token: false }))
     }
 }

@@ -68,9 +68,9 @@ impl NodeClock {
     }
 
     /// Persists a new reservation that covers `min_reservation`. Returns `false` if the disk is full.
-    pub(crate) fn reserve(&self, at_least: Hlc, wall_ms: u64) -> bool {
+    pub(crate) fn reserve(&self, min_reservation: Hlc, wall_ms: u64) -> bool {
         let mut clock = self.clock.borrow_mut();
-        let reserved_until = clock.next_reservation(wall_ms).unwrap_or(at_least).max(at_least);
+        let reserved_until = clock.next_reservation(wall_ms).unwrap_or(min_reservation).max(min_reservation);
         let mut files = self.files.borrow_mut();
         if files.is_full {
             return false;
@@ -94,7 +94,7 @@ impl TimeSource for NodeClock {
         loop {
             match self.tick_after(Hlc::ZERO, wall_ms) {
                 Ok(stamp) => return Some(stamp),
-                Err(needed) => self.reserve(needed.min_reservation, wall_ms).then_some(())?,
+                Err(required) => self.reserve(required.min_reservation, wall_ms).then_some(())?,
             }
         }
     }
@@ -109,7 +109,7 @@ impl TimeSource for NodeClock {
         self.clock.borrow_mut().observe(remote, wall_ms)
     }
 
-    fn start_above(&self, at: Hlc) {
+    fn advance_past(&self, at: Hlc) {
         self.clock.borrow_mut().advance_past(at);
     }
 

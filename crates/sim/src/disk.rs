@@ -63,8 +63,8 @@ pub(crate) struct Disk {
     pub(crate) slowdown: u32,
     /// Disk syncs hang until this time.
     pub(crate) hangs_until: Duration,
-    /// The storage keys and the bytes of all records that were corrupted. They are retained because restoring
-    /// a backup can bring a corrupted record back.
+    /// The storage key and the corrupted bytes of every record that was ever corrupted. Items are never
+    /// removed, because restoring a backup can bring a corrupted record back.
     corrupted_records: BTreeSet<(Box<[u8]>, Bytes)>,
     /// The records that the invariant checks have decoded, by storage key. A cached record is current if it
     /// has the same memory address as the stored record. The cache keeps the bytes allocated, so no other
@@ -202,15 +202,16 @@ impl Disk {
     /// corrupted, or if the next flush would replace it with a corrupted record.
     pub(crate) fn intact_durable_record(&self, key: &Key) -> Option<Bytes> {
         let (engine, raw_key) = (self.engine.as_ref()?, storage_key(key));
-        let record = engine.durable_value(Space::Entries, &raw_key)?;
-        let current = engine.get(Space::Entries, &raw_key).ok().flatten();
+        let durable_record = engine.durable_value(Space::Entries, &raw_key)?;
+        let current_record = engine.get(Space::Entries, &raw_key).ok().flatten();
         let mut corrupted_versions = self
             .corrupted_records
             .iter()
             .filter(|(other_key, _)| *other_key == raw_key)
             .map(|(_, bytes)| bytes);
-        let is_intact = !corrupted_versions.any(|bytes| *bytes == record || Some(bytes) == current.as_ref());
-        is_intact.then_some(record)
+        let is_intact = !corrupted_versions
+            .any(|bytes| *bytes == durable_record || Some(bytes) == current_record.as_ref());
+        is_intact.then_some(durable_record)
     }
 
     /// Erases the engine and all state files.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use gossip::core::{Action, CoreResponse, Env, Event, ReplyId, Status};
 use gossip::meta::Meta;
-use gossip::policy::merges::event_waits_for_merges;
+use gossip::policy::merges::must_finish_merges_before;
 use gossip::policy::outgoing::{OutFrame, QueueFull};
 use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
@@ -66,7 +66,7 @@ impl Runtime for HostRuntime<'_> {
     }
 
     fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
-        self.world.step(self.id, step);
+        self.world.run_store_step(self.id, step);
     }
 
     fn await_durable(&mut self, op: u64, seq: Seq) {
@@ -107,7 +107,7 @@ impl Runtime for HostRuntime<'_> {
     }
 
     fn respond_to_join(&mut self, reply: ReplyId, response: Bytes) {
-        self.world.handle_core_reply(self.id, reply, response);
+        self.world.forward_join_response(self.id, reply, response);
     }
 
     fn respond(&mut self, reply: ReplyId, response: CoreResponse) {
@@ -141,7 +141,7 @@ impl World {
     /// Delivers an event to the host's core and executes the resulting actions. Does nothing if no member is
     /// running.
     pub(crate) fn handle_core_event(&mut self, id: HostId, event: Event) {
-        if event_waits_for_merges(&event) {
+        if must_finish_merges_before(&event) {
             self.finish_all_merges(id);
         }
         let now = self.now;
@@ -303,7 +303,7 @@ impl World {
     }
 
     /// Runs one step of garbage collection or store maintenance, and checks its effects.
-    fn step(&mut self, id: HostId, step: impl FnOnce(&Store) -> Option<Event>) {
+    fn run_store_step(&mut self, id: HostId, step: impl FnOnce(&Store) -> Option<Event>) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get(&id).and_then(|h| h.member()) else { return };
         let event = step(&member.store).unwrap_or(Event::Wake);
@@ -360,29 +360,29 @@ impl World {
             Waiter::Client { write_id, dot, key, changed, .. } => {
                 self.acknowledge(id, write_id, dot);
                 if changed {
-                    self.queue_write_notification(id, key);
+                    self.queue_written_key(id, key);
                 }
             }
         }
     }
 
-    /// Queues a written key for the next batch that `notify_writes` passes to the core.
-    pub(crate) fn queue_write_notification(&mut self, id: HostId, key: Key) {
+    /// Queues a written key for the next batch that `deliver_written_keys` passes to the core.
+    pub(crate) fn queue_written_key(&mut self, id: HostId, key: Key) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        if member.unannounced_writes.push(key) {
+        if member.written_keys.push(key) {
             let at = now.max(member.last_write_notification + WRITE_BATCH_INTERVAL);
             self.event_queue.push(at, SimEvent::WriteNotification { host: id, epoch });
         }
     }
 
     /// Passes the next batch of written keys to the core, which spreads them as rumors.
-    pub(crate) fn notify_writes(&mut self, id: HostId, take_keys: fn(&mut WrittenKeys) -> Vec<Key>) {
+    pub(crate) fn deliver_written_keys(&mut self, id: HostId, take_keys: fn(&mut WrittenKeys) -> Vec<Key>) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         member.last_write_notification = now;
-        let keys = take_keys(&mut member.unannounced_writes);
-        if !member.unannounced_writes.is_empty() {
+        let keys = take_keys(&mut member.written_keys);
+        if !member.written_keys.is_empty() {
             self.event_queue
                 .push(now + WRITE_BATCH_INTERVAL, SimEvent::WriteNotification { host: id, epoch });
         }

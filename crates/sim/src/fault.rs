@@ -140,14 +140,15 @@ pub enum Fault {
         /// The duration of the fault.
         duration: Duration,
     },
-    /// Disk syncs hang. The process blocks the next time it writes its member metadata.
+    /// Disk syncs hang. The process blocks the next time it saves its metadata.
     HungDisk {
         /// The affected host.
         host: HostId,
         /// The duration of the fault.
         duration: Duration,
     },
-    /// The disk is nearly full. The node still accepts deletes from other members, but rejects their values.
+    /// The disk is nearly full. The node rejects the values that peers replicate to it, but still accepts
+    /// their deletes.
     NoSpaceForPeers {
         /// The affected host.
         host: HostId,
@@ -218,7 +219,7 @@ pub enum Fault {
         /// The time until an operator frees space and restarts the node.
         duration: Duration,
     },
-    /// Flushes take longer, and the process blocks while it writes its member metadata.
+    /// Flushes take longer, and the process blocks while it saves its metadata.
     SlowDisk {
         /// The affected host.
         host: HostId,
@@ -358,6 +359,7 @@ impl World {
             return;
         };
         if force {
+            // The invariant checks read the ledger, so record there that this removal was forced.
             self.ledger.forced_removals.insert((requesting_node, target_node));
         }
         let reply = ReplyId(0);
@@ -483,8 +485,8 @@ impl World {
         self.event_queue.push(self.now + downtime, SimEvent::Start { host: id });
     }
 
-    /// Completes a rolling upgrade by restarting the host with the newest version in use, unless it already
-    /// runs that version.
+    /// Completes a rolling upgrade for one host. Restarts the host with the newest wire version that any host
+    /// supports, unless it already runs that version.
     fn finish_upgrade(&mut self, id: HostId) {
         let newest = self.hosts.values().map(|host| host.wire_versions.newest).max().unwrap_or(WIRE_VERSION);
         let final_versions = WireVersions { oldest: newest.saturating_sub(1).max(WIRE_VERSION), newest };

@@ -80,8 +80,8 @@ pub(crate) struct Host {
     pub(crate) rng: StdRng,
     /// The wire versions that the installed binary supports.
     pub(crate) wire_versions: WireVersions,
-    /// The writer id of the incarnation that has just ended because it found a corrupted record. The next
-    /// incarnation clears this field.
+    /// The writer ID of the previous incarnation, if a corrupted record has just ended that incarnation. The
+    /// next incarnation clears this field.
     pub(crate) writer_before_data_loss: Option<WriterId>,
     /// Whether the test setup wrote the node's membership directly to its disk, and the node has not started
     /// yet. On its first start, such a node can trust that its disk is not a restored backup.
@@ -122,7 +122,7 @@ pub(crate) struct Member {
     pub(crate) outbound: BTreeMap<NodeId, OutboundPeer>,
     pub(crate) inbound: BTreeMap<NodeId, ConnectionId>,
     /// The keys that clients have written and that the core has not been told about yet.
-    pub(crate) unannounced_writes: WrittenKeys,
+    pub(crate) written_keys: WrittenKeys,
     pub(crate) last_write_notification: Duration,
     /// The merges that run concurrently with the core, each with its operation id.
     pub(crate) pending_merges: Vec<(u64, Vec<(Key, model::Entry)>)>,
@@ -130,12 +130,12 @@ pub(crate) struct Member {
     /// id.
     pub(crate) pending_join_requests: BTreeMap<ReplyId, u64>,
     pub(crate) last_reply_id: u64,
-    /// Whether this is the first incarnation after the process restarted with member metadata on its disk.
-    /// Only then does the node exit if its seeds belong to another cluster.
+    /// Whether this is the first incarnation after a process restart that found member metadata on disk. A
+    /// node exits if its seeds belong to another cluster, but only in such an incarnation.
     pub(crate) is_first_incarnation_after_restart: bool,
     /// The seeds' responses in the current polling round.
     pub(crate) seed_results: Vec<(String, SeedResult)>,
-    pub(crate) observed: ObservedState,
+    pub(crate) observed_store: ObservedState,
 }
 
 /// The group commit state. One flush runs at a time, and it serves all waiters whose writes it covers.
@@ -216,8 +216,8 @@ pub(crate) struct ObservedState {
     pub(crate) entries: BTreeMap<Key, Entry>,
     pub(crate) root: merkle::RangeDigest,
     pub(crate) tombstone_count: u64,
-    /// The writes that this node must have before it serves clients, if it started without its data. These
-    /// are the writes that every other member had at that start.
+    /// If this node started without its data, the writes that it must regain before it serves clients. These
+    /// are the writes that every other member had when this node started.
     pub(crate) required_dots: BTreeMap<Key, BTreeSet<Dot>>,
     /// The contexts of the tombstones that this incarnation has purged from its disk.
     pub(crate) purged_contexts: BTreeMap<Key, Context>,
@@ -249,6 +249,7 @@ impl Host {
 }
 
 impl Member {
+    /// Converts the simulated time `now` to the readings of this member's clocks.
     pub(crate) fn now(&self, now: Duration, wall_clock: &WallClock) -> Now {
         Now { mono: now.saturating_sub(self.started_at), wall_ms: wall_clock.unix_ms(now) }
     }

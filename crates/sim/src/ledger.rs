@@ -10,7 +10,7 @@ use bytes::Bytes;
 use gossip::membership::MembershipVersion;
 use model::{ClusterId, Context, Dot, Expiry, Hash, Hlc, Key, NodeId, WriterId};
 
-use crate::checks::{AgreedHorizon, MemberHistories};
+use crate::checks::{HorizonLimits, MemberHistories};
 use crate::host::HostId;
 
 /// The ledger's record of one write.
@@ -32,7 +32,7 @@ pub(crate) struct LedgerWrite {
     pub(crate) lost_a_copy: bool,
     /// Whether the write is expected to be lost: faults destroyed every copy, or a restored node gave it a
     /// timestamp that the cluster's watermark may already have passed.
-    pub(crate) lost: bool,
+    pub(crate) is_loss_expected: bool,
     /// Whether a node moved the write from its store to a quarantine file, which operators can inspect.
     pub(crate) quarantined: bool,
     /// Whether the write was removed by a delete that created no dot.
@@ -41,14 +41,14 @@ pub(crate) struct LedgerWrite {
     /// `Ledger::allow_resurrection`.
     pub(crate) may_resurrect: bool,
     /// The membership under which a majority acknowledged the write. Empty if no majority acknowledged it.
-    pub(crate) acked_by_majority_of: BTreeSet<NodeId>,
+    pub(crate) members_at_majority_ack: BTreeSet<NodeId>,
 }
 
 impl LedgerWrite {
     /// Returns whether the write is exempt from the checks, because it may be missing from the nodes even
     /// though no later write replaced it.
     pub(crate) fn is_exempt_from_checks(&self) -> bool {
-        self.lost || self.quarantined || self.deleted_without_dot
+        self.is_loss_expected || self.quarantined || self.deleted_without_dot
     }
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct Ledger {
     /// For each member, the latest time at which it *published* (gossiped) its replication progress.
     pub(crate) published_times: BTreeMap<(ClusterId, NodeId), Hlc>,
     /// The expiry horizon that the members of each cluster have agreed on.
-    pub(crate) agreed_horizons: BTreeMap<ClusterId, AgreedHorizon>,
+    pub(crate) horizon_limits: BTreeMap<ClusterId, HorizonLimits>,
     pub(crate) histories: MemberHistories,
     /// The merged contexts of the tombstones that have been purged from at least one disk.
     pub(crate) purged_contexts: BTreeMap<(ClusterId, Key), Context>,
@@ -85,7 +85,8 @@ pub(crate) struct Ledger {
     pub(crate) max_watermarks: BTreeMap<ClusterId, Hlc>,
     /// The highest expiry horizon that each cluster has ever persisted.
     pub(crate) max_horizons: BTreeMap<ClusterId, Hlc>,
-    /// For each membership version, the hash of its member set when the checks first saw that version.
+    /// For each membership version, the hash of its member set when the checks first saw that version. The
+    /// hash also has the type `MembershipVersion`.
     pub(crate) member_sets_by_version: BTreeMap<(ClusterId, MembershipVersion), MembershipVersion>,
     /// The membership that was last checked on each host, as
     /// `(version, number of ids, number of removed ids)`.
@@ -105,9 +106,10 @@ pub(crate) struct Ledger {
     pub(crate) restored_with_stale_watermark: BTreeSet<NodeId>,
     /// The number of times that a disk or a record was lost.
     pub(crate) data_loss_count: u64,
-    /// The values of writes whose clients were told that nothing was stored.
+    /// The values of writes whose response said that nothing was stored.
     pub(crate) rejected_values: BTreeSet<(Key, Bytes)>,
-    /// The successful `If-Match` writes. Maps a host and a matched dot to the dot of the write.
+    /// The successful `If-Match` writes. The key is the host and the dot of the value that the condition
+    /// matched. The value is the dot of the new write.
     pub(crate) successful_if_match_writes: BTreeMap<(HostId, Dot), Dot>,
     /// The removals that an operator forced, as `(remover, target)`. For a forced leave, the remover is the
     /// target.
@@ -132,7 +134,8 @@ impl Ledger {
     /// data.
     pub(crate) fn allow_resurrection(&mut self, cluster: ClusterId) {
         for write in self.writes.values_mut().filter(|write| write.cluster == cluster) {
-            write.may_resurrect |= write.deleted_without_dot || write.lost || !write.replaced_by.is_empty();
+            write.may_resurrect |=
+                write.deleted_without_dot || write.is_loss_expected || !write.replaced_by.is_empty();
         }
     }
 
@@ -151,22 +154,23 @@ impl Ledger {
 
     /// Returns whether the write's value has expired according to the cluster's agreed horizon.
     pub(crate) fn is_expired(&self, write: &LedgerWrite) -> bool {
-        self.agreed_horizons
+        self.horizon_limits
             .get(&write.cluster)
-            .is_some_and(|agreed| write.expiry.is_expired_at(agreed.horizon))
+            .is_some_and(|agreed| write.expiry.is_expired_at(agreed.highest_horizon))
     }
 
-    /// Returns whether a write that satisfies `predicate` replaced `write`, directly or transitively.
+    /// Returns whether `write` was replaced, directly or transitively, by a write that satisfies
+    /// `matches_successor`.
     pub(crate) fn is_replaced(
         &self,
         write: &LedgerWrite,
-        predicate: &dyn Fn(Dot, &LedgerWrite) -> bool,
+        matches_successor: &dyn Fn(Dot, &LedgerWrite) -> bool,
     ) -> bool {
         let mut stack: Vec<Dot> = write.replaced_by.clone();
         let mut visited = BTreeSet::new();
         while let Some(dot) = stack.pop() {
             let Some(successor) = self.writes.get(&dot).filter(|_| visited.insert(dot)) else { continue };
-            if predicate(dot, successor) {
+            if matches_successor(dot, successor) {
                 return true;
             }
             stack.extend(&successor.replaced_by);
@@ -182,12 +186,7 @@ impl Ledger {
     /// - A successor at or below `watermark` is a delete, has expired, or is exempt (see
     ///   `is_exempt_from_checks`).
     /// - `is_covered` returns `true` for a successor.
-    pub(crate) fn may_have_left_no_trace(
-        &self,
-        dot: Dot,
-        watermark: Hlc,
-        is_covered: &dyn Fn(Dot) -> bool,
-    ) -> bool {
+    pub(crate) fn is_settled(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
         let mut stack = vec![dot];
         let mut visited = BTreeSet::new();
         while let Some(dot) = stack.pop() {

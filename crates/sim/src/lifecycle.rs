@@ -1,8 +1,8 @@
 //! The lifecycle of a simulated node: starting, stopping and crashing.
 //!
 //! An incarnation is one run of a member under one writer id. It ends when the process exits or finds a
-//! corrupted record. A host's `epoch` increases at every start and end, so that the simulator drops the
-//! events that were scheduled earlier.
+//! corrupted record. A host's `epoch` increases whenever a process or an incarnation starts or ends. The
+//! simulator drops events that were scheduled in an earlier epoch.
 
 use std::io;
 use std::rc::Rc;
@@ -85,13 +85,13 @@ impl World {
         let clock = NodeClock::start(files);
         // Taking the first timestamp persists an upper bound for the clock (its *reservation*), which can
         // fail.
-        let Some(stamp) = first_timestamp(&meta, &clock, wall_clock.unix_ms(now), rules) else {
+        let Some(start_timestamp) = first_timestamp(&meta, &clock, wall_clock.unix_ms(now), rules) else {
             return self.exit_with_error(id, "cannot write the clock reservation");
         };
         let incarnation = self.next_writer_id(id);
-        let contact = build_contact(&address, stamp);
+        let contact = build_contact(&address, start_timestamp);
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let seed = host.rng.random();
+        let rng_seed = host.rng.random();
         let start_time = gossip::clock::Now { mono: Duration::ZERO, wall_ms: wall_clock.unix_ms(now) };
         let env = Env { now: start_time, store: &store, clock: &clock };
         // A node is behind if it may lack data and must catch up before it serves. A sole member is never
@@ -99,7 +99,7 @@ impl World {
         let is_behind = !meta.caught_up && meta.has_other_members();
         let (node, cluster, digest_key) = (meta.node, meta.cluster, meta.digest_key.clone());
         let config = CoreConfig { wire_versions: host.wire_versions, ..self.core_config.clone() };
-        let (core, initial_actions) = Core::start(config, meta, contact, seed, env);
+        let (core, initial_actions) = Core::start(config, meta, contact, rng_seed, env);
         let member = Member {
             core,
             store,
@@ -116,14 +116,14 @@ impl World {
             flusher: Flusher::default(),
             outbound: Default::default(),
             inbound: Default::default(),
-            unannounced_writes: Default::default(),
+            written_keys: Default::default(),
             last_write_notification: Duration::ZERO,
             pending_merges: Vec::new(),
             pending_join_requests: Default::default(),
             last_reply_id: 0,
             is_first_incarnation_after_restart,
             seed_results: Vec::new(),
-            observed: ObservedState::default(),
+            observed_store: ObservedState::default(),
         };
         self.install_member(id, member, initial_actions, is_behind);
     }
@@ -133,16 +133,16 @@ impl World {
         saved.then_some(()).ok_or_else(|| "cannot write the member metadata".into())
     }
 
-    /// Opens the store and drops its corrupted records. The new incarnation has a new writer id, so its
-    /// writes do not claim to have seen the lost ones. Peers therefore repair the missing data instead of
-    /// treating it as replaced.
+    /// Opens the store and drops its corrupted records. The new incarnation has a new writer id, so the
+    /// contexts of its writes do not cover the lost writes. Peers therefore send the lost writes again
+    /// instead of treating them as superseded.
     fn open_store(&mut self, id: HostId, meta: &mut Meta, engine: Arc<MemoryEngine>) -> Option<Store> {
         let is_disk_full = self.hosts.get(&id).is_some_and(|host| host.disk.files.borrow().is_full);
         let (mut corrupt_count, rules) = (0, self.core_config.rules);
         let mut record_data_loss = |updated: &mut Meta| {
             persist_data_loss(updated, rules, |updated| self.save_meta(id, updated)).map_err(io::Error::other)
         };
-        let mut quarantine = |data_loss: DataLoss<'_>| {
+        let mut quarantine_lost_records = |data_loss: DataLoss<'_>| {
             if let DataLoss::Damaged(records) = data_loss {
                 corrupt_count += records.len();
             }
@@ -151,7 +151,13 @@ impl World {
             }
             Ok(())
         };
-        let store = match open_store(engine, meta, &mut |_| {}, &mut record_data_loss, &mut quarantine) {
+        let store = match open_store(
+            engine,
+            meta,
+            &mut |_| {},
+            &mut record_data_loss,
+            &mut quarantine_lost_records,
+        ) {
             Ok(store) => store,
             Err(error) => {
                 self.exit_with_error(id, &error.to_string());
@@ -181,8 +187,8 @@ impl World {
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.writer_before_data_loss = incarnation;
             if let Some(meta) = host.stored_meta() {
-                // Pass `false` because the process keeps running. Only a new process checks that its seeds
-                // belong to its cluster.
+                // `is_first_incarnation_after_restart` is false because the real process would keep running.
+                // Only a new process checks that its seeds belong to its cluster.
                 self.start_incarnation(id, Rc::unwrap_or_clone(meta), false);
             }
         }
@@ -230,7 +236,7 @@ impl World {
         }
         self.trace.log(self.now, || format!("{id} stops"));
         self.flush_now(id);
-        self.notify_writes(id, WrittenKeys::take_newest);
+        self.deliver_written_keys(id, WrittenKeys::take_newest);
         self.handle_core_event(id, Event::Stop);
         self.flush_now(id);
         self.drain_all_queues(id);
@@ -277,7 +283,7 @@ impl World {
         if let Some(host) = self.hosts.get_mut(&id) {
             host.disk.crash(surviving);
         }
-        self.record_unflushed_loss(id);
+        self.record_loss_of_unflushed_writes(id);
         self.terminate_process(id, power_loss);
         self.check_acknowledged_writes_survive();
     }
@@ -286,10 +292,10 @@ impl World {
     pub(crate) fn exit_with_error(&mut self, id: HostId, reason: &str) {
         self.trace.log(self.now, || format!("{id} exits: {reason}"));
         if let Some(host) = self.hosts.get_mut(&id) {
-            // All unflushed writes survive (1,000 thousandths of them).
+            // The argument is a share in thousandths, so all unflushed writes survive.
             host.disk.crash(SurvivingWrites::Prefix(1_000));
         }
-        self.record_unflushed_loss(id);
+        self.record_loss_of_unflushed_writes(id);
         self.terminate_process(id, false);
     }
 
@@ -307,7 +313,7 @@ impl World {
     pub(crate) fn change_address(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.address_change_count += 1;
-        host.address = crate::world::address(id, host.address_change_count);
+        host.address = crate::world::gossip_address(id, host.address_change_count);
         let address = host.address.clone();
         self.net.listen(id, &address);
     }

@@ -23,11 +23,11 @@ pub struct NetworkConfig {
     /// The minimum one-way delay.
     pub delay_min: Duration,
     /// The maximum delay of a message that is not in the latency tail.
-    pub delay_typical: Duration,
-    /// The share of messages, in thousandths, whose delay is between `delay_typical` and `delay_tail`.
+    pub normal_delay_max: Duration,
+    /// The share of messages, in thousandths, whose delay is between `normal_delay_max` and `tail_delay_max`.
     pub tail_permille: u32,
     /// The maximum one-way delay.
-    pub delay_tail: Duration,
+    pub tail_delay_max: Duration,
     /// The datagram loss rate, in thousandths.
     pub loss_permille: u32,
     /// The datagram duplication rate, in thousandths.
@@ -43,9 +43,9 @@ impl Default for NetworkConfig {
     fn default() -> Self {
         Self {
             delay_min: Duration::from_micros(80),
-            delay_typical: Duration::from_micros(900),
+            normal_delay_max: Duration::from_micros(900),
             tail_permille: 20,
-            delay_tail: Duration::from_millis(40),
+            tail_delay_max: Duration::from_millis(40),
             loss_permille: 0,
             duplicate_permille: 0,
             bytes_per_ms: 100_000,
@@ -217,11 +217,13 @@ impl Network {
 
     /// Returns a random one-way delay for a message of the given size.
     pub(crate) fn sample_delay(&mut self, from: HostId, to: HostId, bytes: usize) -> Duration {
-        let NetworkConfig { delay_min, delay_typical, tail_permille, delay_tail, bytes_per_ms, .. } =
-            self.config;
+        let NetworkConfig {
+            delay_min, normal_delay_max, tail_permille, tail_delay_max, bytes_per_ms, ..
+        } = self.config;
         let rng = self.rng(from, to);
         let is_tail = rng.random_range(0..1_000) < tail_permille;
-        let (min, max) = if is_tail { (delay_typical, delay_tail) } else { (delay_min, delay_typical) };
+        let (min, max) =
+            if is_tail { (normal_delay_max, tail_delay_max) } else { (delay_min, normal_delay_max) };
         let base_micros = rng.random_range(min.as_micros() as u64..=max.max(min).as_micros() as u64);
         let transfer_micros = bytes as u64 * 1_000 / u64::from(bytes_per_ms.max(1));
         let throttle_latency =

@@ -32,8 +32,7 @@ pub struct PlanOptions {
     /// The safety rules that are enabled.
     pub rules: Rules,
     /// Whether tombstones are garbage-collected, as they are by default. The plan restores disks from backups
-    /// only if this is set, because a node needs the cluster's garbage collection progress to detect an old
-    /// backup.
+    /// only if this is set. Without garbage collection, a node cannot detect that its backup is old.
     pub gc_enabled: bool,
     /// Whether some requests use quorums, preconditions, or reads with context tokens. This flag does not
     /// change the hosts, the faults or the base workload that a seed generates.
@@ -67,7 +66,7 @@ impl Plan {
         let rng_source = RngSource::new(seed);
         let mut rng = rng_source.derive("plan", [0, 0]);
         let host_count = *[2, 3, 3, 3, 3, 4, 5].choose(&mut rng).unwrap_or(&3);
-        // Tombstones are collected in steps of ten seconds, so only long runs exercise garbage collection.
+        // The garbage collector advances in steps of ten seconds, so only long runs exercise it.
         let is_long_run = options.gc_enabled && rng.random_ratio(1, 2);
         let end = Duration::from_secs(if is_long_run {
             rng.random_range(60..150)
@@ -79,10 +78,19 @@ impl Plan {
         // Whether clients keep the context tokens from write responses, in addition to those from reads.
         let keep_write_tokens = rng_source.derive("tokens", [0, 0]).random_ratio(1, 4);
         let limits = WriteLimits { value_bytes_max: VALUE_BYTES_HARD_MAX, ..WriteLimits::default() };
-        let config = SimConfig { seed, rules: options.rules, network, core, limits, keep_write_tokens };
+        let config = SimConfig {
+            seed,
+            rules: options.rules,
+            network,
+            core,
+            limits,
+            retain_context_tokens_from_writes: keep_write_tokens,
+        };
         let hosts = random_hosts(host_count, &mut rng);
         let mut ops = random_workload(host_count, end, &mut rng_source.derive("clients", [0, 0]));
         if options.use_request_options {
+            // The label "terms" only selects the random stream. Renaming it would change the plan of every
+            // seed.
             options::add_request_options(host_count, end, &mut ops, &mut rng_source.derive("terms", [0, 0]));
         }
         let mut bulk_rng = rng_source.derive("bulk", [0, 0]);
@@ -130,17 +138,17 @@ impl Plan {
 
 fn random_core_config(options: PlanOptions, rng: &mut StdRng) -> CoreConfig {
     let fanout = *[0, 1, 4, 4, 4].choose(rng).unwrap_or(&4);
-    // The grace period before a collected tombstone is purged is short, because the convergence check waits
-    // for it to elapse.
-    let grace = Duration::from_secs(*[1, 2, 4, 15].choose(rng).unwrap_or(&4));
-    CoreConfig { fanout, purge_grace: grace, gc_enabled: options.gc_enabled, ..CoreConfig::default() }
+    // A garbage-collected tombstone stays on disk for a grace period. Keep that period short, because the
+    // convergence check waits for it to elapse.
+    let purge_grace = Duration::from_secs(*[1, 2, 4, 15].choose(rng).unwrap_or(&4));
+    CoreConfig { fanout, purge_grace, gc_enabled: options.gc_enabled, ..CoreConfig::default() }
 }
 
 fn random_network(rng: &mut StdRng) -> NetworkConfig {
     let typical_micros = *[500, 900, 5_000, 30_000].choose(rng).unwrap_or(&900);
     NetworkConfig {
-        delay_typical: Duration::from_micros(typical_micros),
-        delay_tail: Duration::from_millis(rng.random_range(5..150)),
+        normal_delay_max: Duration::from_micros(typical_micros),
+        tail_delay_max: Duration::from_millis(rng.random_range(5..150)),
         tail_permille: rng.random_range(0..60),
         loss_permille: *[0, 0, 10, 50].choose(rng).unwrap_or(&0),
         duplicate_permille: *[0, 0, 20].choose(rng).unwrap_or(&0),
@@ -198,12 +206,12 @@ fn random_workload(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
             _ => OpKind::GetAll,
         };
         // Some requests use one of the client's recent context tokens. Index 0 is the most recent one.
-        let token_index = rng.random_ratio(2, 5).then(|| rng.random_range(0..12));
+        let context_token_index = rng.random_ratio(2, 5).then(|| rng.random_range(0..12));
         let op = Op {
             host: HostId(rng.random_range(1..=host_count)),
             key_number: rng.random_range(0..key_count),
             kind,
-            context_token_index: token_index,
+            context_token_index,
             options: None,
         };
         ops.push((at, op));
@@ -215,8 +223,8 @@ fn random_workload(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
     ops
 }
 
-/// Generates 80 concurrent writes with one context token, split between two nodes. Together they create more
-/// siblings than a single coordinator accepts.
+/// Generates 80 concurrent writes that all use the same context token (the result of one read). The writes
+/// are split between two nodes. Together they create more siblings than a single coordinator accepts.
 fn sibling_burst(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let start = Duration::from_micros(rng.random_range(2_000_000..end.as_micros() as u64));
     let mut hosts: Vec<HostId> = (1..=host_count).map(HostId).collect();
@@ -250,18 +258,27 @@ fn bulk_key_writes(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
     let window_micros = *[50_000, 1_000_000, 20_000_000].choose(rng).unwrap_or(&1_000_000);
     // The writes go either to one fixed node or to random nodes.
     let fixed_host = rng.random::<bool>().then(|| rng.random_range(1..=host_count));
-    let mut build_op = |key_number: u16| {
+    let mut build_op = |write_number: u16| {
         let at = Duration::from_micros(start + rng.random_range(0..window_micros)).min(end);
-        let (kind, key) = match rng.random_range(0..10) {
+        let (kind, key_offset) = match rng.random_range(0..10) {
             0 => (OpKind::Delete, rng.random_range(0..key_count)),
             1 => (
-                OpKind::PutWithTtl(10_000 + u64::from(key_number), random_duration(rng, 100, 40_000)),
-                key_number,
+                OpKind::PutWithTtl(10_000 + u64::from(write_number), random_duration(rng, 100, 40_000)),
+                write_number,
             ),
-            _ => (OpKind::Put(10_000 + u64::from(key_number)), key_number),
+            _ => (OpKind::Put(10_000 + u64::from(write_number)), write_number),
         };
         let host = HostId(fixed_host.unwrap_or_else(|| rng.random_range(1..=host_count)));
-        (at, Op { host, key_number: BULK_KEYS_START + key, kind, context_token_index: None, options: None })
+        (
+            at,
+            Op {
+                host,
+                key_number: BULK_KEYS_START + key_offset,
+                kind,
+                context_token_index: None,
+                options: None,
+            },
+        )
     };
     (0..key_count).map(&mut build_op).collect()
 }
@@ -277,20 +294,20 @@ fn large_value_writes(
     let mut remaining_bytes = bytes_per_ms.saturating_mul(20_000).min(24 << 20);
     let mut ops = Vec::new();
     for index in 0..rng.random_range(0..8) {
-        let max_bytes = *[300 << 10, 3 << 20, 9 << 20].choose(rng).unwrap_or(&(300 << 10));
-        let bytes = rng.random_range(100 << 10..=max_bytes);
+        let value_bytes_max = *[300 << 10, 3 << 20, 9 << 20].choose(rng).unwrap_or(&(300 << 10));
+        let bytes = rng.random_range(100 << 10..=value_bytes_max);
         let at = Duration::from_micros(rng.random_range(500_000..end.as_micros() as u64));
-        let token_index = rng.random::<bool>().then(|| rng.random_range(0..12));
-        let (host, key) = (HostId(rng.random_range(1..=host_count)), rng.random_range(0..8));
+        let context_token_index = rng.random::<bool>().then(|| rng.random_range(0..12));
+        let (host, key_number) = (HostId(rng.random_range(1..=host_count)), rng.random_range(0..8));
         if bytes <= remaining_bytes {
             remaining_bytes -= bytes;
             ops.push((
                 at,
                 Op {
                     host,
-                    key_number: key,
+                    key_number,
                     kind: OpKind::PutLarge(20_000 + index, bytes),
-                    context_token_index: token_index,
+                    context_token_index,
                     options: None,
                 },
             ));
@@ -455,7 +472,7 @@ fn random_fault(
     rng: &mut StdRng,
 ) -> Fault {
     let host = HostId(rng.random_range(1..=host_count));
-    let other = HostId(rng.random_range(1..=host_count));
+    let other_host = HostId(rng.random_range(1..=host_count));
     let surviving_writes = match rng.random_range(0..3) {
         0 => SurvivingWrites::Nothing,
         1 => SurvivingWrites::Prefix(rng.random_range(0..=1_000)),
@@ -495,10 +512,12 @@ fn random_fault(
                 duration: random_duration(rng, 100, 20_000),
             }
         }
-        54..62 => Fault::PartitionPair { a: host, b: other, duration: random_duration(rng, 100, 30_000) },
+        54..62 => {
+            Fault::PartitionPair { a: host, b: other_host, duration: random_duration(rng, 100, 30_000) }
+        }
         62..68 => Fault::SlowNetwork {
             a: host,
-            b: other,
+            b: other_host,
             factor: rng.random_range(5..400),
             duration: random_duration(rng, 1_000, 15_000),
         },
@@ -510,7 +529,7 @@ fn random_fault(
                 duration: random_duration(rng, 500, 15_000),
             }
         }
-        73..80 => Fault::ResetConnections { a: host, b: other },
+        73..80 => Fault::ResetConnections { a: host, b: other_host },
         80..84 => Fault::FlushFailure { host, downtime: random_duration(rng, 100, 8_000) },
         84..88 => Fault::DiskFull { host, duration: random_duration(rng, 100, 8_000) },
         88..91 => Fault::SlowDisk {

@@ -9,7 +9,7 @@ use gossip::quorum::QuorumError;
 use model::{Dot, Entry, HowMany, Key};
 
 use crate::checks::ReplicationExpectation;
-use crate::client::{ClientToken, RequestOptions};
+use crate::client::{ReceivedContextToken, RequestOptions};
 use crate::host::HostId;
 use crate::reads::PendingRead;
 use crate::world::{SimEvent, World};
@@ -32,7 +32,7 @@ pub(crate) struct PendingWrite {
     /// The data for checking the write's reported replica count against the disks.
     expectation: Option<ReplicationExpectation>,
     /// The context token that the client receives if the write succeeds.
-    context_token: Option<ClientToken>,
+    context_token: Option<ReceivedContextToken>,
 }
 
 /// A client request that is waiting for other members.
@@ -78,7 +78,7 @@ impl World {
         key: Key,
         dot: Option<Dot>,
         replication: ReplicationTarget,
-        context_token: Option<ClientToken>,
+        context_token: Option<ReceivedContextToken>,
     ) {
         let ReplicationTarget { quorum, deadline, entry, data_loss_count } = replication;
         let expectation =
@@ -105,7 +105,7 @@ impl World {
                     // The write has already been sent to the other members.
                     Err(QuorumError::TooFewResponses(_)) => {}
                     // The write may not have been sent to any member, so it must be spread as a rumor.
-                    Err(_) => self.queue_write_notification(host, key.clone()),
+                    Err(_) => self.queue_written_key(host, key.clone()),
                 }
                 if let Some(expectation) = expectation {
                     self.check_reported_replica_count(host, &key, &expectation, result);

@@ -7,7 +7,7 @@ use gossip::core::{Event, QuorumRead, TimeSource};
 use gossip::policy::reads::{ReadCoordinator, ReadPlan};
 use model::{ClientContext, Dot, Entry, Key, SiblingSelection, context_token};
 
-use crate::client::{ClientToken, OpRequest, OpResult, no_member_running, request_timeout};
+use crate::client::{OpRequest, OpResult, ReceivedContextToken, no_member_running, request_timeout};
 use crate::host::{HostId, Member};
 use crate::quorum::PendingOp;
 use crate::world::World;
@@ -42,7 +42,7 @@ impl World {
 
     /// Reads a key with a context token or request options.
     pub fn get_with_options(&mut self, request: OpRequest<'_>, all_siblings: bool) -> OpResult {
-        let OpRequest { host, key, token, options } = request;
+        let OpRequest { host, key, context_token: token, options } = request;
         self.stats.requests += 1;
         if let Some(reason) = self.refusal_reason(host, false) {
             return OpResult::Refused(reason);
@@ -54,7 +54,7 @@ impl World {
         let Some(member) = self.hosts.get(&host).and_then(|sim_host| sim_host.member()) else {
             return no_member_running();
         };
-        let verify_token = |token: &ClientToken| {
+        let verify_token = |token: &ReceivedContextToken| {
             context_token::verify(&member.context_token_key, &member.cluster, key, &token.encoded)
         };
         let client_context = match token.map(verify_token).transpose() {
@@ -68,9 +68,9 @@ impl World {
         // The watermark is the time up to which every member has every write.
         let watermark = member.status.as_ref().map(|status| status.gc.watermark).unwrap_or_default();
         let coordinator = self.read_coordinator(host, member);
-        // For `ReadPlan::Quorum`, a real node first compares digests with other members. The simulator omits
-        // that shortcut. `Quorum` therefore runs the full quorum read, as does `CatchUp` (the node lacks a
-        // write in the token).
+        // Every plan except `Local` runs a full quorum read. For `Quorum`, a real node would first try a
+        // digest comparison, but the simulator omits that shortcut. `CatchUp` means that this node lacks a
+        // write in the client's token.
         if coordinator.plan(stored_entry.as_ref(), client_context.as_ref(), watermark, required_members)
             == ReadPlan::Local
         {
@@ -162,7 +162,7 @@ impl World {
         let selection = if all_siblings { SiblingSelection::All } else { SiblingSelection::Winner };
         let outcome = self.read_coordinator(host, member).select(entry, selection);
         let dots = outcome.siblings.iter().map(|sibling| sibling.dot()).collect();
-        let token = outcome.issues_context_token.then(|| mint_token(member, key, entry, dots));
+        let token = outcome.issues_context_token.then(|| mint_context_token(member, key, entry, dots));
         // Simulated clients list values from oldest to newest.
         OpResult::Read(outcome.siblings.iter().rev().map(|sibling| sibling.value().clone()).collect(), token)
     }
@@ -175,17 +175,17 @@ impl World {
 
 /// Creates the context token for a client that read `entry`. `returned_dots` holds the dots (write IDs) of
 /// the siblings that the client received.
-pub(crate) fn mint_token(
+pub(crate) fn mint_context_token(
     member: &Member,
     key: &Key,
     entry: &Entry,
     returned_dots: BTreeSet<Dot>,
-) -> ClientToken {
+) -> ReceivedContextToken {
     let membership_hash =
         member.status.as_ref().map(|status| status.membership_version.short_hash()).unwrap_or_default();
     let client_context = ClientContext::from_entry(entry, membership_hash);
     let encoded = context_token::mint(&member.context_token_key, &member.cluster, key, &client_context);
     let etags = entry.siblings().iter().filter(|sibling| returned_dots.contains(&sibling.dot()));
     let etags = etags.map(|sibling| sibling.etag()).collect();
-    ClientToken { key: key.clone(), encoded, cluster: member.cluster, returned_dots, etags }
+    ReceivedContextToken { key: key.clone(), encoded, cluster: member.cluster, returned_dots, etags }
 }

@@ -44,8 +44,8 @@ pub(crate) struct SeedRequest {
 enum SeedRequestPurpose {
     /// The node is trying to join a cluster or to found (create) a new one.
     Bootstrap { attempt: u64 },
-    /// A member is polling its seeds. `started_with_data` is set for the first poll after the process started
-    /// from an existing data directory.
+    /// A member is checking that its seeds belong to its cluster. `started_with_data` is set for the first
+    /// poll after the process started from an existing data directory.
     SeedPoll { seed: String, started_with_data: bool },
 }
 
@@ -199,7 +199,7 @@ impl World {
     }
 
     /// Forwards the protocol core's response to the host that sent the join request.
-    pub(crate) fn handle_core_reply(&mut self, id: HostId, reply: ReplyId, response: Bytes) {
+    pub(crate) fn forward_join_response(&mut self, id: HostId, reply: ReplyId, response: Bytes) {
         let member = self.hosts.get_mut(&id).and_then(|host| host.member_mut());
         if let Some(request_id) = member.and_then(|member| member.pending_join_requests.remove(&reply)) {
             self.send_seed_response(request_id, id, response);

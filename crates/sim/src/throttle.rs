@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use gossip::core::Event;
-use gossip::policy::connections::PARTIAL_FRAME_INTERVAL;
+use gossip::policy::connections::PARTIAL_FRAME_REPORT_INTERVAL;
 
 use crate::host::HostId;
 use crate::network::{ConnectionId, Network, NetworkPath};
@@ -66,27 +66,27 @@ impl World {
         (self.net.random_below(from, to, 1_000) >= loss_permille).then_some(backlog.min(max_queue_delay))
     }
 
-    /// Schedules the next call of `report_progress` if frames are in flight on a throttled link.
-    pub(crate) fn schedule_progress_report(&mut self, id: ConnectionId) {
+    /// Schedules the next call of `report_partial_frame` if frames are in flight on a throttled link.
+    pub(crate) fn schedule_partial_frame_report(&mut self, id: ConnectionId) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         let has_throttled_backlog =
             self.net.throttles.contains_key(&(conn.dialer, conn.acceptor)) && !conn.in_flight.is_empty();
-        if has_throttled_backlog && !std::mem::replace(&mut conn.progress_report_scheduled, true) {
+        if has_throttled_backlog && !std::mem::replace(&mut conn.partial_frame_report_scheduled, true) {
             self.event_queue
-                .push(self.now + PARTIAL_FRAME_INTERVAL, SimEvent::PartialFrameProgress { conn: id });
+                .push(self.now + PARTIAL_FRAME_REPORT_INTERVAL, SimEvent::PartialFrameProgress { conn: id });
         }
     }
 
     /// Notifies the receiver that part of a large frame has arrived, as the real transport does.
-    pub(crate) fn report_progress(&mut self, id: ConnectionId) {
+    pub(crate) fn report_partial_frame(&mut self, id: ConnectionId) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
-        conn.progress_report_scheduled = false;
+        conn.partial_frame_report_scheduled = false;
+        // A host's epoch changes when its node stops or restarts, which invalidates the connection.
         let (path, peer, epoch) = ((conn.dialer, conn.acceptor), conn.dialer_node, conn.acceptor_epoch);
         let Some(throttle) = self.net.throttles.get(&path).copied() else { return };
-        let is_slow_frame = conn
-            .in_flight
-            .front()
-            .is_some_and(|(_, frame)| throttle.serialization_delay(frame.len()) > PARTIAL_FRAME_INTERVAL);
+        let is_slow_frame = conn.in_flight.front().is_some_and(|(_, frame)| {
+            throttle.serialization_delay(frame.len()) > PARTIAL_FRAME_REPORT_INTERVAL
+        });
         let is_blocked =
             self.net.is_partitioned(path.0, path.1) || self.net.frame_size_limits.contains_key(&path);
         if is_slow_frame
@@ -95,10 +95,11 @@ impl World {
             && !is_blocked
             && epoch == self.epoch_of(path.1)
         {
-            let bytes = (f64::from(throttle.bytes_per_second) * PARTIAL_FRAME_INTERVAL.as_secs_f64()) as u64;
+            let bytes =
+                (f64::from(throttle.bytes_per_second) * PARTIAL_FRAME_REPORT_INTERVAL.as_secs_f64()) as u64;
             self.handle_core_event(path.1, Event::PartialFrame { peer, bytes });
         }
-        self.schedule_progress_report(id);
+        self.schedule_partial_frame_report(id);
     }
 
     /// Restores the normal bandwidth on the selected paths. Frames that are queued on these paths arrive

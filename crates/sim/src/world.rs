@@ -43,9 +43,9 @@ pub struct SimConfig {
     pub core: CoreConfig,
     /// The limits on client writes. The `rules` field above overrides `limits.rules`.
     pub limits: WriteLimits,
-    /// Whether clients also keep the context tokens (causal contexts) from write responses. They always keep
-    /// those from reads.
-    pub keep_write_tokens: bool,
+    /// Whether clients save the context tokens (causal contexts) from write responses for later requests.
+    /// They always save the tokens from reads.
+    pub retain_context_tokens_from_writes: bool,
 }
 
 /// The counters of a run.
@@ -66,8 +66,8 @@ pub struct RunStats {
     /// Acknowledged writes whose loss is not a violation. Either faults destroyed every copy, or the
     /// documented guarantees do not cover the way in which the write was lost.
     pub lost_writes: u64,
-    /// Acknowledged writes that a node moved to its quarantine file because they may have been deleted.
-    /// Writes that a later write replaced do not count.
+    /// Acknowledged writes that a node moved to its quarantine file, because it could not tell whether the
+    /// cluster had deleted them. This excludes writes that were later overwritten.
     pub quarantined_writes: u64,
 }
 
@@ -111,7 +111,7 @@ pub(crate) enum SimEvent {
     Welcome { conn: ConnectionId },
     Delivery { conn: ConnectionId },
     PartialFrameProgress { conn: ConnectionId },
-    SilenceTimeout { conn: ConnectionId, since: Duration },
+    StallTimeout { conn: ConnectionId, since: Duration },
     ConnectionLost { conn: ConnectionId, side: Side },
     SeedRequest { request_id: u64, to: HostId },
     SeedResponse { request_id: u64, response: Bytes },
@@ -141,11 +141,11 @@ pub struct World {
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
     pub(crate) violation: Option<Violation>,
-    pub(crate) context_tokens: Vec<crate::client::ClientToken>,
-    /// See [`SimConfig::keep_write_tokens`].
-    pub(crate) keep_write_tokens: bool,
+    pub(crate) context_tokens: Vec<crate::client::ReceivedContextToken>,
+    /// See [`SimConfig::retain_context_tokens_from_writes`].
+    pub(crate) retain_context_tokens_from_writes: bool,
     /// The context tokens of writes that are not acknowledged yet, by write id.
-    pub(crate) pending_write_tokens: BTreeMap<u64, crate::client::ClientToken>,
+    pub(crate) pending_write_tokens: BTreeMap<u64, crate::client::ReceivedContextToken>,
     pub(crate) last_write_id: u64,
     /// The client requests that are waiting for other members.
     pub(crate) pending_ops: BTreeMap<ReplyId, PendingOp>,
@@ -177,7 +177,7 @@ impl World {
             stats: RunStats::default(),
             violation: None,
             context_tokens: Vec::new(),
-            keep_write_tokens: config.keep_write_tokens,
+            retain_context_tokens_from_writes: config.retain_context_tokens_from_writes,
             pending_write_tokens: BTreeMap::new(),
             last_write_id: 0,
             pending_ops: BTreeMap::new(),
@@ -199,7 +199,7 @@ impl World {
 
     /// Adds a host that is powered off and has an empty disk. Its address is derived from `id`.
     pub fn add_host(&mut self, id: HostId, settings: HostSettings) {
-        let address = address(id, 0);
+        let address = gossip_address(id, 0);
         self.net.listen(id, &address);
         self.net.register_dns_name(id, seed_name(id));
         let host = Host {
@@ -230,7 +230,7 @@ impl World {
     /// Returns the counters of the run so far.
     pub fn stats(&self) -> RunStats {
         let acknowledged_writes = || self.ledger.writes.values().filter(|write| write.acknowledged);
-        let lost = acknowledged_writes().filter(|write| write.lost).count() as u64;
+        let lost = acknowledged_writes().filter(|write| write.is_loss_expected).count() as u64;
         let is_only_in_quarantine = |write: &&LedgerWrite| write.quarantined && write.replaced_by.is_empty();
         RunStats {
             lost_writes: lost,
@@ -333,11 +333,11 @@ impl World {
             SimEvent::BackgroundFlush { host, epoch } if epoch == self.epoch_of(host) => {
                 self.handle_background_flush(host)
             }
-            SimEvent::MergeCompleted { host, epoch, merge_id: op } if epoch == self.epoch_of(host) => {
-                self.finish_merge(host, op)
+            SimEvent::MergeCompleted { host, epoch, merge_id } if epoch == self.epoch_of(host) => {
+                self.finish_merge(host, merge_id)
             }
             SimEvent::WriteNotification { host, epoch } if epoch == self.epoch_of(host) => {
-                self.notify_writes(host, WrittenKeys::take_oldest)
+                self.deliver_written_keys(host, WrittenKeys::take_oldest)
             }
             SimEvent::Dial { host, epoch, peer } if epoch == self.epoch_of(host) => self.dial(host, peer),
             SimEvent::DialFailed { host, epoch, peer, refused } if epoch == self.epoch_of(host) => {
@@ -346,8 +346,8 @@ impl World {
             SimEvent::Hello { conn } => self.handle_hello(conn),
             SimEvent::Welcome { conn } => self.handle_welcome(conn),
             SimEvent::Delivery { conn } => self.deliver(conn),
-            SimEvent::PartialFrameProgress { conn } => self.report_progress(conn),
-            SimEvent::SilenceTimeout { conn, since } => self.handle_silence_timeout(conn, since),
+            SimEvent::PartialFrameProgress { conn } => self.report_partial_frame(conn),
+            SimEvent::StallTimeout { conn, since } => self.handle_stall_timeout(conn, since),
             SimEvent::ConnectionLost { conn, side } => self.handle_connection_lost(conn, side),
             SimEvent::SeedRequest { request_id, to } => self.handle_seed_request(request_id, to),
             SimEvent::SeedResponse { request_id, response } => {
@@ -366,14 +366,14 @@ impl World {
     }
 }
 
-/// Returns the host name under which other nodes list `host` as a seed. It stays valid when the host's
-/// address changes.
+/// Returns the DNS name that other nodes use for `host` in their seed lists. The name stays valid when the
+/// host's address changes.
 pub(crate) fn seed_name(host: HostId) -> String {
     format!("{host}.example:7711")
 }
 
 /// Returns a host's gossip address after `address_change_count` address changes.
-pub(crate) fn address(host: HostId, address_change_count: u32) -> String {
+pub(crate) fn gossip_address(host: HostId, address_change_count: u32) -> String {
     match address_change_count {
         0 => format!("{host}:7711"),
         address_change_count => format!("{host}-{address_change_count}:7711"),

@@ -38,7 +38,8 @@ fn rumor_rounds_grow_logarithmically() {
 
 #[test]
 fn rumors_do_not_cross_partition_or_survive_total_loss() {
-    let partitioned = run_rumors(40, 0, Some(Partition { percent: 50, duration: Duration::from_secs(60) }));
+    let partitioned =
+        run_rumors(40, 0, Some(Partition { first_side_percent: 50, duration: Duration::from_secs(60) }));
     assert!((0.45..0.55).contains(&partitioned.residue), "{partitioned:?}");
     let all_lost = run_rumors(40, 1_000, None);
     assert!((all_lost.residue - 39.0 / 40.0).abs() < 1e-9, "{all_lost:?}");
@@ -65,7 +66,8 @@ fn full_nodes_converge_despite_datagram_loss() {
 
 #[test]
 fn full_nodes_converge_after_partition() {
-    let partitioned = run_full_nodes(12, Some(Partition { percent: 50, duration: Duration::from_secs(15) }));
+    let partitioned =
+        run_full_nodes(12, Some(Partition { first_side_percent: 50, duration: Duration::from_secs(15) }));
     assert!(
         partitioned.mean_latency > Duration::from_secs(1)
             && partitioned.max_convergence < Duration::from_secs(10),

@@ -47,7 +47,7 @@ struct Shared<E> {
     state: Mutex<BufferState>,
     /// A mask with the [`space_bit`] of each space (keyspace) that has buffered writes. Reads of other spaces
     /// skip the lock.
-    pending_spaces: AtomicU8,
+    buffered_spaces: AtomicU8,
     /// Whether writers must block because of backpressure. Always false once the engine has failed. It is
     /// modified only while `state` is locked.
     full: AtomicBool,
@@ -89,7 +89,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
         let shared = Arc::new(Shared {
             engine,
             state: Mutex::default(),
-            pending_spaces: AtomicU8::new(0),
+            buffered_spaces: AtomicU8::new(0),
             full: AtomicBool::new(false),
             work_available: Condvar::new(),
             batch_applied: Condvar::new(),
@@ -136,7 +136,7 @@ impl BufferState {
     }
 
     /// Returns the mask of the spaces that have buffered writes.
-    fn pending_spaces(&self) -> u8 {
+    fn buffered_spaces(&self) -> u8 {
         let is_in_sealed =
             |space: &Space| self.sealed.iter().any(|sealed_batch| !sealed_batch.positions(*space).is_empty());
         let active_spaces = space_mask(self.active.writes());
@@ -178,24 +178,25 @@ impl<E: Engine> Shared<E> {
         }
     }
 
-    /// Blocks until `count` sealed batches have been applied in total, counted from the creation of the
-    /// buffer. The calling thread applies batches itself whenever no other thread is doing so.
-    fn apply_up_to(&self, count: u64) -> Result<(), EngineError> {
-        while self.apply_oldest(count)? {}
+    /// Blocks until `target_count` sealed batches have been applied since the buffer was created. The calling
+    /// thread applies batches itself whenever no other thread is doing so.
+    fn apply_up_to(&self, target_count: u64) -> Result<(), EngineError> {
+        while self.apply_oldest(target_count)? {}
         Ok(())
     }
 
-    /// Applies the oldest sealed batch, unless `count` batches have already been applied in total. Returns
-    /// whether it applied a batch.
-    fn apply_oldest(&self, count: u64) -> Result<bool, EngineError> {
+    /// Applies the oldest sealed batch, unless `target_count` batches have already been applied in total.
+    /// Returns whether it applied a batch.
+    fn apply_oldest(&self, target_count: u64) -> Result<bool, EngineError> {
         let another_thread_is_applying =
-            |state: &mut BufferState| state.is_applying && state.applied_count() < count;
+            |state: &mut BufferState| state.is_applying && state.applied_count() < target_count;
         let mut state = self
             .batch_applied
             .wait_while(self.lock(), another_thread_is_applying)
             .unwrap_or_else(PoisonError::into_inner);
         state.ensure_not_failed()?;
-        let Some(sealed_batch) = state.sealed.front().filter(|_| state.applied_count() < count).cloned()
+        let Some(sealed_batch) =
+            state.sealed.front().filter(|_| state.applied_count() < target_count).cloned()
         else {
             return Ok(false);
         };
@@ -208,7 +209,7 @@ impl<E: Engine> Shared<E> {
         match &result {
             Ok(()) => {
                 state.sealed.pop_front();
-                self.pending_spaces.store(state.pending_spaces(), Ordering::Release);
+                self.buffered_spaces.store(state.buffered_spaces(), Ordering::Release);
                 // Blocked writers resume once the backlog is below half of every limit.
                 self.full.fetch_and(state.backlog_reaches_limit_divided_by(2), Ordering::Relaxed);
                 drop(state);
@@ -240,14 +241,14 @@ impl<E: Engine> Shared<E> {
         self.batch_applied.notify_all();
     }
 
-    fn has_pending(&self, space: Space) -> bool {
-        self.pending_spaces.load(Ordering::Acquire) & space_bit(space) != 0
+    fn has_buffered_writes(&self, space: Space) -> bool {
+        self.buffered_spaces.load(Ordering::Acquire) & space_bit(space) != 0
     }
 
     /// Returns the newest buffered write to a key: `Some(None)` for a removal, or `None` if no write is
     /// buffered.
-    fn get_pending(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
-        if !self.has_pending(space) {
+    fn get_buffered(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+        if !self.has_buffered_writes(space) {
             return None;
         }
         let state = self.lock();
@@ -259,7 +260,7 @@ impl<E: Engine> Shared<E> {
     /// Returns the buffered batches that may affect `range`, newest first. All other writes to the range are
     /// already in the engine.
     fn overlapping_batches(&self, space: Space, range: KeyRange<'_>) -> Vec<Arc<SealedBatch>> {
-        if !self.has_pending(space) {
+        if !self.has_buffered_writes(space) {
             return Vec::new();
         }
         let state = self.lock();
@@ -306,12 +307,12 @@ impl<E: Engine> Shared<E> {
 
 impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.shared.get_pending(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok)
+        self.shared.get_buffered(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok)
     }
 
     fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.shared
-            .get_pending(space, key)
+            .get_buffered(space, key)
             .map_or_else(|| self.shared.engine.get_inline_or_prefix(space, key), Ok)
     }
 
@@ -349,7 +350,8 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         if batch.is_empty() {
             return Ok(());
         }
-        self.shared.pending_spaces.fetch_or(space_mask(batch.writes().iter()), Ordering::Release);
+        self.shared.buffered_spaces.fetch_or(space_mask(batch.writes().iter()), Ordering::Release);
+        // A small batch joins the active batches. Nothing more happens until they are large enough to seal.
         if sealed_batch.is_none() && !state.active.add(batch, bytes) {
             return Ok(());
         }
@@ -457,7 +459,7 @@ impl ActiveBatches {
         self.batches.iter().flat_map(Batch::writes)
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Option<PendingValue<'_>> {
+    fn get(&self, space: Space, key: &[u8]) -> Option<BufferedValue<'_>> {
         if !self.key_prefixes.contains(&key_prefix(key)) {
             return None;
         }
@@ -485,7 +487,7 @@ struct SealedBatch {
 }
 
 /// The value of a buffered write, or `None` for a removal.
-type PendingValue<'a> = Option<&'a Bytes>;
+type BufferedValue<'a> = Option<&'a Bytes>;
 type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 impl SealedBatch {
@@ -511,11 +513,11 @@ impl SealedBatch {
         self.sorted_positions.get(space.index()).map_or(&[], Vec::as_slice)
     }
 
-    fn get_write(&self, position: u32) -> Option<(&[u8], PendingValue<'_>)> {
+    fn get_write(&self, position: u32) -> Option<(&[u8], BufferedValue<'_>)> {
         self.batch.writes().get(position as usize).map(WriteOp::as_parts).map(|(_, key, value)| (key, value))
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Option<PendingValue<'_>> {
+    fn get(&self, space: Space, key: &[u8]) -> Option<BufferedValue<'_>> {
         let positions = self.positions(space);
         // A repair reads keys in ascending order as it stores a peer's entries, so the requested key is
         // usually greater than all buffered keys.
@@ -596,13 +598,13 @@ impl<'a> OverlayCursor<'a> {
         &self,
         sealed_batch: &'a SealedBatch,
         positions: &[u32],
-    ) -> Option<(&'a [u8], PendingValue<'a>)> {
+    ) -> Option<(&'a [u8], BufferedValue<'a>)> {
         let position = if self.reverse { positions.last() } else { positions.first() };
         sealed_batch.get_write(*position?)
     }
 
     /// Returns the next key and its newest write.
-    fn peek(&self) -> Option<(&'a [u8], PendingValue<'a>)> {
+    fn peek(&self) -> Option<(&'a [u8], BufferedValue<'a>)> {
         let candidates = self
             .batches
             .iter()
@@ -617,7 +619,7 @@ impl<'a> OverlayCursor<'a> {
 
     /// Consumes and returns the newest write to `key`, if there is one. All earlier keys must already have
     /// been consumed.
-    fn take_if_next(&mut self, key: &[u8]) -> Option<PendingValue<'a>> {
+    fn take_if_next(&mut self, key: &[u8]) -> Option<BufferedValue<'a>> {
         let (next_key, value) = self.peek()?;
         (next_key == key).then(|| {
             self.skip(key);
@@ -727,7 +729,7 @@ mod tests {
                 Ok(())
             })?;
             buffer.flush().unwrap();
-            prop_assert_eq!(buffer.shared.pending_spaces.load(Ordering::Acquire), 0);
+            prop_assert_eq!(buffer.shared.buffered_spaces.load(Ordering::Acquire), 0);
             let all = (Bound::Unbounded, Bound::Unbounded);
             let inner = &buffer.shared.engine;
             prop_assert_eq!(scan_both_directions(inner, Space::KeyIndex, all, 1_000), scan_both_directions(&reference, Space::KeyIndex, all, 1_000));

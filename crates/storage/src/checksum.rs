@@ -10,8 +10,9 @@
 //! that a crash cannot explain. Batches that are written together share one checkpoint (see
 //! [`join_batches`]).
 //!
-//! A clean stop deletes the checkpoint and writes the clean stop marker instead. Otherwise an older Mangrove
-//! release could open the store next and leave a stale checkpoint, because older releases do not update it.
+//! A clean stop deletes the checkpoint and writes the clean stop marker instead. This makes downgrades safe:
+//! an older Mangrove release does not update the checkpoint, so its writes would make a remaining checkpoint
+//! stale.
 
 use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
 

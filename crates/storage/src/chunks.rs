@@ -94,9 +94,9 @@ pub(crate) fn decode_inline_or_prefix(encoded: &Bytes) -> Result<Bytes, EngineEr
 /// key under which its header is stored.
 pub(crate) fn chunk_key(id: u64, index: u32) -> [u8; 12] {
     let mut key = [0; 12];
-    let (high, low) = key.split_at_mut(8);
-    high.copy_from_slice(&id.to_be_bytes());
-    low.copy_from_slice(&index.to_be_bytes());
+    let (id_bytes, index_bytes) = key.split_at_mut(8);
+    id_bytes.copy_from_slice(&id.to_be_bytes());
+    index_bytes.copy_from_slice(&index.to_be_bytes());
     key
 }
 

@@ -16,7 +16,7 @@ use crate::disk_engine::EngineKind;
 use crate::small_file::{create_dir_durably, explain_inode_exhaustion, ignore_not_found, sync_dir};
 
 const ENGINE_DIR: &str = "engine";
-/// The files that determine which user owns the data. The first one that exists decides.
+/// The owner of the data is the owner of the first of these files that exists.
 const OWNERSHIP_FILES: [&str; 2] = ["member", "node"];
 const ROOT_UID: u32 = 0;
 
@@ -82,9 +82,9 @@ impl DataDir {
     /// A full disk is not an error if the directory contains a store, because opening the store may free
     /// space. Call [`DataDir::check_writable`] after opening the store.
     ///
-    /// If the data belongs to another user, root is refused, because the owner could not use files that root
-    /// creates. Other users are limited only by file permissions, because container platforms may change the
-    /// user and grant access through a group.
+    /// If the data belongs to another user, this function refuses to run as root, because the owner could not
+    /// use files that root creates. For all other users, only the file permissions apply. The reason is that
+    /// container platforms may change the user and grant access through a group.
     pub fn lock(path: &Path) -> Result<DataDir, DataDirError> {
         Self::lock_with_owner_check(path, |uid| uid == ROOT_UID)
     }
@@ -105,7 +105,7 @@ impl DataDir {
         let pinned = PinnedDir::open(path).map_err(not_writable)?;
         let dir = pinned.path();
         let metadata = OWNERSHIP_FILES.iter().find_map(|name| fs::metadata(dir.join(name)).ok());
-        let other_owner = metadata.filter(|metadata| {
+        let other_owner_metadata = metadata.filter(|metadata| {
             let creator_uid = file_creator_uid(dir, metadata.uid());
             creator_uid != metadata.uid() && must_be_owner(creator_uid)
         });
@@ -122,7 +122,7 @@ impl DataDir {
                 Err(TryLockError::Error(source)) => Err(not_writable(source)),
             }
         };
-        if let Some(metadata) = other_owner {
+        if let Some(metadata) = other_owner_metadata {
             // If another process holds the lock, report that instead. The lock file is not created here,
             // because it would belong to the wrong user.
             return Err(match take_lock(false) {
@@ -165,14 +165,14 @@ impl DataDir {
 
     /// Makes [`DataDir::path_change_reason`] also check the engine directory, which may be a separate mount
     /// point.
-    pub fn watch_engine(&self) -> io::Result<()> {
+    pub fn watch_engine_dir(&self) -> io::Result<()> {
         let engine = PinnedDir::open(&self.engine_path())?;
         *self.watched_engine() = Some(engine);
         Ok(())
     }
 
     /// Stops checking the engine directory. Call this before that directory is replaced or removed.
-    pub fn unwatch_engine(&self) {
+    pub fn unwatch_engine_dir(&self) {
         *self.watched_engine() = None;
     }
 
@@ -269,7 +269,7 @@ pub fn write_location_markers(dir: &Path, file_name: &str) -> io::Result<()> {
     let ensure_mount_marker = |marker: &Path| {
         if is_mount_marker(marker) { Ok(()) } else { recreate_marker(marker, write_mount_marker) }
     };
-    let parent_marker_result = if markers.is_mount_point() {
+    let parent_marker_result = if markers.data_dir_is_mount_point() {
         ensure_mount_marker(&markers.in_parent)
     } else {
         recreate_marker(&markers.in_parent, |marker| fs::hard_link(dir.join(file_name), marker))
@@ -278,7 +278,7 @@ pub fn write_location_markers(dir: &Path, file_name: &str) -> io::Result<()> {
         // The parent is on the volume, so a marker there disappears with the volume. Only the marker in the
         // grandparent can show that the volume is missing.
         Some(grandparent_marker) if markers.parent_is_mount_point() => {
-            ensure_mount_marker(grandparent_marker).and(if markers.is_mount_point() {
+            ensure_mount_marker(grandparent_marker).and(if markers.data_dir_is_mount_point() {
                 parent_marker_result
             } else {
                 Ok(())
@@ -298,20 +298,20 @@ fn is_mount_marker(marker: &Path) -> bool {
     same_length && fs::read(marker).is_ok_and(|text| text == MOUNT_MARKER_TEXT)
 }
 
-/// Returns the path of a marker that shows that the node's data is missing from `dir` but exists elsewhere.
-/// Either the volume is not mounted, or the directory was moved. A move is reported only if `detect_move` is
-/// set. Returns `None` if `dir` contains `file_name`.
+/// Checks whether the node's data is missing from `dir` but exists elsewhere, because the volume is not
+/// mounted or the directory was moved. If so, returns the path of the marker that shows this. A move is
+/// reported only if `detect_move` is set. Returns `None` if `dir` contains `file_name`.
 pub fn find_missing_data_marker(dir: &Path, file_name: &str, detect_move: bool) -> Option<PathBuf> {
     let markers = MarkerPaths::for_dir(dir).filter(|_| !dir.join(file_name).exists())?;
     let grandparent_marker = markers
         .in_grandparent
         .clone()
         .filter(|marker| is_mount_marker(marker) && !markers.parent_is_mount_point());
-    let parent_marker_applies = match is_mount_marker(&markers.in_parent) {
-        true => !markers.is_mount_point(),
+    let parent_marker_shows_missing_data = match is_mount_marker(&markers.in_parent) {
+        true => !markers.data_dir_is_mount_point(),
         false => detect_move && link_count(&markers.in_parent) > 1,
     };
-    if parent_marker_applies { Some(markers.in_parent) } else { grandparent_marker }
+    if parent_marker_shows_missing_data { Some(markers.in_parent) } else { grandparent_marker }
 }
 
 /// The paths of a data directory's location markers, and the devices needed to detect mount points.
@@ -336,9 +336,9 @@ impl MarkerPaths {
     }
 
     /// Returns whether the data directory is a mount point.
-    fn is_mount_point(&self) -> bool {
-        let [own_device, parent, _] = self.devices;
-        own_device.is_some() && own_device != parent
+    fn data_dir_is_mount_point(&self) -> bool {
+        let [data_dir_device, parent, _] = self.devices;
+        data_dir_device.is_some() && data_dir_device != parent
     }
 
     fn parent_is_mount_point(&self) -> bool {
@@ -441,12 +441,12 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = DataDir::lock(temp_dir.path()).unwrap();
         fs::create_dir(dir.engine_path()).unwrap();
-        dir.watch_engine().unwrap();
+        dir.watch_engine_dir().unwrap();
         assert_eq!(dir.path_change_reason(), None);
         fs::rename(dir.engine_path(), dir.file_path("other")).unwrap();
         fs::create_dir(dir.engine_path()).unwrap();
         assert!(dir.path_change_reason().unwrap().contains("the engine directory"));
-        dir.unwatch_engine();
+        dir.unwatch_engine_dir();
         assert_eq!(dir.path_change_reason(), None);
     }
 

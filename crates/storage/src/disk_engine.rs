@@ -61,9 +61,9 @@ impl OpenError {
 pub struct OpenedEngine<E> {
     /// The engine. It is empty if the previous contents were unreadable.
     pub engine: E,
-    /// A description of any data loss that was detected now or on an earlier open. Every open reports it
-    /// until [`crate::clear_losses`] is called. If it is set, the node may lack data, and must reject clients
-    /// until it has caught up with its peers.
+    /// A description of any data loss that was detected now or on an earlier open. Every open reports the
+    /// loss until [`crate::clear_losses`] is called. A node with such a loss must reject clients until it has
+    /// caught up with its peers.
     pub loss_description: Option<String>,
     /// Whether the directory had to be created. If the node has run before, a new directory means that the
     /// node has lost all of its records.
@@ -107,10 +107,10 @@ pub(crate) fn open<E: DiskEngine>(
         return Err(EngineError::WrongEngine { created_by: created_by.name(), requested: E::KIND.name() });
     }
     let created = !dir.exists();
-    let opened = match open_with_retry::<E>(dir, options) {
+    let opened = match open_retrying_while_locked::<E>(dir, options) {
         Err(OpenError::Damaged(reason)) => {
             replace_engine_dir::<E>(dir, options, &reason, true)?;
-            open_with_retry(dir, options)
+            open_retrying_while_locked(dir, options)
         }
         opened => opened,
     };
@@ -125,7 +125,7 @@ pub(crate) fn open<E: DiskEngine>(
     })
 }
 
-pub(crate) fn open_with_retry<E: DiskEngine>(
+pub(crate) fn open_retrying_while_locked<E: DiskEngine>(
     dir: &Path,
     options: &EngineOptions,
 ) -> Result<(E, Option<String>), OpenError> {
@@ -138,6 +138,7 @@ pub(crate) fn open_with_retry<E: DiskEngine>(
     E::try_open(dir, options)
 }
 
+/// Converts an error from reading or writing the marker file that records data losses.
 fn loss_marker_error(error: &SmallFileError) -> EngineError {
     let kind = match error {
         SmallFileError::Io { source, .. } => source.kind(),

@@ -55,8 +55,8 @@ pub enum ValuePart {
     /// At least this many leading bytes, or all of a shorter value. An engine may return more. A prefix of up
     /// to [`INLINE_PREFIX_BYTES`] is cheap to read even if the value is large.
     Prefix(usize),
-    /// As much as is cheap to read. This is the whole value if it is small or still in memory. For a large
-    /// value that the engine stores separately, it is exactly the first [`INLINE_PREFIX_BYTES`] bytes.
+    /// The whole value if it is small or still in memory. For a large value that the engine stores
+    /// separately, only the first [`INLINE_PREFIX_BYTES`] bytes, which are cheap to read.
     InlineOrPrefix,
 }
 
@@ -197,7 +197,7 @@ pub trait Engine: Send + Sync {
     /// Returns an error if the read fails or the data is damaged. The engine's state does not change.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Like `get`, but returns only the prefix of a large value, which is cheap to read (see
+    /// Like `get`, but for a large value returns only the prefix that is cheap to read (see
     /// [`ValuePart::InlineOrPrefix`]).
     ///
     /// # Errors

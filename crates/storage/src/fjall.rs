@@ -44,7 +44,7 @@ use bytes::Bytes;
 use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode, Readable, UserValue};
 
 use self::directory::WorkerThreads;
-use self::gate::{MergeGate, RESUME_FREE_BYTES};
+use self::gate::{FREE_BYTES_TO_RESUME_MERGE, MergeGate};
 use self::pacer::{Journal, WritePacer};
 pub use self::reopen::FjallEngine;
 use self::scan_start::ScanStart;
@@ -207,8 +207,8 @@ impl OpenDatabase {
         Ok(bytes)
     }
 
-    /// Records that a write or a sync failed, and converts the error. The next open then drops the journals'
-    /// page cache and verifies the tables.
+    /// Records that a write or a sync failed, and converts the error. The next open then evicts the journal
+    /// files from the OS page cache and verifies the tables.
     fn record_failure(&self, operation: &'static str, error: fjall::Error) -> EngineError {
         let _ = self.write_failure_flag.set();
         salvage::request_verification(&self.dir);
@@ -223,7 +223,7 @@ impl OpenDatabase {
         }
         // fjall does not report why its background thread failed, so check whether the disk is full.
         match free_bytes(&self.dir) {
-            free if free < RESUME_FREE_BYTES => {
+            free if free < FREE_BYTES_TO_RESUME_MERGE => {
                 let reason =
                     format!("No space left on device: a background write failed, and {free} bytes are free");
                 EngineError::Io { operation, kind: io::ErrorKind::StorageFull, reason }
@@ -319,11 +319,12 @@ impl OpenDatabase {
         });
         let (recovered_flush_count, has_large_values) =
             recovered.inspect_err(|_| gate.disable()).map_err(OpenError::from_engine_error)?;
+        // The marker file stores the flush count outside the trees, which makes lost flushes detectable.
         let marker = FlushMarker::open(&dir.join("mark")).inspect_err(|_| gate.disable());
         let (marker, marker_flush_count) = marker.map_err(to_error)?;
         let journal = Journal::new(&db, dir);
-        // Continue from `recovered_flush_count`, not from the marker's count, which is higher if flushes
-        // were lost. The counts in the journals thus stay contiguous, and a gap proves that a journal is
+        // Continue from `recovered_flush_count`, not from the marker's count, which is higher if flushes were
+        // lost. The flush counts in the journal files thus stay contiguous, and a gap proves that a file is
         // missing.
         let flush_state = FlushState { marker, flush_count: recovered_flush_count };
         let database = OpenDatabase {
@@ -357,8 +358,8 @@ fn read_recovered_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
         min_flush_count = min_flush_count.min(flush_count.unwrap_or_default());
     }
     let mut large_value_rows = trees.large_values.range((Bound::Excluded(FLUSH_COUNT_KEY), Bound::Unbounded));
-    // An unreadable row counts as a large value and not as an error. The damage may be in an overwritten
-    // value, and must not prevent the database from opening.
+    // An unreadable row counts as a large value and not as an error. The damage may affect only an old,
+    // overwritten value, so it must not prevent the database from opening.
     Ok((min_flush_count, large_value_rows.next().is_some()))
 }
 

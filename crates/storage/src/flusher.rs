@@ -12,9 +12,9 @@ use tokio::sync::oneshot;
 
 use crate::store::{Seq, Store, StoreError};
 
-/// The approximate maximum time that a write stays unflushed if no caller waits for it. A large merge defers
-/// its updates of the key index. For such a merge, the delay starts only after [`Store::maintain`] has
-/// written those updates.
+/// Roughly how long a write may stay unflushed if no caller waits for it. A large merge defers its updates of
+/// the key index. For such a merge, the delay starts only after [`Store::maintain`] has written those
+/// updates.
 pub const FLUSH_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A callback that runs when a write is durable, or when its durability can no longer be confirmed.

@@ -26,8 +26,8 @@ fn key(text: &str) -> Key {
     Key::new(text.as_bytes().to_vec()).unwrap()
 }
 
-/// Returns a permanent value, an expiring value, a tombstone, and a tombstone that is old enough to be
-/// garbage-collected.
+/// Returns a permanent value, an expiring value, a recent tombstone, and a tombstone (under the key `left`)
+/// that is old enough to be garbage-collected.
 fn entries() -> Vec<(Key, Entry)> {
     // An `expiry_ms` of `None` creates a tombstone, and `Some(0)` creates a value that never expires.
     let build_entry = |(time, expiry_ms, name): (u64, Option<u64>, &str)| {
@@ -60,6 +60,7 @@ fn small_file_formats_are_stable() {
         small_file::load(&path)
     });
 
+    // The flush marker, which the golden file calls "the mark", stores a count of flushes.
     FlushMarker::open(&temp_dir.path().join("mark")).unwrap().0.set(300).unwrap();
     golden.check_round_trip("the mark", &300, &read("mark"), |bytes| {
         write(bytes);
@@ -89,8 +90,8 @@ fn small_file_formats_are_stable() {
     chunks::encode_inline(b"small", &mut inline_value);
     golden.check_encoding("a small value", &inline_value);
     golden.check_encoding("the head of a large value", &chunks::encode_header(id, &value));
-    // A large value is stored in chunks, which these labels call "parts". The owner of the chunks is the
-    // value's space and key.
+    // A large value is stored in chunks, which these labels call "parts". The *owner* identifies the row that
+    // the chunks belong to, by its space (logical table) and key.
     golden.check_encoding("whose the parts are", &chunks::encode_owner(Space::KeyIndex, b"a"));
     golden.check_encoding("the key of a part", &chunks::chunk_key(300, 2));
     golden.finish();
@@ -143,6 +144,8 @@ fn store_row_formats_are_stable() {
     assert_eq!(read_all(&*golden_engine, &DIGEST_KEY).unwrap(), read_all(&*engine, &DIGEST_KEY).unwrap());
 }
 
+/// If an engine can lose a write while later writes survive, the store keeps a checksum of all records to
+/// detect such a loss.
 #[test]
 fn checksum_format_is_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/checksum.txt"));

@@ -9,8 +9,9 @@
 //!   failure. [`Store::open_with_recovery`] reopens the same engine without the damaged records.
 //! * [`Flusher`] implements group commit.
 //! * [`ChangedKeys`] lists recently changed keys, which watch requests read from the change log.
-//! * [`QuarantineWriter`] saves values to a separate file if this node still has them although the rest of
-//!   the cluster may have deleted them.
+//! * [`QuarantineWriter`] saves values to a separate file. It is used for values that this node still has,
+//!   but
+//!   that the rest of the cluster may have deleted.
 //! * [`save_damaged_records`] saves the bytes of damaged records for operators to inspect.
 //! * [`small_file`] and [`DataDir`] manage the node's other files.
 //!
@@ -77,12 +78,12 @@ pub use memory::MemoryEngine;
 pub use quarantine::{
     QuarantineError, QuarantineReader, QuarantineWriter, QuarantinedEntry, quarantine_bytes,
 };
-pub use recovery::{DamagedDir, clear_losses, list_damaged_dirs};
+pub use recovery::{DamagedDir, list_damaged_dirs, remove_loss_marker};
 pub use reserve::Reserve;
 pub use scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
 pub use sled::SledEngine;
 pub use store::{
-    BatchMergeOutcome, CompactionScheduler, DAMAGED_REMOVED_MAX, DEFERRED_INDEX_BYTES_MAX, DamagedRecord,
+    BatchMergeOutcome, CompactionScheduler, DAMAGED_RECORDS_MAX, DEFERRED_INDEX_BYTES_MAX, DamagedRecord,
     DamagedRecordInfo, DataLoss, DiskState, EntryCounts, FlushCallback, FlushEvent, GapStatus, GcBounds,
     GcProgress, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow,
     LossHandler, LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure, SNAPSHOT_CHANGES_MAX,

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_failure_flag_persists_until_cleared_and_keeps_count() {
+    fn write_failure_flag_persists_until_cleared_and_preserves_flush_count() {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("mark");
         let flag = WriteFailureFlag::open(&path).unwrap();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn marker_keeps_last_count_and_ignores_corruption() {
+    fn marker_returns_last_count_or_zero_if_corrupt() {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("mark");
         let (mut marker, count) = FlushMarker::open(&path).unwrap();

@@ -33,7 +33,7 @@ struct MemoryState {
     fail_reads: bool,
     apply_count: u64,
     flush_count: u64,
-    range_count: u64,
+    range_read_count: u64,
 }
 
 #[derive(Debug)]
@@ -182,8 +182,8 @@ impl MemoryEngine {
 
     /// Returns the total number of forward range reads.
     #[must_use]
-    pub fn range_count(&self) -> u64 {
-        self.lock().range_count
+    pub fn range_read_count(&self) -> u64 {
+        self.lock().range_read_count
     }
 
     /// Sets or removes a value directly, bypassing the undo log, to simulate corruption on disk.
@@ -249,7 +249,7 @@ impl Engine for MemoryEngine {
         if is_empty_range(from, to) {
             return Ok(());
         }
-        state.range_count += 1;
+        state.range_read_count += 1;
         state.table(space).visit(from, to, part, visit);
         Ok(())
     }

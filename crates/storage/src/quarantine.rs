@@ -1,8 +1,8 @@
 //! Reads and writes the quarantine file.
 //!
-//! A node can miss writes or deletes, for example if it is restored from a backup. It may then have values
-//! that its peers no longer have, and that a client may have deleted. The node saves such values in this file
-//! for an operator to inspect. It never merges them back automatically.
+//! A node can miss writes or deletes, for example if it is restored from a backup. If it then has a value
+//! that its peers lack, a client may have deleted that value. The node saves such values in this file for an
+//! operator to inspect. It never merges them back automatically.
 //!
 //! The file has the following format, with sizes in bytes:
 //!

@@ -1,9 +1,8 @@
 //! Replaces a damaged engine directory with its recoverable data or with an empty engine, and records the
 //! data loss.
 //!
-//! The replacement is built and opened in a staging directory, and the original is moved aside only once that
-//! has succeeded. If the replacement cannot be built, for example because the disk is full, the original
-//! stays in place.
+//! The replacement is built and opened in a staging directory. Only then is the original moved aside. If the
+//! replacement cannot be built, for example because the disk is full, the original stays in place.
 
 mod attributes;
 
@@ -24,8 +23,8 @@ use crate::small_file::{self, SmallFileError, create_dir_durably, ignore_not_fou
 const STAGING_SUFFIX: &str = ".mending";
 /// The suffix of a replacement directory that is complete.
 const READY_SUFFIX: &str = ".mended";
-/// The suffix that the original directory gets after a conversion to another engine. The node deletes a
-/// directory with this suffix, so the suffix must be unlikely to appear in a name that an operator chose.
+/// The suffix that the original directory gets after a conversion to another engine. The node deletes any
+/// directory with this suffix, so it is one that operators are unlikely to use.
 const PRE_CONVERSION_SUFFIX: &str = ".before-convert";
 /// The free space that recovery needs in addition to the copy of the damaged files. The engine writes a
 /// snapshot and new segments when it opens the copy.
@@ -116,7 +115,7 @@ pub(crate) fn finish_replacement(dir: &Path) -> io::Result<()> {
         ignore_not_found(fs::remove_dir_all(path_with_suffix(dir, PRE_CONVERSION_SUFFIX)?))?;
     }
     ignore_not_found(fs::remove_dir_all(&ready))?;
-    // fjall creates its directory under a temporary name of its own.
+    // While fjall creates a directory, it gives it the temporary suffix `.making`.
     ignore_not_found(fs::remove_dir_all(path_with_suffix(dir, &format!("{STAGING_SUFFIX}.making"))?))?;
     ignore_not_found(fs::remove_dir_all(path_with_suffix(dir, STAGING_SUFFIX)?))
 }
@@ -264,9 +263,9 @@ fn unused_damaged_path(dir: &Path) -> io::Result<PathBuf> {
     let candidates = (1_u32..).map(|number| path_with_suffix(dir, &format!("{DAMAGED_INFIX}{number}")));
     candidates
         .into_iter()
-        .find_map(|name| match name {
-            Ok(name) if name.symlink_metadata().is_ok() => None,
-            name => Some(name),
+        .find_map(|candidate| match candidate {
+            Ok(path) if path.symlink_metadata().is_ok() => None,
+            candidate => Some(candidate),
         })
         .unwrap_or(Err(io::ErrorKind::AlreadyExists.into()))
 }
@@ -295,7 +294,7 @@ pub(crate) fn read_losses(dir: &Path) -> Result<Option<String>, SmallFileError> 
 ///
 /// # Errors
 /// Returns an error if the marker cannot be removed. The next open then reports the losses again.
-pub fn clear_losses(dir: &Path) -> Result<(), SmallFileError> {
+pub fn remove_loss_marker(dir: &Path) -> Result<(), SmallFileError> {
     let marker_path = loss_marker_path(dir)?;
     let result = match fs::remove_file(&marker_path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -334,8 +333,8 @@ mod tests {
         }
         let recorded = read_losses(&dir).unwrap().unwrap();
         assert!(recorded.contains("reason 1") && recorded.contains("reason 3"), "{recorded}");
-        clear_losses(&dir).unwrap();
-        clear_losses(&dir).unwrap();
+        remove_loss_marker(&dir).unwrap();
+        remove_loss_marker(&dir).unwrap();
         assert_eq!(read_losses(&dir).unwrap(), None);
     }
 
@@ -354,7 +353,7 @@ mod tests {
         fs::write(temp_dir.path().join("engine.damaged.8"), b"").unwrap();
         fs::create_dir(&dir).unwrap();
         let aside_path = move_aside(&dir, "a torn page").unwrap();
-        clear_losses(&dir).unwrap();
+        remove_loss_marker(&dir).unwrap();
         let listed = list_damaged_dirs(&dir);
         let reasons: Vec<_> =
             listed.iter().map(|damaged| (&damaged.path, damaged.reason.as_deref())).collect();

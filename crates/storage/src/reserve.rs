@@ -63,13 +63,12 @@ impl Reserve {
         let missing_bytes = self.size.saturating_sub(self.refresh_allocated());
         // With zero bytes, this releases half of the reserve only if the disk is already full.
         self.make_space_for(0);
-        // A refill must leave a margin of free space. Otherwise it would immediately trigger the next
-        // release. Above `CREATE_THRESHOLD_BYTES`, the disk needs no reserve.
-        let free_bytes_allowing_refill =
-            missing_bytes + self.size + RELEASE_THRESHOLD_BYTES..CREATE_THRESHOLD_BYTES;
+        // Refill only if the free space is within this range. With less, the refill would immediately trigger
+        // the next release. With more, the disk needs no reserve.
+        let refill_range = missing_bytes + self.size + RELEASE_THRESHOLD_BYTES..CREATE_THRESHOLD_BYTES;
         if missing_bytes == 0
             || self.preallocation_unsupported.load(Ordering::Relaxed)
-            || !free_bytes_allowing_refill.contains(&free_bytes(&self.dir))
+            || !refill_range.contains(&free_bytes(&self.dir))
         {
             return;
         }

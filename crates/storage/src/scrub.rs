@@ -273,8 +273,8 @@ mod tests {
 
     #[test]
     fn continues_after_clock_jump() {
-        let mut verified = new_scheduler(1 << 20, Some(START + 30 * DAY));
-        assert!(matches!(verified.next_action(START), ScrubAction::Read { .. }));
+        let mut recently_verified = new_scheduler(1 << 20, Some(START + 30 * DAY));
+        assert!(matches!(recently_verified.next_action(START), ScrubAction::Read { .. }));
         let mut throttled = new_scheduler(1 << 20, None);
         assert!(matches!(throttled.next_action(START + 30 * DAY), ScrubAction::Read { .. }));
         throttled.record_batch(
@@ -292,12 +292,12 @@ mod tests {
 
     #[test]
     fn resumes_from_saved_progress_and_rejects_corruption() {
-        let mut first = new_scheduler(1 << 20, None);
-        assert!(matches!(first.next_action(START), ScrubAction::Read { .. }));
-        first.record_batch(START, ScrubBatch { entries: 9, bytes: 9, last_key: Some(key(9)) });
-        let saved = first.progress_to_save(START).unwrap().clone();
-        assert_eq!(first.progress_to_save(START + 59_999), None);
-        assert!(first.progress_to_save(START + 60_000).is_some());
+        let mut original = new_scheduler(1 << 20, None);
+        assert!(matches!(original.next_action(START), ScrubAction::Read { .. }));
+        original.record_batch(START, ScrubBatch { entries: 9, bytes: 9, last_key: Some(key(9)) });
+        let saved = original.progress_to_save(START).unwrap().clone();
+        assert_eq!(original.progress_to_save(START + 59_999), None);
+        assert!(original.progress_to_save(START + 60_000).is_some());
         let encoded = saved.encode();
         assert_eq!(ScrubProgress::decode(&encoded), Some(saved.clone()));
         for offset in 0..encoded.len() {

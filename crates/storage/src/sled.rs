@@ -16,8 +16,8 @@
 //!   read at the next start (see `crash_cleanup`).
 //! - After a crash, sled recovers a prefix of its log. A write therefore survives only if all earlier writes
 //!   do, so no transaction is needed to keep writes in order.
-//! - sled treats corruption in an older segment as the end of that segment, and continues with the next
-//!   segment. Corruption can therefore lose old writes but keep newer ones (see
+//! - If an older segment is corrupt, sled skips the rest of that segment and continues with the next.
+//!   Corruption can therefore lose old writes but keep newer ones (see
 //!   [`Engine::may_lose_writes_out_of_order`]).
 //! - sled returns space to the file system only as a side effect of writes (see `compaction`).
 //! - sled panics on some corrupt data, so every call catches panics.
@@ -91,8 +91,8 @@ pub struct SledEngine {
 
 impl SledEngine {
     /// Opens or creates the engine in `dir`, which must contain nothing else. A damaged directory is moved
-    /// aside, never deleted, and is replaced by its readable data or by an empty engine (see
-    /// [`crate::EngineKind::replace`]).
+    /// aside, never deleted. The new directory then contains the data that was still readable, or is empty
+    /// (see [`crate::EngineKind::replace`]).
     ///
     /// # Errors
     /// Returns an error, and leaves the directory unchanged, in these cases:
@@ -134,6 +134,7 @@ impl SledEngine {
                 let Some((id, index)) = decode_chunk_key(&key) else {
                     return Err(damaged_error(OPERATION, "invalid chunk key"));
                 };
+                // Chunk 0 stores the value's *owner*: its keyspace and key.
                 let owner = (index == 0).then(|| decode_owner(&first_chunk)).flatten();
                 let Some((space, key)) = owner else {
                     return Err(damaged_error(OPERATION, "a large value has no valid first chunk"));
@@ -358,15 +359,15 @@ impl DiskEngine for SledEngine {
             }
         };
 
-        let (flush_state, flushes_completed) =
+        let (flush_state, completed_flush_count) =
             FlushState::open(dir, dir.join("db"), dir.join("blobs")).map_err(to_error)?;
-        let flushes_recovered = flush_count.unwrap_or(0);
+        let recovered_flush_count = flush_count.unwrap_or(0);
         let engine = SledEngine {
             log,
             spaces,
             chunks,
             meta,
-            flush_state: Mutex::new(flush_state.with_recovered_count(flushes_recovered)),
+            flush_state: Mutex::new(flush_state.with_recovered_count(recovered_flush_count)),
             failure_flag: WriteFailureFlag::open(&dir.join("mark")).map_err(to_error)?,
             next_large_value_id: AtomicU64::new(last_chunk.map_or(0, |(id, _)| id) + 1),
             cache_accounting: CacheAccounting::for_cache(cache_bytes),
@@ -377,7 +378,7 @@ impl DiskEngine for SledEngine {
             last_maintenance_offset: 0.into(),
         };
         engine.remove_orphaned_chunks().map_err(OpenError::from_engine_error)?;
-        Ok((engine, describe_rollback(flushes_recovered, flushes_completed)))
+        Ok((engine, describe_rollback(recovered_flush_count, completed_flush_count)))
     }
 }
 
@@ -635,7 +636,7 @@ mod tests {
             assert!(opened.loss_description.unwrap().contains("2 of 5 flushes"));
             opened.engine.flush().unwrap();
         }
-        crate::clear_losses(&dir).unwrap();
+        crate::remove_loss_marker(&dir).unwrap();
         open(&dir);
     }
 

@@ -38,8 +38,8 @@ struct State {
 }
 
 impl SyncThread {
-    /// Starts the thread for a log that currently ends at `end`. `sync` must make the log durable up to the
-    /// offset that it is given.
+    /// Starts the thread for a log that currently ends at `end_offset`. `sync(offset)` must make the log
+    /// durable up to `offset`.
     pub(crate) fn start(
         window_bytes: i64,
         end_offset: i64,
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writer_waits_only_for_requested_offset() {
+    fn wait_returns_once_offset_is_synced_and_fails_after_sync_error() {
         let (started_tx, started_rx) = mpsc::channel();
         let (finish_tx, finish_rx) = mpsc::channel::<()>();
         let sync_thread = SyncThread::start(10, 20, move |offset| {

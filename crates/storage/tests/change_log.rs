@@ -76,7 +76,7 @@ fn logs_expiry_but_not_tombstone_gc() {
     let gc_bounds =
         |watermark, horizon| GcBounds { watermark: Hlc::new(watermark, 0), horizon: Hlc::new(horizon, 0) };
     while !store.advance_gc(gc_bounds(40, 0), 100).unwrap().done {}
-    assert_eq!(store.tombstone_stats().collected, 1);
+    assert_eq!(store.tombstone_stats().awaiting_purge, 1);
     while !store.purge_tombstones(Hlc::new(40, 0), 100).unwrap().done {}
     assert_eq!(store.get(&key("deleted")).unwrap(), None);
     assert!(reader.read_keys(&store).is_empty());

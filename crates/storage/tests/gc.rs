@@ -92,7 +92,11 @@ fn deleted_key_stays_deleted_until_tombstone_is_purged() {
     );
     assert_eq!(
         store.tombstone_stats(),
-        TombstoneStats { collected: 1, collected_bytes: tombstone_bytes, ..TombstoneStats::default() }
+        TombstoneStats {
+            awaiting_purge: 1,
+            awaiting_purge_bytes: tombstone_bytes,
+            ..TombstoneStats::default()
+        }
     );
     assert_eq!(store.snapshot(snapshot).root().unwrap(), root_before, "the snapshot should not change");
     assert_eq!(store.snapshot(snapshot).entries(0, u64::MAX, None, 10).unwrap().len(), 2);
@@ -128,12 +132,12 @@ fn tombstone_below_watermark_does_not_enter_tree() {
     let tombstone_at = |time| with_write(single_value(dot(time - 1, 1), b"v"), dot(time, 2), None);
     let outcome = store.merge(&[(key("old"), tombstone_at(100)), (key("new"), tombstone_at(101))]).unwrap();
     assert_eq!(outcome.changed, [true, true]);
-    assert_eq!((store.counts().tombstones, store.tombstone_stats().collected), (1, 1));
+    assert_eq!((store.counts().tombstones, store.tombstone_stats().awaiting_purge), (1, 1));
     assert_ne!(store.root(), empty_root);
     // A new write puts the collected entry back into the tree, including its context.
     put(&store, &key("old"), dot(200, 1), b"again");
     assert_eq!(
-        (store.counts(), store.tombstone_stats().collected),
+        (store.counts(), store.tombstone_stats().awaiting_purge),
         (EntryCounts { keys: 1, tombstones: 1 }, 0)
     );
     advance_gc_fully(&store, gc_bounds(300, 0));
@@ -280,7 +284,7 @@ fn gc_step_respects_row_limit() {
     );
     assert_eq!(store.gc_bounds(), target);
     assert_eq!(
-        (store.purge_tombstones(hlc(100), 7).unwrap().purged, store.tombstone_stats().collected),
+        (store.purge_tombstones(hlc(100), 7).unwrap().purged, store.tombstone_stats().awaiting_purge),
         (7, 8)
     );
     while !store.purge_tombstones(hlc(100), 7).unwrap().done {}
@@ -319,7 +323,7 @@ fn gc_resumes_after_restart() {
             );
         }
         assert!(!store.advance_gc(gc_bounds(20, 0), 12).unwrap().done);
-        assert_eq!(store.tombstone_stats().collected, 12);
+        assert_eq!(store.tombstone_stats().awaiting_purge, 12);
         if clean_stop {
             store.record_clean_stop().unwrap();
         } else {
@@ -335,7 +339,7 @@ fn gc_resumes_after_restart() {
         let tombstones = 40 - reopen_bounds.watermark.millis();
         assert_eq!(store.counts(), EntryCounts { keys: live_keys, tombstones });
         assert_eq!(
-            (store.tombstone_stats().collected, store.root().count),
+            (store.tombstone_stats().awaiting_purge, store.root().count),
             (40 - tombstones, live_keys + tombstones)
         );
         assert_eq!((store.last_seq(), engine.unflushed_count()), (storage::Seq(0), 0));

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use storage::{Batch, EngineKind, EngineOptions, Space, clear_losses, read_all};
+use storage::{Batch, EngineKind, EngineOptions, Space, read_all, remove_loss_marker};
 
 use crate::common::*;
 
@@ -24,7 +24,7 @@ fn reports_loss(dir: &Path) -> bool {
     opened.engine.apply(Batch::new().put(Space::Metadata, &b"after"[..], &b"v"[..])).unwrap();
     opened.engine.flush().unwrap();
     drop(opened.engine);
-    clear_losses(dir).unwrap();
+    remove_loss_marker(dir).unwrap();
     assert!(open_engine(EngineKind::Fjall, dir).get(Space::Metadata, b"after").unwrap().is_some());
     opened.loss_description.is_some()
 }

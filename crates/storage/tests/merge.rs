@@ -227,12 +227,12 @@ fn corrupt_record_stops_merge_before_any_write() {
 fn single_entry_merge_does_no_range_scan() {
     let engine = Arc::new(MemoryEngine::new());
     let store = open_store(engine.clone());
-    let scans_at_open = engine.range_count();
+    let scans_at_open = engine.range_read_count();
     (0..20).for_each(|n| assert_eq!(store.merge(&[entry_version(n, 1, 8)]).unwrap().changed, [true]));
-    assert_eq!(engine.range_count(), scans_at_open);
+    assert_eq!(engine.range_read_count(), scans_at_open);
     let many: Vec<(Key, Entry)> = (20..60).map(|n| entry_version(n, 1, 8)).collect();
     store.merge(&many).unwrap();
-    assert!(engine.range_count() > scans_at_open, "a large batch should scan ahead");
+    assert!(engine.range_read_count() > scans_at_open, "a large batch should scan ahead");
 }
 
 /// A tree that is not presized has to scan the stored entries each time it grows.
@@ -242,11 +242,11 @@ fn presized_tree_needs_no_scans_while_filling() {
         let engine = Arc::new(MemoryEngine::new());
         let store = open_store(engine.clone());
         store.set_expected_entries(expected_entries);
-        let scans_at_open = engine.range_count();
+        let scans_at_open = engine.range_read_count();
         (0..5_000).for_each(|n| drop(store.merge(&[entry_version(n, 1, 8)]).unwrap()));
         store.set_expected_entries(0);
         assert!(!store.maintain().unwrap(), "no maintenance should remain");
-        engine.range_count() - scans_at_open
+        engine.range_read_count() - scans_at_open
     };
     assert_eq!(count_scans(5_000), 0);
     assert!(count_scans(0) > 100);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use model::Key;
 use storage::{
-    DAMAGED_REMOVED_MAX, DamagedRecord, DataLoss, Engine, GcBounds, LossHandlerError, MemoryEngine, Space,
+    DAMAGED_RECORDS_MAX, DamagedRecord, DataLoss, Engine, GcBounds, LossHandlerError, MemoryEngine, Space,
     Store, StoreError,
 };
 
@@ -174,7 +174,7 @@ fn no_recovery_after_engine_failure_or_excessive_damage() {
     assert!(removed.is_empty() && store.stop_reason().is_some());
     assert!(store.open_report().read_failure.as_ref().is_some_and(|failure| !failure.is_damage));
     let engine = Arc::new(MemoryEngine::new());
-    for n in 0..=DAMAGED_REMOVED_MAX {
+    for n in 0..=DAMAGED_RECORDS_MAX {
         engine.corrupt(Space::Entries, &engine_key(&key(format!("{n}"))), Some(Bytes::from_static(b"x")));
     }
     let (store, removed) = recover(engine);

@@ -69,7 +69,7 @@ fn pass_reads_each_entry_once_in_bounded_steps() {
     while !store.advance_gc(GcBounds { watermark: dot(900, 1).hlc, ..GcBounds::default() }, 100).unwrap().done
     {
     }
-    assert!(store.tombstone_stats().collected > 0);
+    assert!(store.tombstone_stats().awaiting_purge > 0);
     assert_eq!(run_pass(&store, 5_000).unwrap().0, 60);
 }
 

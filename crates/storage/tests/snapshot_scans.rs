@@ -110,7 +110,7 @@ fn snapshot_rows_ignore_later_writes() {
         while let Some(first) = next_token {
             write_numbers.by_ref().take(50).for_each(|n| apply_write(&store, n * 11, n as u8 % 3));
             let (page, continuation) = snapshot.read_rows(first, bytes_max).unwrap();
-            assert!(page.iter().filter(|row| row.stored.is_some()).count() <= bytes_max.div_ceil(50));
+            assert!(page.iter().filter(|row| row.stored_entry.is_some()).count() <= bytes_max.div_ceil(50));
             rows.extend(page);
             next_token = continuation;
         }
@@ -120,13 +120,13 @@ fn snapshot_rows_ignore_later_writes() {
                 (row.token, &row.key, row.digest),
                 (key.token().0, key, entry.digest(key, &DIGEST_KEY))
             );
-            match &row.stored {
+            match &row.stored_entry {
                 stored if key.as_bytes() == b"large" => assert_eq!(*stored, None),
                 Some(stored) => assert_eq!(&stored.entry, entry),
                 None => assert_ne!(store.get(key).unwrap().as_ref(), Some(entry)),
             }
         }
-        assert!(rows.iter().any(|row| row.stored.is_none()));
+        assert!(rows.iter().any(|row| row.stored_entry.is_none()));
     }
 }
 

@@ -114,8 +114,8 @@ pub(super) struct OpenedPacket {
     pub payload: Option<Bytes>,
     /// The packets to send in response, with their destinations.
     pub replies: Vec<(SocketAddr, Vec<u8>)>,
-    /// Whether the packet was too old or had the wrong recipient. The recipient is wrong if it is another
-    /// node, or this node before a restart.
+    /// Whether the packet was too old, was addressed to another node, or was sealed for this node before its
+    /// last restart.
     pub stale: bool,
 }
 
@@ -396,7 +396,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn key(secret_number: u8) -> HeartbeatKey {
+    fn heartbeat_key(secret_number: u8) -> HeartbeatKey {
         HeartbeatKey { id: SecretId([secret_number; 4]), key: [secret_number; 32] }
     }
 
@@ -430,8 +430,13 @@ mod tests {
 
     fn node(node_number: u16, boot_id: u8, now: Instant) -> TestNode {
         let id = NodeId(node_number.into());
-        let cipher =
-            DatagramCipher::new(id, vec![key(1)], [boot_id; BOOT_ID_BYTES], u64::from(boot_id) << 50, now);
+        let cipher = DatagramCipher::new(
+            id,
+            vec![heartbeat_key(1)],
+            [boot_id; BOOT_ID_BYTES],
+            u64::from(boot_id) << 50,
+            now,
+        );
         TestNode { cipher, id, address: SocketAddr::from(([127, 0, 0, 1], node_number)) }
     }
 
@@ -569,11 +574,11 @@ mod tests {
         let now = Instant::now();
         let (mut a, mut b, mut non_member) = (node(1, 1, now), node(2, 2, now), node(3, 3, now));
         send("hello", &mut a, &mut b, now);
-        non_member.cipher.set_keys(vec![key(7)]);
+        non_member.cipher.set_keys(vec![heartbeat_key(7)]);
         let packet = non_member.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), now).unwrap();
         assert_eq!(b.cipher.open(&packet, non_member.address, now), Err(BadInputKind::DecryptionFailed));
         // The attacker knows the secret's ID, but not the secret.
-        non_member.cipher.set_keys(vec![HeartbeatKey { id: key(1).id, key: [7; 32] }]);
+        non_member.cipher.set_keys(vec![HeartbeatKey { id: heartbeat_key(1).id, key: [7; 32] }]);
         let packet = non_member.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), now).unwrap();
         assert_eq!(b.cipher.open(&packet, non_member.address, now), Err(BadInputKind::DecryptionFailed));
         let packet = a.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"text"), now).unwrap();
@@ -595,7 +600,11 @@ mod tests {
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
         send("hello", &mut a, &mut b, now);
         // Each step lists the accepted keys. The first key is used for encryption.
-        let rotation_steps = [vec![key(1), key(2)], vec![key(2), key(1)], vec![key(2)]];
+        let rotation_steps = [
+            vec![heartbeat_key(1), heartbeat_key(2)],
+            vec![heartbeat_key(2), heartbeat_key(1)],
+            vec![heartbeat_key(2)],
+        ];
         for keys in rotation_steps {
             a.cipher.set_keys(keys.clone());
             assert_eq!(send("one", &mut a, &mut b, now), ["one"]);

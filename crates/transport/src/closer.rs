@@ -14,8 +14,8 @@ pub(super) struct Closer {
 }
 
 impl Closer {
-    /// Creates a closer. Cancelling `parent` also closes the connection. Callers pass a token that is
-    /// cancelled when this node's current incarnation (its run as a member) ends.
+    /// Creates a closer. Cancelling `parent` also closes the connection. The transport cancels `parent` when
+    /// this node's current incarnation (its run as a member) ends.
     pub(super) fn new(parent: &CancellationToken) -> Closer {
         Closer { cancellation: parent.child_token(), reason: OnceLock::new() }
     }

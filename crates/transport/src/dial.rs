@@ -66,7 +66,7 @@ pub(super) struct HandshakeParams<'a> {
     pub first_frame: Bytes,
     pub response_bytes_max: usize,
     /// The timeout for the TLS and Mangrove handshakes together. It excludes the TCP connect.
-    pub time_limit: Duration,
+    pub handshake_timeout: Duration,
 }
 
 /// Resolves `host:port` to at least one and at most `ADDRESSES_MAX` socket addresses.
@@ -143,9 +143,9 @@ async fn dial_address(
     let first_frame = hello
         .encode(purpose, limits.transport_version_min, limits.transport_version_max)
         .map_err(|e| bad_response(e.to_string()))?;
-    let (response_bytes_max, time_limit) = (limits.handshake_bytes_max, limits.handshake_timeout);
+    let (response_bytes_max, handshake_timeout) = (limits.handshake_bytes_max, limits.handshake_timeout);
     let params =
-        HandshakeParams { limits, tls_keys, server_name, first_frame, response_bytes_max, time_limit };
+        HandshakeParams { limits, tls_keys, server_name, first_frame, response_bytes_max, handshake_timeout };
     let (reader, writer, auth, response) = connect_and_handshake(params, remote).await?;
     match response {
         HandshakeResponse::Welcome { welcome, .. } if welcome.from != peer => {
@@ -172,7 +172,7 @@ pub(super) async fn connect_and_handshake(
     params: HandshakeParams<'_>,
     remote: SocketAddr,
 ) -> Result<(FrameReader, Writer, PeerAuth, HandshakeResponse), DialError> {
-    let HandshakeParams { limits, tls_keys, server_name, first_frame, response_bytes_max, time_limit } =
+    let HandshakeParams { limits, tls_keys, server_name, first_frame, response_bytes_max, handshake_timeout } =
         params;
     let dial_error = |source: io::Error| match TlsError::from_io_error(&source) {
         Some(tls_error) => DialError::Untrusted { remote, tls_error },
@@ -186,12 +186,12 @@ pub(super) async fn connect_and_handshake(
         let PeerStream { reader, mut writer, auth } = tls::connect(tls_keys, server_name, stream).await?;
         let reader = ReadTimeout::new(reader, limits.idle_timeout);
         let mut reader = FramedRead::new(reader, codec(response_bytes_max));
-        write_frames(&mut writer, &[first_frame], &mut BytesMut::new(), time_limit).await?;
+        write_frames(&mut writer, &[first_frame], &mut BytesMut::new(), handshake_timeout).await?;
         let response = reader.next().await.unwrap_or(Err(io::ErrorKind::UnexpectedEof.into()))?;
         Ok::<_, io::Error>((reader, writer, auth, response))
     };
     let (reader, writer, auth, response) =
-        timeout(time_limit, handshake).await.map_err(timeout_error)?.map_err(dial_error)?;
+        timeout(handshake_timeout, handshake).await.map_err(timeout_error)?.map_err(dial_error)?;
     let response = HandshakeResponse::decode(response.freeze())
         .map_err(|e| DialError::BadResponse { remote, reason: e.to_string() })?;
     Ok((reader, writer, auth, response))

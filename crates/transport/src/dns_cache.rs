@@ -44,7 +44,7 @@ struct CachedHost {
     resolved_at: Option<Instant>,
     last_lookup_started_at: Option<Instant>,
     is_resolving: bool,
-    pending: Vec<Datagram>,
+    pending_datagrams: Vec<Datagram>,
     last_used: Instant,
 }
 
@@ -87,9 +87,9 @@ impl DnsCache {
         }
         let mut dropped = false;
         if host.addresses.is_empty() {
-            dropped = !host.is_resolving || host.pending.len() >= PENDING_DATAGRAMS_MAX;
+            dropped = !host.is_resolving || host.pending_datagrams.len() >= PENDING_DATAGRAMS_MAX;
             if !dropped {
-                host.pending.push(datagram.clone());
+                host.pending_datagrams.push(datagram.clone());
             }
         }
         SendPlan { targets: host.next_targets(), should_resolve, dropped }
@@ -111,7 +111,7 @@ impl DnsCache {
             host.preferred = host.preferred.filter(|(preferred, _)| host.addresses.contains(preferred));
             host.resolved_at = Some(now);
         }
-        let pending = std::mem::take(&mut host.pending);
+        let pending = std::mem::take(&mut host.pending_datagrams);
         (if pending.is_empty() { Vec::new() } else { host.next_targets() }, pending)
     }
 
@@ -137,8 +137,9 @@ impl DnsCache {
         if self.hosts.len() < self.capacity {
             return true;
         }
-        let idle = self.hosts.iter().filter(|(_, host)| !host.is_resolving);
-        let oldest = idle.min_by_key(|(_, host)| host.last_used).map(|(host_port, _)| host_port.clone());
+        let evictable_hosts = self.hosts.iter().filter(|(_, host)| !host.is_resolving);
+        let oldest =
+            evictable_hosts.min_by_key(|(_, host)| host.last_used).map(|(host_port, _)| host_port.clone());
         oldest.is_some_and(|host_port| self.hosts.remove(&host_port).is_some())
     }
 }
@@ -152,7 +153,7 @@ impl CachedHost {
             resolved_at: None,
             last_lookup_started_at: None,
             is_resolving: false,
-            pending,
+            pending_datagrams: pending,
             last_used: now,
         }
     }
@@ -266,7 +267,7 @@ mod tests {
                 cache.plan_send(&host_port, &datagram, at(n));
             }
             assert!(cache.hosts.len() <= 4);
-            assert!(cache.hosts.values().all(|host| host.pending.len() <= PENDING_DATAGRAMS_MAX));
+            assert!(cache.hosts.values().all(|host| host.pending_datagrams.len() <= PENDING_DATAGRAMS_MAX));
             cache.handle_resolved(&host_port, &[], at(n));
         }
         assert!(cache.hosts.contains_key("host-99:1"));

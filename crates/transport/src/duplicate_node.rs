@@ -10,10 +10,10 @@
 //! member with the lowest node ID breaks the tie. Whichever process that member accepted continues, and the
 //! other process exits.
 //!
-//! Different members can refuse both processes at the same time, but the two must not both exit. A refused
-//! process therefore *isolates* itself: it closes its connections and stops responding. It then asks the
-//! refusing member again, and exits only if the other process still responds to that member's probe. An
-//! isolated process does not respond, so the two processes cannot both be refused again.
+//! One member may refuse the first process while another member refuses the second. At least one process must
+//! survive this. A refused process therefore *isolates* itself: it closes its connections and stops
+//! responding. It then asks the refusing member again, and exits only if the other process still responds to
+//! that member's probe. An isolated process does not respond, so at most one of the two is refused again.
 
 use std::time::Duration;
 

@@ -138,8 +138,7 @@ pub enum DisconnectReason {
     ClosedLocally,
     /// The peer could not be reached before its queued frames timed out.
     Unreachable,
-    /// A frame could be sent only after a local write was durable, and the store failed to persist that
-    /// write.
+    /// A frame was waiting for a local write to become durable, and the store failed to persist that write.
     NotDurable,
     /// The peer's certificate is no longer accepted.
     CertificateRejected,

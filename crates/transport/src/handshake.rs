@@ -11,8 +11,8 @@
 //! protocol features that it supports.
 //!
 //! The caller sends its incarnation (the ID of its current run) once, in the handshake, rather than in each
-//! frame. All frames of a connection therefore belong to one incarnation, and no frame type can omit the
-//! incarnation check.
+//! frame. All frames of a connection therefore belong to one incarnation. This lets the receiver check the
+//! incarnation of every frame, whatever the frame's type.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use gossip::capabilities::Capabilities;

@@ -7,14 +7,15 @@ use thiserror::Error;
 /// The maximum length in bytes of a node name or address.
 pub const IDENTITY_FIELD_BYTES_MAX: usize = 255;
 
-/// The addresses that a node advertises. The transport passes this record on without interpreting `stamp`.
+/// The addresses that a node advertises.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContactRecord {
     /// The `host:port` for frames and heartbeats.
     pub gossip: String,
     /// The `host:port` of the HTTP API.
     pub http: String,
-    /// The version of this record. If a node has two records, the one with the greater stamp is newer.
+    /// The version of this record. Of two records for the same node, the one with the greater stamp is newer.
+    /// The transport does not interpret it.
     pub stamp: u64,
 }
 

@@ -1,5 +1,6 @@
 //! Cuts this node off from all other nodes for a limited time. Operators use isolation to rehearse a network
-//! partition (a *drill*). The check for two processes with the same node ID also uses it.
+//! partition (a *drill*). A node also isolates itself while it checks whether another process has its node
+//! ID.
 
 use std::time::Duration;
 
@@ -24,13 +25,13 @@ impl Isolation {
     }
 
     pub(super) fn is_active(&self) -> bool {
-        is_active(*self.0.borrow())
+        is_before_deadline(*self.0.borrow())
     }
 
     pub(super) async fn wait_until_isolated(&self) {
         let mut receiver = self.0.subscribe();
         // This cannot fail, because `self` owns the sender.
-        let _ = receiver.wait_for(|until| is_active(*until)).await;
+        let _ = receiver.wait_for(|until| is_before_deadline(*until)).await;
     }
 
     /// Runs `future` to completion. Cancels it and returns `None` if the node is or becomes isolated.
@@ -43,7 +44,7 @@ impl Isolation {
     }
 }
 
-fn is_active(until: Option<Instant>) -> bool {
+fn is_before_deadline(until: Option<Instant>) -> bool {
     until.is_some_and(|until| Instant::now() < until)
 }
 

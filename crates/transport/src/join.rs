@@ -80,7 +80,7 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
             server_name: keys.as_ref().and_then(|keys| keys.server_name(None, address)),
             first_frame: first_frame.clone(),
             response_bytes_max: limits.frame_bytes_max.saturating_add(HEADER_BYTES),
-            time_limit: limits.join_timeout,
+            handshake_timeout: limits.join_timeout,
         };
         match connect_and_handshake(params, remote).await.map(|(_, _, _, response)| response) {
             Ok(HandshakeResponse::JoinResponse(response)) => return Ok(response),

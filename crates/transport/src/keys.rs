@@ -34,8 +34,8 @@ use crate::tls::TlsError;
 const PKCS8_ED25519_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// Every certificate that is derived from a secret contains this DNS name. A dialing node verifies this name
-/// if it does not know the remote node's ID, as when it joins through a seed.
+/// A DNS name that all members' certificates share, unless the operator provides the certificates. A dialing
+/// node verifies this name if it does not know the remote node's ID, as when it joins through a seed.
 const ANY_MEMBER_DNS_NAME: &str = "member.mangrove.internal";
 
 /// An error in building `ClusterKeys`.
@@ -347,7 +347,8 @@ fn certificate_params(subject: String, alt_names: Vec<String>) -> Result<Certifi
 
 #[cfg(test)]
 mod frozen {
-    //! Golden-file tests for the secret's encoding and the values derived from it. See `tests/frozen`.
+    //! Golden-file tests, which ensure that the secret's encoding and the values derived from it never change
+    //! (are *frozen*). See `tests/frozen`.
 
     use super::*;
     use test_support::golden::GoldenFile;

@@ -6,8 +6,7 @@
 //!
 //! A *frame* is a length-prefixed protocol message. Each connection carries frames one way only: a node sends
 //! on the connections that it dials, and receives on the connections that peers dial. If two nodes dial each
-//! other at the same time, both connections stay open. This avoids a tie-break that closes one connection and
-//! could reorder frames.
+//! other at the same time, both connections stay open. Closing one of them could reorder frames.
 //!
 //! A frame is sent at most once. When a connection closes, its queued frames are dropped and the driver
 //! receives [`TransportEvent::Disconnected`]. Frames queued after that use the next connection.
@@ -278,9 +277,9 @@ impl Transport {
     /// Like `close`, but also removes the peer's address, so that the peer is no longer dialed.
     pub fn remove_peer(&self, peer: NodeId) {
         self.shared.inbound_links.close(peer, DisconnectReason::ClosedLocally);
-        let removed = lock(&self.shared.peers).remove(&peer);
-        if let Some(removed) = removed {
-            removed.remove(&self.shared);
+        let removed_peer = lock(&self.shared.peers).remove(&peer);
+        if let Some(removed_peer) = removed_peer {
+            removed_peer.remove(&self.shared);
         }
     }
 
@@ -357,7 +356,7 @@ impl Transport {
         let flushed = async {
             let peers: Vec<_> = lock(&self.shared.peers).values().cloned().collect();
             for peer in peers {
-                peer.wait_flushed().await;
+                peer.wait_for_task_exit().await;
             }
         };
         if timeout(flush_timeout, flushed).await.is_err() {

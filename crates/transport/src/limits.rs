@@ -53,8 +53,8 @@ pub struct Limits {
     /// The maximum number of events in the inbox, the queue from the transport to the *driver* (the code that
     /// runs the protocol).
     pub inbox_events_max: usize,
-    /// The maximum total size in bytes of received frames that are in the inbox or that the driver still
-    /// holds.
+    /// The maximum total size in bytes of received frames. A frame counts from when it enters the inbox until
+    /// the driver drops it.
     pub inbox_bytes_max: usize,
     /// The maximum number of datagrams in the driver's inbox.
     pub inbox_datagrams_max: usize,

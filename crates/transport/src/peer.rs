@@ -159,8 +159,8 @@ impl Peer {
         self.close(shared, DisconnectReason::ClosedLocally);
     }
 
-    /// Waits until the peer is removed, or until shutdown begins. If frames are still queued when shutdown
-    /// begins, only removal ends the wait.
+    /// Waits until the peer is removed, or until shutdown begins with no frames queued. Frames that are still
+    /// queued at shutdown need a connection, so in that case only removal ends the wait.
     async fn wait_until_connection_unneeded(&self, shared: &Shared) {
         let stopping = async {
             shared.shutdown_started.cancelled().await;
@@ -176,7 +176,7 @@ impl Peer {
 
     /// Waits for the peer's task to exit. During shutdown, the task exits after it has sent all queued
     /// frames.
-    pub(super) async fn wait_flushed(&self) {
+    pub(super) async fn wait_for_task_exit(&self) {
         self.task_done.cancelled().await;
     }
 

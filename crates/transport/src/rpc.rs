@@ -45,8 +45,8 @@ const IN_FLIGHT_MAX: usize = 512;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a request has waited this long, the caller receives `RpcReply::Pending`. One timer with this period
 /// checks all requests, because a timer per request would cost as much as the request itself.
-const SLOW_REQUEST_TIMEOUT: Duration = Duration::from_millis(15);
-/// The minimum delay between two dials while the first one has not finished.
+const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_millis(15);
+/// How long an unfinished dial prevents another dial to the same peer.
 const REDIAL_DELAY: Duration = Duration::from_secs(5);
 
 /// The first result of an RPC: either the response, or a notice that the response is late.
@@ -157,7 +157,7 @@ async fn run_client(
     reader.decoder_mut().set_max_frame_length(RESPONSE_BYTES_MAX);
     let mut in_flight: VecDeque<(Instant, ReplySender, OwnedSemaphorePermit)> = VecDeque::new();
     let (mut batch, mut buffer) = (Vec::new(), BytesMut::new());
-    let mut slow_request_timer = pin!(sleep(SLOW_REQUEST_TIMEOUT));
+    let mut slow_request_timer = pin!(sleep(SLOW_REQUEST_THRESHOLD));
     let mut timer_armed = false;
     loop {
         tokio::select! {
@@ -172,13 +172,13 @@ async fn run_client(
                 }).collect();
                 // The write timeout is short, because callers can fall back to frames if the connection is
                 // congested.
-                if write_frames(&mut writer, &frames, &mut buffer, SLOW_REQUEST_TIMEOUT).await.is_err() {
+                if write_frames(&mut writer, &frames, &mut buffer, SLOW_REQUEST_THRESHOLD).await.is_err() {
                     return DisconnectReason::WriteTimeout;
                 }
                 increment_by(&shared.counters.frames_out, frames.len());
                 increment_by(&shared.counters.bytes_out, frames.iter().map(Bytes::len).sum());
                 if !timer_armed {
-                    slow_request_timer.as_mut().reset(now + SLOW_REQUEST_TIMEOUT);
+                    slow_request_timer.as_mut().reset(now + SLOW_REQUEST_THRESHOLD);
                     timer_armed = true;
                 }
             }
@@ -194,10 +194,10 @@ async fn run_client(
                 if in_flight.front().is_some_and(|(sent_at, ..)| now - *sent_at >= RESPONSE_TIMEOUT) {
                     return DisconnectReason::IdleTimeout;
                 }
-                let overdue = in_flight.iter_mut().take_while(|(sent_at, ..)| now - *sent_at >= SLOW_REQUEST_TIMEOUT);
+                let overdue = in_flight.iter_mut().take_while(|(sent_at, ..)| now - *sent_at >= SLOW_REQUEST_THRESHOLD);
                 overdue.for_each(|(_, reply_sender, _)| reply_sender.defer());
                 timer_armed = !in_flight.is_empty();
-                slow_request_timer.as_mut().reset(now + SLOW_REQUEST_TIMEOUT);
+                slow_request_timer.as_mut().reset(now + SLOW_REQUEST_THRESHOLD);
             }
         }
     }

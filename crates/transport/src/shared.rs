@@ -146,7 +146,7 @@ impl Shared {
         self.keys.borrow().clone()
     }
 
-    /// Replaces the cluster keys. Any connection closes if the new keys reject the certificate of its peer.
+    /// Replaces the cluster keys. An open connection closes if the new keys reject its peer's certificate.
     pub(super) fn set_keys(&self, keys: ClusterKeys) {
         let Some(cipher) = &self.cipher else { return };
         lock(cipher).set_keys(keys.heartbeat_keys.clone());

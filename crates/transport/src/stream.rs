@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
-use gossip::policy::connections::PARTIAL_FRAME_INTERVAL;
+use gossip::policy::connections::PARTIAL_FRAME_REPORT_INTERVAL;
 use gossip::policy::outgoing::SMALL_FRAME_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -79,7 +79,7 @@ pub(super) enum ReadOutcome {
 pub(super) struct FrameProgress {
     /// When progress was last reported. Before the first report, this is when the frame's first bytes
     /// arrived.
-    last_report: Option<Instant>,
+    last_report_at: Option<Instant>,
     reported_bytes: usize,
 }
 
@@ -97,12 +97,13 @@ impl FrameProgress {
             }
             let buffered_bytes = reader.read_buffer().len();
             if buffered_bytes <= self.reported_bytes
-                || self.last_report.get_or_insert_with(Instant::now).elapsed() < PARTIAL_FRAME_INTERVAL
+                || self.last_report_at.get_or_insert_with(Instant::now).elapsed()
+                    < PARTIAL_FRAME_REPORT_INTERVAL
             {
                 return Poll::Pending;
             }
             let bytes = (buffered_bytes - self.reported_bytes) as u64;
-            *self = Self { last_report: Some(Instant::now()), reported_bytes: buffered_bytes };
+            *self = Self { last_report_at: Some(Instant::now()), reported_bytes: buffered_bytes };
             Poll::Ready(ReadOutcome::Partial(bytes))
         })
         .await

@@ -66,9 +66,9 @@ async fn read_keepalives(reader: &mut FrameReader, shared: &Shared) -> Disconnec
             Some(Ok(frame)) if frame.is_empty() => {}
             Some(Ok(_)) => return DisconnectReason::BadInput,
             Some(Err(error)) => {
-                let (reason, kind) = classify_read_error(&error);
-                if let Some(kind) = kind {
-                    shared.counters.record_bad_input(kind);
+                let (reason, bad_input_kind) = classify_read_error(&error);
+                if let Some(bad_input_kind) = bad_input_kind {
+                    shared.counters.record_bad_input(bad_input_kind);
                 }
                 return reason;
             }
@@ -194,7 +194,7 @@ impl BatchSource<'_> {
             match first_required_seq {
                 Some(required_seq) => match self.wait_durable(required_seq).await {
                     Ok(durable_seq) => {
-                        let durable_seq = self.extend_durable_seq_to_batch(durable_seq);
+                        let durable_seq = self.advance_durable_seq_without_waiting(durable_seq);
                         let queue = &mut lock(&self.peer.state).queue;
                         let batch = queue.take_batch(
                             self.queue_generation,
@@ -235,10 +235,10 @@ impl BatchSource<'_> {
         }
     }
 
-    /// Checks, without waiting, whether the writes that the whole next batch requires are durable too. If so,
-    /// returns that higher sequence number, and otherwise `durable_seq`. This lets small frames that waited
-    /// for the same disk flush go out together.
-    fn extend_durable_seq_to_batch(&mut self, durable_seq: Seq) -> Seq {
+    /// Returns the sequence number that the whole next batch requires, if that number is above `durable_seq`
+    /// and is already durable. Otherwise returns `durable_seq`. This lets small frames that waited for the
+    /// same disk flush go out together.
+    fn advance_durable_seq_without_waiting(&mut self, durable_seq: Seq) -> Seq {
         let batch_required_seq = lock(&self.peer.state).queue.batch_required_seq(self.queue_generation);
         match batch_required_seq {
             Some(required_seq) if required_seq > durable_seq => {

@@ -109,7 +109,7 @@ impl RequestError {
             Self::ConnectFailed => "connect",
             Self::Closed => "closed",
             Self::Timeout => "timeout",
-            // "strange" is the established label in the `--json` output.
+            // The `--json` output calls an invalid response "strange". Scripts may depend on that label.
             Self::InvalidResponse => "strange",
         }
     }

@@ -29,10 +29,10 @@ pub(crate) async fn run(arguments: LoadArgs, stop_signal: impl Future<Output = (
     if !arguments.endpoints.is_empty() {
         return run_until_interrupted(stop_signal, run_on_endpoints(&arguments)).await;
     }
-    let requested_node_count =
+    let requests_scenario_node_count =
         if arguments.with_repair { WITH_REPAIR_NODE_COUNT } else { usize::from(arguments.nodes) };
     let node_count = match arguments.scenario {
-        Scenario::Requests => requested_node_count,
+        Scenario::Requests => requests_scenario_node_count,
         Scenario::Watch | Scenario::Bulk => 1,
         _ => scenario::NODE_COUNT,
     };

@@ -44,17 +44,17 @@ pub(crate) async fn run(
         {
             output::print_stderr(&warning);
         }
-        let mut nodes = BenchCluster::new(plan.node_count, arguments.dir.as_deref())?;
+        let mut cluster = BenchCluster::new(plan.node_count, arguments.dir.as_deref())?;
         if let Some(engine) = &arguments.engine {
-            nodes.add_common_flag("--engine", engine);
+            cluster.add_common_flag("--engine", engine);
         }
         if arguments.secret {
-            nodes.enable_secret()?;
+            cluster.enable_secret()?;
         }
         let mut emit = |row: CaseResult| emit_row(&arguments, &mut rows, row);
         let result =
-            run_until_interrupted(stop_signal, run_on_local_cluster(&mut nodes, &plan, &mut emit)).await;
-        nodes.kill_all().await;
+            run_until_interrupted(stop_signal, run_on_local_cluster(&mut cluster, &plan, &mut emit)).await;
+        cluster.kill_all().await;
         result
     } else {
         let mut emit = |row: CaseResult| emit_row(&arguments, &mut rows, row);

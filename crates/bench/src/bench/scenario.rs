@@ -27,7 +27,7 @@ pub(crate) const NODE_COUNT: usize = 3;
 pub(crate) struct ScenarioConfig {
     pub(crate) dataset: Dataset,
     /// The number of keys that a scenario writes at the start. The measured requests access these keys.
-    pub(crate) keys: u64,
+    pub(crate) key_count: u64,
     pub(crate) clients: usize,
     pub(crate) threads: usize,
     pub(crate) seconds: u64,

@@ -109,7 +109,7 @@ struct ExperimentResults {
     writes: u16,
     size_results: Vec<ClusterSizeResult>,
     epidemics_per_row: u32,
-    /// The measured counterpart of each row of table 1 in Demers et al.
+    /// The measured results, one for each row of table 1 in Demers et al.
     demers_rows: Vec<EpidemicStats>,
     /// The failure detection results, as (cluster size, report) pairs.
     detection: Vec<(usize, DetectionReport)>,
@@ -171,7 +171,8 @@ fn chart_write_error(path: &std::path::Path, error: &std::io::Error) -> CliError
 fn validated_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
     let sizes = arguments.nodes.as_ref().map(NodeCounts::sizes).unwrap_or_default();
     let nodes_max = if arguments.rumors_only { RUMOR_NODES_MAX } else { FULL_NODES_MAX };
-    // Report the largest size, because the user typed that number. `--nodes N` generates the smaller sizes.
+    // Name the largest size in the error, because the user typed that number. `--nodes N` generates the
+    // smaller sizes.
     match sizes.iter().max().filter(|nodes| **nodes > nodes_max) {
         Some(nodes) if arguments.rumors_only => {
             Err(CliError::Refused(format!("{nodes} nodes exceed the limit of {RUMOR_NODES_MAX}")))
@@ -190,7 +191,7 @@ fn run_spread_experiments(
     seed: u64,
     gc_enabled: bool,
 ) -> Result<ClusterSizeResult, CliError> {
-    let rumors = measure_spread(&SpreadConfig {
+    let rumor_report = measure_spread(&SpreadConfig {
         nodes,
         writes: arguments.writes,
         fanout: usize::from(arguments.fanout),
@@ -199,7 +200,7 @@ fn run_spread_experiments(
         seed,
     });
     if arguments.rumors_only {
-        return Ok(ClusterSizeResult { nodes, rumor_report: rumors, full_node_report: None });
+        return Ok(ClusterSizeResult { nodes, rumor_report, full_node_report: None });
     }
     let config = ClusterConfig {
         nodes: u16::try_from(nodes).unwrap_or(u16::MAX),
@@ -220,7 +221,7 @@ fn run_spread_experiments(
             commit_line()
         ))
     })?;
-    Ok(ClusterSizeResult { nodes, rumor_report: rumors, full_node_report: Some(report) })
+    Ok(ClusterSizeResult { nodes, rumor_report, full_node_report: Some(report) })
 }
 
 fn to_progress_steps(fraction: f64) -> u64 {

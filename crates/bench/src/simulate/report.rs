@@ -27,8 +27,8 @@ pub(super) fn commit_line() -> String {
     format!("commit {}", COMMIT.map(str::to_owned).or_else(from_env).as_deref().unwrap_or("unknown"))
 }
 
-/// The report for a failed seed. The seed's plan lists the faults and requests of the run. The shrunk plan
-/// keeps only those that the failure needs.
+/// The report for a failed seed. The seed's *plan* lists the faults and requests of the run. The *shrunk
+/// plan* keeps only the faults and requests that are needed to reproduce the failure.
 pub(super) struct FailureReport<'a> {
     pub(super) seed: u64,
     /// The invariant violation that the shrunk plan produces.
@@ -101,6 +101,7 @@ fn stats_json(stats: RunStats) -> Value {
 pub(super) fn search_report(result: &SearchResult, as_json: bool) -> Result<String, CliError> {
     let SearchResult { seeds_run: seeds, stats, failed_seed, elapsed } = result;
     if as_json {
+        // The JSON field `failed` holds the failing seed, and `count` holds the statistics.
         return json_line(&json!({
             "seeds": seeds, "failed": failed_seed, "seconds": elapsed.as_secs_f64(), "count": stats_json(*stats),
         }));
@@ -130,6 +131,7 @@ pub(super) fn scenario_report(
 ) -> Result<String, CliError> {
     let violation = outcome.violation.as_ref().map(ToString::to_string);
     if as_json {
+        // The JSON field `story` holds the scenario's description.
         return json_line(&json!({
             "hazard": scenario.rule.id(), "rule": scenario.rule.description(), "story": scenario.description,
             "violation": violation, "trace": hex(&outcome.trace_hash), "count": stats_json(outcome.stats),

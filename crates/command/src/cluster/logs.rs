@@ -63,7 +63,7 @@ fn shorten(line: &str) -> String {
             format!(
                 "{} {level:>5} {}",
                 timestamp.get(11..19).unwrap_or_default(),
-                strip_log_prefix(rest.trim_start())
+                strip_spans_and_target(rest.trim_start())
             )
         }
         _ => line,
@@ -76,7 +76,7 @@ fn shorten(line: &str) -> String {
 }
 
 /// Removes the span names and the log target (the module path) that precede the message.
-fn strip_log_prefix(line: &str) -> &str {
+fn strip_spans_and_target(line: &str) -> &str {
     let mut rest = line;
     while let Some((word, after)) = rest.split_once(": ").filter(|(word, _)| !word.contains(' ')) {
         if word.contains("::") {

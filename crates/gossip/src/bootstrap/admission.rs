@@ -71,12 +71,12 @@ pub fn decide_join(
 /// the addresses.
 ///
 /// `timestamp` comes from the admitting member's clock. The new member starts its own clock above this
-/// timestamp, so that its writes are not mistaken for old ones (`Rule::ClockStartsAboveWatermark`). The
-/// caller must persist the membership before responding.
+/// timestamp. Otherwise its writes could look so old that the other members discard them as already replaced
+/// (`Rule::ClockStartsAboveWatermark`). The caller must persist the membership before responding.
 ///
 /// # Errors
-/// Returns the errors of [`Membership::add`] and [`Membership::set_contact`]. If the addresses are invalid,
-/// the node has already been added when the error occurs. [`decide_join`] rejects such requests beforehand.
+/// Returns the errors of [`Membership::add`] and [`Membership::set_contact`]. Invalid addresses cause an
+/// error only after the node has been added, so [`decide_join`] rejects them beforehand.
 pub fn admit(
     membership: &mut Membership,
     local_id: NodeId,

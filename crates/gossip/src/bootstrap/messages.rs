@@ -83,7 +83,8 @@ pub enum JoinRejection {
     /// A member with the requested name is alive, or stopped too recently to be considered down.
     #[error("the name is in use by node {owner}, which is running or stopped only a moment ago")]
     NameInUse { owner: NodeId },
-    /// The member with the requested name is down, but too few members have agreed (promised) to evict it.
+    /// The member with the requested name is down, but too few members have promised to evict it. A promise
+    /// is a persisted vote, as in Paxos.
     #[error(
         "node {owner} of that name is down, but only {promised} of the {needed} members needed promise to remove it: start more \
          members, or remove it there with `mangrove evict --force`"

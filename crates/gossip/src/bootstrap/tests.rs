@@ -42,7 +42,7 @@ fn at(ms: u64) -> Now {
     Now { mono: Duration::from_millis(ms), wall_ms: 0 }
 }
 
-fn unreachable() -> SeedResult {
+fn unreachable_result() -> SeedResult {
     SeedResult::Unreachable("refused".to_owned())
 }
 
@@ -84,7 +84,7 @@ fn creates_cluster_immediately_without_seeds() {
 #[test]
 fn retries_seeds_indefinitely() {
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], false), 1);
-    let (_, step) = run(&mut bootstrap, 600_000, |_| unreachable());
+    let (_, step) = run(&mut bootstrap, 600_000, |_| unreachable_result());
     assert_eq!(step, None);
     let report = bootstrap.report(at(600_000));
     assert!((240..=420).contains(&report.rounds), "{} rounds in ten minutes", report.rounds);
@@ -101,7 +101,7 @@ fn retries_seeds_indefinitely() {
 fn creates_cluster_after_grace_period() {
     for rng_seed in 0..50 {
         let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), rng_seed);
-        let (finished_ms, step) = run(&mut bootstrap, 60_000, |_| unreachable());
+        let (finished_ms, step) = run(&mut bootstrap, 60_000, |_| unreachable_result());
         assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
         assert!((3_000..6_000).contains(&finished_ms), "after {finished_ms} ms");
     }
@@ -111,9 +111,9 @@ fn creates_cluster_after_grace_period() {
 fn does_not_create_cluster_while_a_seed_may_be_a_member() {
     let rejected = |_: &str| SeedResult::Response(JoinResponse::Rejected(JoinRejection::NotReady));
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
-    let b_is_member = |seed: &str| if seed == "b:7711" { rejected(seed) } else { unreachable() };
+    let b_is_member = |seed: &str| if seed == "b:7711" { rejected(seed) } else { unreachable_result() };
     assert_eq!(run(&mut bootstrap, 60_000, b_is_member).1, None);
-    let (_, step) = run(&mut bootstrap, 120_000, |_| unreachable());
+    let (_, step) = run(&mut bootstrap, 120_000, |_| unreachable_result());
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
     // A seed that declines the connection may be a member too. For example, this node may have lost its disk
     // and have an outdated cluster secret. If it created a second cluster, writes to that cluster would never
@@ -121,7 +121,7 @@ fn does_not_create_cluster_while_a_seed_may_be_a_member() {
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
     let untrusted = |seed: &str| match seed {
         "b:7711" => SeedResult::Declined("b:7711 is not trusted".to_owned()),
-        _ => unreachable(),
+        _ => unreachable_result(),
     };
     assert_eq!(run(&mut bootstrap, 60_000, untrusted).1, None);
     assert!(bootstrap.report(at(60_000)).to_string().contains("is there, but does not talk"));
@@ -139,7 +139,7 @@ fn require_all_seeds_waits_for_every_seed() {
     let c_unreachable = |seed: &str| match seed {
         "a:7711" => not_joined(1),
         "b:7711" => not_joined(2),
-        _ => unreachable(),
+        _ => unreachable_result(),
     };
     assert_eq!(run(&mut bootstrap, 600_000, c_unreachable).1, None);
     let rejected = |_: &str| SeedResult::Response(JoinResponse::Rejected(JoinRejection::NotReady));
@@ -167,7 +167,7 @@ fn does_not_create_cluster_until_every_dial_has_a_result() {
 }
 
 #[test]
-fn defers_to_recently_seen_founder_with_smaller_id() {
+fn defers_to_recently_seen_rival_with_smaller_id() {
     let rival = |node| {
         move |_: &str| {
             SeedResult::Response(JoinResponse::NotJoinedYet { node: NodeId(node), can_found: true })
@@ -176,9 +176,9 @@ fn defers_to_recently_seen_founder_with_smaller_id() {
     let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
     assert_eq!(run(&mut bootstrap, 60_000, rival(3)).1, None);
     assert_eq!(bootstrap.report(at(60_000)).preferred_founder, Some(NodeId(3)));
-    let (finished_ms, step) = run(&mut bootstrap, 120_000, |_| unreachable());
+    let (finished_ms, step) = run(&mut bootstrap, 120_000, |_| unreachable_result());
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && finished_ms >= 63_000, "{finished_ms}");
-    // Node 5 defers neither to itself nor to a rival with a greater ID.
+    // Node 5 does not defer to a seed that turns out to be node 5 itself, nor to a rival with a greater ID.
     for node in [5, 7] {
         let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
         let (finished_ms, step) = run(&mut bootstrap, 60_000, rival(node));
@@ -187,12 +187,12 @@ fn defers_to_recently_seen_founder_with_smaller_id() {
 }
 
 #[test]
-fn defers_to_rival_founder_that_sends_join_request() {
+fn defers_to_rival_that_sends_a_join_request() {
     let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
-    run(&mut bootstrap, 1_000, |_| unreachable());
+    run(&mut bootstrap, 1_000, |_| unreachable_result());
     let expected = JoinResponse::NotJoinedYet { node: NodeId(5), can_found: true };
     assert_eq!(bootstrap.handle_join_request(at(1_000), &join_request(3, "c", true)), expected);
-    let (finished_ms, _) = run(&mut bootstrap, 60_000, |_| unreachable());
+    let (finished_ms, _) = run(&mut bootstrap, 60_000, |_| unreachable_result());
     assert!(finished_ms > 7_000, "{finished_ms}");
     assert_eq!(
         bootstrap.handle_join_request(at(finished_ms), &join_request(3, "c", true)),
@@ -227,7 +227,7 @@ fn accepts_late_join_response() {
     let steps = bootstrap.handle_result(at(900), 1, joined_result(&membership));
     assert!(matches!(&steps[..], [BootstrapStep::Joined { cluster: ClusterId([9, ..]), .. }]));
     assert_eq!(
-        (bootstrap.next_deadline(), bootstrap.handle_result(at(901), 2, unreachable())),
+        (bootstrap.next_deadline(), bootstrap.handle_result(at(901), 2, unreachable_result())),
         (None, vec![])
     );
 }
@@ -296,7 +296,7 @@ fn decide_join_admits_rejects_or_evicts() {
 }
 
 #[test]
-fn admit_records_introducer_timestamp_and_updates_addresses() {
+fn admit_records_the_addition_and_updates_addresses() {
     let mut membership = membership_of_three();
     let change = admit(&mut membership, NodeId(2), Hlc::new(40, 1), &join_request(4, "four", false)).unwrap();
     assert!(change.members_changed && change.contacts_changed);
@@ -316,7 +316,7 @@ fn admit_records_introducer_timestamp_and_updates_addresses() {
 /// A cluster *dissolves* when its only member abandons it to join another cluster. Two clusters that meet
 /// must never both dissolve.
 #[test]
-fn cluster_dissolves_only_if_empty_with_one_member() {
+fn cluster_dissolves_only_if_it_has_one_member_and_no_data() {
     let cases = [(1, 0), (1, 5), (2, 0), (3, 9)];
     for (members, entries) in cases {
         for (remote_members, remote_entries) in cases {

@@ -25,9 +25,9 @@ impl Core {
         // until a peer responds (the startup wait). If anti-entropy sessions are enabled, a session ends that
         // wait. Otherwise any frame ends the wait, except for a `NotMember` abort.
         //
-        // That abort comes from a peer that knows of this node's removal. The peer sends its membership next,
-        // and this node must merge that membership before it serves clients. It is safe for the membership
-        // frame to end the wait, because the serving status is updated only after the merge.
+        // A peer sends that abort if it knows that this node was removed. The peer sends its membership next,
+        // and this node must learn of the removal from it before serving clients. The membership frame itself
+        // may end the wait, because this node merges the membership before it updates its serving state.
         let is_not_member_abort =
             matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
         if !is_not_member_abort && !self.node.config.sessions.enabled {
@@ -48,7 +48,7 @@ impl Core {
         // Data may flow only between nodes that regard each other as members, so every frame is checked.
         // Tombstone garbage collection takes only members into account, and data from any other node could
         // resurrect deleted values (`Rule::MembershipVersionIsHash`, `Rule::ResyncAfterReconfiguration`).
-        if !self.node.are_both_members(from) {
+        if !self.node.are_self_and_peer_members(from) {
             return reject_non_member(from, &frame, &mut self.node);
         }
         if !self.peers.is_current_incarnation(from, incarnation) {
@@ -70,11 +70,11 @@ impl Core {
             Frame::Session { id, body } => self.handle_session_frame(from, id, body, env),
             Frame::Goodbye => self.handle_goodbye(from, env),
             Frame::KeyRequest(request) => {
-                self.with_quorums(env, |_, cx| replica::handle_key_request(from, *request, cx))
+                self.with_quorum_coordinator(env, |_, cx| replica::handle_key_request(from, *request, cx))
             }
             Frame::KeyResponse { request_id, watermark, response } => {
-                self.with_quorums(env, |quorums, cx| {
-                    quorums.handle_response(from, request_id, watermark, response, cx)
+                self.with_quorum_coordinator(env, |coordinator, cx| {
+                    coordinator.handle_response(from, request_id, watermark, response, cx)
                 });
             }
             Frame::RangeRequest(request) => ranges::handle_range_request(from, request, &mut self.node, env),
@@ -84,14 +84,14 @@ impl Core {
         }
     }
 
-    /// Continues the operation `op` after the store has merged its entries, or has removed them because they
-    /// were quarantined (saved to a file for the operator). `changed` has one flag per entry, which is set if
-    /// the stored entry changed.
+    /// Continues the operation `op` after the store has merged or quarantined its entries. (Quarantining
+    /// moves entries from the store to a file for the operator.) `changed` has one flag per entry, which is
+    /// set if the stored entry changed.
     pub(super) fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
         match self.node.take_op(op) {
             Some(PendingOp::Session(id)) => self.handle_session_entries_stored(id, env),
             Some(PendingOp::Rumor { from, batch, wants_response, informed_members: informed, keys }) => {
-                self.rumors.handle_stored(
+                self.rumors.handle_stored_rumor(
                     StoredRumor { from, batch, wants_response, informed_members: informed, keys },
                     changed,
                     &mut self.node,
@@ -100,8 +100,8 @@ impl Core {
             }
             Some(PendingOp::QuarantineUnreplicated) => self.unreplicated_scan.handle_quarantined(op),
             Some(PendingOp::ReadResponse { from, request_id, digest, key }) => {
-                self.with_quorums(env, |quorums, cx| {
-                    quorums.handle_read_response_stored(
+                self.with_quorum_coordinator(env, |coordinator, cx| {
+                    coordinator.handle_read_response_stored(
                         from,
                         request_id,
                         digest,
@@ -112,13 +112,13 @@ impl Core {
                 });
             }
             Some(PendingOp::ReplicaWrite { from, request_id, informed_members: informed, key }) => {
-                self.with_quorums(env, |_, cx| {
+                self.with_quorum_coordinator(env, |_, cx| {
                     replica::handle_write_stored(from, request_id, informed, key, changed.contains(&true), cx)
                 });
             }
             Some(
-                PendingOp::Flush(..)
-                | PendingOp::Publish(_)
+                PendingOp::SessionFlush(..)
+                | PendingOp::PublicationFlush(_)
                 | PendingOp::ReplicaWriteFlush { .. }
                 | PendingOp::AdvanceGc
                 | PendingOp::Purge,
@@ -130,8 +130,8 @@ impl Core {
     /// Continues the operation that was waiting for a flush.
     pub(super) fn handle_durable(&mut self, op: u64, env: Env<'_>) {
         match self.node.take_op(op) {
-            Some(PendingOp::Flush(id, seq)) => self.handle_session_flushed(id, seq, env),
-            Some(PendingOp::Publish(timestamp)) => {
+            Some(PendingOp::SessionFlush(id, seq)) => self.handle_session_flushed(id, seq, env),
+            Some(PendingOp::PublicationFlush(timestamp)) => {
                 self.gc.finish_publication(timestamp, &mut self.node, &self.peers, &mut self.repair, env)
             }
             Some(PendingOp::ReplicaWriteFlush { from, request_id }) => {

@@ -47,7 +47,7 @@ pub enum Event {
         frame: Frame,
     },
     /// Part of a frame has arrived. The driver sends this event about every
-    /// [`crate::policy::connections::PARTIAL_FRAME_INTERVAL`] while it receives a slow frame.
+    /// [`crate::policy::connections::PARTIAL_FRAME_REPORT_INTERVAL`] while it receives a slow frame.
     PartialFrame {
         /// The sender.
         peer: NodeId,
@@ -169,9 +169,9 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns whether the core can skip checking its timers after this event. It skips them after a
-    /// cancellation. It also skips them after a request or response about a single key or range, because a
-    /// client is waiting for the result.
+    /// Returns whether the core can skip checking its timers after this event. This is true for a
+    /// cancellation. It is also true for a request or response about a single key or range, because a client
+    /// is waiting for the result.
     pub(super) fn can_skip_poll(&self) -> bool {
         match self {
             Self::QuorumRead(_) | Self::RangeQuery(_) | Self::Cancel { .. } => true,
@@ -298,7 +298,7 @@ pub enum Action {
     Purge {
         /// The ID to return in the event.
         op: u64,
-        /// Only tombstones that were collected at or below this watermark are deleted.
+        /// The step deletes only collected tombstones at or below this watermark.
         watermark: Hlc,
         /// The maximum number of rows to delete in this step.
         rows_max: usize,
@@ -360,10 +360,10 @@ pub enum PendingOp {
     /// Merging or quarantining entries for a session.
     Session(SessionId),
     /// A flush that a session waits for.
-    Flush(SessionId, Seq),
-    /// A flush of this node's own writes up to this timestamp. Only after the flush may the node tell its
-    /// peers that it has those writes.
-    Publish(Hlc),
+    SessionFlush(SessionId, Seq),
+    /// A flush of this node's own writes up to this timestamp. Only after the flush may the node publish
+    /// (tell its peers) that it has those writes.
+    PublicationFlush(Hlc),
     /// Advancing the store to new GC bounds.
     AdvanceGc,
     /// Deleting collected tombstones from disk.

@@ -2,8 +2,8 @@
 //!
 //! The evicting node asks the other members for *promises*, which are persisted votes as in Paxos. It needs
 //! promises from a majority of all members, and also from a majority of the *established* members. A member
-//! is established once all members have certainly learned of its addition. An operator can force an eviction
-//! without promises.
+//! is established once every other member is known to have learned that it joined. An operator can force an
+//! eviction without promises.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,10 +58,10 @@ pub enum EvictError {
     #[error("the member is reachable, or this node has not probed it for long enough")]
     TargetNotDown,
     /// The live members are too few for a majority. The second field is the number of members.
-    #[error("too few members are reachable: {} of {} could promise the removal, {} are needed", .0.blocking_majority_counts().0, .1, .0.blocking_majority_counts().1)]
+    #[error("too few members are reachable: {} of {} could promise the removal, {} are needed", .0.promised_and_needed().0, .1, .0.promised_and_needed().1)]
     NoMajority(PromiseCounts, usize),
     /// Too few members promised before the timeout.
-    #[error("only {} of the {} required members promised the removal", .counts.blocking_majority_counts().0, .counts.blocking_majority_counts().1)]
+    #[error("only {} of the {} required members promised the removal", .counts.promised_and_needed().0, .counts.promised_and_needed().1)]
     TooFewPromises {
         /// The promises that were received and required.
         counts: PromiseCounts,
@@ -93,9 +93,9 @@ pub(super) struct ApprovedEviction {
 #[derive(Debug, Default)]
 pub(super) struct Evictions {
     pending: BTreeMap<NodeId, PendingEviction>,
-    /// The highest stamp among earlier attempts and their rejections. Each attempt has a *stamp*: a timestamp
-    /// that works like a Paxos ballot number. A new stamp must exceed this value.
-    latest_known_stamp: Hlc,
+    /// Each attempt to evict has a *stamp*: a timestamp that works like a Paxos ballot number. This is the
+    /// highest stamp seen in earlier attempts or in their rejections. A new stamp must exceed it.
+    highest_known_stamp: Hlc,
     /// The established members. The list is updated whenever all members are verified to have the same
     /// membership.
     established_members: Vec<NodeId>,
@@ -128,16 +128,17 @@ impl Evictions {
             return Ok(());
         }
         let clock_timestamp = env.clock.tick(env.now.wall_ms).ok_or(EvictError::NotReady)?;
-        // This node may have promised to support an eviction that the target coordinated. The new stamp must
-        // exceed that eviction's stamp, which came from the target's clock and may be in the future.
-        let latest_known_stamp = node
+        // The target may have tried to evict a member earlier, and this node may have promised to support
+        // that attempt. The new stamp must exceed the stamp of that attempt, which came from the target's
+        // clock and may be in the future.
+        let highest_known_stamp = node
             .meta
             .promises
             .latest_stamp_promised_to(target)
             .unwrap_or_default()
-            .max(self.latest_known_stamp);
+            .max(self.highest_known_stamp);
         let stamp =
-            latest_known_stamp.next().map_or(clock_timestamp, |next_stamp| next_stamp.max(clock_timestamp));
+            highest_known_stamp.next().map_or(clock_timestamp, |next_stamp| next_stamp.max(clock_timestamp));
         let established_cutoff = established_cutoff_time(node);
         self.update_established_members(node, gc);
         let (local_id, membership, own_promises) =
@@ -176,9 +177,8 @@ impl Evictions {
     /// others.
     ///
     /// A member also becomes established when the GC watermark (the time up to which every member has every
-    /// write) passes the time of its addition. See `established_cutoff_time`. That alone is not enough,
-    /// because the watermark stops while a member is down. The watermark would wait for the very member that
-    /// must be evicted.
+    /// write) passes the time at which it joined. See `established_cutoff_time`. Eviction cannot rely on that
+    /// rule alone, because the watermark stops advancing while the target is down.
     pub(super) fn update_established_members(&mut self, node: &LocalNode, gc: &GarbageCollector) {
         let (local_id, reconfigured_ms) = (node.meta.node, node.meta.stability.reconfigured_at.millis());
         let is_verified_in_sync = |id: &NodeId| {
@@ -259,11 +259,11 @@ impl Evictions {
     }
 
     /// Resends promise requests, and retries or fails the attempts that have ended. Returns the evictions
-    /// that have enough promises. `is_name_requested` tells whether a joining node wants to replace the
-    /// member with the given name.
+    /// that have enough promises. `is_replacement_requested` returns whether a joining node wants to replace
+    /// the member with the given name.
     pub(super) fn poll(
         &mut self,
-        is_name_requested: impl Fn(&str) -> bool,
+        is_replacement_requested: impl Fn(&str) -> bool,
         node: &mut LocalNode,
         peers: &mut Peers,
         gc: &GarbageCollector,
@@ -273,17 +273,19 @@ impl Evictions {
         let mut requests: Vec<(NodeId, PromiseRequest)> = Vec::new();
         let (mut approved, mut ended) = (Vec::new(), Vec::new());
         let membership = &node.meta.membership;
-        let (latest_known_stamp, established_members) =
-            (&mut self.latest_known_stamp, &self.established_members);
+        let (highest_known_stamp, established_members) =
+            (&mut self.highest_known_stamp, &self.established_members);
         let skip_promises = !node.config.rules.is_enabled(Rule::EvictionNeedsMajority);
         // Remove the target only if an operator or a joining node is still waiting for the removal. The
         // joining node that triggered the eviction may be gone, and the target may come back.
         let is_still_wanted = |target: NodeId, pending: &PendingEviction| {
             !pending.replies.is_empty()
-                || membership.addition(target).is_some_and(|addition| is_name_requested(&addition.name))
+                || membership
+                    .addition(target)
+                    .is_some_and(|addition| is_replacement_requested(&addition.name))
         };
         self.pending.retain(|target, pending| {
-            pending.eviction.update_watermark(membership, established_cutoff);
+            pending.eviction.establish_members_added_up_to(membership, established_cutoff);
             pending.eviction.add_established(established_members);
             let can_remove = pending.eviction.can_remove(membership) && is_still_wanted(*target, pending);
             if can_remove || skip_promises {
@@ -296,9 +298,9 @@ impl Evictions {
             }
             // Promises are valid for only one membership version.
             let has_ended = env.now.mono >= pending.deadline
-                || pending.eviction.request().membership != membership.version();
+                || pending.eviction.request().membership_version != membership.member_set_hash();
             if has_ended {
-                *latest_known_stamp = pending.eviction.next_stamp_lower_bound().max(*latest_known_stamp);
+                *highest_known_stamp = pending.eviction.next_stamp_lower_bound().max(*highest_known_stamp);
                 ended.push((pending.clone(), *target));
                 return false;
             }
@@ -343,8 +345,8 @@ impl Evictions {
         }
     }
 
-    /// Releases the promises that this node made to its own evictions, if those evictions are no longer in
-    /// progress. A node always promises to support an eviction that it coordinates.
+    /// Releases the promises for evictions that this node coordinated and has since abandoned. A node always
+    /// promises to support an eviction that it coordinates.
     pub(super) fn release_own_promises(&mut self, node: &mut LocalNode) {
         let pending = &self.pending;
         if node.meta.promises.release_abandoned(node.meta.node, |target| pending.contains_key(&target)) {
@@ -415,6 +417,7 @@ pub(super) fn evict_by_force(
 
 /// Responds to the waiting operators after this node has tried to remove the target of an approved eviction.
 pub(super) fn finish_eviction(approved: ApprovedEviction, node: &mut LocalNode) {
+    // The target is still a member if it came back up before it could be removed.
     let is_removed = !node.meta.membership.contains(approved.target);
     for reply in approved.replies {
         respond_to_evict(
@@ -431,7 +434,7 @@ fn fail_eviction(pending: &PendingEviction, target: NodeId, node: &mut LocalNode
     let counts = pending.eviction.counts();
     let is_removed = !node.meta.membership.contains(target);
     if !is_removed && !counts.is_sufficient() {
-        let (promised, needed) = counts.blocking_majority_counts();
+        let (promised, needed) = counts.promised_and_needed();
         tracing::warn!(
             member = %node.meta.membership.display_name(target), promised, needed,
             rejections = ?pending.eviction.rejections(), "too few promises to evict the member"

@@ -1,8 +1,8 @@
 //! Filters and merges the entries that peers send in rumors, quorum requests and sessions.
 //!
 //! The *watermark* is the time up to which every member has every write. This node has therefore received
-//! every value from before the watermark. If it no longer stores such a value, the value was replaced or
-//! deleted.
+//! every value from before the watermark. If this node no longer stores such a value, the value was replaced
+//! or deleted, and the filter rejects it.
 
 use model::{Entry, Key, NodeId};
 
@@ -48,7 +48,7 @@ pub(super) fn merge_entries(
     peers: &mut Peers,
     env: Env<'_>,
 ) {
-    record_handover_from(from, node, env);
+    record_handover_if_leaving(from, node, env);
     for (_, entry) in &mut entries {
         let too_far_ahead = peers.observe_timestamps(from, entry, node, env);
         if should_drop_entry(entry, too_far_ahead, node) {
@@ -63,7 +63,7 @@ pub(super) fn merge_entries(
 
 /// If the sender `from` is leaving the cluster, records the current time as the time of the last *handover*
 /// (data received from a leaving member). That data may soon exist only on this node.
-fn record_handover_from(from: NodeId, node: &mut LocalNode, env: Env<'_>) {
+fn record_handover_if_leaving(from: NodeId, node: &mut LocalNode, env: Env<'_>) {
     if node.meta.membership.is_leaving(from) && node.meta.stability.last_handover_ms < env.now.wall_ms {
         node.meta.stability.last_handover_ms = env.now.wall_ms;
         node.persist();
@@ -71,8 +71,7 @@ fn record_handover_from(from: NodeId, node: &mut LocalNode, env: Env<'_>) {
 }
 
 /// Returns whether to drop a received entry because it has too many siblings or its timestamp is too far
-/// ahead of the local clock. A real node never drops one. This happens only if the simulator has disabled a
-/// rule.
+/// ahead of the local clock. This returns true only if the simulator has disabled a safety rule.
 fn should_drop_entry(entry: &Entry, too_far_ahead: bool, node: &LocalNode) -> bool {
     let rules = node.config.rules;
     let exceeds_sibling_limit = entry.siblings().len() > WriteLimits::default().siblings_max;
@@ -81,8 +80,8 @@ fn should_drop_entry(entry: &Entry, too_far_ahead: bool, node: &LocalNode) -> bo
 }
 
 /// Moves siblings from the store to the quarantine file, where an operator can inspect them. This happens
-/// only while this node is *behind* (it may lack data). A session has found these siblings on this node, but
-/// not on an up-to-date peer.
+/// only while this node is *behind* (it may lack data). A session has found these siblings on this node but
+/// not on an up-to-date peer, so the cluster may have deleted them.
 pub(super) fn quarantine(
     peer: NodeId,
     session_id: SessionId,

@@ -1,8 +1,8 @@
 //! Handles the requests of nodes that want to join the cluster.
 //!
-//! Most requests get an immediate response. The exception is a request for a name whose current owner is
-//! about to be declared down or evicted. That request is deferred briefly, because a rejection would make the
-//! requester back off and join seconds later than necessary.
+//! Most requests get an immediate response. The exception is a request for a node name that belongs to a
+//! member (the name's *owner*) that is about to be declared down or evicted. That request is deferred
+//! briefly. A rejection would make the requester back off and join seconds later than necessary.
 //!
 //! A node that keeps requesting the name of a live member is a *duplicate*, such as a second process that an
 //! operator forgot to stop. The duplicate must not replace the member while the member restarts.
@@ -26,15 +26,15 @@ use crate::membership::ContactRecord;
 use crate::promise::PromiseCounts;
 use crate::rules::Rule;
 
-/// How long a join request can be deferred. This plus the time to connect must stay below
-/// [`crate::policy::seeds::SEED_REQUEST_TIMEOUT`].
+/// How long a join request can be deferred. The response must arrive within the requester's
+/// [`crate::policy::seeds::SEED_REQUEST_TIMEOUT`], which also includes the time to connect.
 const DEFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which deferred requests are evaluated again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum number of deferred requests. Further requests get an immediate response.
 pub(super) const PENDING_JOINS_MAX: usize = 64;
-/// How long a node must keep requesting a live member's name to count as a duplicate. If the member has in
-/// fact stopped, the failure detector suspects it sooner than this.
+/// How long a node must keep requesting a live member's name to count as a duplicate. The failure detector
+/// suspects a stopped member sooner than this, so a legitimate replacement does not count as a duplicate.
 const DUPLICATE_DETECTION_DELAY: Duration = Duration::from_secs(5);
 /// How long a member must be down before its duplicate is admitted. Removing the member ends the wait.
 const DUPLICATE_ADMIT_DELAY: Duration = Duration::from_secs(300);
@@ -204,7 +204,7 @@ impl Joins {
 
     /// Returns the owner of the requested name if its process appears to have exited. That is the case if the
     /// failure detector suspects the owner and the requester has its address.
-    pub(super) fn name_owner_if_exited(
+    pub(super) fn exited_name_owner(
         &self,
         request: &JoinRequest,
         node: &LocalNode,
@@ -244,11 +244,12 @@ impl Joins {
                 Admission::Accepted { member_to_replace: Some(owner) }
             }
             JoinDecision::EvictFirst { owner } => {
-                // `Evictions::start` logs any conflict. The requester only learns how many members have
-                // promised to support the eviction, and how many must.
+                // If the eviction cannot start, `Evictions::start` logs any conflict. The requester only
+                // learns how many members have promised to support the eviction, and how many promises are
+                // needed.
                 let _ = evictions.start(owner, node, peers, gc, env);
                 let counts = evictions.promise_counts(owner);
-                let (promised, needed) = counts.map_or((0, 0), PromiseCounts::blocking_majority_counts);
+                let (promised, needed) = counts.map_or((0, 0), PromiseCounts::promised_and_needed);
                 let (promised, needed) = (promised as u32, needed as u32);
                 Admission::Rejected(JoinRejection::NoMajority { owner, promised, needed })
             }
@@ -264,13 +265,13 @@ impl Joins {
         env: Env<'_>,
     ) -> JoinDecision {
         let decision = evaluate_join(request, node, peers, env);
-        // An open connection alone does not prove that the peer is alive, because it can stay open for a
-        // while after the peer's machine has died.
+        // A peer counts as alive while it has an open connection, even without heartbeats. That is not enough
+        // here, because a connection can stay open for a while after the peer's machine has died.
         let is_responsive = |id| {
             peers.liveness().state(id) == LivenessState::Alive
                 && peers.liveness().connection_only_since(id).is_none()
         };
-        let duplicated_member = match decision {
+        let name_owner = match decision {
             JoinDecision::Reject(JoinRejection::NameInUse { owner }) if is_responsive(owner) => owner,
             JoinDecision::EvictFirst { owner } if self.must_wait_to_replace(request, owner, peers, env) => {
                 owner
@@ -278,7 +279,7 @@ impl Joins {
             _ => return decision,
         };
         self.record_name_conflict(request.node, env.now.mono);
-        JoinDecision::Reject(JoinRejection::NameInUse { owner: duplicated_member })
+        JoinDecision::Reject(JoinRejection::NameInUse { owner: name_owner })
     }
 }
 
@@ -298,8 +299,9 @@ pub(super) fn decode_request(
     }
 }
 
-/// Returns the response if the request can be answered without considering admission, and otherwise `None`.
-pub(super) fn response_without_admission(
+/// Returns the response to a request that needs no admission decision, such as a request from an existing
+/// member. Returns `None` if the caller must decide whether to admit the requester.
+pub(super) fn early_response(
     request: &JoinRequest,
     node: &mut LocalNode,
     peers: &mut Peers,
@@ -322,14 +324,14 @@ pub(super) fn response_without_admission(
     if is_removed && request.cluster.is_some() {
         return Some(joined_response(node));
     }
-    // A requester that already belongs to this cluster only needs the members' addresses, so it gets the
-    // membership and merges it. If that membership omits the requester, the requester sends back the record
-    // of its original addition. This node must not add the requester again. The new addition would have a
-    // later timestamp than writes that the requester has already made (`Rule::NeverReadmitMember`).
+    // A requester that already belongs to this cluster only needs the members' addresses, so this node sends
+    // it the membership. If that membership omits the requester, the requester sends back the record of its
+    // original admission. This node must not admit the requester again (`Rule::NeverReadmitMember`). A
+    // member's writes must be newer than its admission, and the requester may have made writes already.
     //
-    // This node responds even if it is behind (it may lack data). Otherwise two nodes that are both behind
-    // and have both changed address would never find each other. Likewise, a restored node with a new address
-    // would never be found by members that joined after its backup.
+    // This node responds even if it is *behind* (it may lack data, and `caught_up` is false). Otherwise two
+    // nodes that are both behind and have both changed address would never find each other. The same holds
+    // for a restored node with a new address and the members that joined after its backup.
     let is_member = node.meta.membership.contains(request.node);
     let already_in_cluster =
         request.cluster.is_some() && (is_member || node.config.rules.is_enabled(Rule::NeverReadmitMember));
@@ -358,17 +360,17 @@ fn evaluate_join(request: &JoinRequest, node: &LocalNode, peers: &Peers, env: En
 }
 
 /// If the requester appears to be down, dials the address in its request, because the requester may have
-/// moved. This node cannot rely on being told: it may have been removed without knowing it, and members do
-/// not announce new addresses to removed nodes.
+/// moved. Members normally announce a new address, but not to removed nodes, and this node may have been
+/// removed without knowing it.
 fn try_requester_address(request: &JoinRequest, node: &mut LocalNode, peers: &mut Peers, env: Env<'_>) {
     if peers.liveness().state(request.node) == LivenessState::Down {
         peers.try_alternate_address(request.node, &request.gossip, node, env);
     }
 }
 
-/// Adds the requester to the membership. The addition gets a timestamp from this node's clock, and the new
-/// member starts its own clock above that timestamp (`Rule::ClockStartsAboveWatermark`). The addition is
-/// persisted before the response is sent.
+/// Adds the requester to the membership, with a timestamp from this node's clock. The new member starts its
+/// own clock above that timestamp, so all of its writes are newer than its admission
+/// (`Rule::ClockStartsAboveWatermark`). The membership is persisted before the response is sent.
 pub(super) fn admit_node(
     request: &JoinRequest,
     node: &mut LocalNode,

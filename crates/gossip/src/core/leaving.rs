@@ -10,15 +10,15 @@
 //! 4. It announces the removal until a member acknowledges it. The process may then exit.
 //!
 //! A forced leave skips the handover and waits at most 5 s for the acknowledgement. Some values may then
-//! exist only on this node. Before the process exits, it scans for them and saves them to a file for
-//! operators, the quarantine file.
+//! exist only on this node. Before the process exits, it scans for those values and saves them to the
+//! quarantine file, from which an operator can recover them.
 //!
 //! The leaving flag cannot be cleared. It is part of the membership, so it survives a restart. Two nodes must
-//! have equal memberships before they exchange data, so a leaving node also knows whether its peer is
+//! have equal memberships before they exchange data, so each side of a session knows whether the other is
 //! leaving.
 //!
-//! A node aborts its sessions when it starts to leave. They could otherwise deliver data that the handover
-//! session does not include.
+//! A node aborts its sessions when it starts to leave. Otherwise they could bring in new data after the
+//! handover session has started, and that data would not be handed over.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -70,7 +70,7 @@ pub enum LeaveError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeavingStatus {
     /// The node is waiting for client writes in flight.
-    ClosingWrites,
+    DrainingWrites,
     /// The node is handing over its data.
     HandingOver,
     /// The node has removed itself and is notifying the other members.
@@ -82,7 +82,7 @@ pub enum LeavingStatus {
 #[derive(Debug)]
 enum LeavePhase {
     /// Client writes are still in flight.
-    ClosingWrites,
+    DrainingWrites,
     /// The node is waiting for a handover session. `prior_sessions` do not count, because they may predate
     /// the last write.
     HandingOver { prior_sessions: BTreeSet<SessionId>, next_request_at: Duration },
@@ -109,7 +109,8 @@ impl LeaveState {
         }
     }
 
-    /// Returns whether this node is announcing its own removal, which may date from an earlier incarnation.
+    /// Returns whether this node is announcing its own removal. The removal may have happened before a
+    /// restart.
     pub(super) fn is_announcing_own_removal(&self) -> bool {
         matches!(self.phase, Some(LeavePhase::Announcing { .. }))
     }
@@ -117,7 +118,7 @@ impl LeaveState {
     /// Returns the progress of this node's departure, or `None` if it is not leaving.
     pub(super) fn status(&self) -> Option<LeavingStatus> {
         Some(match self.phase.as_ref()? {
-            LeavePhase::ClosingWrites => LeavingStatus::ClosingWrites,
+            LeavePhase::DrainingWrites => LeavingStatus::DrainingWrites,
             LeavePhase::HandingOver { .. } => LeavingStatus::HandingOver,
             LeavePhase::Announcing { .. } => LeavingStatus::Announcing,
             LeavePhase::Left { .. } => LeavingStatus::Left,
@@ -132,13 +133,13 @@ impl LeaveState {
             LeavePhase::Announcing { resend_at, deadline } => {
                 Some(deadline.unwrap_or(*resend_at).min(*resend_at))
             }
-            LeavePhase::ClosingWrites | LeavePhase::Left { .. } => None,
+            LeavePhase::DrainingWrites | LeavePhase::Left { .. } => None,
         }
     }
 
     /// Handles a request to leave. Marks this node as leaving, or removes it immediately if `force` is set.
     /// Returns `Ok(None)` if the node is already in the requested state.
-    pub(super) fn handle_request(
+    pub(super) fn handle_leave_request(
         &mut self,
         force: bool,
         node: &mut LocalNode,
@@ -174,7 +175,7 @@ impl LeaveState {
     }
 
     pub(super) fn close_writes(&mut self, node: &mut LocalNode) {
-        self.phase = Some(LeavePhase::ClosingWrites);
+        self.phase = Some(LeavePhase::DrainingWrites);
         node.emit(Action::CloseWrites);
         node.status_dirty = true;
     }
@@ -186,7 +187,7 @@ impl LeaveState {
         repair: &RepairScheduler,
         env: Env<'_>,
     ) -> Option<MembershipChange> {
-        if !matches!(self.phase, Some(LeavePhase::ClosingWrites)) {
+        if !matches!(self.phase, Some(LeavePhase::DrainingWrites)) {
             return None;
         }
         let prior_sessions = repair.sessions().map(Session::id).collect();
@@ -259,8 +260,8 @@ impl LeaveState {
         let is_new_session = |prior_sessions: &BTreeSet<SessionId>| !prior_sessions.contains(&session.id());
         if matches!(&self.phase, Some(LeavePhase::HandingOver { prior_sessions, .. }) if is_new_session(prior_sessions))
             && can_hand_over_to(session.peer(), node)
-            // If this node admitted a member while its own disk may be a restored backup, it waits. Members
-            // that the backup omits first need time to connect.
+            // If this node's disk may be an old backup and the node has admitted a member, it waits. Members
+            // that are missing from the backup need time to connect first.
             && !gc.must_delay_leave_for_new_member(env.now.mono, node)
         {
             tracing::info!(to = %node.meta.membership.display_name(session.peer()), "handed over this node's data");

@@ -23,18 +23,18 @@ impl Core {
     }
 
     fn process_join(&mut self, join: PendingJoin, env: Env<'_>) {
-        let response =
-            joining::response_without_admission(&join.request, &mut self.node, &mut self.peers, env)
-                .unwrap_or_else(|| self.admit_or_reject(&join.request, env));
+        // Some requests need no admission decision, such as those from another cluster.
+        let response = joining::early_response(&join.request, &mut self.node, &mut self.peers, env)
+            .unwrap_or_else(|| self.admit_or_reject(&join.request, env));
         self.joins.respond_or_defer(join, &response, &mut self.node, &self.peers, &self.evictions, env);
     }
 
     fn admit_or_reject(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinResponse {
-        if let Some(name_owner) = self.joins.name_owner_if_exited(request, &self.node, &self.peers, env) {
-            // The member that has the requested name has exited, so skip the suspicion timeout. That timeout
-            // only gives a paused process time to resume.
-            self.peers.declare_down(name_owner, env);
-            self.drain_liveness(env);
+        if let Some(exited_member) = self.joins.exited_name_owner(request, &self.node, &self.peers, env) {
+            // The member that has the requested name has exited, so declare it down immediately. The
+            // suspicion timeout exists only to give a paused process time to resume.
+            self.peers.declare_down(exited_member, env);
+            self.dispatch_liveness_changes(env);
         }
         let member_to_replace = match self.joins.handle_admission_request(
             request,
@@ -97,6 +97,8 @@ impl Core {
             self.handle_optional_membership_change(change, env);
             eviction::finish_eviction(approved_eviction, &mut self.node);
         }
+        // As in Paxos, a promise is a member's persisted vote, here for an eviction. Release this node's
+        // votes for its own evictions that have ended.
         self.evictions.release_own_promises(&mut self.node);
     }
 
@@ -115,7 +117,7 @@ impl Core {
     }
 
     pub(super) fn leave(&mut self, force: bool, env: Env<'_>) -> Result<(), LeaveError> {
-        let Some(change) = self.leave_state.handle_request(force, &mut self.node, env)? else {
+        let Some(change) = self.leave_state.handle_leave_request(force, &mut self.node, env)? else {
             return Ok(());
         };
         self.handle_membership_change(change, env);
@@ -135,8 +137,8 @@ impl Core {
         self.leave_state.close_writes(&mut self.node);
     }
 
-    /// Handles the end of client writes: all running writes have finished, and new ones are rejected. Starts
-    /// the handover of this node's data, or the scan for values that no other member has.
+    /// Called once the node rejects new client writes and all running writes have finished. Starts to hand
+    /// over this node's data, or to scan for values that no other member has.
     pub(super) fn handle_writes_closed(&mut self, env: Env<'_>) {
         self.unreplicated_scan.handle_writes_closed(&self.node);
         let change = self.leave_state.handle_writes_closed(&mut self.node, &self.repair, env);

@@ -24,8 +24,8 @@ use crate::wire::Frame;
 pub(super) struct LocalNode {
     pub(super) config: CoreConfig,
     pub(super) meta: Meta,
-    /// The version of `meta.membership`. This node ignores the results of sessions, and the progress reports
-    /// of members (summary vectors), that belong to a different version.
+    /// The version of `meta.membership`. This node ignores session results and members' progress reports
+    /// (summary vectors) from any other version.
     pub(super) membership_version: MembershipVersion,
     pub(super) rng: StdRng,
     pub(super) timers: TimerTable,
@@ -100,13 +100,13 @@ impl LocalNode {
     }
 
     /// Sends a frame once all writes up to `required_seq` are durable.
-    pub(super) fn send_after(&mut self, to: NodeId, frame: Frame, required_seq: Seq) {
+    pub(super) fn send_when_durable(&mut self, to: NodeId, frame: Frame, required_seq: Seq) {
         self.emit(Action::Send { to, frame, required_seq });
     }
 
     /// Sends a frame that does not have to wait for any write to become durable.
     pub(super) fn send(&mut self, to: NodeId, frame: Frame) {
-        self.send_after(to, frame, Seq::default());
+        self.send_when_durable(to, frame, Seq::default());
     }
 
     pub(super) fn send_membership(&mut self, peer: NodeId) {
@@ -156,7 +156,7 @@ impl LocalNode {
     }
 
     /// Returns whether this node and `peer` are both members.
-    pub(super) fn are_both_members(&self, peer: NodeId) -> bool {
+    pub(super) fn are_self_and_peer_members(&self, peer: NodeId) -> bool {
         self.is_member() && self.meta.membership.contains(peer)
     }
 
@@ -175,16 +175,16 @@ impl LocalNode {
         self.is_member() && self.store_error.is_none() && !self.stopping
     }
 
-    /// Returns whether this node may take part in quorum requests. A node that is behind may not. These
-    /// requests merge single entries, as rumors do, and such a node cannot safely filter stale values out of
-    /// them (`Rule::BehindNodeIgnoresRumors`).
+    /// Returns whether this node may take part in quorum requests. A node that is behind may not. Like a
+    /// rumor, a quorum request merges a single entry, and a node that lacks data cannot tell which of the
+    /// entry's values are stale (`Rule::BehindNodeIgnoresRumors`).
     pub(super) fn can_serve_quorum(&self) -> bool {
         self.is_active_member() && self.meta.caught_up
     }
 
     /// Returns whether this node, as far as it knows, still has all data that it ever acknowledged. A node
-    /// that has lost records resumes serving before it has recovered all of them. Until it has, it does not
-    /// count toward read quorums.
+    /// that has lost records resumes serving before it has recovered all of them. It counts toward read
+    /// quorums only after the recovery is complete.
     pub(super) fn has_complete_data(&self) -> bool {
         self.can_serve_quorum() && !self.meta.stability.lost_own_writes
     }
@@ -224,7 +224,7 @@ impl LocalNode {
         if self.config.rules.is_enabled(Rule::RestartIsReconfiguration) {
             membership.incarnations_version()
         } else {
-            membership.version()
+            membership.member_set_hash()
         }
     }
 }

@@ -130,9 +130,9 @@ pub struct CoreConfig {
     /// How long a tombstone stays on disk after its removal from the Merkle tree. This must exceed the
     /// duration of a session.
     pub purge_grace: Duration,
-    /// The records of removed members are garbage-collected once the membership has this many IDs, including
-    /// the removed ones. The default is high, because an older release cannot collect these records. A node
-    /// that runs such a release may then never have the same membership as the others again.
+    /// The number of member IDs, including removed ones, that triggers garbage collection of the records of
+    /// removed members. The default is high, because older releases cannot collect these records. After a
+    /// collection, a node with an older release may never agree on the membership again.
     pub membership_gc_threshold: usize,
     /// The supported wire versions. A node that supports none of them cannot join.
     pub wire_versions: WireVersions,
@@ -170,7 +170,7 @@ pub trait TimeSource {
     fn observe(&self, remote: Hlc, wall_ms: u64) -> Skew;
     /// Ensures that all future timestamps are later than `timestamp`, which an earlier incarnation of this
     /// node may have published.
-    fn start_above(&self, timestamp: Hlc);
+    fn advance_past(&self, timestamp: Hlc);
     /// Returns the time against which expiries are checked, given the expiry horizon.
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime;
 }
@@ -224,16 +224,16 @@ pub struct Core {
     range_requests: RangeRequests,
     status_timer: StatusTimer,
     display_names: OnceLock<DisplayNames>,
-    /// The store's sequence number at the last poll.
+    /// The store's sequence number when the core last polled its timers.
     last_polled_seq: Seq,
-    /// The last unknown session for which this node sent an abort.
+    /// The ID of the last unknown session that this node rejected with an abort frame.
     last_rejected_session: Option<SessionId>,
 }
 
 impl Core {
     /// Starts a new incarnation and returns the core with its initial actions.
     ///
-    /// `contact` has the node's current addresses and the first timestamp of the incarnation.
+    /// `contact` holds the node's current addresses. Its `stamp` is the first timestamp of the incarnation.
     pub fn start(
         config: CoreConfig,
         mut meta: Meta,
@@ -281,7 +281,8 @@ impl Core {
         self.gc.init(incarnation, &mut self.node, &mut self.repair, env);
         self.peers.init(&mut self.node, env);
         self.leave_state.resume(&mut self.node, env);
-        // A *promise* is a persisted vote for an eviction. This node's own evictions ended with the restart.
+        // A *promise* is a persisted vote for an eviction. The restart aborted any eviction that this node
+        // had started, so the promises that it made to itself are obsolete.
         self.evictions.release_own_promises(&mut self.node);
         self.unreplicated_scan.request_if_needed(&mut self.node);
     }
@@ -298,7 +299,7 @@ impl Core {
                 self.handle_connected(peer, incarnation, address, env);
                 self.peers.record_capabilities(peer, incarnation, capabilities);
             }
-            Event::Disconnected { peer, is_outbound: dialed } => self.handle_disconnected(peer, dialed, env),
+            Event::Disconnected { peer, is_outbound } => self.handle_disconnected(peer, is_outbound, env),
             Event::LocalWrites { keys } => {
                 keys.into_iter().for_each(|key| self.rumors.enqueue(env.now.mono, key, []));
             }
@@ -325,10 +326,10 @@ impl Core {
                 self.handle_evict_request(reply, target, force, env)
             }
             Event::QuorumWrite(request) => {
-                self.with_quorums(env, |quorums, cx| quorums.handle_write(*request, cx))
+                self.with_quorum_coordinator(env, |quorums, cx| quorums.handle_write(*request, cx))
             }
             Event::QuorumRead(request) => {
-                self.with_quorums(env, |quorums, cx| quorums.handle_read(*request, cx))
+                self.with_quorum_coordinator(env, |quorums, cx| quorums.handle_read(*request, cx))
             }
             Event::RangeQuery(request) => {
                 self.range_requests.handle_query(request, &mut self.node, &mut self.peers)
@@ -341,7 +342,8 @@ impl Core {
             Event::WritesClosed => self.handle_writes_closed(env),
             Event::Stop => self.stop(env),
         }
-        // Skip the poll if a client is waiting for a read. Any other due work has its own deadline.
+        // Polling the timers would delay a client that is waiting for a read. Skipping the poll is safe,
+        // because the driver sends `Event::Wake` when a timer is due.
         if can_skip_poll { self.node.take_actions() } else { self.poll(env) }
     }
 
@@ -357,7 +359,7 @@ impl Core {
     }
 
     /// Lends the quorum coordinator and its context to `handler`.
-    fn with_quorums(
+    fn with_quorum_coordinator(
         &mut self,
         env: Env<'_>,
         handler: impl FnOnce(&mut QuorumCoordinator, &mut QuorumContext<'_>),
@@ -379,7 +381,7 @@ impl Core {
         self.rumors.flush(&mut self.node, &self.peers, &mut self.repair, env);
         self.node.persist_unsaved();
         self.peers.send_goodbye(&mut self.node, env);
-        self.drain_liveness(env);
+        self.dispatch_liveness_changes(env);
         self.quorums.fail_all(&mut self.node);
         self.fail_all_sessions(env);
         self.node.timers.stop(Timer::Maintenance);

@@ -40,6 +40,8 @@ impl Core {
         let Some(change) = exchange::merge_remote_membership(membership, &mut self.node) else {
             return false;
         };
+        // Remove any newly discovered member whose addition is so old that garbage collection has already
+        // passed it.
         self.gc.remove_late_additions(&change.previous, &mut self.node, &mut self.repair, env);
         self.handle_membership_change(change, env);
         true
@@ -61,8 +63,10 @@ impl Core {
         let previous = &change.previous;
         let local_id = self.node.meta.node;
         self.peers.clear_caches();
+        // Clear the cached display names.
         self.display_names.take();
         self.node.meta.promises.release_for_former_members(&self.node.meta.membership);
+        // A node without peers had no one to repair with, so that time must not count as a repair stall.
         if previous.len() <= 1 {
             self.repair.restart_progress_tracking(env.now.mono);
         }
@@ -70,12 +74,12 @@ impl Core {
         // it. Once it learns of another member, it enters the *behind* state: it rejects clients until a
         // session has repaired it.
         if self.node.config.rules.is_enabled(Rule::MarkBehindIfBelowWatermark) && previous.len() == 1 {
-            self.gc.mark_behind_if_lagging(&mut self.node, &mut self.repair);
+            self.gc.mark_behind_if_below_watermark(&mut self.node, &mut self.repair);
         }
         let version = self.node.version_of(&self.node.meta.membership);
         if self.node.membership_version != version {
             self.gc.handle_new_incarnations(previous, &mut self.node, env);
-            self.gc.invalidate_sync_verifications(previous, &mut self.node, env);
+            self.gc.discard_evidence_after_membership_change(previous, &mut self.node, env);
             gc::handle_removals(previous, &mut self.node);
             self.evictions.update_established_members(&self.node, &self.gc);
             self.gc.handle_reconfiguration(version, &mut self.node, &mut self.repair, env);
@@ -98,7 +102,7 @@ impl Core {
         for peer in previous.members().filter(|id| *id != local_id) {
             if !self.node.meta.membership.contains(peer) {
                 tracing::info!(member = %previous.display_name(peer), "removed from the roster");
-                self.end_session_with(peer, env);
+                self.end_session_with_peer(peer, env);
                 self.gc.resend_all_publications(peer);
                 self.peers.remove_peer(peer, &mut self.node, &mut self.repair, env);
             }
@@ -137,11 +141,11 @@ impl Core {
 
     pub(super) fn poll_failure_detector(&mut self, env: Env<'_>) {
         self.peers.poll_liveness(env);
-        self.drain_liveness(env);
+        self.dispatch_liveness_changes(env);
     }
 
     /// Passes the failure detector's output to the state machines that depend on liveness.
-    pub(super) fn drain_liveness(&mut self, env: Env<'_>) {
+    pub(super) fn dispatch_liveness_changes(&mut self, env: Env<'_>) {
         for (peer, state) in self.peers.take_liveness_changes(&mut self.node) {
             self.gc.handle_liveness_change();
             let Some(peer_down) =
@@ -149,7 +153,7 @@ impl Core {
             else {
                 continue;
             };
-            self.end_session_with(peer, env);
+            self.end_session_with_peer(peer, env);
             self.repair.cancel_request(peer);
             if peer_down.should_disconnect {
                 self.node.emit(Action::Disconnect { peer, permanent: false });
@@ -167,9 +171,9 @@ impl Core {
         if !self.peers.accept_connection(peer, incarnation, address, &mut self.node, env) {
             return;
         }
-        // Accept the incarnation even if this node has recorded it as the peer's previous incarnation. In
-        // that case this node has dialed the peer, so the incarnation that answered is alive. The record is
-        // wrong because this node processed the connections of two incarnations out of order.
+        // Accept the incarnation even if this node has recorded it as outdated. An outdated incarnation gets
+        // here only if this node has dialed the peer and that incarnation has responded, so it is alive. This
+        // node must have processed the connections of two incarnations out of order.
         if !self.peers.is_current_incarnation(peer, incarnation) {
             self.handle_peer_incarnation(peer, incarnation, env);
         }
@@ -183,14 +187,14 @@ impl Core {
         self.peers.record_disconnect(peer, dialed, env);
         self.gc.resend_all_publications(peer);
         self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
-        self.end_session_with(peer, env);
+        self.end_session_with_peer(peer, env);
     }
 
     /// Resets the state of a peer that has started a new incarnation. The peer may have been restored from a
     /// backup, so nothing that is known about its data still holds. Frames from its previous incarnation are
     /// dropped from now on.
     pub(super) fn handle_peer_incarnation(&mut self, peer: NodeId, incarnation: WriterId, env: Env<'_>) {
-        self.end_session_with(peer, env);
+        self.end_session_with_peer(peer, env);
         self.gc.resend_all_publications(peer);
         self.gc.record_incarnation(peer, env.now.mono);
         self.peers.reset_peer(peer, incarnation, &mut self.node, &mut self.repair, env);
@@ -199,7 +203,7 @@ impl Core {
     pub(super) fn handle_goodbye(&mut self, from: NodeId, env: Env<'_>) {
         self.peers.record_goodbye(from, &self.node);
         self.peers.declare_down(from, env);
-        self.end_session_with(from, env);
+        self.end_session_with_peer(from, env);
         self.node.emit(Action::Disconnect { peer: from, permanent: false });
     }
 }

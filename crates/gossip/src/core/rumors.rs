@@ -122,7 +122,7 @@ impl Rumors {
 
     /// Forwards the entries that changed the store, and reports the rest as duplicates if the sender wants a
     /// response.
-    pub(super) fn handle_stored(
+    pub(super) fn handle_stored_rumor(
         &mut self,
         rumor: StoredRumor,
         changed: &[bool],
@@ -157,13 +157,13 @@ pub(super) fn handle_rumor(
     }
     let keys = rumor.items.iter().map(|(key, _)| key.clone()).collect();
     let Rumor { batch, wants_response, already_sent_to: informed_members, items } = rumor;
-    let filter = |(key, entry)| {
+    let filter_item = |(key, entry)| {
         // If an entry exceeds the store's disk budget for data from peers, replace it with an empty entry.
         // Removing it would shift the indexes by which the response refers to entries.
         let entry = if env.store.admit_from_peer(&key, &entry) { entry } else { Entry::default() };
         ingest::filter_rumor_entry(key, entry, node, env)
     };
-    let items = items.into_iter().map(filter).collect();
+    let items = items.into_iter().map(filter_item).collect();
     ingest::merge_entries(
         from,
         PendingOp::Rumor { from, batch, wants_response, informed_members, keys },
@@ -175,8 +175,9 @@ pub(super) fn handle_rumor(
 }
 
 /// Returns whether this node may send and accept rumors. A node is *behind* if it may lack data, and such a
-/// node ignores rumors (`Rule::BehindNodeIgnoresRumors`). If a rumor carried an old value that the node
-/// lacks, the node would wrongly conclude that the value had been replaced.
+/// node ignores rumors (`Rule::BehindNodeIgnoresRumors`). The reason is that a node assumes that it has seen
+/// all sufficiently old writes. If a rumor carries an old value that the node lacks, the node concludes that
+/// the value was replaced or deleted. That conclusion is wrong if the node is behind.
 fn can_spread_rumors(node: &LocalNode) -> bool {
     let is_caught_up = node.meta.caught_up || !node.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
     node.is_active_member() && is_caught_up && node.config.fanout > 0
@@ -215,7 +216,7 @@ fn send_rumor(
                 already_sent_to: push.informed.clone(),
                 items,
             };
-            node.send_after(push.to, Frame::Rumor(rumor), store.last_seq());
+            node.send_when_durable(push.to, Frame::Rumor(rumor), store.last_seq());
             bytes = 0;
         }
         bytes += size;
@@ -225,6 +226,6 @@ fn send_rumor(
         let rumor = Rumor { batch: push.batch, wants_response, already_sent_to: push.informed, items };
         // Get the store's sequence number after the reads. The frame waits until that number is durable, so
         // the entries are durable before they are sent.
-        node.send_after(push.to, Frame::Rumor(rumor), store.last_seq());
+        node.send_when_durable(push.to, Frame::Rumor(rumor), store.last_seq());
     }
 }

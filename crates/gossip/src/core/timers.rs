@@ -36,13 +36,14 @@ pub(super) enum Timer {
     Leave,
     /// An anti-entropy session starts, resumes or times out.
     Sessions,
-    /// The store updates its ordered key index. A repair defers these updates.
+    /// The store applies the updates to its ordered key index that a repair has deferred.
     Maintenance,
     /// Quorum requests are retried or time out.
     Quorums,
     /// The next round of rumors (gossip about new writes) is sent.
     Rumors,
-    /// This node persists the metadata changes that it deferred because a crash may safely lose them.
+    /// This node persists deferred metadata changes. Only changes that are safe to lose in a crash are
+    /// deferred.
     DeferredPersist,
     /// The status is rebuilt. This comes last, so that it reflects all other work.
     Status,
@@ -90,7 +91,7 @@ impl Timer {
                 poll: Core::poll_down_members,
             },
             Self::MembershipUpdates => TimerEntry {
-                deadline: |core| core.peers.batch_deadline(),
+                deadline: |core| core.peers.update_batch_deadline(),
                 poll: Core::poll_membership_updates,
             },
             Self::Evictions => {
@@ -119,7 +120,7 @@ impl Timer {
                 },
             },
             Self::Sessions => {
-                TimerEntry { deadline: |core| core.session_deadline(), poll: Core::poll_sessions }
+                TimerEntry { deadline: |core| core.next_session_deadline(), poll: Core::poll_sessions }
             }
             Self::Maintenance => TimerEntry {
                 deadline: |core| core.node.timers.get(Self::Maintenance),
@@ -161,18 +162,19 @@ impl Core {
     }
 
     fn poll_quorums(&mut self, env: Env<'_>) {
-        self.with_quorums(env, |quorums, cx| quorums.poll(cx));
+        self.with_quorum_coordinator(env, |quorums, cx| quorums.poll(cx));
     }
 
     fn poll_gc(&mut self, env: Env<'_>) {
         if !self.node.is_active_member() {
             return;
         }
-        // The bounds determine which tombstones and expired values may be garbage-collected.
+        // The GC bounds determine which tombstones and expired values may be garbage-collected. `poll_bounds`
+        // returns true if it has recomputed them.
         if self.gc.poll_bounds(&mut self.node, &self.peers, &mut self.repair, env) {
             let change = self.peers.gc_removal_records(&mut self.node);
             self.handle_optional_membership_change(change, env);
-            self.gc.publish_early(&self.node, env);
+            self.gc.request_early_publication(&self.node, env);
         }
         self.gc.poll_store_cleanup(&mut self.node, &self.repair, env);
     }

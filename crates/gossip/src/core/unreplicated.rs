@@ -68,7 +68,7 @@ impl UnreplicatedScan {
     }
 
     /// Returns whether the store may still contain values that belong in quarantine.
-    fn is_incomplete(&self) -> bool {
+    fn is_running_or_failed(&self) -> bool {
         self.is_running() || self.failed
     }
 
@@ -78,7 +78,7 @@ impl UnreplicatedScan {
     }
 
     /// Requests the scan if this node was evicted, or if its process stopped during a forced leave. In both
-    /// cases, an earlier scan may not have run or finished.
+    /// cases, the store may still contain unreplicated values.
     pub(super) fn request_if_needed(&mut self, node: &mut LocalNode) {
         let is_removed = node.meta.membership.removal(node.meta.node).is_some();
         if is_removed && (!node.has_left() || node.meta.quarantine_pending) {
@@ -110,7 +110,7 @@ impl UnreplicatedScan {
 
     /// Returns whether this node was removed and has not yet quarantined all of its unreplicated values.
     pub(super) fn is_quarantine_pending(&self, node: &LocalNode) -> bool {
-        !node.is_member() && (node.meta.quarantine_pending || self.is_incomplete())
+        !node.is_member() && (node.meta.quarantine_pending || self.is_running_or_failed())
     }
 
     pub(super) fn poll(&mut self, node: &mut LocalNode, env: Env<'_>) {
@@ -150,6 +150,7 @@ impl UnreplicatedScan {
         progress.reached_end = !page.has_more;
         progress.cursor = page.rows.last().map(|(key, _)| key.clone()).or(progress.cursor.take());
         let replicated_up_to = progress.replicated_up_to;
+        // Returns the entry with only its unreplicated siblings, or `None` if it has none.
         let unreplicated_part = |(key, stored): (Key, storage::StoredEntry)| {
             let dots = stored.entry.siblings().iter().map(Sibling::dot);
             let dots: Vec<Dot> = dots.filter(|dot| !replicated_up_to.covers(*dot)).collect();

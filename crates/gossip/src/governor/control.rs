@@ -2,13 +2,14 @@
 //!
 //! The limit is a *share* of the *full rate*, which is the rate of unthrottled repair. The share follows the
 //! gradient algorithm of Netflix's concurrency-limits ("Performance Under Load", 2018; based on TCP Vegas,
-//! Brakmo and Peterson 1994). Each latency sample multiplies the share by the ratio of tolerated to observed
-//! latency, if that ratio is below 1. It then adds a small step.
+//! Brakmo and Peterson 1994). The *gradient* is the ratio of tolerated to observed latency. After each
+//! latency sample, the controller multiplies the share by the gradient if the gradient is below 1. It then
+//! adds a small step to the share.
 //!
-//! The full rate and the *baseline* (the latency without repair) cannot be observed at the same time, so they
-//! are measured in turn, as in BBR (Cardwell et al. 2016). Repair occasionally pauses, so that the baseline
-//! excludes the latency that repair causes. It also occasionally runs unthrottled for an even shorter time to
-//! measure the full rate. That is called a *probe*.
+//! The *baseline* is the client latency without repair. The baseline and the full rate cannot be observed at
+//! the same time, so they are measured in turn, as in BBR (Cardwell et al. 2016). To measure the baseline,
+//! repair occasionally pauses. To measure the full rate, it briefly runs unthrottled, which is called a
+//! *probe*.
 //!
 //! Client load is reported in *windows* of about 250 ms. Names such as `idle_rate` refer to periods in which
 //! the clients are idle. Repair rates are in bytes per second.
@@ -25,9 +26,10 @@ const INITIAL_SHARE: f64 = 0.25;
 /// The amount added to the share for each latency sample.
 const SHARE_STEP: f64 = 0.02;
 /// The factor by which latency can exceed the baseline before repair slows down.
-const LATENCY_TOLERANCE: f64 = 1.4;
-/// The increase over the baseline that is always tolerated, so that noise in very low latencies is ignored.
-const LATENCY_TOLERANCE_MIN_US: f64 = 200.0;
+const LATENCY_TOLERANCE_FACTOR: f64 = 1.4;
+/// An increase over the baseline of up to this much is always tolerated, so that noise in very low latencies
+/// is ignored.
+const TOLERATED_INCREASE_MIN_US: f64 = 200.0;
 /// The smallest factor by which a single sample can scale the share.
 const GRADIENT_MIN: f64 = 0.5;
 /// A latency sample is complete after this many requests, or after [`SAMPLE_WINDOWS_MAX`] windows.
@@ -55,16 +57,17 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(40);
 const INITIAL_PROBE_INTERVAL: Duration = Duration::from_secs(25);
 /// How long a repair must run before its first probe.
 const PROBE_START_DELAY: Duration = Duration::from_secs(25);
-/// A probe ignores this initial period, in which the sender uses up its flow control credit in a burst. The
-/// probe then measures for `PROBE_DURATION`.
+/// A probe ignores this initial period, because the sender first uses up its flow control credit in a burst.
+/// The probe then measures for `PROBE_DURATION`.
 const PROBE_WARMUP: Duration = Duration::from_millis(40);
 const PROBE_DURATION: Duration = Duration::from_millis(150);
-/// The full rate that is assumed before the first probe, unless repair was faster while clients were idle.
+/// The assumed full rate before the first probe. The estimate rises if repair runs faster while clients are
+/// idle.
 const DEFAULT_FULL_RATE: f64 = 4e6;
 /// The weight of a window without client load in the moving average that estimates the full rate.
 const IDLE_RATE_WEIGHT: f64 = 0.3;
 /// The expected ratio of the repair rate with active clients to the rate with idle clients. It is below 1
-/// because repair then shares the CPU.
+/// because repair must share the CPU with active clients.
 const IDLE_RATE_DISCOUNT: f64 = 0.8;
 /// Before the first probe, the full rate is only an estimate, so the share can exceed 1, up to this limit.
 const SHARE_MAX_BEFORE_PROBE: f64 = 1_000.0;
@@ -96,9 +99,9 @@ enum Phase {
 /// A latency sample, accumulated over one or more windows.
 #[derive(Clone, Copy, Debug, Default)]
 struct LatencySample {
-    requests: u64,
+    request_count: u64,
     p99_us: u64,
-    windows: u32,
+    window_count: u32,
     /// Whether repair was active in these windows or immediately before them.
     during_repair: bool,
 }
@@ -113,10 +116,12 @@ impl RequestRateMeter {
     fn record_and_get_rate(&mut self, seconds: f64, requests: u64) -> f64 {
         self.0.push_back((seconds, requests));
         let mut total_seconds: f64 = self.0.iter().map(|(seconds, _)| seconds).sum();
-        while let Some((oldest, _)) =
-            self.0.front().filter(|(oldest, _)| total_seconds - oldest >= REQUEST_RATE_PERIOD_SECS)
+        while let Some((oldest_seconds, _)) = self
+            .0
+            .front()
+            .filter(|(oldest_seconds, _)| total_seconds - oldest_seconds >= REQUEST_RATE_PERIOD_SECS)
         {
-            total_seconds -= oldest;
+            total_seconds -= oldest_seconds;
             self.0.pop_front();
         }
         self.0.iter().map(|(_, requests)| *requests as f64).sum::<f64>() / total_seconds
@@ -129,7 +134,7 @@ pub(super) struct RateController {
     phase: Phase,
     share: f64,
     /// The measured full rate while clients are active, or `None` before the first probe.
-    full_rate: Option<f64>,
+    measured_full_rate: Option<f64>,
     /// The estimate of the full rate that is used before the first probe. It is based on the repair rate
     /// while clients were idle.
     estimated_full_rate: f64,
@@ -146,18 +151,18 @@ pub(super) struct RateController {
     mean_rate: f64,
     /// The number of windows that have contributed to `mean_rate`.
     mean_rate_windows: u32,
-    /// Whether `full_rate` has been corrected downward since the last probe.
+    /// Whether `measured_full_rate` has been corrected downward since the last probe.
     full_rate_corrected: bool,
     pending_sample: LatencySample,
-    request_rate: RequestRateMeter,
+    request_rate_meter: RequestRateMeter,
     p99_us: Option<f64>,
     baseline_us: Option<f64>,
     baseline_measured_at: Option<Duration>,
     last_pause_at: Option<Duration>,
-    last_repair_at: Option<Duration>,
+    last_traffic_at: Option<Duration>,
     window_started_at: Duration,
     window_bytes: u64,
-    repair_in_last_window: bool,
+    last_window_had_repair: bool,
 }
 
 impl RateController {
@@ -165,7 +170,7 @@ impl RateController {
         Self {
             phase: Phase::Unthrottled,
             share: INITIAL_SHARE,
-            full_rate: None,
+            measured_full_rate: None,
             estimated_full_rate: DEFAULT_FULL_RATE,
             last_probe_at: now,
             repair_started_at: now,
@@ -177,22 +182,22 @@ impl RateController {
             mean_rate_windows: 0,
             full_rate_corrected: false,
             pending_sample: LatencySample::default(),
-            request_rate: RequestRateMeter::default(),
+            request_rate_meter: RequestRateMeter::default(),
             p99_us: None,
             baseline_us: None,
             baseline_measured_at: None,
             last_pause_at: None,
-            last_repair_at: None,
+            last_traffic_at: None,
             window_started_at: now,
             window_bytes: 0,
-            repair_in_last_window: false,
+            last_window_had_repair: false,
         }
     }
 
     /// Returns the current rate limit, or `None` if there is none.
     pub(super) fn limit(&self) -> Option<f64> {
         match self.phase {
-            Phase::Paced if self.share >= 1.0 && self.full_rate.is_some() => None,
+            Phase::Paced if self.share >= 1.0 && self.measured_full_rate.is_some() => None,
             Phase::Paced | Phase::Paused { .. } => Some(self.paced_rate()),
             _ => None,
         }
@@ -204,14 +209,14 @@ impl RateController {
     }
 
     fn paced_rate(&self) -> f64 {
-        self.full_rate.unwrap_or(self.estimated_full_rate) * self.share
+        self.measured_full_rate.unwrap_or(self.estimated_full_rate) * self.share
     }
 
     /// Sets the full rate. Also rescales the share within its bounds, so that the rate limit changes as
     /// little as possible.
-    fn set_full_rate(&mut self, full_rate: f64) {
+    fn set_measured_full_rate(&mut self, full_rate: f64) {
         self.share = (self.paced_rate() / full_rate.max(1.0)).clamp(SHARE_MIN, 1.0);
-        self.full_rate = Some(full_rate);
+        self.measured_full_rate = Some(full_rate);
         // The mean rate was observed under the previous limit.
         (self.mean_rate, self.mean_rate_windows) = (0.0, 0);
     }
@@ -224,8 +229,11 @@ impl RateController {
         }
     }
 
-    /// Returns why repair is throttled. `Foreground` means that client latency is high, and `Floor` that it
-    /// remains high although repair is at its minimum share.
+    /// Returns why repair is throttled:
+    ///
+    /// - `Foreground`: client latency is high.
+    /// - `Floor`: client latency remains high, although repair is at its minimum share.
+    /// - `Recovering`: client latency is normal again, and the share is growing.
     pub(super) fn throttle_reason(&self) -> Brake {
         match self.limit() {
             None => Brake::None,
@@ -238,7 +246,7 @@ impl RateController {
     /// Returns the ratio of tolerated to observed latency. A value below 1 slows repair down.
     fn latency_gradient(&self) -> Option<f64> {
         let (p99, baseline) = (self.p99_us?, self.baseline_us?);
-        let tolerated = (baseline * LATENCY_TOLERANCE).max(baseline + LATENCY_TOLERANCE_MIN_US);
+        let tolerated = (baseline * LATENCY_TOLERANCE_FACTOR).max(baseline + TOLERATED_INCREASE_MIN_US);
         Some(tolerated / p99.max(1.0))
     }
 
@@ -253,8 +261,8 @@ impl RateController {
     pub(super) fn record_traffic(&mut self, now: Duration, bytes: u64) {
         self.window_bytes = self.window_bytes.saturating_add(bytes);
         let is_new_repair =
-            self.last_repair_at.is_none_or(|at| now >= at.saturating_add(REPAIR_IDLE_TIMEOUT));
-        self.last_repair_at = Some(now);
+            self.last_traffic_at.is_none_or(|at| now >= at.saturating_add(REPAIR_IDLE_TIMEOUT));
+        self.last_traffic_at = Some(now);
         if is_new_repair {
             self.share = self.share.min(INITIAL_SHARE);
             (self.repair_started_at, self.repair_bytes) = (now, 0);
@@ -271,12 +279,12 @@ impl RateController {
     pub(super) fn record_window(&mut self, now: Duration, load: ForegroundLoad) {
         let elapsed = now.saturating_sub(self.window_started_at).as_secs_f64().max(0.05);
         let during_repair = self.window_bytes > 0;
-        let rate = self.window_bytes as f64 / elapsed;
+        let repair_rate = self.window_bytes as f64 / elapsed;
         (self.window_started_at, self.window_bytes) = (now, 0);
-        let repair_in_previous_window = std::mem::replace(&mut self.repair_in_last_window, during_repair);
-        if self.request_rate.record_and_get_rate(elapsed, load.requests) < IDLE_REQUESTS_PER_SECOND {
+        let previous_window_had_repair = std::mem::replace(&mut self.last_window_had_repair, during_repair);
+        if self.request_rate_meter.record_and_get_rate(elapsed, load.requests) < IDLE_REQUESTS_PER_SECOND {
             if self.phase == Phase::Unthrottled {
-                self.record_idle_window(rate);
+                self.record_idle_window(repair_rate);
             }
             self.phase = Phase::Unthrottled;
             self.pending_sample = LatencySample::default();
@@ -287,13 +295,14 @@ impl RateController {
         if self.phase == Phase::Unthrottled {
             self.phase = Phase::Paced;
         }
-        self.update_full_rate(rate);
-        self.accumulate_sample(now, load, during_repair || repair_in_previous_window);
+        self.adjust_to_observed_rate(repair_rate);
+        self.accumulate_sample(now, load, during_repair || previous_window_had_repair);
         self.update_phase(now, load.requests);
     }
 
     /// Updates the estimate of the full rate while clients are idle. A window counts only if the windows
-    /// before and after it also had repair traffic, which shows that repair ran throughout it.
+    /// before and after it also had repair traffic, which shows that repair ran for the whole window. Each
+    /// call therefore uses the rate of the previous window.
     fn record_idle_window(&mut self, rate: f64) {
         let previous_rate = std::mem::replace(&mut self.previous_idle_rate, rate);
         self.idle_repair_windows = if rate > 0.0 { self.idle_repair_windows.saturating_add(1) } else { 0 };
@@ -307,7 +316,7 @@ impl RateController {
     }
 
     /// Corrects the full rate or the share if the observed repair rate does not match the limit.
-    fn update_full_rate(&mut self, rate: f64) {
+    fn adjust_to_observed_rate(&mut self, rate: f64) {
         if rate == 0.0 || matches!(self.phase, Phase::Paused { .. }) {
             (self.mean_rate, self.mean_rate_windows) = (0.0, 0);
             return;
@@ -319,10 +328,12 @@ impl RateController {
             return;
         }
         match self.limit() {
-            None => self.full_rate = self.full_rate.map(|current| current.max(self.mean_rate)),
+            None => {
+                self.measured_full_rate = self.measured_full_rate.map(|current| current.max(self.mean_rate))
+            }
             // Repair stays well below its limit. No probe has measured the full rate yet, so lower the share
             // instead, but not below its minimum.
-            Some(limit) if self.full_rate.is_none() => {
+            Some(limit) if self.measured_full_rate.is_none() => {
                 if self.phase == Phase::Paced && self.mean_rate < LIMIT_UTILIZATION_MIN * limit {
                     self.share =
                         (self.mean_rate / LIMIT_UTILIZATION_MIN / self.estimated_full_rate).max(SHARE_MIN);
@@ -337,10 +348,10 @@ impl RateController {
                     && self.mean_rate < LIMIT_UTILIZATION_MIN * limit =>
             {
                 self.full_rate_corrected = true;
-                self.full_rate = Some(self.mean_rate);
+                self.measured_full_rate = Some(self.mean_rate);
                 self.mean_rate_windows = 0;
-                // The slowdown may be temporary, so probe again sooner. A count below 2 selects the shorter
-                // interval.
+                // The slowdown may be temporary, so probe again sooner. With a `probe_count` below 2,
+                // `is_probe_due` uses the shorter interval.
                 self.probe_count = self.probe_count.min(1);
             }
             Some(_) => {}
@@ -353,13 +364,14 @@ impl RateController {
             // A sample must not mix windows with and without repair.
             *pending = LatencySample { during_repair, ..LatencySample::default() };
         }
-        pending.requests += load.requests;
+        pending.request_count += load.requests;
         pending.p99_us = pending.p99_us.max(load.p99_us);
-        pending.windows += 1;
+        pending.window_count += 1;
         let is_paused = matches!(self.phase, Phase::Paused { .. });
-        let is_complete = pending.requests >= REQUESTS_PER_SAMPLE || pending.windows >= SAMPLE_WINDOWS_MAX;
+        let is_complete =
+            pending.request_count >= REQUESTS_PER_SAMPLE || pending.window_count >= SAMPLE_WINDOWS_MAX;
         // During a pause, use the first window without repair immediately, so that the pause can end.
-        if (is_complete || is_paused && !during_repair) && pending.requests > 0 {
+        if (is_complete || is_paused && !during_repair) && pending.request_count > 0 {
             let sample = std::mem::take(pending);
             self.apply_sample(now, sample);
         }
@@ -377,7 +389,7 @@ impl RateController {
         self.p99_us = Some(ewma(self.p99_us, p99_us, LATENCY_WEIGHT));
         if let (Some(raw_gradient), Phase::Paced) = (self.latency_gradient(), self.phase) {
             let gradient = raw_gradient.clamp(GRADIENT_MIN, 1.0);
-            let (step, share_max) = match self.full_rate {
+            let (step, share_max) = match self.measured_full_rate {
                 Some(_) => (SHARE_STEP, 1.0),
                 None => (SHARE_STEP.max(self.share * SHARE_GROWTH_BEFORE_PROBE), SHARE_MAX_BEFORE_PROBE),
             };
@@ -386,7 +398,7 @@ impl RateController {
     }
 
     fn update_phase(&mut self, now: Duration, requests: u64) {
-        let repairing = self.repair_in_last_window;
+        let repairing = self.last_window_had_repair;
         match self.phase {
             Phase::Paused { since } => {
                 let is_baseline_measured = self.baseline_measured_at.is_some_and(|at| at > since);
@@ -439,7 +451,7 @@ impl RateController {
         self.last_probe_at = now;
         if bytes >= PROBE_BYTES_MIN {
             let rate = bytes as f64 / elapsed.as_secs_f64();
-            self.set_full_rate(rate);
+            self.set_measured_full_rate(rate);
             self.full_rate_corrected = false;
             self.probe_count += 1;
         }

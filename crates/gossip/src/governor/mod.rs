@@ -177,8 +177,7 @@ impl Governor {
     }
 }
 
-/// The maximum burst is the number of bytes that the bucket's rate allows in this time. Clients would notice
-/// larger bursts.
+/// The bucket allows a burst of up to `rate * BURST_DURATION` bytes. Clients would notice larger bursts.
 const BURST_DURATION: Duration = Duration::from_millis(20);
 
 /// A rate limiter that allows one slice to overdraw the bucket. It then delays the next slice until the debt
@@ -214,7 +213,7 @@ impl LeakyBucket {
     fn refund(&mut self, now: Duration, bytes: u64) {
         self.advance(now);
         self.debt -= bytes as f64;
-        // The second call limits the resulting allowance to the maximum burst.
+        // Calling `advance` again caps the refunded allowance at the maximum burst.
         self.advance(now);
     }
 

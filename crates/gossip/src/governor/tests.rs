@@ -5,8 +5,8 @@
 //! short *probes*. It also *pauses* repair to measure the *baseline*, the client latency without repair.
 //! *Credit* is the number of bytes that the receiver allows the sender to send (flow control).
 //!
-//! `Brake` is the reason for throttling. `Brake::Foreground` means that client requests are slow, and
-//! `Brake::Floor` means that repair is at its minimum share.
+//! `Brake` is the reason for throttling. `Foreground` means that client requests are slow, `Floor` means that
+//! repair is at its minimum share, and `Recovering` means that the limit is rising again.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -215,7 +215,7 @@ fn never_throttles_below_minimum_share() {
 
 /// The minimum rate must be a share of this machine's real repair rate, not of the default estimate.
 #[test]
-fn minimum_rate_before_first_probe_is_based_on_rate_without_clients() {
+fn minimum_rate_before_first_probe_uses_rate_measured_without_clients() {
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 200.0, requests_per_second: 0.0, ..NodeModel::new(seed) };
         let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
@@ -228,9 +228,10 @@ fn minimum_rate_before_first_probe_is_based_on_rate_without_clients() {
     }
 }
 
-/// Right after the clients' last writes, the governor does not know yet that the clients are idle.
+/// Right after the clients stop, the governor does not know yet that they are idle. It must still not delay a
+/// small repair.
 #[test]
-fn small_repair_after_last_request_is_not_paused() {
+fn small_repair_just_after_clients_stop_is_not_paused() {
     for seed in 0..20 {
         let mut node = NodeModel::new(seed);
         let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
@@ -265,7 +266,7 @@ fn pause_ends_when_requests_stop() {
 }
 
 /// A repair may be slow for external reasons, so a low rate says nothing about the unthrottled rate. The
-/// governor must keep its default estimate of 4 MB/s.
+/// governor must keep its default estimate of that rate, 4 MB/s.
 #[test]
 fn slow_repair_without_clients_does_not_lower_minimum_rate() {
     let mut node = NodeModel { full_rate: 1e6, requests_per_second: 0.0, ..NodeModel::new(1) };
@@ -370,7 +371,8 @@ fn limit_is_stable_under_steady_load() {
 
 #[test]
 fn two_governed_peers_do_not_starve_each_other() {
-    // Both nodes serve clients, and each sees the other's limit as a slow repair.
+    // Both nodes serve clients. To each governor, the other's throttling looks like a repair that is slow in
+    // itself.
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 50.0, ..NodeModel::new(seed) };
         let (mut first, mut second) = (new_governor(None, true), new_governor(None, true));
@@ -389,8 +391,8 @@ fn two_governed_peers_do_not_starve_each_other() {
             }
             now += MS;
         }
-        // Before the first probe, the minimum rate is 1 MB/s. The bound is lower because both nodes pause
-        // occasionally.
+        // Before the first probe, the minimum rate is 1 MB/s. The test requires only 600 kB/s, because both
+        // nodes pause occasionally.
         assert!(bytes >= 20 * 600_000, "seed {seed}: {bytes}");
     }
 }
@@ -454,7 +456,7 @@ fn repair_continues_when_load_reports_stop() {
 }
 
 #[test]
-fn status_distinguishes_slow_clients_from_recovery() {
+fn status_distinguishes_high_client_latency_from_recovery() {
     let mut node = NodeModel { latency_impact: 50.0, noise: 0.0, ..NodeModel::new(1) };
     let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
     node.run(&mut governor, &mut now, 2, false);

@@ -103,7 +103,7 @@ impl Liveness {
     }
 
     /// Records a sign of life from a member. A packet with an unexpected epoch is ignored, so the member
-    /// appears silent and is probed. The probe tells the member which epoch this node has for it.
+    /// appears silent and is probed. The probe tells the member which epoch this node expects.
     fn record_seen(&mut self, now: Now, node: NodeId, epoch: u64) {
         if self.members.get(&node).is_some_and(|liveness| liveness.epoch == epoch) {
             self.idle.last_seen.insert(node, now.mono);
@@ -163,6 +163,7 @@ impl Liveness {
     }
 
     fn is_small_cluster(&self) -> bool {
+        // `members` excludes this node, whereas `small_cluster_max` includes it.
         self.members.len() < self.config.small_cluster_max
     }
 

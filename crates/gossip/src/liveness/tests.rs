@@ -16,7 +16,7 @@ use super::*;
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns a network of `count` nodes that all see each other as alive.
+/// Returns a network of `node_count` nodes that all see each other as alive.
 fn converged_net(node_count: u64, seed: u64) -> TestNetwork {
     let mut net = TestNetwork::new(node_count, seed);
     net.run(3 * SECOND);
@@ -27,10 +27,10 @@ fn converged_net(node_count: u64, seed: u64) -> TestNetwork {
 
 #[test]
 fn members_discover_each_other_immediately() {
-    for count in [2, 3, 7, 32] {
-        let mut net = TestNetwork::new(count, 1);
+    for node_count in [2, 3, 7, 32] {
+        let mut net = TestNetwork::new(node_count, 1);
         net.run(50 * MS);
-        assert!(net.all_in_state(LivenessState::Alive), "{count} nodes");
+        assert!(net.all_in_state(LivenessState::Alive), "{node_count} nodes");
     }
 }
 
@@ -57,65 +57,67 @@ fn detection_time(node_count: u64, seed: u64) -> Duration {
 
 #[test]
 fn detects_killed_member_within_five_seconds() {
-    for (count, seed_count) in [(2, 40), (3, 60), (4, 40), (5, 40), (7, 40), (16, 10), (32, 6)] {
-        let mut times: Vec<Duration> = (0..seed_count).map(|seed| detection_time(count, seed)).collect();
+    for (node_count, seed_count) in [(2, 40), (3, 60), (4, 40), (5, 40), (7, 40), (16, 10), (32, 6)] {
+        let mut times: Vec<Duration> = (0..seed_count).map(|seed| detection_time(node_count, seed)).collect();
         times.sort_unstable();
         let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
-        println!("{count} nodes: detected in {median:?}, at worst {worst:?} of {seed_count}");
-        assert!(worst <= 5 * SECOND, "{count} nodes: {worst:?}");
+        println!("{node_count} nodes: detected in {median:?}, at worst {worst:?} of {seed_count}");
+        assert!(worst <= 5 * SECOND, "{node_count} nodes: {worst:?}");
     }
 }
 
 #[test]
 fn no_false_failures_on_lossy_network() {
-    for (count, loss_percent) in [(2, 10), (3, 10), (5, 10), (7, 10), (3, 25)] {
-        let mut net = converged_net(count, 5);
+    for (node_count, loss_percent) in [(2, 10), (3, 10), (5, 10), (7, 10), (3, 25)] {
+        let mut net = converged_net(node_count, 5);
         net.loss_percent = loss_percent;
         net.run(300 * SECOND);
         let count_changes =
             |state| net.state_changes.iter().filter(|(_, _, new_state)| *new_state == state).count();
         let (suspected, down) = (count_changes(LivenessState::Suspect), count_changes(LivenessState::Down));
-        println!("{count} nodes, {loss_percent}% loss, 5 min: {suspected} suspicions, {down} marked down");
-        assert_eq!(down, 0, "{count} nodes");
+        println!(
+            "{node_count} nodes, {loss_percent}% loss, 5 min: {suspected} suspicions, {down} marked down"
+        );
+        assert_eq!(down, 0, "{node_count} nodes");
         assert!(net.all_in_state(LivenessState::Alive) || suspected > 0);
     }
 }
 
 #[test]
 fn recovers_after_partition_heals() {
-    for (count, first_side_size) in [(2, 1), (3, 1), (5, 2), (7, 3)] {
+    for (node_count, first_side_size) in [(2, 1), (3, 1), (5, 2), (7, 3)] {
         for seed in 0..5 {
-            let mut net = converged_net(count, seed);
+            let mut net = converged_net(node_count, seed);
             net.partition(first_side_size);
             net.run(30 * SECOND);
-            for node in 0..count {
+            for node in 0..node_count {
                 let other_side =
-                    (0..count).filter(|other| (*other < first_side_size) != (node < first_side_size));
+                    (0..node_count).filter(|other| (*other < first_side_size) != (node < first_side_size));
                 assert!(other_side.into_iter().all(|other| net.state(node, other) == LivenessState::Down));
             }
             net.heal();
             let healed_at = net.now;
             net.run(10 * SECOND);
-            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, seed {seed}");
+            assert!(net.all_in_state(LivenessState::Alive), "{node_count} nodes, seed {seed}");
             let elapsed = net.state_changes.last().unwrap().0 - healed_at;
-            assert!(elapsed <= 3 * SECOND, "{count} nodes, seed {seed}: {elapsed:?}");
+            assert!(elapsed <= 3 * SECOND, "{node_count} nodes, seed {seed}: {elapsed:?}");
         }
     }
 }
 
 #[test]
 fn restarted_member_is_alive_immediately() {
-    for count in [2, 3, 7] {
+    for node_count in [2, 3, 7] {
         // The node restarts either before the others have noticed, or long after.
         for downtime in [100 * MS, 20 * SECOND] {
-            let mut net = converged_net(count, 3);
+            let mut net = converged_net(node_count, 3);
             net.kill(0);
             net.run(downtime);
             net.start(0, 2 << 32);
             net.run(30 * MS);
-            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, downtime {downtime:?}");
+            assert!(net.all_in_state(LivenessState::Alive), "{node_count} nodes, downtime {downtime:?}");
             net.run(20 * SECOND);
-            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, downtime {downtime:?}");
+            assert!(net.all_in_state(LivenessState::Alive), "{node_count} nodes, downtime {downtime:?}");
         }
     }
 }
@@ -139,19 +141,19 @@ fn recovers_from_restart_with_stale_epoch() {
 
 #[test]
 fn goodbye_marks_member_down_immediately() {
-    for count in [2, 3, 7, 32] {
-        let mut net = converged_net(count, 6);
+    for node_count in [2, 3, 7, 32] {
+        let mut net = converged_net(node_count, 6);
         net.stop_with_goodbye(1);
         net.run(600 * MS);
-        assert!(net.all_peers_see(1, LivenessState::Down), "{count} nodes");
+        assert!(net.all_peers_see(1, LivenessState::Down), "{node_count} nodes");
         // In a large cluster, some members only learn of the goodbye indirectly.
-        let observers_min = if count > 3 { count / 3 } else { count - 1 };
+        let observers_min = if node_count > 3 { node_count / 3 } else { node_count - 1 };
         let observers: BTreeSet<u64> = net.goodbyes.iter().map(|(observer, _)| *observer).collect();
-        assert!(observers.len() as u64 >= observers_min, "{observers:?} of {count}");
+        assert!(observers.len() as u64 >= observers_min, "{observers:?} of {node_count}");
         assert!(net.goodbyes.iter().all(|(_, departed)| *departed == 1));
         net.start(1, 2 << 32);
         net.run(100 * MS);
-        assert!(net.all_in_state(LivenessState::Alive), "{count} nodes");
+        assert!(net.all_in_state(LivenessState::Alive), "{node_count} nodes");
     }
 }
 
@@ -263,16 +265,18 @@ fn accepts_full_size_packet_from_earlier_versions() {
 
 #[test]
 fn idle_cluster_traffic_is_bounded() {
-    for count in [3, 32] {
-        let mut net = converged_net(count, 2);
+    for node_count in [3, 32] {
+        let mut net = converged_net(node_count, 2);
         net.run(10 * SECOND);
         let before = (net.sent_packets, net.sent_bytes);
         net.run(60 * SECOND);
         let (sent, bytes) = ((net.sent_packets - before.0) as u64, (net.sent_bytes - before.1) as u64);
-        let (per_second, size) = (sent / 60 / count, bytes / sent);
-        println!("{count} nodes: {per_second} packets per second per node, {size} bytes each");
-        assert!(per_second <= 8 && size < 100);
-        assert!(count > 3 || bytes <= 60 * 600, "{} bytes per second", bytes / 60);
+        let (per_second, mean_packet_bytes) = (sent / 60 / node_count, bytes / sent);
+        println!(
+            "{node_count} nodes: {per_second} packets per second per node, {mean_packet_bytes} bytes each"
+        );
+        assert!(per_second <= 8 && mean_packet_bytes < 100);
+        assert!(node_count > 3 || bytes <= 60 * 600, "{} bytes per second", bytes / 60);
     }
 }
 
@@ -280,13 +284,18 @@ fn idle_cluster_traffic_is_bounded() {
 fn idle_small_cluster_sends_only_beacons_and_wakes_only_for_them() {
     let mut net = converged_net(3, 2);
     net.run(20 * SECOND);
-    let (sent, wakeups) = (net.sent_packets, net.wakeups);
+    let (sent_before, wakeups_before) = (net.sent_packets, net.wakeups);
     net.capture_packets = true;
     net.run(60 * SECOND);
     // Each of the 3 nodes sends a beacon to its 2 peers in every period.
-    let beacons = 3 * 2 * (60 * SECOND).as_millis() / LivenessConfig::default().beacon_period.as_millis();
-    assert_eq!((net.sent_packets - sent) as u128, beacons);
-    assert_eq!((net.wakeups - wakeups) as u128, beacons / 2, "each wakeup sends a beacon to both peers");
+    let expected_beacons =
+        3 * 2 * (60 * SECOND).as_millis() / LivenessConfig::default().beacon_period.as_millis();
+    assert_eq!((net.sent_packets - sent_before) as u128, expected_beacons);
+    assert_eq!(
+        (net.wakeups - wakeups_before) as u128,
+        expected_beacons / 2,
+        "each wakeup sends a beacon to both peers"
+    );
     let only_beacons = net.captured_packets.iter().all(|bytes| decode_beacon(&bytes[9..]).is_some());
     assert!(only_beacons, "a packet other than a beacon was sent");
     // Probing resumes while a member is down, and stops again after it returns.
@@ -294,28 +303,28 @@ fn idle_small_cluster_sends_only_beacons_and_wakes_only_for_them() {
     net.run(10 * SECOND);
     net.start(2, 2 << 32);
     net.run(20 * SECOND);
-    let sent = net.sent_packets;
+    let sent_before = net.sent_packets;
     net.run(60 * SECOND);
-    assert_eq!((net.sent_packets - sent) as u128, beacons);
+    assert_eq!((net.sent_packets - sent_before) as u128, expected_beacons);
 }
 
 #[test]
 fn probe_soon_speeds_up_failure_detection() {
-    for count in [2, 3] {
+    for node_count in [2, 3] {
         for seed in 0..20 {
-            let mut net = converged_net(count, seed);
+            let mut net = converged_net(node_count, seed);
             net.run(10 * SECOND + seed as u32 * 37 * MS);
             let killed_at = net.now;
             net.kill(0);
             let now = net.now();
-            for node in 1..count {
+            for node in 1..node_count {
                 net.node(node).probe_soon(now, NodeId(0));
             }
             net.state_changes.clear();
             net.run(5 * SECOND);
             assert!(net.all_peers_see(0, LivenessState::Down));
             let elapsed = net.state_changes.last().unwrap().0 - killed_at;
-            assert!(elapsed <= 3 * SECOND, "{count} nodes, seed {seed}: {elapsed:?}");
+            assert!(elapsed <= 3 * SECOND, "{node_count} nodes, seed {seed}: {elapsed:?}");
         }
     }
     let mut net = converged_net(3, 1);
@@ -334,7 +343,7 @@ fn rejects_beacons_from_non_members_and_own_id() {
     assert_eq!(net.node(0).handle_packet(now, &beacon(0, 1 << 32)), Err(PacketError::DuplicateNodeId));
     assert_eq!(net.node(0).handle_packet(now, &beacon(9, 1)), Err(PacketError::NotAMember(NodeId(9))));
     let other_cluster_beacon = super::encode_beacon(ClusterId([8; 16]), NodeId(1), 1 << 32);
-    assert_eq!(net.node(0).handle_packet(now, &other_cluster_beacon), Err(PacketError::Cluster));
+    assert_eq!(net.node(0).handle_packet(now, &other_cluster_beacon), Err(PacketError::WrongCluster));
     net.node(0).send_goodbye(now);
     assert_eq!(net.node(0).handle_packet(now, &beacon(1, 1 << 32)), Err(PacketError::Stopped));
 }
@@ -353,11 +362,11 @@ fn rejects_invalid_packets_with_specific_error() {
     with_trailing_bytes.extend([0; 5]);
     let own_packet = net.build_packet(0, 1);
     let node = net.node(0);
-    assert_eq!(node.handle_packet(now, &[]), Err(PacketError::Size(0)));
-    assert_eq!(node.handle_packet(now, &oversized), Err(PacketError::Size(PACKET_BYTES_MAX + 1)));
-    assert_eq!(node.handle_packet(now, &valid[..4]), Err(PacketError::Size(4)));
-    assert_eq!(node.handle_packet(now, &other_version), Err(PacketError::Version(9)));
-    assert_eq!(node.handle_packet(now, &other_cluster), Err(PacketError::Cluster));
+    assert_eq!(node.handle_packet(now, &[]), Err(PacketError::InvalidSize(0)));
+    assert_eq!(node.handle_packet(now, &oversized), Err(PacketError::InvalidSize(PACKET_BYTES_MAX + 1)));
+    assert_eq!(node.handle_packet(now, &valid[..4]), Err(PacketError::InvalidSize(4)));
+    assert_eq!(node.handle_packet(now, &other_version), Err(PacketError::UnsupportedVersion(9)));
+    assert_eq!(node.handle_packet(now, &other_cluster), Err(PacketError::WrongCluster));
     assert_eq!(node.handle_packet(now, &valid[..9]), Err(PacketError::Malformed));
     assert_eq!(node.handle_packet(now, &with_trailing_bytes), Err(PacketError::Malformed));
     assert_eq!(node.handle_packet(now, &own_packet), Err(PacketError::DuplicateNodeId));
@@ -379,8 +388,8 @@ fn corrupted_packets_never_panic() {
     for _ in 0..5_000 {
         let mut bytes = packets[rng.random_range(0..packets.len())].clone();
         for _ in 0..rng.random_range(1..4) {
-            let at = rng.random_range(9..bytes.len());
-            bytes[at] = rng.random();
+            let offset = rng.random_range(9..bytes.len());
+            bytes[offset] = rng.random();
         }
         bytes.truncate(rng.random_range(9..=bytes.len()));
         let now = net.now();
@@ -425,7 +434,7 @@ fn member_without_heartbeats_is_alive_while_connected_both_ways() {
 }
 
 #[test]
-fn only_new_connections_keep_member_alive_after_heartbeats_stop() {
+fn connections_keep_member_alive_only_if_opened_after_heartbeats_stop() {
     let mut net = converged_net(2, 1);
     set_connection(&mut net, true, true);
     set_connection(&mut net, false, true);

@@ -9,9 +9,9 @@ use super::{GC_SENTINEL, Membership, MembershipChange};
 impl Membership {
     /// Returns a partial membership with all records of the given IDs.
     ///
-    /// The result omits the *GC cutoff*, which is stored under the ID `GC_SENTINEL`. The cutoff means that a
-    /// member was removed if it joined before that time and has no record. With a cutoff, the receiver would
-    /// therefore treat the omitted members as removed.
+    /// The result omits the *GC cutoff*, which is stored under the ID `GC_SENTINEL`. The cutoff is a
+    /// timestamp that replaces old removal records: a member that joined before it and has no record counts
+    /// as removed. If the subset had a cutoff, the receiver would treat the omitted members as removed.
     pub fn subset(&self, ids: &BTreeSet<NodeId>) -> Self {
         fn select<T: Clone>(map: &BTreeMap<NodeId, T>, ids: &BTreeSet<NodeId>) -> BTreeMap<NodeId, T> {
             let ids = ids.iter().filter(|id| **id != GC_SENTINEL);
@@ -49,8 +49,8 @@ impl Membership {
         let is_not_removed = |id: &NodeId| !self.removes.contains_key(id);
         // The argument is `None` if this membership has no record for the ID. The merge would then add one.
         let would_change = |incoming_wins: Option<bool>| incoming_wins.unwrap_or(true);
-        // On a conflict, the smaller addition, removal or leave time wins, but the greater contact record (a
-        // member's addresses) wins.
+        // If two additions, removals or leave times conflict, the smaller one wins. If two contact records (a
+        // member's addresses) conflict, the greater one wins.
         let adds_would_change = other
             .adds
             .iter()

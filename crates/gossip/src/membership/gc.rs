@@ -1,13 +1,13 @@
 //! Garbage-collects the records of removed IDs, so that a cluster can replace machines indefinitely without
 //! reaching `IDS_MAX`. An ID whose records have been dropped is called *collected*.
 //!
-//! A single *cutoff* time replaces those records. Every member must already know all additions up to the
-//! cutoff (`Rule::CollectRemovedMembers`). So if an ID was added by then and a membership lacks it, the ID
-//! must have been removed. This has two consequences:
+//! A single *cutoff* time replaces those records. The cutoff advances only after every member has learned of
+//! all IDs that were added up to that time (`Rule::CollectRemovedMembers`). So if a membership lacks such an
+//! ID, the ID cannot be new and must have been removed. This has two consequences:
 //!
-//! * A node ignores unknown additions at or below its own cutoff.
-//! * When a node receives a membership with a cutoff, it removes every member that was added by then and is
-//!   missing from the received membership.
+//! * A node ignores an unknown ID that was added at or before the node's own cutoff.
+//! * When a node receives a membership, it removes every member that is missing from that membership and was
+//!   added at or before that membership's cutoff.
 //!
 //! The cutoff is stored as the addition and removal of `GC_SENTINEL`, so the encoding needs no extra field.
 //!
@@ -21,7 +21,8 @@ use super::{Addition, Membership, MembershipChange, Removal};
 /// The reserved ID under which the garbage collection cutoff is stored. No node has this ID.
 pub const GC_SENTINEL: NodeId = NodeId(u64::MAX);
 
-/// The name that is displayed as a node's `removed_by` after the real removal record has been collected.
+/// The name of `GC_SENTINEL`. Once a node's real removal record has been collected, operators see this name
+/// as the member that removed the node.
 const GC_SENTINEL_NAME: &str = "others";
 
 impl Membership {
@@ -51,9 +52,10 @@ impl Membership {
     /// Returns the membership to send to node `id`, which may have been removed. `remote` is that node's own
     /// membership.
     ///
-    /// If `id` has been collected, the result includes its addition and removal again. The removed node keeps
-    /// these two records, so its membership would otherwise never equal the one that it receives. The records
-    /// also tell an older Mangrove release, which does not understand the cutoff, that it was removed.
+    /// If `id` has been collected, this restores its addition and removal records in the result. A removed
+    /// node never drops these two records, so without them the two memberships would never be equal. Also, an
+    /// older Mangrove release does not understand the cutoff, and needs the records to learn that it was
+    /// removed.
     pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
         let mut membership = self.clone();
         if let Some(addition) = remote.adds.get(&id).filter(|addition| self.has_collected(id, addition)) {
@@ -122,7 +124,7 @@ impl Membership {
     }
 
     /// Returns a copy of `other` without its cutoff and without the IDs that this membership has collected.
-    pub(super) fn copy_without_collected(&self, other: &Self) -> Self {
+    pub(super) fn strip_collected_from(&self, other: &Self) -> Self {
         let mut stripped = other.clone();
         for (id, addition) in &other.adds {
             if *id == GC_SENTINEL || self.has_collected(*id, addition) {

@@ -1,8 +1,10 @@
 //! Tests of the membership, including the algebraic properties of its merge.
 //!
-//! A *contact* is the record of a member's addresses. An *introducer* is the member that admitted a node.
-//! Garbage collection drops the records of removed IDs and keeps only a *cutoff* time: an unknown ID that was
-//! added by that time counts as removed.
+//! A *contact* is the record of a member's addresses. A member gives that record a new timestamp whenever it
+//! starts a new incarnation. An *introducer* is the member that admitted a node.
+//!
+//! Garbage collection drops the records of removed IDs and keeps only a *cutoff* time. If an ID was added by
+//! that time but has no record, it counts as removed.
 
 use proptest::prelude::*;
 
@@ -42,7 +44,7 @@ fn removed_id_cannot_rejoin() {
 }
 
 #[test]
-fn leaving_marker_changes_the_version_until_the_member_is_removed() {
+fn leaving_marker_changes_member_set_hash_and_is_cleared_by_removal() {
     let mut membership = single_member();
     membership.add(NodeId(2), addition("two", 1, 20)).unwrap();
     let before = membership.clone();
@@ -52,7 +54,7 @@ fn leaving_marker_changes_the_version_until_the_member_is_removed() {
             && membership.contains(NodeId(2))
             && !membership.is_leaving(NodeId(1))
     );
-    assert_ne!(membership.version(), before.version());
+    assert_ne!(membership.member_set_hash(), before.member_set_hash());
     assert_eq!(membership.mark_leaving(NodeId(2), at(31)), Ok(MembershipChange::default()));
     assert_eq!(membership.mark_leaving(NodeId(9), at(31)), Err(MembershipError::Unknown(NodeId(9))));
     assert!(!membership.merge(&before).unwrap().has_changes(), "the leaving marker survives a merge");
@@ -62,29 +64,32 @@ fn leaving_marker_changes_the_version_until_the_member_is_removed() {
     stale_copy.mark_leaving(NodeId(2), at(30)).unwrap();
     assert!(!membership.merge(&stale_copy).unwrap().has_changes());
     stale_copy.merge(&membership).unwrap();
-    assert_eq!((stale_copy.version(), stale_copy.is_leaving(NodeId(2))), (membership.version(), false));
+    assert_eq!(
+        (stale_copy.member_set_hash(), stale_copy.is_leaving(NodeId(2))),
+        (membership.member_set_hash(), false)
+    );
 }
 
 #[test]
-fn concurrent_adds_produce_different_versions() {
+fn concurrent_additions_produce_different_member_set_hashes() {
     let (mut a, mut b) = (single_member(), single_member());
     a.add(NodeId(4), addition("d", 1, 20)).unwrap();
     b.add(NodeId(5), addition("e", 1, 20)).unwrap();
-    assert_ne!(a.version(), b.version());
+    assert_ne!(a.member_set_hash(), b.member_set_hash());
     let (old_a, old_b) = (a.clone(), b.clone());
     assert!(a.merge(&old_b).unwrap().members_changed);
     assert!(b.merge(&old_a).unwrap().members_changed);
-    assert_eq!(a.version(), b.version());
+    assert_eq!(a.member_set_hash(), b.member_set_hash());
     assert_eq!(a.len(), 3);
 }
 
 #[test]
-fn contact_records_have_their_own_version() {
+fn contact_update_does_not_change_member_set_hash() {
     let mut membership = single_member();
-    let version = membership.version();
+    let member_set_hash = membership.member_set_hash();
     let old_contacts_version = membership.contacts_version();
     assert!(membership.set_contact(NodeId(1), contact("a", 11)).unwrap().contacts_changed);
-    assert_eq!(membership.version(), version);
+    assert_eq!(membership.member_set_hash(), member_set_hash);
     assert_ne!(membership.contacts_version(), old_contacts_version);
     let new_contacts_version = membership.contacts_version();
     assert!(!membership.set_contact(NodeId(1), contact("older", 10)).unwrap().has_changes());
@@ -92,19 +97,19 @@ fn contact_records_have_their_own_version() {
 }
 
 #[test]
-fn new_incarnation_changes_incarnations_version() {
+fn new_incarnation_changes_incarnations_version_but_not_member_set_hash() {
     let mut membership = single_member();
     membership.set_contact(NodeId(1), contact("a", 11)).unwrap();
-    let (membership_version, incarnations_version) =
-        (membership.version(), membership.incarnations_version());
+    let (member_set_hash, incarnations_version) =
+        (membership.member_set_hash(), membership.incarnations_version());
     assert!(!membership.set_contact(NodeId(1), contact("elsewhere", 11)).unwrap().members_changed);
     membership.set_contact(NodeId(1), contact("a", 12)).unwrap();
-    assert_eq!(membership.version(), membership_version);
+    assert_eq!(membership.member_set_hash(), member_set_hash);
     assert_ne!(membership.incarnations_version(), incarnations_version);
 }
 
 #[test]
-fn name_conflict_keeps_both_members_and_resolves_to_the_older() {
+fn duplicate_name_keeps_both_members_and_refers_to_the_older_one() {
     let (mut a, mut b) = (single_member(), single_member());
     a.add(NodeId(9 << 32), addition("web", 1, 30)).unwrap();
     b.add(NodeId(0xabcd_ef01 << 32), addition("web", 1, 20)).unwrap();
@@ -277,6 +282,8 @@ fn gc_replaces_removed_ids_with_a_cutoff_time() {
         node_3_membership.display_name(node_3_membership.removal(NodeId(3)).unwrap().removed_by),
         "others"
     );
+    // `for_removed_node` returns the membership that is sent to a removed node. It restores that node's own
+    // records.
     assert_eq!(
         membership.for_removed_node(NodeId(3), &node_3_membership),
         node_3_membership,
@@ -307,24 +314,31 @@ fn gc_replaces_removed_ids_with_a_cutoff_time() {
 fn memberships_with_gc() -> impl Strategy<Value = [Membership; 3]> {
     const IDS: usize = 10;
     let removals = prop::collection::vec(prop::option::of(1..30_u64), IDS);
-    let knowledge = || (0..=IDS as u64 + 3, prop::collection::vec(any::<(bool, bool)>(), IDS));
-    (removals, [knowledge(), knowledge(), knowledge()]).prop_map(|(removals, members)| {
-        members.map(|(cutoff, flags)| {
-            let mut membership = Membership::default();
-            for (id, (removal, (knows_addition, knows_removal))) in (1..).zip(removals.iter().zip(flags)) {
-                if id <= cutoff || knows_addition {
-                    membership.add(NodeId(id), addition(&format!("n{id}"), 1, id)).unwrap();
-                    if let Some(delay) = removal.filter(|_| knows_removal) {
-                        membership
-                            .remove(NodeId(id), Removal { removed_at: at(id + delay), removed_by: NodeId(1) })
-                            .unwrap();
+    let member_knowledge = || (0..=IDS as u64 + 3, prop::collection::vec(any::<(bool, bool)>(), IDS));
+    (removals, [member_knowledge(), member_knowledge(), member_knowledge()]).prop_map(
+        |(removals, members)| {
+            members.map(|(cutoff, known_changes)| {
+                let mut membership = Membership::default();
+                for (id, (removal, (knows_addition, knows_removal))) in
+                    (1..).zip(removals.iter().zip(known_changes))
+                {
+                    if id <= cutoff || knows_addition {
+                        membership.add(NodeId(id), addition(&format!("n{id}"), 1, id)).unwrap();
+                        if let Some(delay) = removal.filter(|_| knows_removal) {
+                            membership
+                                .remove(
+                                    NodeId(id),
+                                    Removal { removed_at: at(id + delay), removed_by: NodeId(1) },
+                                )
+                                .unwrap();
+                        }
                     }
                 }
-            }
-            membership.collect_removed(at(cutoff), GC_SENTINEL);
-            membership
-        })
-    })
+                membership.collect_removed(at(cutoff), GC_SENTINEL);
+                membership
+            })
+        },
+    )
 }
 
 proptest! {
@@ -336,7 +350,7 @@ proptest! {
         prop_assert_eq!(merged(&a, &b).validate(), Ok(()));
         let (mut combined, preview) = (a.clone(), a.preview_merge(&b));
         let change = combined.merge(&b).unwrap();
-        prop_assert_eq!((change.members_changed, preview.members_changed), (combined.version() != a.version(), change.members_changed));
+        prop_assert_eq!((change.members_changed, preview.members_changed), (combined.member_set_hash() != a.member_set_hash(), change.members_changed));
         for (id, _) in a.removals().chain(b.removals()) {
             prop_assert!(!combined.contains(id));
         }
@@ -354,7 +368,7 @@ proptest! {
     fn merge_reports_what_changed(a in memberships(), b in memberships()) {
         let mut combined = a.clone();
         let change = combined.merge(&b).unwrap();
-        prop_assert_eq!(change.members_changed, combined.version() != a.version());
+        prop_assert_eq!(change.members_changed, combined.member_set_hash() != a.member_set_hash());
         prop_assert_eq!(change.contacts_changed, combined.contacts_version() != a.contacts_version());
         prop_assert_eq!(combined.merge(&b), Ok(MembershipChange::default()));
     }

@@ -48,8 +48,8 @@ impl Membership {
         if let Some(id) = self.removes.keys().find(|id| !self.adds.contains_key(id)) {
             return Err(MembershipError::Unknown(*id));
         }
-        // This reserved ID only stores the cutoff time of membership garbage collection. It must never be a
-        // member.
+        // The membership uses this reserved ID to store the time up to which it has dropped the records of
+        // removed members. The ID must never be a member.
         if self.contains(GC_SENTINEL) {
             return Err(MembershipError::Removed(GC_SENTINEL));
         }

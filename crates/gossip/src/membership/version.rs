@@ -35,15 +35,15 @@ impl fmt::Debug for MembershipVersion {
 
 impl Membership {
     /// Returns a hash of all additions, removals and leaving markers.
-    pub fn version(&self) -> MembershipVersion {
+    pub fn member_set_hash(&self) -> MembershipVersion {
         hash_members(&self.adds, &self.removes, &self.leaving)
     }
 
-    /// Returns a hash of the version and of the timestamps of all contact records. A member updates its
+    /// Returns a hash of the member set and of the timestamps of all contact records. A member updates its
     /// record's timestamp whenever it starts a new incarnation. Equal hashes therefore imply the same members
     /// in the same incarnations.
     pub fn incarnations_version(&self) -> MembershipVersion {
-        hash_incarnations(self.version(), &self.contacts)
+        hash_incarnations(self.member_set_hash(), &self.contacts)
     }
 
     /// Returns a hash of all contact records. If two peers have different hashes, one of them has newer

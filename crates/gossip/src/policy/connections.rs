@@ -2,16 +2,17 @@
 //!
 //! Each member dials its peer and sends frames on the connection that it dialed, so a pair of members
 //! normally has two connections. A newer connection replaces an older one in the same direction, because a
-//! node dials again only if it considers the older connection dead. All connections must be to the peer's
-//! most recently seen incarnation. Frames from an earlier incarnation may refer to data that the peer has
-//! since lost.
+//! node dials again only if it considers the older connection dead.
+//!
+//! All connections must be to the peer's most recently seen incarnation (one run of the peer, identified by a
+//! writer ID). Frames from an earlier incarnation may refer to data that the peer has lost in the meantime.
 
 use std::time::Duration;
 
 use model::{ClusterId, NodeId, WriterId};
 
 /// How often a connection reports progress to the protocol core while a frame is arriving slowly.
-pub const PARTIAL_FRAME_INTERVAL: Duration = Duration::from_millis(500);
+pub const PARTIAL_FRAME_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The IDs in a *hello*, the first handshake message that the dialing node sends.
 #[derive(Clone, Copy, Debug)]

@@ -4,8 +4,9 @@ use model::{ClusterId, DigestKey, WriterId};
 
 use crate::rules::{Rule, Rules};
 
-/// The writer IDs that a node has used before. A *writer ID* identifies one incarnation of a node in the dots
-/// of its writes. A new incarnation reuses an ID only if the simulator has disabled a safety rule.
+/// The writer IDs that a node has used before. A *writer ID* identifies one incarnation (one run) of a node,
+/// and is part of the dot of each write. A new incarnation reuses an ID only if the simulator has disabled a
+/// safety rule.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PreviousWriters {
     /// The ID of the previous incarnation, if that incarnation ended because it found a damaged record.

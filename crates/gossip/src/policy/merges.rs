@@ -1,10 +1,11 @@
 //! Decides which events and actions must wait for store merges. These merges run concurrently with the
 //! protocol state machine (the *core*).
 //!
-//! Merging is commutative, and the Merkle tree's hashes are sums that do not depend on order. The merges of a
-//! session's data exchange may therefore finish in any order while the core handles further exchange frames.
-//! Most other events and actions wait until those merges are in the store. Examples are closing the session,
-//! handling a rumor and advancing garbage collection.
+//! In the *exchange* phase of an anti-entropy session, two nodes send each other the entries that differ. The
+//! merges of those entries may finish in any order, because merging is commutative and the Merkle tree's
+//! hashes are sums. The core therefore handles further exchange frames without waiting. Most other events and
+//! actions wait until the merges are in the store. Examples are closing the session, handling a rumor and
+//! advancing garbage collection.
 //!
 //! The core may therefore read the store before a requested merge has been applied. This is safe because the
 //! core relies on merged entries only after [`Event::Stored`].
@@ -14,7 +15,7 @@ use crate::session::SessionFrame;
 use crate::wire::Frame;
 
 /// Returns whether the merges in progress must finish before `event` is delivered to the core.
-pub fn event_waits_for_merges(event: &Event) -> bool {
+pub fn must_finish_merges_before(event: &Event) -> bool {
     match event {
         Event::Frame { frame, .. } => !is_exchange_frame(frame),
         Event::Stored { .. } | Event::PartialFrame { .. } => false,

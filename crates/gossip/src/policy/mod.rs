@@ -1,6 +1,6 @@
-//! Logic shared by the real node and the simulator. These are the two *drivers* of the protocol state
-//! machine, [`crate::core`]: they pass it events and execute its actions. Like the core, this module uses no
-//! clock or socket.
+//! Logic shared by the real node and the simulator. These are the two *drivers* of the *core*, the protocol
+//! state machine in [`crate::core`]. A driver passes events to the core and executes the actions that the
+//! core returns. Like the core, this module uses no clock or socket.
 //!
 //! | module | contents |
 //! |---|---|

@@ -107,9 +107,9 @@ impl<T: Copy> SendQueue<T> {
         bytes_max: usize,
     ) -> Result<(), QueueFull> {
         let length = frame.bytes.len();
-        let divisor = if frame.best_effort { 2 } else { 1 };
-        let too_many_frames = self.frame_count >= frames_max / divisor;
-        let too_many_bytes = self.total_bytes.saturating_add(length) > bytes_max / divisor;
+        let limit_divisor = if frame.best_effort { 2 } else { 1 };
+        let too_many_frames = self.frame_count >= frames_max / limit_divisor;
+        let too_many_bytes = self.total_bytes.saturating_add(length) > bytes_max / limit_divisor;
         if self.frame_count > 0 && (too_many_frames || too_many_bytes) {
             return Err(QueueFull);
         }
@@ -172,8 +172,8 @@ impl<T: Copy> SendQueue<T> {
                 continue;
             }
             let fits_batch = length <= SMALL_FRAME_BYTES && batch.bytes + length <= BATCH_BYTES;
-            // A node sends only durable data, so that peers never see a dot that this node could lose in a
-            // crash.
+            // A node sends only durable data. Otherwise a peer could receive a write that this node then
+            // loses in a crash.
             let must_wait = frame.required_seq > durable_seq && rules.is_enabled(Rule::NoDotReuse);
             if must_wait || !(batch.frames.is_empty() || fits_batch) {
                 break;

@@ -66,9 +66,9 @@ impl ReadCoordinator {
 
     /// Selects the siblings of `entry` that the client receives, and decides whether it gets a context token.
     ///
-    /// A write with the context token replaces every sibling of the entry. The client therefore gets a
-    /// context token only if it receives the values of all siblings. A hidden expired sibling also prevents
-    /// the token, because this node's clock may be fast and the sibling may still be visible on other nodes.
+    /// A write that presents the context token replaces every sibling of the entry. The client therefore gets
+    /// a token only if it receives the values of all siblings. This includes siblings that this node hides as
+    /// expired: its clock may be fast, and other nodes may still return them.
     pub fn select<'a>(&self, entry: &'a Entry, selection: SiblingSelection) -> ReadOutcome<'a> {
         let mut siblings = visible_siblings(entry, self.now_ms);
         siblings.reverse();

@@ -198,8 +198,8 @@ impl WriteCoordinator<'_> {
 /// Decides whether the response to a write includes a context token for `entry`.
 ///
 /// A write with the context token replaces every sibling, so the client must know them all. The client knows
-/// only the `own_sibling_count` values that it has just written: one after a put, and none after a delete or
-/// a failed precondition. A key that was never written (a blank entry) gets no context token.
+/// only the values that it has just written. `own_sibling_count` is their number: 1 after a put, and 0 after
+/// a delete or a failed precondition. A key that was never written (a blank entry) gets no context token.
 pub fn should_issue_context_token(entry: &Entry, own_sibling_count: usize) -> bool {
     entry.siblings().len() == own_sibling_count && !entry.is_blank()
 }

@@ -35,7 +35,8 @@ pub trait Runtime {
     /// Merges entries into the store. See [`Action::Merge`] and [`store::merge`]. An error is fatal to the
     /// node.
     fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), RuntimeError>;
-    /// See [`Action::Quarantine`] and [`store::remove_quarantined`].
+    /// Removes quarantined entries from the store. See [`Action::Quarantine`] and
+    /// [`store::remove_quarantined`].
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]);
     /// Runs `step` against the store and delivers the resulting event, if any, to the core.
     fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>);
@@ -62,7 +63,7 @@ pub trait Runtime {
     fn update_status(&mut self, status: Status);
     /// See [`Action::CloseWrites`].
     fn close_writes(&mut self);
-    /// See [`Action::NotifyLeft`].
+    /// Reports that this node has left the cluster. See [`Action::NotifyLeft`].
     fn notify_left(&mut self);
 }
 
@@ -92,7 +93,7 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
             }
         }
         Action::SendHeartbeat { to, address, bytes } => runtime.send_heartbeat(to, &address, bytes),
-        Action::Send { to, frame, required_seq: after } => send(runtime, to, &frame, after),
+        Action::Send { to, frame, required_seq } => send(runtime, to, &frame, required_seq),
         Action::SetAddress { peer, address } => runtime.set_address(peer, address),
         Action::Disconnect { peer, permanent } => runtime.disconnect(peer, permanent),
         Action::RespondToJoin { reply, response } => runtime.respond_to_join(reply, response),

@@ -14,8 +14,9 @@
 //! A seed in another cluster is called *foreign*. Two kinds of foreign seed never cause an exit:
 //!
 //! * A seed that will dissolve its own cluster and join this one.
-//! * A seed that is alone in its cluster and has the address of a member of this cluster. The seed is that
-//!   member: it lost its disk, and created a new cluster while the others were down.
+//! * A seed that is alone in its cluster and has the address of a member of this cluster. That member has
+//!   lost
+//!   its disk, and created a new cluster while the others were down.
 //!
 //! The node also keeps running if any seed is unreachable, because that seed may be in this cluster. If the
 //! seed list includes the node's own address, the node ignores that address.
@@ -29,7 +30,7 @@ use crate::core::{MemberStatus, ServingState, Status};
 use crate::liveness::LivenessState;
 use crate::membership::Membership;
 
-/// The delay between two rounds.
+/// The delay between two rounds of polling the seeds.
 pub const SEED_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for a seed before it counts as unreachable in the current round. This leaves time for one
 /// [`CONNECT_TIMEOUT`], in case the seed's first address is dead, and for a slow response.
@@ -51,8 +52,8 @@ pub struct SeedRound {
     pub memberships: Vec<Box<Membership>>,
     /// The address and cluster summary of each seed that is in another cluster.
     pub foreign_seeds: Vec<(String, ClusterSummary)>,
-    /// Whether any seed may be in this cluster: it responded from this cluster, or its cluster is unknown.
-    /// This node itself does not count.
+    /// Whether any seed responded from this cluster, or any seed's cluster is unknown. This node itself does
+    /// not count.
     any_seed_may_be_in_cluster: bool,
 }
 
@@ -61,8 +62,8 @@ pub struct SeedRound {
 pub enum SeedDecision {
     /// Merge [`SeedRound::memberships`] and keep running.
     Continue,
-    /// Dissolve the local cluster and join the given one. The cluster must still be empty, so if clients may
-    /// have written in the meantime, the caller must block writes and decide again.
+    /// Dissolve the local cluster and join the given one. The local cluster must still be empty. If clients
+    /// may have written in the meantime, the caller must block writes and decide again.
     Dissolve(ClusterSummary),
     /// Exit, because the seeds belong to the given foreign cluster.
     Exit(ClusterSummary),
@@ -98,8 +99,8 @@ impl SeedRound {
         members: &[MemberStatus],
         is_first_round_after_restart: bool,
     ) -> SeedDecision {
-        let mut foreign_seeds = self.foreign_seeds.iter().map(|(_, remote)| *remote);
-        if let Some(remote) = foreign_seeds.find(|remote| should_dissolve(local, *remote)) {
+        let mut foreign_clusters = self.foreign_seeds.iter().map(|(_, remote)| *remote);
+        if let Some(remote) = foreign_clusters.find(|remote| should_dissolve(local, *remote)) {
             return SeedDecision::Dissolve(remote);
         }
         self.conflicting_cluster(local, members)

@@ -30,34 +30,35 @@ pub fn persist_data_loss<E>(
 
 /// Opens a member's store with [`Store::open_with_recovery`].
 ///
-/// At the first data loss, this function calls `on_data_loss`, which must record the loss in the metadata
-/// (see [`persist_data_loss`]). It then passes every loss, including the first, to `quarantine`, which saves
-/// the damaged records before they are removed.
+/// At the first data loss, this function calls `record_data_loss`, which must record the loss in the metadata
+/// (see [`persist_data_loss`]). It then passes every loss, including the first, to `save_damaged_records`.
+/// The store removes the records only after that.
 pub fn open_store<E: Error + Send + Sync + 'static>(
     engine: Arc<dyn Engine>,
     meta: &mut Meta,
     on_progress: &mut dyn FnMut(u64),
-    on_data_loss: &mut dyn FnMut(&mut Meta) -> Result<(), E>,
-    quarantine: LossHandler<'_>,
+    record_data_loss: &mut dyn FnMut(&mut Meta) -> Result<(), E>,
+    save_damaged_records: LossHandler<'_>,
 ) -> Result<Store, StoreError> {
     let (digest_key, gc_bounds) = (meta.digest_key.clone(), meta.stability.gc_bounds());
     let mut is_loss_recorded = false;
     let mut handle_loss = |loss: DataLoss<'_>| {
         if !std::mem::replace(&mut is_loss_recorded, true) {
-            on_data_loss(meta).map_err(|error| LossHandlerError::RecordLoss(Arc::new(error)))?;
+            record_data_loss(meta).map_err(|error| LossHandlerError::RecordLoss(Arc::new(error)))?;
         }
-        quarantine(loss)
+        save_damaged_records(loss)
     };
     Store::open_with_recovery(engine, digest_key, gc_bounds, on_progress, &mut handle_loss)
 }
 
-/// Returns the first timestamp of a new incarnation. It is later than the node's addition to the membership
-/// and its last address update (`Rule::ClockStartsAboveWatermark`).
+/// Returns the first timestamp of a new incarnation. The timestamp is later than both the time at which the
+/// node joined and the time at which it last updated its addresses (`Rule::ClockStartsAboveWatermark`).
 ///
-/// Returns `None` if the clock must first persist a higher upper bound (its *reservation*).
+/// The clock issues timestamps only up to a limit that is saved on disk. Returns `None` if a higher limit
+/// must be saved first.
 pub fn first_timestamp(meta: &Meta, clock: &dyn TimeSource, wall_ms: u64, rules: Rules) -> Option<Hlc> {
     if rules.is_enabled(Rule::ClockStartsAboveWatermark) {
-        clock.start_above(meta.clock_floor());
+        clock.advance_past(meta.clock_floor());
     }
     clock.tick(wall_ms)
 }

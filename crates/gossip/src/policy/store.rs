@@ -23,14 +23,15 @@ pub fn remove_quarantined(store: &Store, op: u64, entries: &[(Key, Entry)]) -> E
     remove_siblings(store, entries).map_or_else(store_stopped_event, to_stored_event)
 }
 
-/// Performs one step of garbage-collecting tombstones and expired values up to `gc_bounds`.
+/// Performs one step of garbage-collecting tombstones and expired values, up to the times in `gc_bounds`.
 pub fn advance_gc(store: &Store, op: u64, gc_bounds: GcBounds, rows_max: usize) -> Event {
     store
         .advance_gc(gc_bounds, rows_max)
         .map_or_else(store_stopped_event, |step| Event::GcAdvanced { op, done: step.done })
 }
 
-/// Performs one step of deleting garbage-collected tombstones from disk, up to the time `watermark`.
+/// Performs one step of deleting tombstones from disk. It deletes only garbage-collected tombstones that are
+/// no newer than `watermark`.
 pub fn purge(store: &Store, op: u64, watermark: Hlc, rows_max: usize) -> Event {
     store
         .purge_tombstones(watermark, rows_max)

@@ -4,19 +4,22 @@
 //! timestamp, its *stamp*. The evictor needs a majority of all members, and a majority of the established
 //! members.
 //!
-//! A member is *established* once all members know that it was added. This holds for every member that was
-//! added at or below the *watermark*, the time up to which every member has every write.
+//! A member is *established* once all members know that it was added. The *watermark* is the time up to which
+//! every member has every write, so a member that was added by then is established.
+//!
+//! The last argument of `Eviction::start` and `handle_request` says whether the voter considers the target
+//! down.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::membership::{Addition, ContactRecord, Removal};
 
-fn membership(members: u64) -> Membership {
+fn new_membership(member_count: u64) -> Membership {
     let address = || "a:1".to_owned();
     let contact = ContactRecord { stamp: Hlc::new(1, 0), gossip: address(), http: address() };
     let mut membership = Membership::with_founder(NodeId(0), "n0", contact).unwrap();
-    for id in 1..members {
+    for id in 1..member_count {
         let addition =
             Addition { added_at: Hlc::new(1 + id, 0), introducer: NodeId(0), name: format!("n{id}") };
         membership.add(NodeId(id), addition).unwrap();
@@ -29,7 +32,7 @@ fn promise_request(membership: &Membership, evictor: u64, target: u64, stamp: u6
         evictor: NodeId(evictor),
         target: NodeId(target),
         stamp: Hlc::new(stamp, 0),
-        membership: membership.version(),
+        membership_version: membership.member_set_hash(),
     }
 }
 
@@ -60,7 +63,7 @@ fn rejected(rejection: PromiseRejection) -> PromiseDecision {
 
 #[test]
 fn two_of_three_promises_evict_a_member() {
-    let membership = membership(3);
+    let membership = new_membership(3);
     let (mut a, mut b) = (Promises::default(), Promises::default());
     let stamp = Hlc::new(9, 0);
     let (mut eviction, own_promises) =
@@ -87,14 +90,14 @@ fn two_of_three_promises_evict_a_member() {
 
 #[test]
 fn two_member_cluster_cannot_evict() {
-    let eviction = new_eviction(&membership(2), 0, 1, Hlc::ZERO);
+    let eviction = new_eviction(&new_membership(2), 0, 1, Hlc::ZERO);
     assert_eq!(eviction.pending_members().count(), 0);
     assert!(!eviction.counts().is_sufficient());
 }
 
 #[test]
 fn rejections_give_reason_and_leave_state_unchanged() {
-    let membership = membership(4);
+    let membership = new_membership(4);
     let mut smaller_membership = membership.clone();
     smaller_membership
         .remove(NodeId(3), Removal { removed_at: Hlc::new(7, 0), removed_by: NodeId(0) })
@@ -131,29 +134,29 @@ fn rejections_give_reason_and_leave_state_unchanged() {
         decision_of(&no_promises, &smaller_membership, &promise_request(&smaller_membership, 3, 2, 10), true),
         rejected(PromiseRejection::InvalidMembers)
     );
-    let mut promised = Promises::default();
-    assert_eq!(decide(&mut promised, 1, &membership, &valid_request), PromiseDecision::Promised);
+    let mut promises_after_vote = Promises::default();
+    assert_eq!(decide(&mut promises_after_vote, 1, &membership, &valid_request), PromiseDecision::Promised);
     assert_eq!(
-        decision_of(&promised, &membership, &promise_request(&membership, 2, 3, 99), true),
+        decision_of(&promises_after_vote, &membership, &promise_request(&membership, 2, 3, 99), true),
         rejected(PromiseRejection::EvictorBeingEvicted)
     );
     let must_exceed = valid_request.stamp;
     assert_eq!(
-        decision_of(&promised, &membership, &promise_request(&membership, 3, 0, 10), true),
+        decision_of(&promises_after_vote, &membership, &promise_request(&membership, 3, 0, 10), true),
         rejected(PromiseRejection::StampTooOld { must_exceed })
     );
     assert_eq!(
-        decide(&mut promised, 1, &membership, &promise_request(&membership, 3, 0, 11)),
+        decide(&mut promises_after_vote, 1, &membership, &promise_request(&membership, 3, 0, 11)),
         PromiseDecision::Promised
     );
-    assert_eq!(promised.iter().count(), promised.len());
+    assert_eq!(promises_after_vote.iter().count(), promises_after_vote.len());
 }
 
 #[test]
 fn dead_evictor_does_not_block_later_evictions() {
     // Node 0 collected promises to evict node 4 and then died. The others can still evict node 0 by using
     // a later stamp.
-    let membership = membership(5);
+    let membership = new_membership(5);
     let mut promises_by_member: BTreeMap<u64, Promises> =
         (1..4).map(|local_id| (local_id, Promises::default())).collect();
     for (local_id, promises) in &mut promises_by_member {
@@ -187,7 +190,7 @@ fn dead_evictor_does_not_block_later_evictions() {
 
 #[test]
 fn abandoned_attempt_does_not_block_its_target() {
-    let membership = membership(3);
+    let membership = new_membership(3);
     let (mut own_promises, no_promises) = (Promises::default(), Promises::default());
     assert_eq!(
         decide(&mut own_promises, 1, &membership, &promise_request(&membership, 1, 2, 10)),
@@ -210,8 +213,8 @@ fn abandoned_attempt_does_not_block_its_target() {
 }
 
 #[test]
-fn stamp_floor_includes_stamps_from_rejections() {
-    let membership = membership(3);
+fn next_stamp_must_exceed_the_stamps_in_rejections() {
+    let membership = new_membership(3);
     let mut eviction = new_eviction(&membership, 0, 2, Hlc::ZERO);
     let must_exceed = Hlc::new(70, 3);
     let response = PromiseResponse {
@@ -224,8 +227,8 @@ fn stamp_floor_includes_stamps_from_rejections() {
 }
 
 #[test]
-fn ignores_non_voter_stale_and_duplicate_responses() {
-    let membership = membership(5);
+fn ignores_stale_responses_duplicates_and_non_voters() {
+    let membership = new_membership(5);
     let mut eviction = new_eviction(&membership, 0, 4, Hlc::ZERO);
     let valid_response =
         PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised };
@@ -246,7 +249,7 @@ fn ignores_non_voter_stale_and_duplicate_responses() {
 fn new_members_cannot_outvote_established_members() {
     // Node 0 was partitioned from nodes 1 and 2, and admitted nodes 3 and 4. Nodes 0, 1 and 2 were added at
     // times 1, 2 and 3, so a watermark of 3 makes them established.
-    let membership = membership(5);
+    let membership = new_membership(5);
     let mut eviction = new_eviction(&membership, 0, 1, Hlc::new(3, 0));
     for id in [3, 4] {
         eviction.handle_response(
@@ -271,31 +274,26 @@ fn new_members_cannot_outvote_established_members() {
         );
     }
     assert!(eviction.can_remove(&membership));
-    eviction.update_watermark(&membership, Hlc::new(3, 0));
+    eviction.establish_members_added_up_to(&membership, Hlc::new(3, 0));
     assert_eq!(eviction.counts(), counts);
     assert!(!eviction.can_remove(&membership));
 }
 
-/// Two members lose their disks in quick succession. Node 0 has replaced the first of them. The second, node
-/// 1, is still down, so the watermark cannot advance.
+/// Two members lose their disks in quick succession. Node 0 is the replacement for the first of them. The
+/// second is node 1. It is still down, so the watermark cannot advance.
 #[test]
 fn member_known_to_all_is_established_without_the_watermark() {
-    let membership = membership(3);
+    let membership = new_membership(3);
     let mut eviction = new_eviction(&membership, 2, 1, Hlc::ZERO);
     eviction.add_established(&[NodeId(1), NodeId(2)]);
     eviction.handle_response(
         NodeId(0),
         &PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised },
     );
-    assert_eq!(
-        (eviction.counts().blocking_majority_counts(), eviction.can_remove(&membership)),
-        ((1, 2), false)
-    );
+    // These are the counts of the established members, because only their majority is missing.
+    assert_eq!((eviction.counts().promised_and_needed(), eviction.can_remove(&membership)), ((1, 2), false));
     eviction.add_established(&[NodeId(0), NodeId(1), NodeId(2), NodeId(77)]);
-    assert_eq!(
-        (eviction.counts().blocking_majority_counts(), eviction.can_remove(&membership)),
-        ((2, 2), true)
-    );
+    assert_eq!((eviction.counts().promised_and_needed(), eviction.can_remove(&membership)), ((2, 2), true));
 }
 
 /// Returns every permutation of every subset of `items`, including the empty one.
@@ -316,15 +314,15 @@ fn orderings(items: &[usize]) -> Vec<Vec<usize>> {
 /// eviction succeeded.
 ///
 /// An evictor receives its own request like any other member, and needs its own promise to succeed.
-fn for_each_outcome(members: u64, requests: &[(u64, u64, u64)], check: impl Fn(&[bool])) {
-    let membership = membership(members);
+fn for_each_outcome(member_count: u64, requests: &[(u64, u64, u64)], check: impl Fn(&[bool])) {
+    let membership = new_membership(member_count);
     let requests: Vec<PromiseRequest> = requests
         .iter()
         .map(|(evictor, target, stamp)| promise_request(&membership, *evictor, *target, *stamp))
         .collect();
     let orderings = orderings(&(0..requests.len()).collect::<Vec<_>>());
     // A member's promises depend only on the order in which that member receives the requests.
-    let masks_by_member: Vec<Vec<u32>> = (0..members)
+    let masks_by_member: Vec<Vec<u32>> = (0..member_count)
         .map(|local_id| {
             let mut masks: Vec<u32> =
                 orderings.iter().map(|order| promise_mask(local_id, &membership, &requests, order)).collect();
@@ -407,15 +405,15 @@ proptest! {
     /// members must never evict each other, and at least one member must remain.
     #[test]
     fn evictions_are_never_mutual_in_long_runs(
-        count in 2..=6_usize,
+        member_count in 2..=6_usize,
         steps in prop::collection::vec((0..5_u8, 0..6_usize, 0..6_usize), 1..400),
     ) {
-        let initial = membership(count as u64);
+        let initial = new_membership(member_count as u64);
         let initial_member = Member { membership: initial, promises: Promises::default(), eviction: None };
-        let mut members = vec![initial_member; count];
+        let mut members = vec![initial_member; member_count];
         let mut evicted: BTreeSet<(usize, usize)> = BTreeSet::new();
         for (now, (kind, a, b)) in steps.into_iter().enumerate() {
-            let (a, b) = (a % count, b % count);
+            let (a, b) = (a % member_count, b % member_count);
             match kind {
                 0 => start_eviction(&mut members[a], a, b, now),
                 1 | 2 => request_promise(&mut members, a, b),
@@ -443,8 +441,8 @@ proptest! {
 }
 
 fn start_eviction(member: &mut Member, local_id: usize, target: usize, now: usize) {
-    let stamp_floor = member.eviction.as_ref().map_or(Hlc::ZERO, Eviction::next_stamp_lower_bound);
-    let stamp = Hlc::new(now as u64, 0).max(stamp_floor.next().unwrap());
+    let stamp_lower_bound = member.eviction.as_ref().map_or(Hlc::ZERO, Eviction::next_stamp_lower_bound);
+    let stamp = Hlc::new(now as u64, 0).max(stamp_lower_bound.next().unwrap());
     let (local_id, target) = (NodeId(local_id as u64), NodeId(target as u64));
     let started =
         Eviction::start(local_id, target, stamp, &member.membership, Hlc::ZERO, &member.promises, true);

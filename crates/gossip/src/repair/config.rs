@@ -5,25 +5,27 @@ use std::time::Duration;
 use merkle::MethodPreference;
 
 /// While all peers are in sync with this node, the interval between sessions grows by up to this factor.
-pub const IDLE_FACTOR_MAX: u32 = 8;
+pub const IDLE_INTERVAL_FACTOR_MAX: u32 = 8;
 
 /// The configuration of anti-entropy sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionConfig {
-    /// Whether this node starts sessions automatically. If false, the node still responds to sessions. It
-    /// also still starts them while it is *behind* (may lack data). Only tests and benchmarks disable this.
+    /// Whether this node starts sessions automatically. If false, the node still responds to sessions, and it
+    /// still starts them while it is catching up on data that it may lack. Only tests and benchmarks disable
+    /// this.
     pub enabled: bool,
     /// How often this node starts a session, from 10 ms to 1 h, with a jitter of ±12.5%. A shorter interval
     /// repairs missed writes sooner, but each session costs a round trip. While nothing changes and all live
     /// members are in sync, the interval doubles repeatedly, up to a factor of 8.
     pub interval: Duration,
-    /// How long the peer may be silent in a *check*, which is an open session that has found no difference.
+    /// How long the peer may be silent during a *check*. A session is a check until it finds a difference,
+    /// and a repair afterwards.
     pub check_idle_timeout: Duration,
     /// How long the peer may be silent during a repair, or before it answers a request to open a session.
     /// This must exceed the longest round trip.
     pub repair_idle_timeout: Duration,
-    /// How long the peer may send only keepalives. The limit is extended to let data in flight reach the
-    /// peer.
+    /// How long the peer may send nothing but keepalives. While data is still in flight to the peer, the
+    /// limit is extended.
     pub progress_timeout: Duration,
     /// How long a whole session may take. The limit grows with the bytes transferred, so that a large repair
     /// on a slow link can finish.
@@ -34,7 +36,7 @@ pub struct SessionConfig {
     /// The maximum number of open sessions, as initiator and responder combined.
     pub open_sessions_max: usize,
     /// The maximum number of sessions that repair differences concurrently.
-    pub repairs_max: usize,
+    pub concurrent_repairs_max: usize,
 }
 
 impl Default for SessionConfig {
@@ -48,7 +50,7 @@ impl Default for SessionConfig {
             total_timeout: Duration::from_secs(300),
             diff_preference: MethodPreference::Auto,
             open_sessions_max: 8,
-            repairs_max: 4,
+            concurrent_repairs_max: 4,
         }
     }
 }
@@ -57,6 +59,6 @@ impl SessionConfig {
     /// Returns the interval between sessions on an idle node, without jitter.
     #[must_use]
     pub fn idle_interval(&self) -> Duration {
-        self.interval * IDLE_FACTOR_MAX
+        self.interval * IDLE_INTERVAL_FACTOR_MAX
     }
 }

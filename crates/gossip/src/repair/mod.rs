@@ -4,7 +4,7 @@
 //! caller opens the sessions, passes them frames and executes their actions.
 //!
 //! A session is a *check* as long as it has found no difference, and a *repair* afterwards. A node repairs
-//! with up to [`SessionConfig::repairs_max`] peers concurrently, so that a slow peer does not delay the
+//! with up to [`SessionConfig::concurrent_repairs_max`] peers concurrently, so that a slow peer does not delay the
 //! others. Each repair takes one of these *permits*. A session uses bounded memory, so the permits also bound
 //! the memory used for repair.
 //!
@@ -12,7 +12,7 @@
 //! Concurrent downloads may fetch the same entries. Three rules limit that waste and keep the permits
 //! available:
 //!
-//! * A repair runs alone while it is new, or while it fetches as fast as this node can store.
+//! * No other repair starts while a repair is new, or while it fetches as fast as this node can store.
 //! * Of two concurrent downloads, the newer one ends after a time slice. It may continue only if it is fast
 //!   and the older one is slow.
 //! * A slow repair that holds the last permit ends after a time slice, so that short repairs always get a
@@ -68,7 +68,7 @@ const THROTTLED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const RECEIVING_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The lowest throughput that counts as progress, in bytes per second. It is a quarter of 64 kbit/s.
 const BYTES_PER_SEC_MIN: u64 = 2_000;
-/// A receiver may accept up to this many bytes before it returns flow-control credit.
+/// The maximum number of bytes that a receiver accepts before it returns flow-control credit.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 1 << 20;
 /// How long a session runs before it can be preempted.
 const TIME_SLICE: Duration = Duration::from_secs(10);
@@ -225,7 +225,7 @@ impl RepairScheduler {
     }
 
     /// Schedules another attempt after one of the two sides was busy.
-    pub fn retry_busy(&mut self, peer: NodeId, behind: bool, now: Duration, rng: &mut impl Rng) {
+    pub fn retry_after_busy(&mut self, peer: NodeId, behind: bool, now: Duration, rng: &mut impl Rng) {
         let delay = match self.peers.record_retry(peer) {
             0 => FIRST_RETRY_DELAY,
             _ if behind => BUSY_RETRY_DELAY,
@@ -241,7 +241,7 @@ impl RepairScheduler {
 
     /// Counts a retry with `peer`. Returns a short delay if it is the first retry in a row, and otherwise
     /// `None`.
-    pub fn first_retry_delay(&mut self, peer: NodeId, rng: &mut impl Rng) -> Option<Duration> {
+    pub fn delay_if_first_retry(&mut self, peer: NodeId, rng: &mut impl Rng) -> Option<Duration> {
         (self.peers.record_retry(peer) == 0).then(|| FIRST_RETRY_DELAY.mul_f64(rng.random_range(0.75..1.5)))
     }
 
@@ -281,7 +281,8 @@ impl RepairScheduler {
         self.schedule.record_identical(peer);
     }
 
-    /// Returns whether `peer` was found identical since the last [`RepairScheduler::reset_session_interval`].
+    /// Returns whether a session has found equal roots with `peer` since the last
+    /// [`RepairScheduler::reset_session_interval`].
     pub fn is_identical(&self, peer: NodeId) -> bool {
         self.schedule.is_identical(peer)
     }
@@ -314,7 +315,7 @@ impl RepairScheduler {
         let available: BTreeSet<NodeId> = live.iter().copied().filter(is_available).collect();
         let live: BTreeSet<NodeId> = live.iter().copied().collect();
         let is_saturated = !self.can_start_repair(true) || self.has_unanswered_open_request(now);
-        // A count above any limit makes the schedule postpone all due sessions.
+        // `usize::MAX` exceeds the limit on open sessions, so the schedule postpones all due sessions.
         let open_count = if is_saturated { usize::MAX } else { self.slots.len() };
         self.schedule.pick_peer(now, &live, &available, open_count, rng)
     }
@@ -322,8 +323,8 @@ impl RepairScheduler {
     /// Returns whether another repair may start. If `can_run_concurrently` is false, no other repair may be
     /// running.
     pub fn can_start_repair(&self, can_run_concurrently: bool) -> bool {
-        // In these two merge modes, both sides of the session are behind. They rely on the state of their
-        // stores at the end of the session, so no other repair may change those stores in the meantime.
+        // In these two merge modes, both sides of the session are behind. Each side relies on the state of
+        // its store at the end of the session, so no other repair may change the store in the meantime.
         let runs_alone = |slot: &SessionSlot| {
             matches!(slot.session.merge_mode(), MergeMode::AllBehind | MergeMode::NoAuthority)
                 || slot.throughput.should_run_alone()
@@ -331,7 +332,9 @@ impl RepairScheduler {
         match self.repairs().count() {
             0 => true,
             running => {
-                can_run_concurrently && running < self.config.repairs_max && !self.repairs().any(runs_alone)
+                can_run_concurrently
+                    && running < self.config.concurrent_repairs_max
+                    && !self.repairs().any(runs_alone)
             }
         }
     }
@@ -439,8 +442,8 @@ impl RepairScheduler {
         }
     }
 
-    /// Returns the session with `peer` if it is due to send a keepalive. On a slow link, keepalives are how
-    /// the sender learns that its data is arriving.
+    /// Returns the session with `peer` if this node should send a keepalive in it. On a slow link, keepalives
+    /// tell the peer that its data is arriving.
     pub fn session_due_for_keepalive(&self, peer: NodeId, now: Duration) -> Option<SessionId> {
         let slot = self.slots.values().find(|slot| slot.session.peer() == peer)?;
         let is_peer_waiting = slot.session.is_opening() || !slot.session.has_only_compared_roots();
@@ -469,7 +472,7 @@ impl RepairScheduler {
     fn total_deadline(&self, slot: &SessionSlot) -> Duration {
         slot.session.started_at().mono
             + self.config.total_timeout
-            + time_at_minimum_rate(slot.throughput.bytes())
+            + transfer_time_at_minimum_rate(slot.throughput.bytes())
     }
 
     /// Returns the time at which a session times out if nothing more arrives.
@@ -479,7 +482,8 @@ impl RepairScheduler {
         let idle_timeout =
             if is_answered_check { self.config.check_idle_timeout } else { self.config.repair_idle_timeout };
         // On a slow link, sent data may still be in transit, so allow extra time for it.
-        let transit_time = time_at_minimum_rate(slot.throughput.bytes_sent().min(UNACKNOWLEDGED_BYTES_MAX));
+        let transit_time =
+            transfer_time_at_minimum_rate(slot.throughput.bytes_sent().min(UNACKNOWLEDGED_BYTES_MAX));
         let deadline = self
             .total_deadline(slot)
             .min(session.last_progress() + self.config.progress_timeout + transit_time);
@@ -503,14 +507,16 @@ impl RepairScheduler {
     /// peer.
     pub fn preempt(&mut self, now: Duration) -> Option<SessionId> {
         let start_order = |slot: &SessionSlot| (slot.session.started_at().mono, slot.session.id());
-        let all_permits_taken = self.repairs().count() >= self.config.repairs_max;
+        let all_permits_taken = self.repairs().count() >= self.config.concurrent_repairs_max;
         let must_yield = |slot: &&SessionSlot| {
             let mut older = self.repairs().filter(|other| start_order(other) < start_order(slot));
-            let holds_last_permit = all_permits_taken && older.clone().count() + 1 == self.config.repairs_max;
+            let holds_last_permit =
+                all_permits_taken && older.clone().count() + 1 == self.config.concurrent_repairs_max;
             // An older download keeps running, unless it is slow and the newer one is fast.
-            let has_priority = |other: &SessionSlot| other.throughput.is_fast() || !slot.throughput.is_fast();
+            let outranks_newer_download =
+                |other: &SessionSlot| other.throughput.is_fast() || !slot.throughput.is_fast();
             let duplicates_older_download = slot.throughput.is_download()
-                && older.any(|other| other.throughput.is_download() && has_priority(other));
+                && older.any(|other| other.throughput.is_download() && outranks_newer_download(other));
             now >= slot.session.started_at().mono + TIME_SLICE
                 && !self.requested_peers.contains(&slot.session.peer())
                 && (duplicates_older_download || (holds_last_permit && !slot.throughput.is_fast()))
@@ -522,7 +528,7 @@ impl RepairScheduler {
     }
 }
 
-fn time_at_minimum_rate(bytes: u64) -> Duration {
+fn transfer_time_at_minimum_rate(bytes: u64) -> Duration {
     Duration::from_secs(bytes / BYTES_PER_SEC_MIN)
 }
 
@@ -564,7 +570,7 @@ impl RepairScheduler {
             SessionOutcome::MembershipMismatch(_) | SessionOutcome::GcBoundsMismatch => return,
         };
         match session_outcome {
-            SessionOutcome::Identical => self.peers.record_completed(peer, now),
+            SessionOutcome::Identical => self.peers.record_in_sync(peer, now),
             SessionOutcome::Partial | SessionOutcome::EntriesUnmerged if outcome == RepairOutcome::More => {
                 self.peers.record_exchange(peer, now)
             }
@@ -607,12 +613,13 @@ impl RepairScheduler {
     }
 
     /// Returns when this node last exchanged data with any peer. Progress in a running session counts too,
-    /// unless the last two sessions with that peer failed. Sessions that keep failing are not progress.
+    /// unless the last two sessions with that peer failed. Otherwise a series of failing sessions would look
+    /// like progress.
     pub fn last_exchange(&self) -> Duration {
         let is_progressing =
             |slot: &&SessionSlot| !slot.session.is_opening() && !self.peers.is_failing(slot.session.peer());
         // During an upload, keepalives count too. They are the only sign that a large frame is arriving.
-        let exchange_time = |slot: &SessionSlot| {
+        let last_exchange_of_session = |slot: &SessionSlot| {
             if slot.throughput.is_upload() {
                 slot.session.last_activity()
             } else {
@@ -622,14 +629,13 @@ impl RepairScheduler {
         self.slots
             .values()
             .filter(is_progressing)
-            .map(exchange_time)
+            .map(last_exchange_of_session)
             .fold(self.peers.last_exchange_at(), Duration::max)
     }
 
-    /// Sorts the peers by their last completed session, most recent first, and returns the session time of
-    /// peer number `count`. Since that time, this node has synced with `count` distinct peers.
-    pub fn nth_latest_sync_time(&self, count: usize) -> Duration {
-        self.peers.nth_latest_sync_time(count)
+    /// Returns the latest time since which this node has synced with `peer_count` distinct peers.
+    pub fn nth_latest_sync_time(&self, peer_count: usize) -> Duration {
+        self.peers.nth_latest_sync_time(peer_count)
     }
 
     /// Returns the latest error among the peers whose last session failed.

@@ -1,4 +1,4 @@
-//! Tracks the backoff, the last completed session and the last error of each peer.
+//! Tracks the backoff, the last successful anti-entropy session and the last error of each peer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +46,7 @@ struct PeerRepairState {
 #[derive(Debug)]
 pub struct PeerRepairStates {
     peers: BTreeMap<NodeId, PeerRepairState>,
-    /// When progress tracking started: at startup, or when this node gained its first peer.
+    /// When this node started to expect successful sessions: at startup, or when it gained its first peer.
     tracking_since: Duration,
     /// The last time that this node exchanged data with any peer.
     last_exchange_at: Duration,
@@ -57,7 +57,7 @@ impl PeerRepairStates {
         Self { peers: BTreeMap::new(), tracking_since: now, last_exchange_at: now }
     }
 
-    /// Restarts progress tracking at `now`.
+    /// Resets `tracking_since` and `last_exchange_at` to `now`.
     pub fn restart_progress_tracking(&mut self, now: Duration) {
         (self.tracking_since, self.last_exchange_at) = (now, now);
     }
@@ -67,7 +67,7 @@ impl PeerRepairStates {
     }
 
     /// Records a session that verified that `peer` is in sync with this node.
-    pub fn record_completed(&mut self, peer: NodeId, now: Duration) {
+    pub fn record_in_sync(&mut self, peer: NodeId, now: Duration) {
         self.record_exchange(peer, now);
         self.peers.entry(peer).or_default().last_synced_at = Some(now);
     }
@@ -146,9 +146,8 @@ impl PeerRepairStates {
         self.last_exchange_at
     }
 
-    /// Returns the time since which `n` different peers have each been verified in sync with this node. The
-    /// result is never earlier than the start of tracking, and is that start if fewer peers have been
-    /// verified.
+    /// Takes each peer's last sync time, and returns the `n`th most recent of these times. Returns
+    /// `tracking_since` if that is later, or if fewer than `n` peers have synced.
     pub fn nth_latest_sync_time(&self, n: usize) -> Duration {
         let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.last_synced_at).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));
@@ -177,7 +176,7 @@ mod tests {
         peers.back_off(peer, now, false);
         assert!(!peers.is_backed_off(peer, now + BACKOFF_MIN));
         peers.back_off(peer, now, true);
-        peers.record_completed(peer, now);
+        peers.record_in_sync(peer, now);
         assert!(!peers.is_backed_off(peer, now));
     }
 
@@ -185,10 +184,10 @@ mod tests {
     fn nth_latest_sync_time_counts_each_peer_once() {
         let secs = Duration::from_secs;
         let mut peers = PeerRepairStates::new(secs(1));
-        peers.record_completed(NodeId(1), secs(5));
-        peers.record_completed(NodeId(1), secs(9));
+        peers.record_in_sync(NodeId(1), secs(5));
+        peers.record_in_sync(NodeId(1), secs(9));
         assert_eq!([peers.nth_latest_sync_time(1), peers.nth_latest_sync_time(2)], [secs(9), secs(1)]);
-        peers.record_completed(NodeId(2), secs(20));
+        peers.record_in_sync(NodeId(2), secs(20));
         assert_eq!([peers.nth_latest_sync_time(1), peers.nth_latest_sync_time(2)], [secs(20), secs(9)]);
     }
 }

@@ -7,20 +7,20 @@ use model::NodeId;
 use rand::seq::IteratorRandom;
 use rand::{Rng, RngExt};
 
-use super::config::{IDLE_FACTOR_MAX, SessionConfig};
+use super::config::{IDLE_INTERVAL_FACTOR_MAX, SessionConfig};
 
 /// The schedule of the sessions that this node initiates.
 ///
-/// A peer is *identical* if a session found that it has exactly this node's data. After its data changes, a
-/// node checks the live members until all of them are identical. Only then does it lengthen the interval
-/// between sessions, so it keeps offering a change even if its peers are idle. An idle node checks its peers
-/// round-robin, which bounds the time between two checks of the same peer.
+/// A peer is *identical* if a session found that it has exactly this node's data. After a local change, the
+/// node starts one session per interval until all live members are identical. The change therefore spreads
+/// even if the peers start few sessions of their own. Then the node lengthens the interval and checks its
+/// peers round-robin, which bounds the time between two checks of the same peer.
 #[derive(Debug)]
 pub struct Schedule {
     config: SessionConfig,
     enabled: bool,
     next_periodic_at: Duration,
-    /// The factor by which the interval is currently stretched.
+    /// The factor by which the configured interval is lengthened while all peers are identical.
     idle_factor: u32,
     /// The members that were found identical since the last change. The value is the sequence number of the
     /// member's last check, which determines the round-robin order.
@@ -150,8 +150,8 @@ impl Schedule {
             .iter()
             .find(|(peer, at)| **at <= now && available.contains(peer))
             .map(|(peer, _)| *peer);
-        // Drop the chosen peer, and the due peers that are busy or down. Those are scheduled again when their
-        // session ends or when they come back up.
+        // Remove the chosen peer from `urgent`. Also remove each peer that is due, but busy or down. Such a
+        // peer is scheduled again when its current session ends or when it comes back up.
         self.urgent.retain(|peer, at| *at > now || (due_peer != Some(*peer) && available.contains(peer)));
         if due_peer.is_some() {
             return due_peer;
@@ -160,13 +160,14 @@ impl Schedule {
             return None;
         }
         let all_identical = live.iter().all(|peer| self.is_identical(*peer));
-        self.idle_factor = if all_identical { (self.idle_factor * 2).min(IDLE_FACTOR_MAX) } else { 1 };
+        self.idle_factor =
+            if all_identical { (self.idle_factor * 2).min(IDLE_INTERVAL_FACTOR_MAX) } else { 1 };
         self.next_periodic_at = self.next_periodic_deadline(now, rng);
         // Skip peers that already have an urgent session scheduled, such as a retry. Otherwise a peer that
         // stays busy would be picked repeatedly, and starve the others.
         let candidates = || available.iter().copied().filter(|peer| !self.urgent.contains_key(peer));
-        let unchecked_peer = candidates().filter(|peer| !self.is_identical(*peer)).choose(rng);
-        unchecked_peer.or_else(|| candidates().min_by_key(|peer| self.identical_peers.get(peer)))
+        let possibly_differing_peer = candidates().filter(|peer| !self.is_identical(*peer)).choose(rng);
+        possibly_differing_peer.or_else(|| candidates().min_by_key(|peer| self.identical_peers.get(peer)))
     }
 }
 
@@ -199,8 +200,8 @@ mod tests {
         );
     }
 
-    /// Runs the schedule for `secs` seconds, starting at second `from`. Returns the time and the peer of each
-    /// session. `is_identical` decides whether a session finds equal roots.
+    /// Runs the schedule for `secs` seconds, starting at `start_second`. Returns the time and the peer of
+    /// each session. `is_identical` decides whether a session finds equal roots.
     fn run_schedule(
         schedule: &mut Schedule,
         start_second: u64,
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_differing_peer_every_interval() {
+    fn checks_a_differing_peer_in_every_interval() {
         let mut rng = StdRng::seed_from_u64(1);
         let mut schedule = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
         let members: BTreeSet<_> = (2..6).map(NodeId).collect();
@@ -265,14 +266,14 @@ mod tests {
     }
 
     #[test]
-    fn starts_no_session_at_open_limit_or_when_disabled() {
+    fn starts_no_session_when_too_many_are_open_or_sessions_are_disabled() {
         let mut rng = StdRng::seed_from_u64(1);
         let available: BTreeSet<_> = [NodeId(2)].into();
-        let mut full = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
-        full.schedule_urgent(NodeId(2), Duration::ZERO);
-        assert_eq!(full.pick_peer(Duration::from_secs(9), &available, &available, 8, &mut rng), None);
+        let mut at_limit = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
+        at_limit.schedule_urgent(NodeId(2), Duration::ZERO);
+        assert_eq!(at_limit.pick_peer(Duration::from_secs(9), &available, &available, 8, &mut rng), None);
         assert_eq!(
-            full.pick_peer(Duration::from_secs(10), &available, &available, 7, &mut rng),
+            at_limit.pick_peer(Duration::from_secs(10), &available, &available, 7, &mut rng),
             Some(NodeId(2))
         );
         let disabled = SessionConfig { enabled: false, ..SessionConfig::default() };

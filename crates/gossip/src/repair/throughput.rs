@@ -28,7 +28,7 @@ pub struct Throughput {
     local_wait_in_window: Duration,
     local_wait_since: Option<Duration>,
     /// Whether the session was fast in the last complete window. `None` during the first window.
-    fast: Option<bool>,
+    was_fast_in_last_window: Option<bool>,
 }
 
 impl Throughput {
@@ -43,7 +43,7 @@ impl Throughput {
             bytes_before_window: 0,
             local_wait_in_window: Duration::ZERO,
             local_wait_since: None,
-            fast: None,
+            was_fast_in_last_window: None,
         }
     }
 
@@ -80,7 +80,7 @@ impl Throughput {
         }
         let window_bytes = self.bytes().saturating_sub(self.bytes_before_window) as f64;
         let is_limited_by_this_node = self.local_wait_in_window >= elapsed.mul_f64(LOCAL_WAIT_FRACTION);
-        self.fast =
+        self.was_fast_in_last_window =
             Some(is_limited_by_this_node || window_bytes >= FAST_BYTES_PER_SEC * elapsed.as_secs_f64());
         (self.window_start, self.bytes_before_window, self.local_wait_in_window) =
             (now, self.bytes(), Duration::ZERO);
@@ -97,7 +97,7 @@ impl Throughput {
 
     /// Returns whether the session is fast enough that a better link or another peer would gain little.
     pub fn is_fast(&self) -> bool {
-        self.fast.unwrap_or(true)
+        self.was_fast_in_last_window.unwrap_or(true)
     }
 
     /// Returns whether most of the data flows to this node.
@@ -115,7 +115,7 @@ impl Throughput {
     /// new session, and to a fast session that is not an upload. A second session would probably fetch the
     /// same entries, and no faster.
     pub fn should_run_alone(&self) -> bool {
-        self.fast.is_none_or(|fast| fast && !self.is_upload())
+        self.was_fast_in_last_window.is_none_or(|fast| fast && !self.is_upload())
     }
 }
 
@@ -125,7 +125,7 @@ mod tests {
 
     /// Returns the throughput after one window, in which the session transferred `bytes` and waited for this
     /// node for `local_wait_ms`.
-    fn after_one_window(direction: Direction, bytes: u64, local_wait_ms: u64) -> Throughput {
+    fn throughput_after_one_window(direction: Direction, bytes: u64, local_wait_ms: u64) -> Throughput {
         let mut throughput = Throughput::new(Duration::ZERO);
         throughput.add_frame(direction, bytes, bytes);
         throughput.sample(Duration::ZERO, true);
@@ -137,9 +137,9 @@ mod tests {
 
     #[test]
     fn download_runs_alone_only_if_fast_or_limited_by_this_node() {
-        assert!(after_one_window(Direction::Received, 20 << 20, 0).should_run_alone());
-        assert!(after_one_window(Direction::Received, 100_000, 1_500).should_run_alone());
-        assert!(!after_one_window(Direction::Received, 100_000, 10).should_run_alone());
-        assert!(!after_one_window(Direction::Sent, 20 << 20, 1_500).should_run_alone());
+        assert!(throughput_after_one_window(Direction::Received, 20 << 20, 0).should_run_alone());
+        assert!(throughput_after_one_window(Direction::Received, 100_000, 1_500).should_run_alone());
+        assert!(!throughput_after_one_window(Direction::Received, 100_000, 10).should_run_alone());
+        assert!(!throughput_after_one_window(Direction::Sent, 20 << 20, 1_500).should_run_alone());
     }
 }

@@ -20,8 +20,8 @@ const INITIAL_DATA_WINDOW: u64 = 512 << 10;
 /// The maximum size of a data frame. A frame can be sent while any credit remains, so the window can be
 /// exceeded by up to one frame.
 pub const DATA_FRAME_MAX: u64 = 1 << 20;
-/// Credit is granted in batches, so that a small session needs no credit frames. For data, a batch is at most
-/// one slice.
+/// Credit is granted in batches, so that a small session needs no credit frames. A throttled receiver uses
+/// the slice size instead of `DATA_CREDIT_BATCH` if that is smaller.
 const OFFER_CREDIT_BATCH: u32 = 2;
 const DATA_CREDIT_BATCH: u64 = DATA_WINDOW / 32;
 
@@ -128,8 +128,8 @@ impl FlowControl {
         self.offer_frames_processed += 1;
     }
 
-    /// Records that received data has been stored, or buffered as a chunk, so that its credit can be granted
-    /// again.
+    /// Records that received data has been processed, so that its credit can be granted again. A chunk of a
+    /// large entry counts as processed once it is buffered, and other data once it is stored.
     pub fn record_data_processed(&mut self, bytes: u64) {
         self.grantable_bytes += bytes;
     }
@@ -191,21 +191,21 @@ mod tests {
         RepairBudget { is_ready: true, slice_bytes: FRAME_BYTES, window_bytes: INITIAL_DATA_WINDOW };
 
     /// Sends frames until the credit runs out, and returns the number of bytes sent.
-    fn send_until_blocked(from: &mut FlowControl, to: &mut FlowControl) -> u64 {
+    fn send_until_blocked(sender: &mut FlowControl, receiver: &mut FlowControl) -> u64 {
         let mut sent = 0;
-        while from.can_send_data() {
-            from.record_data_sent(FRAME_BYTES);
-            to.record_data_received(FRAME_BYTES).unwrap();
-            to.record_data_processed(FRAME_BYTES);
+        while sender.can_send_data() {
+            sender.record_data_sent(FRAME_BYTES);
+            receiver.record_data_received(FRAME_BYTES).unwrap();
+            receiver.record_data_processed(FRAME_BYTES);
             sent += FRAME_BYTES;
         }
         sent
     }
 
-    fn transfer_credit(from: &mut FlowControl, to: &mut FlowControl, budget: RepairBudget) -> u64 {
-        match from.grant_credit(budget) {
+    fn transfer_credit(receiver: &mut FlowControl, sender: &mut FlowControl, budget: RepairBudget) -> u64 {
+        match receiver.grant_credit(budget) {
             Some(SessionFrame::Credit { offer_frames, data_bytes }) => {
-                to.handle_credit(offer_frames, data_bytes).unwrap();
+                sender.handle_credit(offer_frames, data_bytes).unwrap();
                 data_bytes
             }
             _ => 0,

@@ -1,7 +1,7 @@
 //! The protocol messages of an anti-entropy session.
 //!
-//! The *diff* is the search for the keys that differ. It first compares truncated digests, and is repeated
-//! with full-width digests if it missed a key. One side then *offers* its differing keys, and the peer
+//! The *diff* is the search for the keys that differ. It compares truncated digests. If that misses a key,
+//! the diff runs again with full-width digests. One side then *offers* its differing keys, and the peer
 //! *requests* those that it needs. The data is sent as *deltas*: the parts of an entry that the receiver
 //! lacks.
 //!
@@ -77,8 +77,8 @@ pub enum SessionFrame {
         /// Whether some received deltas were inconsistent with the sender's store. If so, the sides are not
         /// verified in sync.
         has_invalid_deltas: bool,
-        /// Whether the sender left some received entries unmerged. Either it lacked disk space, or it could
-        /// not tell whether those entries had been replaced or deleted long ago
+        /// Whether the sender left some received entries unmerged. This happens if the sender lacks disk
+        /// space. It also happens if the sender cannot tell whether an entry is new or was deleted long ago
         /// (`Rule::WithholdUndecidableEntries`).
         has_unmerged_keys: bool,
     },
@@ -140,14 +140,16 @@ pub struct OpenRequest {
     pub stability: StabilityInfo,
 }
 
-/// The state that peers exchange in the open handshake so that tombstones can be garbage-collected safely.
+/// The state that peers exchange when they open a session, so that tombstones can be garbage-collected
+/// safely.
 ///
 /// A node's *summary vector* records, for each member, the time up to which the node has all of that member's
 /// data. Each node periodically gossips an extract of its vector, called a *publication*. The watermark is
 /// computed from the publications of all members.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StabilityInfo {
-    /// The time up to which every member has every write. Both sides must agree on it before data flows.
+    /// The time up to which every member has every write. Both sides must agree on it before data flows. It
+    /// is encoded as a number of 10-second steps, as is `horizon`.
     #[serde(with = "as_step_number")]
     pub watermark: Hlc,
     /// The time up to which expired values can be removed. Both sides must agree on it before data flows.

@@ -18,8 +18,9 @@ pub struct DeltaReceiver {
     /// The number of keys whose delta was inconsistent with the stored entry. Any such key prevents the
     /// session from verifying that the sides are in sync.
     pub invalid_deltas: u64,
-    /// The number of keys that were not merged. Either the disk was full, or neither side can tell whether
-    /// the siblings had been replaced or deleted (`Rule::WithholdUndecidableEntries`).
+    /// The number of keys that were not merged, for one of two reasons. Either the disk was full, or both
+    /// sides may lack data and cannot tell whether a missing sibling was deleted or never received
+    /// (`Rule::WithholdUndecidableEntries`).
     pub unmerged_keys: u64,
     /// How many of the `unmerged_keys` were rejected for lack of disk space.
     pub disk_full_keys: u64,
@@ -71,10 +72,12 @@ impl DeltaReceiver {
         Ok(entries)
     }
 
-    /// Returns the *orphans* of the received keys, which the caller moves to the quarantine file. An orphan
-    /// is an old local sibling that an up-to-date peer has no record of: the peer's entry does not store it,
-    /// and the entry's context does not cover it. A node has orphans only while it is *behind*, which means
-    /// that it may lack data that the other members have.
+    /// Returns the *orphans* among the local siblings of the received keys. The caller moves them to the
+    /// quarantine file.
+    ///
+    /// An orphan is an old sibling that an up-to-date peer has never seen: the peer's entry neither stores it
+    /// nor covers it in its context. A node has orphans only while it is *behind* (it may lack data that the
+    /// other members have).
     pub fn find_orphans(
         &self,
         deltas: &[ReceivedDelta],

@@ -12,8 +12,8 @@
 //! * The *GC bounds* are the times up to which tombstones (the *watermark*) and expired values (the
 //!   *horizon*) have been garbage-collected.
 //! * The *governor* is the rate limiter that keeps repair from slowing down client requests.
-//! * After the diff, the *offerer* lists its differing keys in *offers*. The other side, the *requester*,
-//!   sends the data that the offerer lacks and requests the data that it lacks itself.
+//! * After the diff, the *offerer* lists its differing keys in *offers*. The other side is the *requester*:
+//!   it requests the data that it lacks, and sends the data that the offerer lacks.
 //! * A *credit* is a flow control grant that allows the peer to send more data or offers.
 
 use std::collections::VecDeque;
@@ -151,7 +151,7 @@ impl Session {
             (session.membership_version, session.started_behind, session.stability.clone());
         let request = OpenRequest { membership_version, behind, tree: session.local_tree, stability };
         let frame = SessionFrame::Open(Box::new(request));
-        Ok((session, vec![SessionAction::Send { frame, after_durable: snapshot_seq }]))
+        Ok((session, vec![SessionAction::Send { frame, required_seq: snapshot_seq }]))
     }
 
     /// Starts a session as the responder. Takes a snapshot, and starts a repair if the roots differ.
@@ -181,12 +181,13 @@ impl Session {
         if session.local_tree.root == request.tree.root {
             let frame = SessionFrame::Opened(OpenResponse::Identical { behind, stability });
             session.phase = Phase::Closing;
+            // Equal roots need no exchange, so no `Done` frame will arrive. The session ends after the flush.
             session.peer_done = Some(PeerDone::default());
             session.flush_seq = Some(snapshot_seq);
             return Ok(Some((
                 session,
                 vec![
-                    SessionAction::Send { frame, after_durable: snapshot_seq },
+                    SessionAction::Send { frame, required_seq: snapshot_seq },
                     SessionAction::Flush(snapshot_seq),
                 ],
             )));
@@ -197,7 +198,7 @@ impl Session {
         }
         let response = OpenResponse::Different { behind, tree: Box::new(session.local_tree), stability };
         let mut actions =
-            vec![SessionAction::Send { frame: SessionFrame::Opened(response), after_durable: snapshot_seq }];
+            vec![SessionAction::Send { frame: SessionFrame::Opened(response), required_seq: snapshot_seq }];
         match session.start_repair(env) {
             Ok(repair_actions) => actions.extend(repair_actions),
             Err(error) => {
@@ -361,8 +362,8 @@ impl Session {
         self.peer_unvalidated = remote.unvalidated;
         let all_behind = self.stability.all_behind && remote.all_behind;
         let mut merge_mode = MergeMode::from_flags(self.started_behind, peer_behind, all_behind);
-        // `NoAuthority` means that both sides are behind, so neither can decide whether an old sibling was
-        // deleted. With the rule disabled, each side decides anyway, as if it were up to date.
+        // `NoAuthority` means that both sides are behind, so neither can tell whether a missing sibling was
+        // deleted or lost. With the rule disabled, each side acts as if it were up to date (the `Authority`).
         if merge_mode == MergeMode::NoAuthority && !self.rules.is_enabled(Rule::WithholdUndecidableEntries) {
             merge_mode = MergeMode::Authority;
         }
@@ -429,10 +430,10 @@ impl Session {
         store.release_snapshot(self.snapshot_id);
     }
 
-    fn send_actions(&self, frames: Vec<SessionFrame>) -> Vec<SessionAction> {
+    fn build_send_actions(&self, frames: Vec<SessionFrame>) -> Vec<SessionAction> {
         frames
             .into_iter()
-            .map(|frame| SessionAction::Send { frame, after_durable: self.send_after_durable })
+            .map(|frame| SessionAction::Send { frame, required_seq: self.send_after_durable })
             .collect()
     }
 }
@@ -448,9 +449,10 @@ const DIFF_STEPS_PER_POLL: u32 = 8;
 /// The maximum number of frames deferred during a diff. It exceeds what the flow control windows allow a peer
 /// to send.
 const DEFERRED_FRAMES_MAX: usize = 64;
-/// The minimum ratio between the two sides' entry counts for a bulk transfer. The smaller side must also have
-/// at most `BULK_SMALL_SIDE_MAX` entries. It then offers all of its entries and receives everything else.
+/// A bulk transfer requires the larger side to have at least this many times as many entries as the smaller
+/// side. The smaller side offers all of its entries and receives everything else.
 const BULK_RATIO_MIN: u64 = 64;
+/// The maximum number of entries on the smaller side of a bulk transfer.
 const BULK_SMALL_SIDE_MAX: u64 = 4_096;
 
 /// The event that advances a diff.
@@ -463,7 +465,7 @@ pub(crate) enum DiffInput {
 impl Session {
     /// Starts a bulk transfer or a diff, after the open handshake has shown that the roots differ.
     fn start_repair(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
-        if self.is_bulk() {
+        if self.is_bulk_transfer() {
             self.counters.diff_attempts = 1;
             let reason = "one side is nearly empty, so it receives all entries in order".into();
             self.record_method(
@@ -471,8 +473,9 @@ impl Session {
                 reason,
                 self.local_tree.root.count.abs_diff(self.remote_tree.root.count),
             );
-            self.phase = Phase::Exchanging(self.bulk_exchange(&env.store.snapshot(self.snapshot_id))?);
+            self.phase = Phase::Exchanging(self.build_bulk_exchange(&env.store.snapshot(self.snapshot_id))?);
             if self.local_tree.root.count < self.remote_tree.root.count {
+                // The smaller side has already read all of its entries from the snapshot.
                 env.store.release_snapshot(self.snapshot_id);
                 env.store.set_expected_entries(self.remote_tree.root.count);
             }
@@ -482,7 +485,7 @@ impl Session {
     }
 
     /// Returns whether one side is nearly empty. Both sides compute the same result.
-    fn is_bulk(&self) -> bool {
+    fn is_bulk_transfer(&self) -> bool {
         let (local_count, remote_count) = (self.local_tree.root.count, self.remote_tree.root.count);
         let (smaller, larger) = (local_count.min(remote_count), local_count.max(remote_count));
         smaller == 0 || (smaller <= BULK_SMALL_SIDE_MAX && smaller.saturating_mul(BULK_RATIO_MIN) <= larger)
@@ -497,7 +500,7 @@ impl Session {
             || (self.is_initiator() && !has_far_fewer(remote_count, local_count))
     }
 
-    fn bulk_exchange(&self, snapshot: &StoreSnapshot<'_>) -> Result<Exchange, SessionError> {
+    fn build_bulk_exchange(&self, snapshot: &StoreSnapshot<'_>) -> Result<Exchange, SessionError> {
         let (local_root, remote_root) = (self.local_tree.root, self.remote_tree.root);
         if local_root.count < remote_root.count {
             let rows = snapshot
@@ -572,14 +575,14 @@ impl Session {
                 next => break next,
             }
         };
-        if let Some(choice) = search.choice() {
+        if let Some(choice) = search.method_choice() {
             let method = match choice.method {
                 DiffMethod::Tree => RepairMethod::Tree,
                 DiffMethod::Sketch => RepairMethod::Sketch,
             };
             self.record_method(method, choice.reason.to_string(), choice.estimate);
         }
-        let mut actions = self.send_actions(frames);
+        let mut actions = self.build_send_actions(frames);
         match next {
             NextAction::Wait => return Ok(actions),
             NextAction::Resume => {
@@ -639,7 +642,7 @@ impl Session {
         let bytes = self.pending_merge_sizes.pop_front().unwrap_or(0);
         self.flow.record_data_processed(bytes);
         let credit = self.flow.grant_credit(env.budget).into_iter().collect();
-        let mut actions = self.send_actions(credit);
+        let mut actions = self.build_send_actions(credit);
         if self.flow.should_grant_credit(env.budget) {
             actions.push(SessionAction::ScheduleResume);
         }
@@ -659,7 +662,7 @@ impl Session {
             let (has_invalid_deltas, has_unmerged_keys) =
                 (self.delta_receiver.invalid_deltas > 0, self.delta_receiver.unmerged_keys > 0);
             let done = SessionFrame::Done { has_invalid_deltas, has_unmerged_keys };
-            actions.extend(self.send_actions(vec![done]));
+            actions.extend(self.build_send_actions(vec![done]));
         }
         actions.extend(self.poll_finish(env.store));
         actions
@@ -699,7 +702,7 @@ impl Session {
 
     /// Ends the session with an error, and notifies the peer.
     pub fn fail(&mut self, error: SessionError) -> Vec<SessionAction> {
-        let mut actions = self.send_actions(vec![SessionFrame::Abort(error.abort_reason())]);
+        let mut actions = self.build_send_actions(vec![SessionFrame::Abort(error.abort_reason())]);
         actions.push(SessionAction::End(SessionOutcome::Failed(error)));
         actions
     }
@@ -820,8 +823,8 @@ impl Session {
         let items = data.into_items().map_err(SessionError::Unpack)?;
         let received: Vec<ReceivedDelta> =
             exchange.handle_data(items, &snapshot, self.merge_filter, &mut self.counters)?;
-        // Orphans are old local siblings that an up-to-date peer does not know. A node that started empty,
-        // such as a new member, has none and can skip the lookups.
+        // A node that started empty, such as a new member, has no old siblings to quarantine. It skips the
+        // search for them (see `build_quarantine_actions`).
         let orphans = match self.local_tree.root.is_zero() {
             true => Vec::new(),
             false => self.delta_receiver.find_orphans(&received, self.merge_filter, env.store)?,
@@ -831,10 +834,10 @@ impl Session {
         self.counters.entries_received += entries.len() as u64;
         (self.counters.obsolete_siblings, self.counters.disk_full_keys) =
             (self.delta_receiver.obsolete_siblings, self.delta_receiver.disk_full_keys);
-        let mut actions = self.quarantine_actions(orphans);
+        let mut actions = self.build_quarantine_actions(orphans);
         self.pending_merge_sizes.push_back(credit_bytes);
         actions.push(SessionAction::Merge(entries));
-        // Data for a key that was not offered may require a reply.
+        // If the peer sent a key that was not offered, this node may have to reply with its own entry.
         actions.extend(self.poll_exchange(env)?);
         Ok(actions)
     }
@@ -842,7 +845,7 @@ impl Session {
     /// Returns the action that moves orphans to the quarantine file. An *orphan* is an old local sibling that
     /// an up-to-date peer does not know: the peer does not store it, and the peer's context does not cover
     /// it. The action counts as a pending merge, so it completes before the final flush.
-    fn quarantine_actions(&mut self, orphans: Vec<(Key, Entry)>) -> Vec<SessionAction> {
+    fn build_quarantine_actions(&mut self, orphans: Vec<(Key, Entry)>) -> Vec<SessionAction> {
         if orphans.is_empty() {
             return Vec::new();
         }
@@ -854,7 +857,7 @@ impl Session {
     fn poll_exchange(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         let Phase::Exchanging(exchange) = &mut self.phase else {
             let credit = self.flow.grant_credit(env.budget).into_iter().collect();
-            return Ok(self.send_actions(credit));
+            return Ok(self.build_send_actions(credit));
         };
         let snapshot = env.store.snapshot(self.snapshot_id);
         let mut exchange_env = ExchangeEnv::new(
@@ -869,14 +872,15 @@ impl Session {
         let poll = exchange.poll(&mut exchange_env)?;
         let (mut frames, orphans) = (exchange_env.outgoing, exchange_env.orphans);
         if exchange_env.has_read_newer_entry {
-            // The sequence number is sampled after the reads, so it covers every write that they saw.
+            // The exchange read an entry that changed after the snapshot, and may send it only once it is
+            // durable. `last_seq` is called after the reads, so it covers every write that they saw.
             self.send_after_durable = env.store.last_seq();
         }
         let close = exchange.close_frame().filter(|_| self.local_close_frame.is_none());
         frames.extend(self.flow.grant_credit(env.budget));
         frames.extend(close.map(SessionFrame::Close));
-        let mut actions = self.quarantine_actions(orphans);
-        actions.extend(self.send_actions(frames));
+        let mut actions = self.build_quarantine_actions(orphans);
+        actions.extend(self.build_send_actions(frames));
         if poll == ExchangePoll::Ready || self.flow.should_grant_credit(env.budget) {
             actions.push(SessionAction::ScheduleResume);
         }

@@ -97,7 +97,7 @@ pub enum SessionAction {
     Send {
         frame: SessionFrame,
         /// The frame must not be sent until the store is durable up to this sequence number.
-        after_durable: Seq,
+        required_seq: Seq,
     },
     /// Merge these entries into the store, then call [`Session::handle_stored`].
     Merge(Vec<(Key, Entry)>),

@@ -7,7 +7,7 @@
 //!
 //! The format uses these terms:
 //!
-//! - The *floor* of an entry's context is a time up to which the context covers all writes.
+//! - An entry's context covers every write up to its *floor*, which is a timestamp.
 //! - A *component* of a context is the latest dot of one writer. An *extra* component is one that cannot be
 //!   derived from the siblings' dots.
 //! - A *full* sibling is sent with its value. Any other sibling is sent only as a dot.
@@ -70,8 +70,8 @@ pub enum UnpackError {
 pub enum KeyRef {
     /// A key that was not offered, and is therefore sent in full.
     Explicit(Key),
-    /// A key that the receiver offered. The value is the number of offers to skip after the previous
-    /// `Offered` key.
+    /// A key that the receiver offered. The number says how many offers to skip after the previous `Offered`
+    /// key.
     Offered(u64),
     /// The key of the receiver's oldest unanswered request.
     NextRequested,
@@ -453,9 +453,9 @@ impl Unpacker {
     }
 
     pub(crate) fn read_time(&mut self) -> Result<Hlc, UnpackError> {
-        let encoded = self.read_varint()?;
-        let millis = self.newest_ms.checked_sub(encoded >> 1).ok_or(UnpackError::Invalid)?;
-        let counter = if encoded & 1 == 1 { self.read_varint()? } else { 0 };
+        let age_and_counter_flag = self.read_varint()?;
+        let millis = self.newest_ms.checked_sub(age_and_counter_flag >> 1).ok_or(UnpackError::Invalid)?;
+        let counter = if age_and_counter_flag & 1 == 1 { self.read_varint()? } else { 0 };
         let counter = u16::try_from(counter).map_err(|_| UnpackError::Invalid)?;
         Ok(Hlc::new(millis, counter))
     }
@@ -571,15 +571,15 @@ fn unpack_shape(unpacker: &mut Unpacker) -> Result<ItemShape, UnpackError> {
 pub fn unpack_header(shape: ItemShape, unpacker: &mut Unpacker) -> Result<(Context, Expiry), UnpackError> {
     let mut context = Context::default();
     if !shape.has_flag(IMPLICIT_CONTEXT) {
-        let encoded = unpacker.read_varint()?;
+        let count_and_floor_flag = unpacker.read_varint()?;
         // Each component takes at least two bytes, so an impossible count can be rejected early.
-        if encoded >> 1 > unpacker.remaining() as u64 / 2 {
+        if count_and_floor_flag >> 1 > unpacker.remaining() as u64 / 2 {
             return Err(UnpackError::Truncated);
         }
-        if encoded & 1 == 1 {
+        if count_and_floor_flag & 1 == 1 {
             context.raise_floor(unpacker.read_time()?);
         }
-        for _ in 0..encoded >> 1 {
+        for _ in 0..count_and_floor_flag >> 1 {
             context.insert(unpacker.read_dot()?);
         }
     }

@@ -38,7 +38,7 @@ impl SessionReporter {
     pub fn new(id: SessionId, peer: NodeId, now: Now) -> Self {
         let report = RepairSession {
             id: id.to_string(),
-            // `Core` fills this in, because the session does not know the peer's name.
+            // The protocol core (`Core`) fills in the peer's name, which the session does not know.
             peer: String::new(),
             peer_id: peer,
             initiated: id.initiator != peer,
@@ -112,9 +112,9 @@ impl SessionReporter {
 
     /// Returns the report as of `now`.
     ///
-    /// If `remaining_entries` is `None`, it is derived from the estimated number of differing keys. If the
-    /// session has already exchanged that many entries, the remaining time is unknown, and the report omits
-    /// it.
+    /// If `remaining_entries` is `None`, the method subtracts `exchanged_entries` from the estimated number
+    /// of differing keys. If that leaves no entries, the estimate was too low, and the report omits the
+    /// remaining time.
     pub fn build_report(
         &self,
         phase: RepairPhase,

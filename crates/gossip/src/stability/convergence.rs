@@ -127,8 +127,8 @@ pub struct ConvergenceReport {
 impl ConvergenceReport {
     /// Builds the report from states that are sorted by member.
     ///
-    /// If a member has the same Merkle root as the local node, `root_matched_at_ms` returns when that was
-    /// last verified. Otherwise it returns `None`.
+    /// `root_matched_at_ms` returns when a member was last verified to have the local node's Merkle root, or
+    /// `None` if the roots differ.
     pub fn from_states(
         states: &[(NodeId, MemberSyncState)],
         root_matched_at_ms: impl Fn(NodeId) -> Option<u64>,
@@ -139,7 +139,7 @@ impl ConvergenceReport {
                 states.iter().map(|(member, state)| (*member, non_zero(state.complete_until_ms))).collect();
             return Self { pairs: Vec::new(), complete_until_ms };
         }
-        // Both sides of a session record the sync, and either side's publication may be the more recent.
+        // Both members record the sync, but one of their rows may be outdated, so take the later time.
         let last_synced = |(first, first_state): &(NodeId, MemberSyncState),
                            (second, second_state): &(NodeId, MemberSyncState)| {
             // If both members have the local node's root, they are also in sync with each other.
@@ -150,10 +150,10 @@ impl ConvergenceReport {
         // `complete_until_ms` is later, that time applies instead.
         let complete_until = |member: &(NodeId, MemberSyncState)| {
             let others = states.iter().filter(|other| other.0 != member.0);
-            let earliest = others
+            let oldest_sync_ms = others
                 .map(|other| last_synced(member, other).unwrap_or(0).max(member.1.complete_until_ms))
                 .min();
-            (member.0, earliest.and_then(non_zero))
+            (member.0, oldest_sync_ms.and_then(non_zero))
         };
         let pairs_with_later_members = |(index, first): (usize, &(NodeId, MemberSyncState))| {
             let others = states.iter().skip(index + 1);
@@ -206,7 +206,7 @@ mod tests {
         for member_count in [4, 50, 51] {
             let membership = membership(member_count);
             let ids: Vec<NodeId> = membership.members().collect();
-            let member_index = MemberIndex { members: &ids, version: membership.version() };
+            let member_index = MemberIndex { members: &ids, version: membership.member_set_hash() };
             // The row has a future time, a recent time and an old time. The other members were never synced.
             let original = sync_times(&[(1, 500_900), (3, 499_999), (4, 1)]);
             let packed = original.pack(member_index, NodeId(2), published_at);

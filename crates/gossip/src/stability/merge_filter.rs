@@ -1,9 +1,10 @@
 //! Decides which received siblings to accept, so that deleted values do not come back, and detects whether
 //! the local node is behind.
 //!
-//! The *watermark* is the time up to which every member has seen every write. A sibling or dot is *stable* if
-//! it is at or below the watermark. So if an up-to-date node does not store a stable sibling, that sibling
-//! was superseded long ago.
+//! A *sibling* is one value of a key, and its *dot* is the ID and timestamp of the write. The *watermark* is
+//! the time up to which every member has seen every write. A sibling or dot is *stable* if it is at or below
+//! the watermark. An up-to-date node has seen every stable sibling. So if it does not store one, that sibling
+//! was superseded (replaced or deleted).
 //!
 //! This reasoning does not hold for a node in the *behind* state. Such a node may lack data because it has
 //! just joined, has lost records, or was restored from a backup. If only one side of an anti-entropy session
@@ -142,9 +143,9 @@ impl MergeFilter {
             delta.siblings.iter().filter(|sibling| is_stable_and_not_stored(sibling)).count();
         let is_obsolete = stored_entry.is_none() && delta.context.max_timestamp() <= self.watermark;
         match self.mode {
-            // The local entry expired during the session, and the peer then sent a tombstone for the key.
-            // That tombstone is below the watermark, so it is already garbage, and only remains on the peer's
-            // disk for a grace period. It has nothing left to delete here.
+            // The peer sent a stable tombstone for a key that is absent here. This happens if the local entry
+            // expired during the session. There is nothing left to delete, and the tombstone is already
+            // garbage: the peer retains it only for a grace period.
             MergeMode::UpToDate if is_obsolete && delta.siblings.is_empty() => MergeDecision::Obsolete(0),
             MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind => MergeDecision::Accept(delta, 0),
             MergeMode::NoAuthority if unstored_stable_count > 0 => MergeDecision::Withhold,
@@ -268,10 +269,10 @@ impl StabilityState {
     /// Returns this node's *stable time*, up to which it durably has every member's writes. This is the
     /// minimum of its summary vector, which has one such time (a *component*) per member.
     ///
-    /// After a start, the disk is *unvalidated*: it may be a restored backup that lacks the node's own recent
-    /// writes. The node's component for itself is normally `published_at`, the last time that it gossiped its
-    /// vector. Until a session validates the disk, that component is `unvalidated_limit` instead
-    /// (`Rule::CapOwnComponentUntilValidated`).
+    /// The node's component for itself is normally `published_at`, the last time that it gossiped its vector.
+    /// After a start, however, the disk is *unvalidated*: it may be a restored backup that lacks the node's
+    /// own recent writes. Until a session validates the disk, the component is `unvalidated_limit`, the time
+    /// up to which the disk is known to have those writes (`Rule::CapOwnComponentUntilValidated`).
     pub fn stable_time(&self, local_id: NodeId, membership: &Membership) -> Hlc {
         let own_component = self.unvalidated_limit.unwrap_or(self.published_at);
         self.full_vector(local_id, own_component, membership).min_component()
@@ -289,8 +290,7 @@ impl StabilityState {
     /// behind. The caller must already have merged the peer's summary vector.
     ///
     /// `validates_disk` is true if the session has recovered everything that a restored backup could lack.
-    /// That normally requires a peer whose own disk is validated. If it is false, the node remains
-    /// unvalidated.
+    /// That normally requires a peer whose own disk is validated.
     ///
     /// `own_writes_on_peer_until` is the time up to which the peer had this node's writes. After the session,
     /// this node has them too.
@@ -351,8 +351,8 @@ mod tests {
         assert_eq!(state.stable_time(id(1), &membership), at(5));
         state.watermark = at(40);
         assert!(state.lags_watermark(id(1), &membership));
-        // The removal has no effect if the member's component was already below the watermark, or if the disk
-        // is validated.
+        // The removal does not make the node lag in two cases: the removed member's component was already
+        // below the watermark, or the disk is validated.
         let mut already_below_watermark = StabilityState { watermark: at(40), ..state.clone() };
         already_below_watermark.unvalidated_limit = Some(at(90));
         already_below_watermark.handle_member_removed(removed_component);

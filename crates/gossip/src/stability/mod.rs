@@ -10,7 +10,8 @@
 //! * Each member periodically gossips a *publication*, which is a short extract of its vector.
 //! * The *watermark* is the smallest component in the vectors of all members. Every member has seen every
 //!   write at or below it. So tombstones up to that time can be garbage-collected, and contexts can be
-//!   compacted. If only one node still has a value from that period, the value was superseded long ago.
+//!   compacted. If a peer lacks a value at or below the watermark, the peer has seen that value and has since
+//!   replaced or deleted it.
 //! * The *horizon* is the time up to which expired values can be removed.
 //! * An *incarnation* is one run of a node.
 //! * A *reconfiguration* is a membership change or a member's restart. Each node records the local time at
@@ -75,8 +76,8 @@ pub struct StabilityState {
     /// The upper bound on the own component while the node is unvalidated, or `None` once it is validated.
     ///
     /// The bound starts at the time of the last publication on disk, because a backup may lack any later
-    /// write (`Rule::CapOwnComponentUntilValidated`). A completed session recovers the writes of this node
-    /// that the peer has, and raises the bound accordingly.
+    /// write (`Rule::CapOwnComponentUntilValidated`). In a session, this node fetches its own writes back
+    /// from the peer. Each completed session therefore raises the bound.
     pub unvalidated_limit: Option<Hlc>,
     /// Whether this unvalidated node is known to lack some of its own writes, because it lost records or runs
     /// on a backup. Each other member may have a different part of the missing data.
@@ -115,18 +116,18 @@ impl StabilityState {
 
     /// Sets `lost_own_writes` if a peer shows that this node's disk is outdated.
     ///
-    /// `own_writes_on_peer_until` is the peer's component for this node. The disk is outdated if that time is
-    /// later than `unvalidated_limit`. Peers initialize a member's component to its join time, so a component
-    /// up to that time proves nothing (`Rule::ClockStartsAboveWatermark`).
+    /// `peer_component` is the time up to which the peer has this node's writes. The disk is outdated if that
+    /// time is later than `unvalidated_limit`. Peers initialize a member's component to its join time, so a
+    /// component up to that time proves nothing (`Rule::ClockStartsAboveWatermark`).
     pub fn detect_lost_own_writes(
         &mut self,
         local_id: NodeId,
         membership: &crate::membership::Membership,
-        own_writes_on_peer_until: Hlc,
+        peer_component: Hlc,
     ) {
         let added_at = membership.addition(local_id).map_or(Hlc::ZERO, |addition| addition.added_at);
         self.lost_own_writes |=
-            self.unvalidated_limit.is_some_and(|limit| own_writes_on_peer_until > limit.max(added_at));
+            self.unvalidated_limit.is_some_and(|limit| peer_component > limit.max(added_at));
     }
 
     /// Records that the disk is not a restored backup, as far as the cluster can tell.
@@ -137,9 +138,9 @@ impl StabilityState {
 
     /// Raises `published_at` to `unvalidated_limit`, but not above the watermark.
     ///
-    /// The node never writes at or below the watermark, so it can safely report that it has all of its writes
-    /// up to there. It must not report a later time, because a new write may still get such a timestamp. Its
-    /// clock continues from the last publication on this disk.
+    /// The node's clock resumes from the last publication on disk, so a new write may get any timestamp above
+    /// the watermark. The node never writes at or below the watermark. So it can safely report that it has
+    /// all of its writes up to the watermark, but no further.
     fn advance_published_at(&mut self) {
         let limit = self.unvalidated_limit.unwrap_or_default();
         self.published_at = self.published_at.max(limit.min(self.watermark));
@@ -164,8 +165,8 @@ impl StabilityState {
     /// was just removed.
     ///
     /// If this disk is a backup, it may lack later writes of the removed member. The removal takes that
-    /// member out of the vector, so the watermark could pass those writes unnoticed. With the lower limit,
-    /// this node still detects that it lags.
+    /// member out of the vector, so the watermark could pass those writes unnoticed. The lower limit makes
+    /// the own component record this gap instead, so this node can still detect that it lags.
     ///
     /// A component below the watermark is ignored, because that member never counted towards the watermark.
     pub fn handle_member_removed(&mut self, removed_component: Hlc) {
@@ -177,9 +178,10 @@ impl StabilityState {
     /// Handles the restart of a member by lowering its component to `started_at`, the restart time according
     /// to that member's clock.
     ///
-    /// If the member was restored and its clock went back, its new writes get times that the old component
-    /// already covers. This node would then wrongly claim to have them. The member never writes at or below
-    /// the watermark, so the component is not lowered below the watermark.
+    /// The member may have been restored from a backup, with a clock that went back. Its new writes would
+    /// then get times that the old component already covers, and this node would wrongly claim to have them.
+    /// The member never writes at or below the watermark, so the component is not lowered below the
+    /// watermark.
     pub fn handle_peer_restart(&mut self, member: NodeId, started_at: Hlc) {
         self.vector.lower(member, started_at.max(self.watermark));
     }
@@ -191,7 +193,7 @@ impl StabilityState {
         own_component: Hlc,
         membership: &crate::membership::Membership,
     ) -> SummaryVector {
-        self.vector.to_all_members(local_id, own_component, membership)
+        self.vector.expand_to_all_members(local_id, own_component, membership)
     }
 }
 
@@ -274,8 +276,8 @@ impl ClockJumpFilter {
 
 // The watermark.
 
-/// Status reports name a member as the watermark's blocker if its last publication is this much older than
-/// the majority's.
+/// A member's last publication is stale if it is this much older than the majority's. Status reports then
+/// name that member as the one that holds back the watermark.
 const STALE_PUBLICATION_MS: u64 = 60_000;
 
 /// The member that keeps the watermark from advancing.
@@ -284,7 +286,7 @@ pub struct WatermarkBlocker {
     pub member: NodeId,
     /// The time at which the member is stuck: the time of its last known publication, or the component that
     /// limits the watermark.
-    pub since: Hlc,
+    pub stuck_at: Hlc,
 }
 
 /// The result of `compute_watermark`.
@@ -309,7 +311,7 @@ pub struct WatermarkResult {
 /// comparison come from B's clock, so clock skew does not matter.
 ///
 /// `version` must be the version of `membership`. `local_vector` is used only for status reports: it supplies
-/// the `since` time of a blocker that has no current publication. The cost is linear in the number of
+/// the `stuck_at` time of a blocker that has no current publication. The cost is linear in the number of
 /// members.
 pub fn compute_watermark(
     membership: &Membership,
@@ -325,9 +327,9 @@ pub fn compute_watermark(
             None => {
                 let published_at =
                     table.get(member).map_or(Hlc::ZERO, |publication| publication.published_at);
-                let since = published_at.max(local_vector.effective_component(member, membership));
-                if unpublished_blocker.is_none_or(|oldest| since < oldest.since) {
-                    unpublished_blocker = Some(WatermarkBlocker { member, since });
+                let stuck_at = published_at.max(local_vector.effective_component(member, membership));
+                if unpublished_blocker.is_none_or(|oldest| stuck_at < oldest.stuck_at) {
+                    unpublished_blocker = Some(WatermarkBlocker { member, stuck_at });
                 }
             }
         }
@@ -339,8 +341,9 @@ pub fn compute_watermark(
             blocker: unpublished_blocker,
         };
     }
-    // Each publication includes a hash of the reconfigurations that the member has synced past. That hash
-    // equals `expected_hash` only if the member has synced past the last reconfiguration of every member.
+    // A publisher has *synced past* a member's reconfiguration once it has everything that the member had at
+    // that time. Each publication includes a hash of the reconfigurations that its publisher has synced past.
+    // That hash equals `expected_hash` only if it covers the last reconfiguration of every member.
     let expected_hash = ReconfigurationHash::from_times(
         publications.iter().map(|(member, publication)| (*member, Some(publication.reconfigured_at))),
     );
@@ -348,8 +351,10 @@ pub fn compute_watermark(
         .iter()
         .filter(|(_, publication)| publication.reconfiguration_times_hash != expected_hash);
     let resync_blocker = unsynced.min_by_key(|(_, publication)| publication.min_component);
-    let resync_blocker = resync_blocker
-        .map(|(member, publication)| WatermarkBlocker { member: *member, since: publication.min_component });
+    let resync_blocker = resync_blocker.map(|(member, publication)| WatermarkBlocker {
+        member: *member,
+        stuck_at: publication.min_component,
+    });
     let min_component_blocker = publications
         .iter()
         .min_by_key(|(_, publication)| publication.min_component)
@@ -357,15 +362,15 @@ pub fn compute_watermark(
             // The publisher's smallest component is the one for `min_member`. If `min_member` has published a
             // later time, the publisher has yet to fetch those writes, so the publisher is the blocker.
             // Otherwise there is nothing to fetch, and `min_member` is the blocker.
-            let min_member_published_later =
+            let is_publisher_lagging =
                 table.get(publication.min_member).is_some_and(|min_member_publication| {
                     floor_to_step(min_member_publication.published_at)
                         > floor_to_step(publication.min_component)
                 });
-            let member = if min_member_published_later { *publisher } else { publication.min_member };
-            WatermarkBlocker { member, since: publication.min_component }
+            let member = if is_publisher_lagging { *publisher } else { publication.min_member };
+            WatermarkBlocker { member, stuck_at: publication.min_component }
         });
-    let watermark_ignoring_resync_rule = min_component_blocker.map(|blocker| floor_to_step(blocker.since));
+    let watermark_ignoring_resync_rule = min_component_blocker.map(|blocker| floor_to_step(blocker.stuck_at));
     let watermark = watermark_ignoring_resync_rule.filter(|_| resync_blocker.is_none());
     WatermarkResult {
         watermark,
@@ -385,7 +390,7 @@ fn find_stale_member(publications: &[(NodeId, &Publication)]) -> Option<Watermar
         publications.iter().min_by_key(|(_, publication)| publication.published_at)?;
     let is_stale = publication.published_at.millis().saturating_add(STALE_PUBLICATION_MS)
         < majority_published_at.millis();
-    is_stale.then_some(WatermarkBlocker { member: *member, since: publication.published_at })
+    is_stale.then_some(WatermarkBlocker { member: *member, stuck_at: publication.published_at })
 }
 
 #[cfg(test)]

@@ -4,10 +4,12 @@
 //! data. Nodes gossip the publications of all members when they open anti-entropy sessions. From the
 //! publications, each node computes the *watermark*, the time up to which every member has every write.
 //!
-//! The watermark needs only two facts about a vector: its minimum component, and whether it *covers* each
-//! member's last *reconfiguration*. A member has a reconfiguration whenever it learns of a membership change
-//! or a restart, and records the time on its own clock. A vector covers that reconfiguration if its component
-//! for the member is at or after that time.
+//! A *reconfiguration* is the moment at which a member learns of a membership change or a restart. The member
+//! records that time on its own clock. A vector *covers* the reconfiguration if its component for that member
+//! is at or after that time.
+//!
+//! The watermark needs only two facts about a vector: its minimum component, and whether it covers each
+//! member's last reconfiguration.
 //!
 //! Gossiping only these facts keeps a node's state linear in the member count instead of quadratic. A node
 //! sends its whole vector only to the peer of a session.
@@ -25,8 +27,8 @@ use crate::stability::vector::SummaryVector;
 /// The state that one member published about itself at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publication {
-    /// The time of the publication, by the publisher's clock. Unless `unvalidated` is set, this is also the
-    /// publisher's component for itself. A later publication replaces an earlier one.
+    /// The time of the publication, by the publisher's clock. Unless `unvalidated` is set, the publisher also
+    /// has all of its own writes up to this time. A later publication replaces an earlier one.
     pub published_at: Hlc,
     pub membership_version: MembershipVersion,
     /// The time of the publisher's last reconfiguration, by its own clock.
@@ -182,9 +184,8 @@ impl PublicationTable {
         updates.map(|(member, record)| (member, &record.publication))
     }
 
-    /// Selects up to `limit` publications to send to `peer`. The peer has already been sent all publications
-    /// up to the sequence number `sent_seq`, so only later ones are *unsent*. The returned flag is true if
-    /// the selection includes all unsent publications.
+    /// Selects up to `limit` publications to send to `peer`. Those up to the sequence number `sent_seq` have
+    /// already been sent to it. The returned flag is true if the selection includes all unsent publications.
     ///
     /// If more than `limit` are unsent, half of the selection consists of the newest publications, so that
     /// those spread quickly. The other half is a sample of the whole table, starting at the member

@@ -1,7 +1,7 @@
 //! Tests of summary vectors, publications, the watermark, the expiry horizon and the detection of restored
 //! disks.
 //!
-//! Times in these tests are in seconds. The parent module defines the terms, which are in short:
+//! Times in these tests are in seconds. The parent module defines the terms in full. In short:
 //!
 //! * A *summary vector* has one time, or *component*, per member: the time up to which a node has that
 //!   member's data. Members gossip extracts of their vectors, called *publications*.
@@ -11,7 +11,7 @@
 //! * A *reconfiguration* is a membership change, a restart or a loss of records.
 //! * A node is *behind* if it may lack data from before the watermark.
 //! * A node that has just started is *unvalidated*, because its disk may be a restored backup. Until a peer
-//!   rules that out, the node claims to have its own writes only up to `unvalidated_limit`.
+//!   confirms that no data is missing, the node claims to have its own writes only up to `unvalidated_limit`.
 
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ struct Member {
 
 fn member(membership: &Membership, reconfigured_at: u64, components: &[(u64, u64)]) -> Member {
     let state = PublisherState {
-        membership_version: membership.version(),
+        membership_version: membership.member_set_hash(),
         reconfigured_at: at(reconfigured_at),
         unvalidated: false,
     };
@@ -105,7 +105,7 @@ fn times_round_down_to_ten_second_steps() {
 }
 
 #[test]
-fn components_start_at_add_time_and_never_decrease() {
+fn components_start_when_member_is_added_and_never_decrease() {
     let membership = membership(3);
     let mut local_vector = SummaryVector::default();
     assert_eq!(
@@ -119,7 +119,7 @@ fn components_start_at_add_time_and_never_decrease() {
         (local_vector.get(id(1)), local_vector.get(id(2)), local_vector.get(id(9))),
         (at(50), at(65), Hlc::ZERO)
     );
-    let full_vector = local_vector.to_all_members(id(1), at(99), &membership);
+    let full_vector = local_vector.expand_to_all_members(id(1), at(99), &membership);
     assert_eq!(
         full_vector.iter().map(|(_, time)| time).collect::<Vec<_>>(),
         [at(99), at(65), Hlc::new(3, 0)]
@@ -127,15 +127,15 @@ fn components_start_at_add_time_and_never_decrease() {
     assert_eq!(full_vector.min_component(), Hlc::new(3, 0));
 }
 
-/// A component defaults to the time at which its member was added. That time can still change: another member
-/// may have added the same node earlier, and the earlier addition wins when memberships merge. So a merge
-/// must not store the default.
+/// A component defaults to the time at which its member was added. That time can still move back: another
+/// member may have added the same node earlier, and the earlier addition wins when memberships merge. A
+/// stored component would keep the later time, so a vector merge must not store the default.
 #[test]
-fn add_time_is_not_merged_into_vector() {
+fn merge_does_not_store_default_components() {
     let mut membership = membership(2);
     let addition = |seconds| Addition { added_at: at(seconds), introducer: id(1), name: "n3".into() };
     membership.add(id(3), addition(30)).unwrap();
-    let remote_vector = SummaryVector::default().to_all_members(id(2), at(40), &membership);
+    let remote_vector = SummaryVector::default().expand_to_all_members(id(2), at(40), &membership);
     assert_eq!(remote_vector.get(id(3)), at(30), "the component starts at the add time");
     let mut local_vector = SummaryVector::default();
     local_vector.merge(&remote_vector, &membership);
@@ -167,8 +167,9 @@ fn member_ids(membership: &Membership) -> Vec<NodeId> {
 fn publication_round_trips_only_under_same_membership() {
     let (three_members, four_members) = (membership(3), membership(4));
     let (ids, four_member_ids) = (member_ids(&three_members), member_ids(&four_members));
-    let member_index = MemberIndex { members: &ids, version: three_members.version() };
-    let four_member_index = MemberIndex { members: &four_member_ids, version: four_members.version() };
+    let member_index = MemberIndex { members: &ids, version: three_members.member_set_hash() };
+    let four_member_index =
+        MemberIndex { members: &four_member_ids, version: four_members.member_set_hash() };
     let publisher = Member {
         state: PublisherState { unvalidated: true, ..member(&three_members, 35, &[]).state },
         ..member(&three_members, 35, &[(1, 30), (2, 40), (3, 1)])
@@ -193,7 +194,7 @@ fn publication_round_trips_only_under_same_membership() {
         four_member_index,
         at(40),
         id(4),
-        &Publication { membership_version: four_members.version(), ..publication.clone() },
+        &Publication { membership_version: four_members.member_set_hash(), ..publication.clone() },
     )
     .unwrap();
     assert_eq!(packed.unpack(member_index, at(40)), None);
@@ -216,7 +217,7 @@ fn publication_round_trips_only_under_same_membership() {
 
 /// If there are more new publications than the limit, a peer gets the newest ones and a sample of the rest.
 #[test]
-fn updates_prefer_newest_and_eventually_cover_all_members() {
+fn peer_gets_newest_publications_first_and_eventually_all() {
     let membership = membership(30);
     let mut table = PublicationTable::default();
     let publish = |table: &mut PublicationTable, publisher: u64, now: u64, source: u64| {
@@ -258,26 +259,30 @@ fn watermark_is_minimum_of_all_components() {
         (3, member(&membership, 7, &[(1, 71), (2, 72), (3, 99)])),
     ];
     let local_vector = SummaryVector::default();
-    let result =
-        compute_watermark(&membership, membership.version(), &publication_table(&members), &local_vector);
+    let result = compute_watermark(
+        &membership,
+        membership.member_set_hash(),
+        &publication_table(&members),
+        &local_vector,
+    );
     assert_eq!(result.watermark, Some(at(60)));
     assert_eq!(
         result.blocker,
-        Some(WatermarkBlocker { member: id(2), since: at(66) }),
+        Some(WatermarkBlocker { member: id(2), stuck_at: at(66) }),
         "member 2 has not synced with member 3 since 66"
     );
-    let without_third_publication = compute_watermark(
+    let result_without_member_3 = compute_watermark(
         &membership,
-        membership.version(),
+        membership.member_set_hash(),
         &publication_table(&members[..2]),
         &vector(&[(3, 66)]),
     );
     assert_eq!(
-        without_third_publication,
+        result_without_member_3,
         WatermarkResult {
             watermark: None,
             watermark_ignoring_resync_rule: None,
-            blocker: Some(WatermarkBlocker { member: id(3), since: at(66) })
+            blocker: Some(WatermarkBlocker { member: id(3), stuck_at: at(66) })
         }
     );
 }
@@ -292,7 +297,7 @@ fn down_member_is_reported_as_blocker() {
     ];
     let result = compute_watermark(
         &membership,
-        membership.version(),
+        membership.member_set_hash(),
         &publication_table(&members),
         &SummaryVector::default(),
     );
@@ -312,7 +317,7 @@ fn watermark_requires_publications_under_same_membership() {
     ];
     let result = compute_watermark(
         &three_members,
-        three_members.version(),
+        three_members.member_set_hash(),
         &publication_table(&mixed_version_members),
         &SummaryVector::default(),
     );
@@ -320,7 +325,7 @@ fn watermark_requires_publications_under_same_membership() {
     assert_eq!(
         compute_watermark(
             &two_members,
-            two_members.version(),
+            two_members.member_set_hash(),
             &publication_table(&mixed_version_members),
             &SummaryVector::default()
         )
@@ -343,7 +348,7 @@ fn watermark_requires_full_sync_after_reconfiguration() {
     assert_eq!(
         compute_watermark(
             &membership,
-            membership.version(),
+            membership.member_set_hash(),
             &publication_table(&members),
             &SummaryVector::default()
         )
@@ -354,7 +359,7 @@ fn watermark_requires_full_sync_after_reconfiguration() {
     assert_eq!(
         compute_watermark(
             &membership,
-            membership.version(),
+            membership.member_set_hash(),
             &publication_table(&members),
             &SummaryVector::default()
         )
@@ -367,7 +372,7 @@ fn watermark_requires_full_sync_after_reconfiguration() {
 /// 1's component for member 2 is far above 90. That does not count as a sync after the restart, because only
 /// times from the same clock are compared (`Rule::RestartIsReconfiguration`).
 #[test]
-fn fast_clock_of_one_member_does_not_cover_restart_of_another() {
+fn fast_clock_does_not_hide_another_members_restart() {
     let membership = membership(3);
     let mut members = [
         (1, member(&membership, 5, &[(1, 100), (2, 1_140), (3, 85)])),
@@ -377,7 +382,7 @@ fn fast_clock_of_one_member_does_not_cover_restart_of_another() {
     assert_eq!(
         compute_watermark(
             &membership,
-            membership.version(),
+            membership.member_set_hash(),
             &publication_table(&members),
             &SummaryVector::default()
         )
@@ -388,7 +393,7 @@ fn fast_clock_of_one_member_does_not_cover_restart_of_another() {
     assert_eq!(
         compute_watermark(
             &membership,
-            membership.version(),
+            membership.member_set_hash(),
             &publication_table(&members),
             &SummaryVector::default()
         )
@@ -400,7 +405,7 @@ fn fast_clock_of_one_member_does_not_cover_restart_of_another() {
     assert_eq!(
         compute_watermark(
             &membership,
-            membership.version(),
+            membership.member_set_hash(),
             &publication_table(&members),
             &SummaryVector::default()
         )
@@ -409,7 +414,8 @@ fn fast_clock_of_one_member_does_not_cover_restart_of_another() {
     );
 }
 
-/// With two members, a majority is both of them, so the earlier time applies (`Rule::TwoMemberHorizon`).
+/// With two members, a majority is both of them, so the horizon is the earlier of their times
+/// (`Rule::TwoMemberHorizon`).
 #[test]
 fn horizon_is_latest_time_published_by_majority() {
     let day = 86_400;
@@ -452,7 +458,7 @@ fn stability_state(watermark: u64, published_at: u64, components: &[(u64, u64)])
 /// have its own writes only up to 355 (`Rule::CapOwnComponentUntilValidated`). It is therefore behind once
 /// the watermark is 450.
 #[test]
-fn restored_node_detects_that_it_is_behind_from_its_last_publication() {
+fn restored_node_is_behind_once_watermark_passes_its_last_publication() {
     let membership = membership(3);
     let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
     restored.start_incarnation(at(500));
@@ -498,8 +504,8 @@ fn sole_member_is_never_behind() {
     assert!(state.lags_watermark(id(1), &membership(2)));
 }
 
-/// A member that is restored with an earlier clock uses the same times again. Peers must lower their
-/// component for that member, or they would claim to have its new writes.
+/// A member that restarts with its clock set back reuses old timestamps for new writes. Peers must lower
+/// their component for that member, or they would claim to have those writes already.
 #[test]
 fn peer_restart_with_earlier_clock_lowers_its_component() {
     let mut state = StabilityState { watermark: at(60), ..StabilityState::default() };
@@ -528,8 +534,8 @@ fn peer_restart_with_earlier_clock_lowers_its_component() {
     );
 }
 
-/// Two nodes that may both be restored backups cannot validate each other. Their session only raises
-/// `unvalidated_limit` to the time up to which the peer had this node's writes.
+/// Two nodes that may both be restored backups cannot validate each other. A session between them only raises
+/// this node's `unvalidated_limit`. The new limit is the time up to which the peer had this node's writes.
 #[test]
 fn unvalidated_peer_does_not_validate_disk() {
     let membership = membership(3);
@@ -569,7 +575,7 @@ fn unvalidated_peer_does_not_validate_disk() {
 
 /// A restored node lacks the writes that it made after the backup, so it must not claim them.
 #[test]
-fn unvalidated_node_claims_no_more_than_its_disk() {
+fn unvalidated_node_claims_only_writes_on_its_disk() {
     let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
     assert_eq!(restored.own_component_at(at(600)), at(600));
     restored.start_incarnation(at(500));
@@ -588,9 +594,9 @@ fn unvalidated_node_claims_no_more_than_its_disk() {
     assert_eq!(restored.own_component_at(at(600)), at(600));
 }
 
-/// A restored node recovers its own writes up to 320 from a peer. The session raises `published_at` only to
-/// the watermark (300), because the node may still use later times for new writes. The node claims nothing
-/// after `published_at`.
+/// A restored node recovers its own writes up to 320 from a peer. The session raises `published_at` (the time
+/// of the node's last publication) only to the watermark, 300. A new write may still get any timestamp above
+/// the watermark, so the node must not claim to have all of its writes up to 320.
 #[test]
 fn session_raises_published_at_no_higher_than_watermark() {
     let mut restored = stability_state(300, 200, &[(1, 470), (3, 521)]);
@@ -618,9 +624,9 @@ proptest! {
             let published_at = Hlc::new(own_component.millis() + seconds * 1_000, 0).max(own_component.next().unwrap());
             vectors[publisher as usize].raise(id(publisher + 1), published_at);
             let vector = vectors[publisher as usize].clone();
-            let publisher_state = PublisherState { membership_version: membership.version(), reconfigured_at: Hlc::ZERO, unvalidated: false };
+            let publisher_state = PublisherState { membership_version: membership.member_set_hash(), reconfigured_at: Hlc::ZERO, unvalidated: false };
             table.insert(id(publisher + 1), Publication::new(id(publisher + 1), publisher_state, &vector, &table), id(publisher + 1));
-            if let Some(watermark) = compute_watermark(&membership, membership.version(), &table, &SummaryVector::default()).watermark {
+            if let Some(watermark) = compute_watermark(&membership, membership.member_set_hash(), &table, &SummaryVector::default()).watermark {
                 prop_assert!(watermark >= previous_watermark);
                 prop_assert!(table.iter().all(|(_, publication)| watermark <= publication.min_component));
                 previous_watermark = watermark;

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::membership::Membership;
 
-/// The garbage collection *watermark* and the *expiry horizon* advance in steps of this size. They are the
-/// times up to which tombstones and expired values are removed. With coarse steps, members usually compute
-/// the same times. An idle node also advances its own time in its summary vector in these steps.
+/// The step size of the two garbage collection bounds. Tombstones are removed up to the *watermark*, and
+/// expired values up to the *expiry horizon*. With coarse steps, members usually compute the same bounds. An
+/// idle node also advances its own entry in its summary vector in these steps.
 pub const STEP_MS: u64 = 10_000;
 
 /// Rounds a time down to a multiple of `STEP_MS`.
@@ -100,12 +100,12 @@ impl SummaryVector {
     /// Takes the component-wise maximum. Call this only after a session has shown that the local node has
     /// everything that the peer had.
     ///
-    /// Ignores IDs that are not in `membership`. A removed member stays in the membership until its record is
-    /// garbage-collected.
+    /// Ignores IDs that are not in `membership`. A removed member still counts until its record in the
+    /// membership is garbage-collected.
     ///
-    /// Also ignores a component that is not later than the addition of its member. Such a component is only
-    /// the default value and does not prove that any data arrived. The default can be too high, because
-    /// another member may have added the same node earlier.
+    /// Also ignores a component that is not later than the time at which its member was added. That time is
+    /// the component's default value, so it does not prove that any data arrived. The default can even be too
+    /// high: another member may have added the same node earlier, and the node may have written in between.
     pub fn merge(&mut self, other: &Self, membership: &Membership) {
         let mut new_components = Vec::new();
         let mut local = self.0.iter_mut().peekable();
@@ -134,7 +134,12 @@ impl SummaryVector {
 
     /// Returns a vector over all current members, with `own_component` for the local node. Each component is
     /// at least the time at which its member was added (`Rule::ClockStartsAboveWatermark`).
-    pub fn to_all_members(&self, local_id: NodeId, own_component: Hlc, membership: &Membership) -> Self {
+    pub fn expand_to_all_members(
+        &self,
+        local_id: NodeId,
+        own_component: Hlc,
+        membership: &Membership,
+    ) -> Self {
         let mut components = self.0.iter().peekable();
         let component_for = |(member, added_at): (NodeId, Hlc)| {
             while components.next_if(|(id, _)| *id < member).is_some() {}

@@ -37,7 +37,7 @@ impl TimeSource for TestClock {
         self.0.borrow_mut().observe(remote, wall_ms)
     }
 
-    fn start_above(&self, timestamp: Hlc) {
+    fn advance_past(&self, timestamp: Hlc) {
         self.0.borrow_mut().advance_past(timestamp);
     }
 

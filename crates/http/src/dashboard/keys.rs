@@ -219,8 +219,8 @@ fn hex_dump(value: &[u8]) -> String {
 struct WritePrecondition<'a> {
     /// The context token, which records the writes that the page has seen.
     context: Option<&'a str>,
-    /// The ETags of the displayed siblings, formatted for `If-Match`. They are the fallback for a read
-    /// without a context token, which happens if some siblings have expired. If both fields are `None`, the
+    /// The ETags of the displayed siblings, formatted for `If-Match`. The page uses them only if the read
+    /// returned no context token, which happens if some siblings have expired. If both fields are `None`, the
     /// key had no value.
     etags: Option<String>,
 }

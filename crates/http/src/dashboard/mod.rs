@@ -109,7 +109,7 @@ async fn load_overview_data<S: Service>(
         cluster: service.cluster_view(access).await?,
         repairs: service.repairs(access).await?,
         pairs: service.member_pairs(access)?,
-        history: service.history(access)?,
+        history: service.status_history(access)?,
         isolated_until_ms: service.drills(access)?.isolated_until_ms,
     })
 }

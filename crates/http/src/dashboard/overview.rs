@@ -289,14 +289,14 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
             }
         }
         Some(_) => {
-            let stale = members_with_stale_root(view, now_ms);
-            let (title, later_writes_sentence) = if stale.is_empty() {
+            let stale_members = members_with_stale_root(view, now_ms);
+            let (title, later_writes_sentence) = if stale_members.is_empty() {
                 (format!("The members have differed for {elapsed}."), describe_lagging_members(view))
             } else {
-                let verb = if stale.len() == 1 { "has" } else { "have" };
+                let verb = if stale_members.len() == 1 { "has" } else { "have" };
                 let no_sessions_sentence = "Heartbeats arrive, but no repair session completes. Later writes may be missing on either side.";
                 (
-                    format!("{} {verb} not been compared for {elapsed}.", join_names(&stale)),
+                    format!("{} {verb} not been compared for {elapsed}.", join_names(&stale_members)),
                     no_sessions_sentence.to_owned(),
                 )
             };
@@ -310,8 +310,8 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
 }
 
 /// Returns the members whose last reported Merkle root equals this node's, but is too old to show that they
-/// are still in sync. Members that reject connections from this node are included too. Returns an empty list
-/// if the root of any other member is known to differ.
+/// are still in sync. The list also includes members that reject connections from this node. It is empty if
+/// any remaining member has a different root.
 fn members_with_stale_root(view: &ClusterView, now_ms: u64) -> Vec<&str> {
     let member_count = view.members.len();
     let Some(local) = view.own() else { return Vec::new() };
@@ -401,6 +401,7 @@ const WATERMARK_LAG_WARNING_MS: u64 = 120_000;
 
 fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
     let gc = &view.forgetting;
+    // `waiting` counts the tombstones that are still stored.
     let backlog = gc.waiting;
     let blocker = gc
         .waits_for
@@ -817,9 +818,9 @@ pub(crate) mod tests {
             .map(|intervals_ago| sample(intervals_ago, usize::from(intervals_ago == 50)))
             .collect();
         let markup = render_timeline(&history, Severity::Unavailable, SAMPLE_TIME_MS).into_string();
-        let (_, on_top) = markup.rsplit_once(r#"class="same""#).unwrap();
+        let (_, after_healthy_segments) = markup.rsplit_once(r#"class="same""#).unwrap();
         for part in [r#"class="away" x="301" width="8""#, r#"class="away" x="352" width="8""#] {
-            assert!(on_top.contains(part), "{markup}");
+            assert!(after_healthy_segments.contains(part), "{markup}");
         }
         assert!(markup.contains("Degraded for 20 s"), "{markup}");
     }

@@ -201,12 +201,13 @@ fn encode_state(encoder: &mut MetricsEncoder, cluster: &ClusterView, repairs: &R
 }
 
 fn encode_convergence(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
-    // The outer `Option` is `None` if the node has no cluster ID because it has not joined yet. The inner one
-    // is `None` if no member differs.
+    // `cluster.cluster` is the cluster ID, which is `None` until the node has joined. `divergence_age` is
+    // therefore `None` before the join, and `Some(None)` if no member differs.
     let divergence_age = cluster.cluster.map(|_| divergence_age_ms(cluster, now_ms));
     encoder.write_optional(&CONVERGED, divergence_age.map(|age| age.is_none()));
     encoder.write_optional(&CONVERGED_TIME, cluster.converged_at.map(|time| seconds(time.0)));
     encoder.write_optional(&DIFFERENCE_AGE, divergence_age.map(|age| seconds(age.unwrap_or(0))));
+    // `last_identical` is the last time that the member was verified to be in sync with this node.
     let in_sync_age_series =
         |member: &MemberView| Some(([member.name.clone()], seconds(member.last_identical?.age_ms(now_ms))));
     encoder.write_series(
@@ -309,7 +310,8 @@ fn encode_damage(encoder: &mut MetricsEncoder, cluster: &ClusterView) {
     let damage = cluster.damage.as_ref();
     let count = |field: fn(&DamageView) -> u64| damage.map_or(0, field);
     encoder.write_value(&RECORDS_DAMAGED, count(|damage| damage.records));
-    // A damaged record counts as recovered if another member had its key, and as unrecoverable if none did.
+    // `held_again` counts the damaged records that were recovered from another member. `held_by_none` counts
+    // those whose key no other member had.
     encoder.write_value(&RECORDS_RECOVERED, count(|damage| damage.held_again));
     encoder.write_value(&RECORDS_UNRECOVERABLE, count(|damage| damage.held_by_none));
     encoder.write_value(&DAMAGE_UNRECOVERED, damage.is_some_and(|damage| !damage.healed));
@@ -327,6 +329,7 @@ fn encode_sessions(encoder: &mut MetricsEncoder, repairs: &Repairs) {
     // `checks` counts the sessions that found equal roots and had nothing to repair.
     encoder.write_value(&REPAIR_EQUAL_ROOT_SESSIONS, repairs.checks);
     encoder.write_series(&REPAIR_FAILURES, repairs.failures.iter().map(|(reason, count)| ([reason], *count)));
+    // `totals.found` is the number of differing keys that the sessions found.
     let totals = repairs.totals;
     encoder.write_value(&REPAIR_DIFFERING_KEYS, totals.found);
     encoder.write_value(&REPAIR_ENTRIES_SENT, totals.sent);
@@ -361,14 +364,15 @@ fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
     let gc = &cluster.forgetting;
     encoder.write_value(&GC_ENABLED, gc.on);
     encoder.write_optional(&WATERMARK_LAG, gc.watermark_lag_ms.map(seconds));
-    // The blocker is the member that keeps the watermark from advancing.
+    // `waits_for` is the blocker: the member that keeps the watermark from advancing. Its `since` field is
+    // the time of its last progress report.
     let blocker_series = gc.waits_for.iter().map(|blocker| {
-        let waited = seconds_since_report(blocker.since, now_ms, cluster.node.uptime_ms);
-        ([&blocker.name], waited)
+        let report_age_seconds = seconds_since_report(blocker.since, now_ms, cluster.node.uptime_ms);
+        ([&blocker.name], report_age_seconds)
     });
     encoder.write_series(&WATERMARK_BLOCKER_REPORT_AGE, blocker_series);
-    // A tombstone first waits for the watermark. It is then removed from the Merkle tree and counts as
-    // `purged`, but stays on disk for a grace period.
+    // A tombstone first waits for the watermark. It then leaves the Merkle tree, but stays on disk for a
+    // grace period. The `purged` fields count the tombstones in that second stage.
     let backlog = gc.waiting;
     encoder.write_series(
         &TOMBSTONES_WAITING,
@@ -378,6 +382,7 @@ fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
         &TOMBSTONE_WAITING_BYTES,
         [(["watermark"], backlog.tombstone_bytes), (["grace"], backlog.purged_bytes)],
     );
+    // A resurrection is the reappearance of a deleted value.
     encoder.write_value(&RESURRECTIONS_BLOCKED, gc.resurrections_blocked);
     encoder.write_value(&QUARANTINED, gc.quarantined);
     encoder.write_value(&QUARANTINE_BYTES, cluster.quarantine_bytes);
@@ -385,8 +390,8 @@ fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
 
 /// Returns the time since a member last reported its progress. If the member has never reported, returns this
 /// process's uptime as a lower bound.
-fn seconds_since_report(since: Option<UnixMillis>, now_ms: u64, uptime_ms: u64) -> f64 {
-    seconds(since.map_or(uptime_ms, |since| since.age_ms(now_ms)))
+fn seconds_since_report(reported_at: Option<UnixMillis>, now_ms: u64, uptime_ms: u64) -> f64 {
+    seconds(reported_at.map_or(uptime_ms, |since| since.age_ms(now_ms)))
 }
 
 fn seconds(millis: u64) -> f64 {
@@ -499,8 +504,8 @@ mod tests {
         assert_eq!(member_series(&large_cluster), [""; 0]);
         large_cluster.members[6].liveness = Liveness::Down;
         large_cluster.members[7].clock_ahead_ms = 7_000;
-        // `holds_until` is the time up to which a member has all data. This member was therefore last known
-        // to be in sync more than half an hour ago.
+        // `holds_until` is the time up to which a member has all data. This member was last known to be in
+        // sync more than half an hour ago.
         (large_cluster.members[8].last_identical, large_cluster.members[8].holds_until) =
             (None, Some(UnixMillis(NOW - 2_000_000)));
         let lines = member_series(&large_cluster);

@@ -11,8 +11,8 @@
 //! - The *watermark* is the time up to which every member has all writes, so older tombstones can be
 //!   garbage-collected.
 //! - A *resurrection* is the return of a value that was deleted or replaced long ago.
-//! - The *quarantine* is a file with values that only a removed or restored node had. They are kept for an
-//!   operator to inspect, but are not served.
+//! - The *quarantine* is a file of values that existed only on a removed node, or on a node that was restored
+//!   from a backup. Operators can inspect these values, but clients cannot read them.
 
 use service::{Metric, MetricKind};
 

@@ -23,7 +23,7 @@ pub(crate) fn boolean() -> ObjectBuilder {
 }
 
 /// Returns the schema of a percent-encoded key in JSON.
-pub(crate) fn percent_encoded_key() -> ObjectBuilder {
+pub(crate) fn percent_encoded_key_schema() -> ObjectBuilder {
     string().min_length(Some(1)).format(Some(SchemaFormat::Custom("percent-encoded".to_owned())))
 }
 
@@ -67,19 +67,20 @@ pub(crate) fn key_in_query(required: Required) -> Parameter {
     parameter(ParameterIn::Query, "key", schema, description).required(required).build()
 }
 
-/// Describes the path of `/v1/tree`. A token is a key's hash position.
+/// Describes the `path` parameter of `/v1/tree/{path}`. It selects a range of tokens, which are the hash
+/// positions of keys.
 pub(crate) fn tree_path() -> Parameter {
     let description = "The prefix of the token range: up to 16 hexadecimal digits.";
     let schema = string().pattern(Some("^[0-9a-fA-F]{1,16}$"));
     parameter(ParameterIn::Path, "path", schema, description).required(Required::True).build()
 }
 
-pub(crate) fn access_token_name() -> ObjectBuilder {
+pub(crate) fn access_token_name_schema() -> ObjectBuilder {
     string().pattern(Some(format!("^[A-Za-z0-9_-][A-Za-z0-9._-]{{0,{}}}$", ACCESS_TOKEN_NAME_BYTES_MAX - 1)))
 }
 
 pub(crate) fn access_token_name_in_path() -> Parameter {
-    parameter(ParameterIn::Path, "name", access_token_name(), "The name of the access token.")
+    parameter(ParameterIn::Path, "name", access_token_name_schema(), "The name of the access token.")
         .required(Required::True)
         .build()
 }
@@ -206,7 +207,7 @@ pub(crate) fn prefix_param() -> Parameter {
 pub(crate) fn list_params() -> [Parameter; 6] {
     let integer_schema =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(LIST_LIMIT_MAX as u64));
-    let values = AnyOfBuilder::new().item(boolean()).item(string().enum_values(Some(["text"])));
+    let values_schema = AnyOfBuilder::new().item(boolean()).item(string().enum_values(Some(["text"])));
     [
         query(
             "limit",
@@ -227,7 +228,7 @@ pub(crate) fn list_params() -> [Parameter; 6] {
         ),
         query(
             "values",
-            values,
+            values_schema,
             "Include values: `true` for base64, or `text` for plain text if the value is UTF-8.",
         ),
         query(

@@ -69,16 +69,18 @@ fn record_diff_transcript(width: DigestWidth, preference: MethodPreference) -> V
             DiffSearch::responder(&responder_summary, &initiator_summary, width, preference),
         ),
     ];
-    sides.iter_mut().for_each(|side| side.step(None).unwrap());
-    let (mut transcript, mut sender_index) = (vec![encode_summary(&initiator_summary)], 1);
+    sides.iter_mut().for_each(|side| side.advance(None).unwrap());
+    // The sides take turns, and the responder (index 1) sends first.
+    let (mut transcript, mut active_side) = (vec![encode_summary(&initiator_summary)], 1);
     loop {
-        let sent_messages = std::mem::take(&mut sides[sender_index].outbox);
+        let sent_messages = std::mem::take(&mut sides[active_side].outbox);
         if sent_messages.is_empty() {
             assert!(sides.iter().all(|side| side.is_done));
             return transcript;
         }
-        sender_index = 1 - sender_index;
-        sent_messages.iter().for_each(|message| sides[sender_index].step(decode(message)).unwrap());
+        // Switch to the other side, which receives the messages and sends next.
+        active_side = 1 - active_side;
+        sent_messages.iter().for_each(|message| sides[active_side].advance(decode(message)).unwrap());
         transcript.extend(sent_messages);
     }
 }

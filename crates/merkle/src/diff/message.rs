@@ -308,11 +308,11 @@ pub(crate) const MESSAGES_PER_TURN_MAX: u32 = 16;
 /// The bytes of a message that are reserved for enum tags and length prefixes.
 pub(crate) const HEADER_BYTES: usize = 64;
 
-/// The maximum number of cell requests in a search. A correct peer needs fewer: from its third request on,
-/// each request either increases the total number of cells by at least a quarter, or fills a whole turn.
+/// The maximum number of cell requests in a search. A correct peer never reaches it, because its requests
+/// grow quickly. From the third on, each request adds at least 25% more cells or fills a whole turn.
 pub(crate) const CELL_REQUESTS_MAX: u32 = 64;
 
-/// The initiator may report at most one unit per received cell, plus this many. The decoder applies the same
+/// How far the number of reported units may exceed the number of received cells. The decoder applies the same
 /// limit when it peels.
 pub(crate) const EXCESS_UNITS_MAX: usize = 64;
 

@@ -18,11 +18,10 @@
 //! sender's truncated digests of the children of those ranges. At the leaves, it contains *fingerprints*
 //! (truncated digests) of the sender's entries instead.
 //!
-//! In each turn, the sender moves further down the tree. Compared with a protocol in which only one side
-//! sends digests, this halves the number of round trips but costs about 5% more bytes. In such a protocol,
-//! the receiver already has the sender's digest of a range. It can derive the last child's digest from that,
-//! so the sender omits that child. Here the sides alternate, so the receiver never has the sender's digest of
-//! the parent range and needs all children.
+//! Each turn of either side moves further down the tree. Compared with a one-sided protocol, in which only
+//! one side sends digests, this halves the number of round trips. It costs about 5% more bytes, because a
+//! query must contain the digests of all children. A one-sided protocol can omit the last child: the receiver
+//! already has the sender's digest of the parent, and derives the missing digest from it.
 //!
 //! | file | contents |
 //! |---|---|

@@ -1,10 +1,12 @@
 //! Chooses the diff method and its parameters from the two *tree summaries*, which the sides exchange at the
 //! start of a session.
 //!
-//! The tree method compares the digests of ranges of tokens (key hash positions), and then *fingerprints*
-//! (entry digests, usually truncated). The *depth* of a range is the length of its token prefix in bits. The
-//! sketch method decodes a rateless IBLT. Its items are small token ranges called *units*, and its *cells*
-//! hold sums in a prime field.
+//! The tree method compares the digests of ranges of tokens (key hash positions). At the leaves, it compares
+//! *fingerprints*, which are entry digests that are usually truncated. The *depth* of a range is the length
+//! of its token prefix in bits, so depths have names such as `leaf_bits`.
+//!
+//! The sketch method decodes a rateless IBLT (invertible Bloom lookup table). The items of the sketch are
+//! small token ranges called *units*. Its *cells* hold sums in a prime field.
 
 use std::fmt;
 
@@ -85,13 +87,13 @@ fn fingerprint_sender(local_count: u64, remote_count: u64) -> FingerprintSender 
 /// levels and for all fingerprints, even if each message is only a quarter full. A constant is added for
 /// small searches.
 ///
-/// A side sends fingerprints only if it has less than twice as many entries as its peer. Twice
-/// `smaller_count` therefore bounds the number of fingerprints.
-fn messages_max(smaller_count: u64, leaf_bits: u8, width: DigestWidth) -> u64 {
+/// A side sends fingerprints only if it has fewer than twice as many entries as its peer. The number of
+/// fingerprints is therefore at most `2 * smaller_entry_count`.
+fn messages_max(smaller_entry_count: u64, leaf_bits: u8, width: DigestWidth) -> u64 {
     let leaves = 1_u64 << leaf_bits;
     let digest_bytes = leaves * 2 * width.digest_bytes() as u64;
     let fingerprint_bytes =
-        smaller_count.saturating_mul(2 * width.fingerprint_bytes() as u64).saturating_add(leaves * 5);
+        smaller_entry_count.saturating_mul(2 * width.fingerprint_bytes() as u64).saturating_add(leaves * 5);
     64 + digest_bytes.saturating_add(fingerprint_bytes).saturating_mul(4) / MESSAGE_BYTES_MAX as u64
 }
 
@@ -240,17 +242,18 @@ const CELLS_PER_UNIT: f64 = 1.1;
 const CELLS_PER_SQRT_UNITS: f64 = 2.5;
 /// The safety margin above the average cell count, in standard deviations.
 const MARGIN_STD_DEVS: f64 = 3.0;
-/// Caps the safety margin of the first request for more cells. For n units, the cap is this constant times
-/// √n, plus `FIRST_REQUEST_MARGIN_PER_UNIT` times n. With hundreds of differences and a poor estimate, an
-/// uncapped margin would cost more than another round trip.
+/// These two constants cap the safety margin of the first request for more cells. For n units, the cap is
+/// 3.8√n + 0.01n. With hundreds of differences and a poor estimate, an uncapped margin would cost more than
+/// another round trip.
 const FIRST_REQUEST_MARGIN_PER_SQRT_UNITS: f64 = 3.8;
 const FIRST_REQUEST_MARGIN_PER_UNIT: f64 = 0.01;
 
 /// Returns the number of cells to send first, given the estimated number of differing units.
 ///
-/// The estimate is off by about a third, and excess cells are wasted. For a small difference, this count is
-/// usually enough to decode, which saves a round trip. For a large difference, the count is deliberately too
-/// low. The initiator computes a better estimate from those cells, and then requests the rest.
+/// The estimate is typically off by about a third, and excess cells are wasted. For a small difference, the
+/// returned count is usually enough to decode, which saves a round trip. For a large difference, the count is
+/// deliberately too low. The initiator computes a better estimate from those cells, and then requests the
+/// rest.
 pub(super) fn initial_cell_count(estimate: u64, cells_max: usize) -> usize {
     let units_after_first = estimate.saturating_sub(1) as f64;
     let cell_count =
@@ -259,14 +262,14 @@ pub(super) fn initial_cell_count(estimate: u64, cells_max: usize) -> usize {
 }
 
 /// Returns the total number of cells to request after `received_count` cells have failed to decode. Returns
-/// `None` if even `cells_max` cells are unlikely to be enough.
+/// `None` if even `cells_max` cells are unlikely to be enough. `request_number` is 1 for the first request.
 ///
 /// With a hundred differences, one request succeeds 95% of the time, and two almost always do.
 pub(super) fn next_cell_count(
     estimate: UnitCountEstimate,
     received_count: usize,
     cells_max: usize,
-    request_count: u32,
+    request_number: u32,
 ) -> Option<usize> {
     if received_count >= cells_max || estimate.unit_count > cells_max as f64 {
         return None;
@@ -275,7 +278,7 @@ pub(super) fn next_cell_count(
     let margin = MARGIN_STD_DEVS
         * estimate.unit_count
         * (estimate.relative_error * estimate.relative_error + 1.0 / estimate.unit_count).sqrt();
-    let (margin, min_increase) = match request_count {
+    let (margin, min_increase) = match request_number {
         1 => (
             margin.min(
                 FIRST_REQUEST_MARGIN_PER_SQRT_UNITS * sqrt_units
@@ -288,8 +291,8 @@ pub(super) fn next_cell_count(
         // cells are now better than another round trip.
         _ => (margin, received_count / 4 + 6),
     };
-    let expected_cells = estimate.unit_count * CELLS_PER_UNIT + CELLS_PER_SQRT_UNITS * sqrt_units + margin;
-    Some((expected_cells as usize + 4).max(received_count + min_increase).min(cells_max))
+    let cells_with_margin = estimate.unit_count * CELLS_PER_UNIT + CELLS_PER_SQRT_UNITS * sqrt_units + margin;
+    Some((cells_with_margin as usize + 4).max(received_count + min_increase).min(cells_max))
 }
 
 /// The portion of each digest that a search compares.

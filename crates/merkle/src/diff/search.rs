@@ -31,9 +31,9 @@ use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, TokenPrefix};
 /// must call [`DiffSearch::resume`] before delivering another message. Every call must receive the snapshot
 /// that the local summary came from.
 ///
-/// Each side reports those of its entries that are missing or different on the peer, in (token, key) order.
-/// The sketch method reports all entries in the differing units, so a few of them may be identical on the
-/// peer.
+/// Each side reports its own entries that are missing or different on the peer, in (token, key) order. The
+/// sketch method reports all entries in the differing units, so the peer may already have a few of the
+/// reported entries.
 ///
 /// Regardless of what the peer sends, memory use is bounded. A search needs at most a few turns of messages
 /// (4 MiB each), plus some memory per leaf of the local tree: about 30 bytes with the tree method, or 200
@@ -61,9 +61,9 @@ pub struct DiffSearch {
     pub(super) differing_ranges: Vec<Segment>,
     /// Pending snapshot reads, which run before any other work.
     pub(super) jobs: VecDeque<ScanJob>,
-    /// The depth of the most recent digests in the peer's current turn. Later messages of the turn must not
-    /// be deeper, because the depth never increases along the frontier. This ensures that the search finds
-    /// differences in token order.
+    /// The depth of the most recent digests in the peer's current turn. Later digests in the turn must not be
+    /// deeper, because the frontier is ordered from deep to shallow ranges. This ensures that the search
+    /// finds differences in token order.
     pub(super) peer_turn_depth: Option<u8>,
     pub(super) tree_messages_received: u64,
     /// The number of fingerprints that the peer may still send. It may send at most one for each of its
@@ -168,7 +168,7 @@ impl DiffSearch {
     /// Returns the diff method and the reason why it was chosen, or `None` if nothing differs. On the
     /// initiator, this is also `None` until the first message arrives. If the sketch cannot be decoded, the
     /// search switches to the tree method.
-    pub fn choice(&self) -> Option<MethodChoice> {
+    pub fn method_choice(&self) -> Option<MethodChoice> {
         self.method_choice
     }
 
@@ -321,10 +321,10 @@ pub(crate) struct Segment {
 /// The front of the frontier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FrontierHead {
-    /// A segment of `len` ranges with prefixes of `bits` bits, whose digests did not match.
-    Ranges { bits: u8, len: usize },
+    /// A segment of `len` ranges at `depth`, whose digests did not match.
+    Ranges { depth: u8, len: usize },
     /// The tokens from `first` onward, which have not been compared yet.
-    Unexplored { first: u64 },
+    Unexplored { first_token: u64 },
     /// No ranges remain.
     Empty,
 }
@@ -352,25 +352,25 @@ impl Frontier {
 
     pub(crate) fn head(&self) -> FrontierHead {
         match (self.segments.front(), self.first_unexplored_token) {
-            (Some(segment), _) => FrontierHead::Ranges { bits: segment.depth, len: segment.prefixes.len() },
-            (None, Some(first)) => FrontierHead::Unexplored { first },
+            (Some(segment), _) => FrontierHead::Ranges { depth: segment.depth, len: segment.prefixes.len() },
+            (None, Some(first)) => FrontierHead::Unexplored { first_token: first },
             (None, None) => FrontierHead::Empty,
         }
     }
 
-    /// Removes the next `count` unexplored ranges at depth `bits`, which must be in `1..=63`, and returns
-    /// their prefixes. Returns `None`, and removes nothing, if too few ranges remain or the first unexplored
-    /// token is not the start of a range at that depth.
-    pub(crate) fn take_unexplored(&mut self, bits: u8, count: usize) -> Option<Vec<u64>> {
+    /// Removes the next `count` unexplored ranges at `depth`, which must be in `1..=63`, and returns their
+    /// prefixes. Returns `None`, and removes nothing, if too few ranges remain or the first unexplored token
+    /// is not the start of a range at that depth.
+    pub(crate) fn take_unexplored(&mut self, depth: u8, count: usize) -> Option<Vec<u64>> {
         let first =
-            self.first_unexplored_token.filter(|_| self.segments.is_empty() && (1..=63).contains(&bits))?;
-        let range = TokenPrefix::containing(first, bits);
-        let remaining = (1_u64 << bits) - range.value();
+            self.first_unexplored_token.filter(|_| self.segments.is_empty() && (1..=63).contains(&depth))?;
+        let range = TokenPrefix::containing(first, depth);
+        let remaining = (1_u64 << depth) - range.value();
         if range.first_token() != first || count as u64 > remaining {
             return None;
         }
         let end = range.value() + count as u64;
-        self.first_unexplored_token = TokenPrefix::new(bits, end).map(|next| next.first_token());
+        self.first_unexplored_token = TokenPrefix::new(depth, end).map(|next| next.first_token());
         Some((range.value()..end).collect())
     }
 
@@ -485,15 +485,16 @@ pub(super) struct PageReader {
 /// The numbers of entries and spans in a page.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageStats {
-    pub(super) entries: usize,
-    pub(super) spans: usize,
+    pub(super) entry_count: usize,
+    pub(super) span_count: usize,
     /// Whether all entries of these spans were visited. If not, the next page must start with the span of the
     /// last visited entry.
     pub(super) is_complete: bool,
 }
 
 impl PageReader {
-    /// Reads the next page. Passes each entry to `visit`, with the index of its span in `spans`.
+    /// Reads the next page. Calls `visit` for each entry, with the index of the entry's span in `spans` and
+    /// the entry as `(token, key, digest)`.
     pub(super) fn read_page(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -517,12 +518,16 @@ impl PageReader {
                 visit(span_index_in_page, (token, key, digest));
             },
         )?;
-        Ok(PageStats { entries, spans: self.spans.len(), is_complete: entries < ENTRIES_PER_PAGE })
+        Ok(PageStats {
+            entry_count: entries,
+            span_count: self.spans.len(),
+            is_complete: entries < ENTRIES_PER_PAGE,
+        })
     }
 }
 
-/// A span whose fingerprints were sent to the peer. It has `count` fingerprints, and their bits in the peer's
-/// mismatch bitmap start at `first_bit`.
+/// A span whose `count` fingerprints were sent to the peer. The peer's mismatch bitmap has one bit for each
+/// of them, starting at `first_bit`.
 #[derive(Debug)]
 pub(super) struct SentSpan {
     pub(super) span: TokenSpan,
@@ -570,8 +575,8 @@ impl CollectMismatchesJob {
             }
             *entry_index += 1;
         })?;
-        output.read_count += page.entries + page.spans;
-        while page.is_complete && *span_index < first_span + page.spans {
+        output.read_count += page.entry_count + page.span_count;
+        while page.is_complete && *span_index < first_span + page.span_count {
             counts_match &= sent_spans.get(*span_index).is_some_and(|sent| sent.count == *entry_index);
             (*span_index, *entry_index) = (*span_index + 1, 0);
         }
@@ -658,9 +663,9 @@ impl CompareFingerprintsJob {
             },
         )?;
         if page.is_complete {
-            advance_to(span_fingerprints, span_index, page.spans);
+            advance_to(span_fingerprints, span_index, page.span_count);
         }
-        output.read_count += page.entries + page.spans;
+        output.read_count += page.entry_count + page.span_count;
         Ok(self.span_index == self.spans.len())
     }
 }
@@ -728,7 +733,7 @@ mod tests {
         let mut frontier = Frontier::new();
         assert_eq!(frontier.take_unexplored(2, 5), None);
         assert_eq!(frontier.take_unexplored(2, 3), Some(vec![0, 1, 2]));
-        assert_eq!(frontier.head(), FrontierHead::Unexplored { first: 3 << 62 });
+        assert_eq!(frontier.head(), FrontierHead::Unexplored { first_token: 3 << 62 });
         assert_eq!(frontier.take_unexplored(1, 1), None, "not aligned to a one-bit prefix");
         assert_eq!(frontier.take_unexplored(3, 2), Some(vec![6, 7]));
         assert_eq!(frontier.head(), FrontierHead::Empty);

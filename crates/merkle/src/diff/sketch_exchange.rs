@@ -1,7 +1,7 @@
 //! Both sides of the sketch method, which finds differences with a rateless IBLT.
 //!
-//! The sketch is an array of *cells*, which hold sums in a prime field. Its items are *units*: small ranges
-//! of tokens (key hash positions). The two sides alternate *turns* of one or more messages.
+//! The sketch is an array of *cells*, which hold sums in a prime field. The items that it sums are *units*:
+//! small ranges of tokens (key hashes). The two sides take *turns*, and send one or more messages in each.
 //!
 //! The responder, which accepted the session, sends the cells of its sketch. The initiator subtracts its own
 //! cells and *peels* the result, which recovers the differing units one by one. The initiator requests more
@@ -108,12 +108,12 @@ impl SketchReceiver {
             DecodeStatus::InProgress => return false,
             DecodeStatus::Decoded => SketchReply::SendUnits(self.decoder.differing_units(), 0),
             DecodeStatus::PeelLimitExceeded => SketchReply::FallBack(ChoiceReason::DecodeFailed),
-            DecodeStatus::NeedsMoreCells => self.request_cells_or_fall_back(),
+            DecodeStatus::NeedsMoreCells => self.choose_more_cells_or_fallback(),
         };
         true
     }
 
-    fn request_cells_or_fall_back(&mut self) -> SketchReply {
+    fn choose_more_cells_or_fallback(&mut self) -> SketchReply {
         let cells_received = self.decoder.cell_count();
         self.cell_request_count += 1;
         // The received cells refine the initial estimate, which serves as the statistical prior.
@@ -244,8 +244,9 @@ impl SketchSender {
         let error = DiffError::InvalidUnits { bytes: bytes.0.len() };
         let units = decode_units(&bytes.0, self.next_unit_min, self.field.prime()).ok_or(error.clone())?;
         self.units_received += units.len();
-        // Every message of a turn except the last must be at least half full. Also, decoding yields at
-        // most about one unit per cell, so the peer cannot have found many more units than it received cells.
+        // Every message of a turn except the last must be at least half full. The number of units is limited
+        // too: decoding yields about one unit per cell at most, so a peer cannot find many more units than
+        // the cells that it was sent.
         let is_undersized = has_more && bytes.0.len() < MESSAGE_BYTES_MAX / 2;
         if self.units_received > self.cells_sent + EXCESS_UNITS_MAX || is_undersized {
             return Err(error);
@@ -407,8 +408,8 @@ impl CollectUnitsJob {
             last_span_index = span_index;
             output.differing.push((token, key.into(), digest));
         })?;
-        output.read_count += page.entries + page.spans;
-        self.unit_index += if page.is_complete { page.spans } else { last_span_index };
+        output.read_count += page.entry_count + page.span_count;
+        self.unit_index += if page.is_complete { page.span_count } else { last_span_index };
         Ok(self.unit_index >= self.units.len())
     }
 }
@@ -615,7 +616,7 @@ mod tests {
             }
             assert_eq!(first_sent_body(&steps), Some(MessageBody::TreeFallback));
             assert!(request_count < CELL_REQUESTS_MAX && cells_received <= 768);
-            let choice = search.choice().unwrap();
+            let choice = search.method_choice().unwrap();
             assert_eq!((choice.method, choice.reason), (DiffMethod::Tree, ChoiceReason::DecodeFailed));
             assert!(steps.iter().all(|step| step.differing.is_empty()));
             // After the fallback, the initiator accepts the digests of the tree method.
@@ -635,7 +636,7 @@ mod tests {
         let (mut search, _) = started_responder(&local);
         let steps = deliver(&mut search, &local, MessageBody::TreeFallback).unwrap();
         assert!(matches!(first_sent_body(&steps), Some(MessageBody::Digests { .. })));
-        assert_eq!(search.choice().unwrap().reason, ChoiceReason::DecodeFailed);
+        assert_eq!(search.method_choice().unwrap().reason, ChoiceReason::DecodeFailed);
         assert_eq!(
             deliver(&mut search, &local, MessageBody::TreeFallback).unwrap_err(),
             DiffError::UnexpectedMessage

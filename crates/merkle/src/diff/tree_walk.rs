@@ -10,7 +10,8 @@
 //! - At the leaves, *fingerprints* (entry digests, usually truncated) identify the differing entries.
 //! - A *span* is the unresolved part of a range, and a *page* is one bounded read of the snapshot.
 //!
-//! This file also dispatches the messages of the sketch method to `sketch_exchange`.
+//! The other way to find differences is the sketch method, which sends the *cells* of a rateless IBLT. This
+//! file passes those messages to `sketch_exchange`.
 
 use super::message::{
     Blob, ChildRanges, Depth, DiffError, DiffMessage, HEADER_BYTES, MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX,
@@ -51,7 +52,7 @@ impl DiffSearch {
         let byte_budget = MESSAGE_BYTES_MAX.saturating_sub(HEADER_BYTES + mismatches.0.len());
         let body = match self.frontier.head() {
             _ if !self.can_query() => MessageBody::Mismatches { mismatches },
-            FrontierHead::Ranges { bits, .. } if bits >= self.plan.leaf_bits => {
+            FrontierHead::Ranges { depth: bits, .. } if bits >= self.plan.leaf_bits => {
                 let mut batch = self.build_fingerprints(snapshot, byte_budget)?;
                 self.add_pending_query(PendingQuery::Fingerprints(batch.spans));
                 let counts = std::mem::take(&mut batch.counts);
@@ -97,7 +98,7 @@ impl DiffSearch {
         match self.frontier.head() {
             FrontierHead::Empty => false,
             FrontierHead::Unexplored { .. } => true,
-            FrontierHead::Ranges { bits, .. } => {
+            FrontierHead::Ranges { depth: bits, .. } => {
                 bits < self.plan.leaf_bits || self.plan.fingerprint_sender != FingerprintSender::Remote
             }
         }
@@ -112,12 +113,12 @@ impl DiffSearch {
     ) -> Result<(u8, Vec<u8>), DiffError> {
         let capacity = byte_budget / self.digest_width.digest_bytes();
         let (bits, fanout_bits, parents) = match self.frontier.head() {
-            FrontierHead::Unexplored { first } => {
+            FrontierHead::Unexplored { first_token: first } => {
                 let bits = self.plan.start_bits;
                 let remaining = (1_u64 << bits) - (first >> (64 - bits));
                 (bits, 0, self.frontier.take_unexplored(bits, capacity.min(remaining as usize)))
             }
-            FrontierHead::Ranges { bits: parent_bits, len } => {
+            FrontierHead::Ranges { depth: parent_bits, len } => {
                 let bits = self.plan.next_depth(parent_bits);
                 let fanout_bits = bits - parent_bits;
                 (bits, fanout_bits, self.frontier.take_ranges(len.min(capacity >> fanout_bits)))
@@ -215,7 +216,7 @@ impl DigestPage {
                 digests.push(digest);
             })?;
         if page.is_complete {
-            return Ok(page.spans);
+            return Ok(page.span_count);
         }
         // The last span may have more entries, so its count is discarded.
         self.counts.truncate(last_span_index);
@@ -398,8 +399,9 @@ impl DiffSearch {
     /// Updates the method from the type of an incoming message. The responder's first message selects the
     /// method.
     ///
-    /// Digests can arrive where cells are expected. This means that the responder has fallen back to the
-    /// tree, because its store grew and its sketch switched to a larger modulus (another prime field).
+    /// Digests can arrive where cells are expected. This happens if the responder's store has grown, so that
+    /// its sketch now uses a larger prime field. The two sketches are then incompatible, and the responder
+    /// has fallen back to the tree method.
     fn update_mode(&mut self, body: &MessageBody) -> Result<(), DiffError> {
         let is_cells = matches!(body, MessageBody::Cells { .. });
         let is_digests = matches!(body, MessageBody::Digests { .. });
@@ -459,7 +461,7 @@ impl DiffSearch {
                 .frontier
                 .take_unexplored(bits, digest_count)
                 .map(|ranges| ChildRanges::new(bits, 0, ranges)),
-            FrontierHead::Ranges { bits: parent_bits, .. } if parent_bits < bits => {
+            FrontierHead::Ranges { depth: parent_bits, .. } if parent_bits < bits => {
                 let fanout_bits = bits - parent_bits;
                 let is_aligned = digest_count.is_multiple_of(1 << fanout_bits);
                 let parents =
@@ -485,7 +487,7 @@ impl DiffSearch {
         }
         let digest_bytes = self.digest_width.digest_bytes();
         let mut local_bytes = Vec::with_capacity(digest_bytes);
-        for ((value, local_digest), remote_bytes) in
+        for ((prefix, local_digest), remote_bytes) in
             children.prefix_values().zip(local_digests).zip(remote_digests.chunks_exact(digest_bytes))
         {
             local_bytes.clear();
@@ -493,7 +495,7 @@ impl DiffSearch {
             let differs = local_bytes != remote_bytes;
             self.mismatches.push(differs);
             if differs {
-                Segment::push_range(&mut self.differing_ranges, children.depth(), value);
+                Segment::push_range(&mut self.differing_ranges, children.depth(), prefix);
             }
         }
         Ok(())
@@ -508,9 +510,9 @@ impl DiffSearch {
     ) -> Result<(), DiffError> {
         let error = || DiffError::InvalidFingerprints { bytes: fingerprints.0.len(), ranges: counts.len() };
         let at_leaves = matches!(self.frontier.head(),
-            FrontierHead::Ranges { bits, len } if bits == self.plan.leaf_bits && len >= counts.len());
-        // Within a turn, all fingerprints must precede the digests. `peer_turn_depth` is set once the turn
-        // has had digests.
+            FrontierHead::Ranges { depth: bits, len } if bits == self.plan.leaf_bits && len >= counts.len());
+        // Within a turn, all fingerprints must precede the digests. `peer_turn_depth` is `Some` if the peer
+        // has already sent digests in this turn.
         if !at_leaves
             || counts.is_empty()
             || self.plan.fingerprint_sender == FingerprintSender::Local
@@ -547,7 +549,7 @@ impl DiffSearch {
     /// this side is the one that must send the fingerprints.
     fn handle_reply_without_query(&mut self, messages_in_turn: u32) -> Result<(), DiffError> {
         let local_sends_fingerprints = self.plan.fingerprint_sender == FingerprintSender::Local
-            && matches!(self.frontier.head(), FrontierHead::Ranges { bits, .. } if bits == self.plan.leaf_bits);
+            && matches!(self.frontier.head(), FrontierHead::Ranges { depth: bits, .. } if bits == self.plan.leaf_bits);
         self.state = match self.frontier.head() {
             _ if messages_in_turn > 0 => return Err(DiffError::EndedEarly),
             FrontierHead::Empty => TurnState::Finishing,
@@ -741,7 +743,7 @@ mod tests {
         ];
         for (message, error) in cases {
             let mut search = search_at_leaves(&local, 100);
-            assert_eq!(search.frontier.head(), FrontierHead::Ranges { bits: 8, len: 256 });
+            assert_eq!(search.frontier.head(), FrontierHead::Ranges { depth: 8, len: 256 });
             assert_eq!(deliver(&mut search, &local, message).unwrap_err(), error);
         }
         // Here this side has far fewer entries and sends the fingerprints, so the peer must reply with a
@@ -817,8 +819,8 @@ mod tests {
             if steps.last().unwrap().next == NextAction::Done {
                 break;
             }
-            // The peer replies to fingerprints with just a bitmap. It must answer digests with a new query,
-            // in which it claims that its ranges are empty.
+            // The peer replies to fingerprints with just a bitmap. To digests, it must also reply with a new
+            // query. That query claims that all of the peer's ranges are empty.
             let mismatches = all_mismatched(&search);
             let sent_fingerprints =
                 matches!(steps.last().unwrap().message, Some(DiffMessage(MessageBody::Fingerprints { .. })));
@@ -845,7 +847,7 @@ mod tests {
         assert_eq!(differing, local.entries);
     }
 
-    /// The parameters of a random peer message. Most messages get a bitmap of the correct length.
+    /// The parameters of a random peer message. If `mismatches` is `None`, the message gets a valid bitmap.
     #[derive(Clone, Debug)]
     struct PeerMessageSpec {
         /// 0 is a reply without a query, 1 and 2 are fingerprints, 3 is digests of a plausible length, and 4
@@ -880,7 +882,7 @@ mod tests {
                 }
                 3 => {
                     let range_count = match search.frontier.head() {
-                        FrontierHead::Ranges { bits, len } => len << (self.bits.saturating_sub(bits)),
+                        FrontierHead::Ranges { depth: bits, len } => len << (self.bits.saturating_sub(bits)),
                         _ => 1 << self.bits,
                     };
                     let digests =

@@ -1,9 +1,9 @@
 //! The peeling decoder, which finds the differences between two sketches (rateless IBLTs).
 //!
-//! The items of a sketch are *units*: small ranges of key hashes that usually contain at most one key. Unit k
-//! with value v adds the *moments* (v, kv, k²v) to each cell in its index sequence. A *pure* cell contains
-//! exactly one unit and reveals it. *Peeling* subtracts that unit from all of its cells, which may make other
-//! cells pure.
+//! The items of a sketch are *units*: small ranges of key hashes that usually contain at most one key. Each
+//! unit has an *index sequence*, which is a pseudorandom list of the cells that it belongs to. Unit k with
+//! value v adds the *moments* (v, kv, k²v) to each of those cells. A *pure* cell contains exactly one unit
+//! and reveals it. *Peeling* subtracts that unit from all of its cells, which may make other cells pure.
 //!
 //! A cell with several units can look pure by chance. Peeling such a cell yields a *false unit*. The decoder
 //! later peels the same unit with the opposite value, which undoes the mistake.
@@ -97,7 +97,7 @@ impl SketchDecoder {
             SketchField::Large => self.record_occupancy::<P30>(cells),
         }
         self.cells.extend_from_slice(cells);
-        // New cells may resolve a false peel, so every cell becomes eligible for peeling again.
+        // New cells may help to undo a false unit, so every cell becomes eligible for peeling again.
         self.cell_states.iter_mut().for_each(|cell_state| cell_state.peel_count = 0);
         self.cell_states.resize(self.cells.len(), CellState::default());
         self.scanned_count = 0;
@@ -122,8 +122,8 @@ impl SketchDecoder {
         }
     }
 
-    /// Estimates the number of differing units from the received cells. The result is between 1 and 64 times
-    /// the number of cells.
+    /// Estimates the number of differing units from the received cells. The result is at least 1, and at most
+    /// 64 times the number of cells.
     pub fn estimate_unit_count(&self) -> u64 {
         self.estimate_with_prior(None).unit_count.round() as u64
     }

@@ -10,9 +10,9 @@ pub(super) const P24: u64 = (1 << 24) - 3;
 /// The prime of the large field, 2^30 - 35.
 pub(super) const P30: u64 = (1 << 30) - 35;
 
-/// A tree with `2^leaf_bits` leaves uses the small field if `leaf_bits` is at most this value (about three
-/// million keys). In a larger tree, a unit of the small field would often contain several keys, so a
-/// differing unit would include unchanged keys.
+/// The largest tree that uses the small field has `2^18` leaves, which is about three million keys. In a
+/// larger tree, a unit of the small field would often contain several keys, so a differing unit would include
+/// unchanged keys.
 const SMALL_FIELD_LEAF_BITS_MAX: u8 = 18;
 
 /// The prime field of a sketch, which is determined by the size of the tree.

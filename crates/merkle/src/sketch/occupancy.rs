@@ -1,13 +1,15 @@
-//! Estimates how many items two sketches (rateless IBLTs) differ in, before their difference can be decoded.
+//! Estimates the size of the difference between two sketches (rateless IBLTs), before that difference can be
+//! decoded.
 //!
-//! The items are *units*, which are small ranges of key hashes. A cell of the difference is *empty*, *pure*
-//! (it contains one unit) or *mixed* (it contains several). The estimate is based on the proportions of these
-//! three kinds. The *load* of a cell is the expected number of units in it.
+//! A sketch contains *units*, which are small ranges of key hashes. A cell of the difference is *empty*,
+//! *pure* (it contains one unit) or *mixed* (it contains several). The estimate is based on the proportions
+//! of these three kinds. The *load* of a cell is the expected number of units in it.
 
 use super::sequence::inclusion_probability;
 
-/// The length of a histogram block is its start index divided by this number. The load falls as the cell
-/// index grows, and blocks of this length keep the load about equal within each block.
+/// The histogram groups adjacent cells into blocks. A block that starts at cell `i` has
+/// `i / BLOCK_LEN_DIVISOR` cells. The load falls as the cell index grows, and this length keeps it about
+/// equal within each block.
 const BLOCK_LEN_DIVISOR: u64 = 8;
 /// The number of bisection steps for the estimate, which gives a precision of 0.1%.
 const BISECTION_STEPS: u32 = 14;
@@ -33,7 +35,8 @@ pub(crate) struct UnitCountEstimate {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PriorEstimate {
     pub(crate) unit_count: f64,
-    /// The number of estimator counters that the estimate is based on. More counters give it more weight.
+    /// How many of the `DiffEstimator`'s counters the estimate is based on. More counters give the estimate
+    /// more weight.
     pub(crate) counter_count: f64,
 }
 
@@ -90,10 +93,13 @@ impl OccupancyHistogram {
             }
         }
         let unit_count = ((low + high) / 2.0).exp();
-        let information = (log_likelihood_slope(unit_count * (1.0 - DERIVATIVE_STEP))
+        let fisher_information = (log_likelihood_slope(unit_count * (1.0 - DERIVATIVE_STEP))
             - log_likelihood_slope(unit_count * (1.0 + DERIVATIVE_STEP)))
             / (2.0 * DERIVATIVE_STEP);
-        UnitCountEstimate { unit_count, relative_error: 1.0 / information.max(FISHER_INFORMATION_MIN).sqrt() }
+        UnitCountEstimate {
+            unit_count,
+            relative_error: 1.0 / fisher_information.max(FISHER_INFORMATION_MIN).sqrt(),
+        }
     }
 }
 
@@ -127,7 +133,8 @@ impl BlockObservation {
             return empty_or_pure_term;
         }
         let empty_probability = (-load).exp();
-        // For a tiny load, rounding errors would dominate the quotient, so its limit of 2 is used.
+        // For a tiny load, rounding errors would dominate the quotient below. Use 2, which the quotient
+        // approaches as the load goes to zero.
         let mixed_term = if load < LOAD_NEGLIGIBLE {
             2.0
         } else {

@@ -1,5 +1,5 @@
-//! The wire encoding of the cells of a sketch (a rateless IBLT). A cell consists of three elements of a prime
-//! field.
+//! The wire encoding of the cells of a sketch (a rateless invertible Bloom lookup table, or IBLT). A cell
+//! consists of three elements of a prime field.
 
 use super::field::SketchField;
 

@@ -1,8 +1,8 @@
 //! Chooses the cells of a sketch (a rateless IBLT) to which each item is added. The items are *units*, which
 //! are small ranges of key hashes. Each unit has its own pseudorandom sequence of cell indices.
 
-/// The number of *regular* cells at the start of the sketch, in which all units have the same distribution
-/// (see `IndexSequence`).
+/// The number of *regular* cells at the start of the sketch. All units are equally likely to be in a given
+/// regular cell (see `IndexSequence`).
 const REGULAR_CELLS: u64 = 64;
 
 /// L'Ecuyer's multiplier for a multiplicative congruential generator modulo 2^64.
@@ -15,8 +15,9 @@ const MULTIPLIER: u64 = 0xDA94_2042_E4DD_58B5;
 /// 1/8, while the rest use a = 3/4. With this mix, a large difference needs fewer cells to decode.
 ///
 /// The regular cells matter when about a hundred units differ. Two units that share all of their cells cannot
-/// be decoded, and the regular cells make that unlikely. With 32 regular cells, one in fifty differences of
-/// that size would need two cells per differing unit to decode. With 64, only about one in a thousand does.
+/// be decoded, and the regular cells make that unlikely. With 32 regular cells, decoding such a difference
+/// would need two cells per differing unit in one case out of fifty. With 64, that happens in about one case
+/// out of a thousand.
 ///
 /// The gap after index i is sampled directly as (i + o)(u^-a - 1), rounded up, where u is uniform in (0, 1].
 /// The offset o = (1 + 1/a) / 2 fits the continuous distribution to the discrete one.
@@ -133,13 +134,13 @@ mod tests {
             cell_indices(unit, 4_096).into_iter().for_each(|index| counts[index as usize] += 1);
         }
         assert_eq!(counts[0], UNITS, "every unit is in the first cell");
-        for (first, last) in [(1, 2), (3, 8), (8, 24), (24, 64), (64, 80), (100, 200), (1_000, 4_096)] {
-            let observed: f64 = counts[first..last].iter().map(|count| f64::from(*count)).sum();
+        for (first, end) in [(1, 2), (3, 8), (8, 24), (24, 64), (64, 80), (100, 200), (1_000, 4_096)] {
+            let observed: f64 = counts[first..end].iter().map(|count| f64::from(*count)).sum();
             let expected: f64 =
-                (first..last).map(|index| inclusion_probability(index as u64) * f64::from(UNITS)).sum();
+                (first..end).map(|index| inclusion_probability(index as u64) * f64::from(UNITS)).sum();
             assert!(
                 (observed / expected - 1.0).abs() < 0.04,
-                "cells {first}..{last}: observed {observed}, expected {expected}"
+                "cells {first}..{end}: observed {observed}, expected {expected}"
             );
         }
     }

@@ -20,8 +20,9 @@ pub(super) fn token_to_unit(token: u64, field: SketchField) -> u32 {
 
 /// Returns the first and the last token of `unit`, which must be less than the field's prime.
 pub(crate) fn unit_token_range(unit: u32, field: SketchField) -> (u64, u64) {
-    let next = u64::from(unit) + 1;
-    let last = if next == field.prime() { u64::MAX } else { first_token(next, field).wrapping_sub(1) };
+    let next_unit = u64::from(unit) + 1;
+    let last =
+        if next_unit == field.prime() { u64::MAX } else { first_token(next_unit, field).wrapping_sub(1) };
     (first_token(u64::from(unit), field), last)
 }
 

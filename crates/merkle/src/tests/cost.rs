@@ -141,9 +141,9 @@ fn format_cost_table(diff_counts: &[u64], seed_count: u64, run: impl Fn(u64, u64
             runs.iter().map(metric).sum::<usize>() as f64 / seed_count as f64
         };
         let max_round_trips = runs.iter().map(SearchResult::round_trips).max().unwrap();
-        let bytes = mean(SearchResult::total_bytes);
+        let mean_bytes = mean(SearchResult::total_bytes);
         let (round_trips, messages) = (mean(SearchResult::round_trips), mean(SearchResult::message_count));
-        let per_key = bytes / (*diff_count).max(1) as f64;
+        let bytes_per_key = mean_bytes / (*diff_count).max(1) as f64;
         let max_bytes = runs.iter().map(SearchResult::total_bytes).max().unwrap();
         let used_sketch =
             |run: &&SearchResult| run.choice.is_some_and(|choice| choice.method == DiffMethod::Sketch);
@@ -154,7 +154,7 @@ fn format_cost_table(diff_counts: &[u64], seed_count: u64, run: impl Fn(u64, u64
         };
         writeln!(
             table,
-            "{diff_count:>6} differ: {round_trips:.1} round trips (at most {max_round_trips}), {messages:>4.1} messages, {bytes:>7.0} bytes, {per_key:.1} a key{method_note}"
+            "{diff_count:>6} differ: {round_trips:.1} round trips (at most {max_round_trips}), {messages:>4.1} messages, {mean_bytes:>7.0} bytes, {bytes_per_key:.1} a key{method_note}"
         )
         .unwrap();
     }
@@ -191,7 +191,7 @@ fn tree_cost_for_100k_keys() {
     ));
 }
 
-/// At full width, the search sends whole digests instead of truncated ones.
+/// With `DigestWidth::Full`, the search sends whole digests instead of truncated ones.
 #[test]
 fn tree_cost_for_100k_keys_at_full_width() {
     insta::assert_snapshot!(tree_cost_table(&base_store(100_000), &[1, 100, 10_000], 2, DigestWidth::Full));
@@ -239,8 +239,8 @@ fn auto_method_cost_for_1m_keys() {
     insta::assert_snapshot!(table.concat());
 }
 
-/// Returns two stores that are sized for a million keys but omit the keys that are equal. The cost of the
-/// sketch method does not depend on those keys.
+/// Returns two stores whose trees are sized for a million keys, but which contain only the differing keys.
+/// The cost of the sketch method does not depend on the equal keys.
 fn stores_with_only_differing_keys(diff_count: u64, seed: u64) -> (StaticStore, StaticStore) {
     let mut rng = StdRng::seed_from_u64(seed);
     // One shared entry keeps both stores non-empty, because a search against an empty store sends no

@@ -94,7 +94,7 @@ proptest! {
     ) {
         let field = FIELDS[usize::from(use_large_field)];
         // Unless `is_random` is set, every cell looks *pure*, as if it contained a single unit. Most of these
-        // apparent units do not belong in the cell that shows them.
+        // units are false: the sketch would not map them to that cell.
         let cells: Vec<[u32; 3]> = numbers
             .iter()
             .map(|[a, b, c]| if is_random { [*a, *b, *c] } else { [*a, a * b, a * b * b] })
@@ -107,7 +107,8 @@ proptest! {
                 steps += 1;
                 prop_assert!(steps < 100_000);
             }
-            // The decoder gives up once it exceeds the cell count by more than `PEEL_LIMIT_SLACK` (64).
+            // The decoder stops once it has peeled more units than the cell count plus `PEEL_LIMIT_SLACK`
+            // (64).
             prop_assert!(decoder.peeled_count() <= decoder.cell_count() + 65);
         }
         let is_ascending = decoder.differing_units().windows(2).all(|pair| pair[0] < pair[1]);
@@ -210,14 +211,14 @@ fn overhead() {
         estimate_ratios.sort_unstable_by(f64::total_cmp);
         let mean = |samples: &[f64]| samples.iter().sum::<f64>() / samples.len() as f64;
         // Returns the given percentile of sorted samples.
-        let percent = |samples: &[f64], percent: usize| {
-            samples[(samples.len() * percent).div_ceil(100).min(samples.len()) - 1]
+        let percentile = |samples: &[f64], percentile: usize| {
+            samples[(samples.len() * percentile).div_ceil(100).min(samples.len()) - 1]
         };
         writeln!(
             table,
             "{diff_count:>5} differ: {:.2} cells a unit, {:.2} at most in 90 of 100, {:.2} in 99; told {:.2}, from {:.2} to {:.2} in 90 of 100",
-            mean(&cells_per_unit), percent(&cells_per_unit, 90), percent(&cells_per_unit, 99),
-            mean(&estimate_ratios), percent(&estimate_ratios, 5), percent(&estimate_ratios, 95),
+            mean(&cells_per_unit), percentile(&cells_per_unit, 90), percentile(&cells_per_unit, 99),
+            mean(&estimate_ratios), percentile(&estimate_ratios, 5), percentile(&estimate_ratios, 95),
         )
         .unwrap();
     }

@@ -113,7 +113,7 @@ proptest! {
         let copy = StaticStore::new(&data, 1_000);
         let mut live = LiveStore::new(data, 1_000);
         for (token, key, version) in writes {
-            // Redirect some writes to existing keys. `nth` returns `None` for the others, which keep their
+            // Redirect some writes to existing keys. If the index is past the last key, the write keeps its
             // random key.
             let existing_key = live.data.keys().nth(token as usize % 97).map(|(token, key)| (*token, key[0]));
             let (token, key) = existing_key.unwrap_or((token, key));
@@ -228,11 +228,11 @@ fn snapshot_overflows_sooner_with_long_keys() {
 fn diff_of_overflowed_snapshot_returns_error() {
     let mut live = LiveStore::new(StoreData::new(), 1);
     live.update(1, b"a", Some(1));
-    let summary = live.tree_summary().unwrap();
-    let remote_store = StaticStore::new(&StoreData::from([((9, [1].into()), 1)]), 10);
+    let live_summary = live.tree_summary().unwrap();
+    let other_store = StaticStore::new(&StoreData::from([((9, [1].into()), 1)]), 10);
     let mut search = crate::DiffSearch::responder(
-        &remote_store.tree_summary().unwrap(),
-        &remote_store.tree_summary().unwrap(),
+        &other_store.tree_summary().unwrap(),
+        &other_store.tree_summary().unwrap(),
         DigestWidth::Truncated,
         MethodPreference::Auto,
     );
@@ -240,9 +240,10 @@ fn diff_of_overflowed_snapshot_returns_error() {
     assert_eq!(search.start(&live).unwrap().next, crate::NextAction::Done);
     // A second changed key exceeds the limit of 1, so the snapshot overflows.
     live.update(2, b"b", Some(1));
-    let mut remote_summary = summary;
+    // Use two summaries with different roots, so that the diff must read the snapshot.
+    let mut remote_summary = live_summary;
     remote_summary.root = RangeDigest::from_entry(5);
-    let local_summary = remote_store.tree_summary().unwrap();
+    let local_summary = other_store.tree_summary().unwrap();
     let mut search = crate::DiffSearch::responder(
         &local_summary,
         &remote_summary,

@@ -180,7 +180,7 @@ impl<'a, F: SnapshotReader> SearchDriver<'a, F> {
 
     /// Starts the search if `message` is `None`, and otherwise handles the message. Then runs the search
     /// until it finishes or has to wait for the peer.
-    pub fn step(&mut self, message: Option<DiffMessage>) -> Result<(), DiffError> {
+    pub fn advance(&mut self, message: Option<DiffMessage>) -> Result<(), DiffError> {
         let mut step = match message {
             None => self.search.start(self.snapshot)?,
             Some(message) => self.search.handle_message(self.snapshot, message)?,
@@ -232,8 +232,8 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
     );
     let summary_bytes = summary_len(&initiator_summary) + summary_len(&responder_summary);
     let mut message_sizes_by_turn = Vec::new();
-    initiator.step(None)?;
-    responder.step(None)?;
+    initiator.advance(None)?;
+    responder.advance(None)?;
     assert!(initiator.outbox.is_empty());
     loop {
         let messages = std::mem::take(&mut responder.outbox);
@@ -246,7 +246,7 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
         }
     }
     assert!(initiator.is_done && responder.is_done, "both sides should finish");
-    let (choice, initiator_choice) = (responder.search.choice(), initiator.search.choice());
+    let (choice, initiator_choice) = (responder.search.method_choice(), initiator.search.method_choice());
     assert_eq!(
         choice.map(|choice| choice.method),
         initiator_choice.map(|choice| choice.method),
@@ -279,7 +279,7 @@ fn deliver<F: SnapshotReader>(
     message_sizes_by_turn.push(messages.iter().map(Vec::len).collect());
     for bytes in messages {
         assert!(receiver.outbox.is_empty(), "a side sent a message during its peer's turn");
-        receiver.step(Some(decode(&bytes).unwrap()))?;
+        receiver.advance(Some(decode(&bytes).unwrap()))?;
     }
     Ok(true)
 }
@@ -291,8 +291,9 @@ pub fn any_token() -> impl Strategy<Value = u64> {
 
 /// Generates two stores with fewer than `entries_max` entries. Each entry is equal in both stores, has
 /// different versions, or is missing from one store.
-///
-/// Each entry draws a random number, its *variant*, below `variant_count`. Only the lowest few variants make
+/// Each entry draws a random number, its *variant*, below `variant_count`. The entry differs only if its
+/// variant is below a random threshold of at most 5. A higher `variant_count` therefore makes fewer entries
+/// differ.
 /// the entry differ, so a higher `variant_count` makes fewer entries differ.
 pub fn any_store_pair(
     entries_max: usize,

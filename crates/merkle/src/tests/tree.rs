@@ -140,9 +140,9 @@ fn tree_grows_as_store_fills() {
     assert_tree_matches_data(&tree, &data, &prefixes[3_900..]);
 }
 
-/// The tree stores only the levels whose prefix length is a multiple of four bits, but it shrinks one bit at
-/// a time. The test covers leaves both at and between those levels. Afterwards, the tree must be able to grow
-/// again.
+/// The tree stores only every fourth level, but shrinks by one level (one prefix bit) at a time. The test
+/// therefore covers trees whose leaves are on a stored level, and trees whose leaves are between two.
+/// Afterwards, the tree must be able to grow again.
 #[test]
 fn tree_shrinks_and_frees_memory_as_store_empties() {
     let mut data = StoreData::new();
@@ -247,6 +247,7 @@ fn shrinking_detects_drift() {
     let mut tree = Tree::with_capacity(KEYS_PER_LEAF_MAX << 5);
     tree.update(5 << 60, None, Some(1));
     tree.start_shrinking();
+    // The step omits the entry. The error names its range: the 4-bit prefix 5.
     assert_eq!(tree.clone().resize_step([], None), Err(ResizeError::Drifted { bits: 4, value: 5 }));
     assert!(!tree.resize_step([], Some(5 << 60)).unwrap());
     assert!(tree.resize_step([(5 << 60, 1)], None).unwrap());
@@ -259,28 +260,31 @@ fn resize_rejects_out_of_order_or_drifted_batches() {
     let mut tree = Tree::new();
     assert_eq!(tree.resize_step([], None), Err(ResizeError::NotResizing));
     tree.update(5 << 60, None, Some(1));
-    let growing = || {
+    let growing_copy = || {
         let mut tree = tree.clone();
         tree.start_growing();
         tree
     };
-    assert_eq!(growing().resize_step([(9, 1), (8, 1)], None), Err(ResizeError::OutOfOrder { token: 8 }));
-    assert_eq!(growing().resize_step([(9, 1)], Some(9)), Err(ResizeError::OutOfOrder { token: 9 }));
-    assert_eq!(growing().resize_step([], Some(0)), Err(ResizeError::OutOfOrder { token: 0 }));
+    assert_eq!(growing_copy().resize_step([(9, 1), (8, 1)], None), Err(ResizeError::OutOfOrder { token: 8 }));
+    assert_eq!(growing_copy().resize_step([(9, 1)], Some(9)), Err(ResizeError::OutOfOrder { token: 9 }));
+    assert_eq!(growing_copy().resize_step([], Some(0)), Err(ResizeError::OutOfOrder { token: 0 }));
     // The batch omits the entry, or contains a different digest than the tree does.
-    assert_eq!(growing().resize_step([], None), Err(ResizeError::Drifted { bits: 4, value: 5 }));
-    assert_eq!(growing().resize_step([(5 << 60, 2)], None), Err(ResizeError::Drifted { bits: 4, value: 5 }));
-    let mut grown = growing();
-    assert!(!grown.resize_step([], Some(1)).unwrap());
-    assert_eq!(grown.resize_cursor(), Some(1));
-    assert_eq!(grown.resize_step([(0, 1)], None), Err(ResizeError::OutOfOrder { token: 0 }));
+    assert_eq!(growing_copy().resize_step([], None), Err(ResizeError::Drifted { bits: 4, value: 5 }));
     assert_eq!(
-        (grown.resize_cursor(), grown.leaf_bits(), grown.root()),
+        growing_copy().resize_step([(5 << 60, 2)], None),
+        Err(ResizeError::Drifted { bits: 4, value: 5 })
+    );
+    let mut resized_tree = growing_copy();
+    assert!(!resized_tree.resize_step([], Some(1)).unwrap());
+    assert_eq!(resized_tree.resize_cursor(), Some(1));
+    assert_eq!(resized_tree.resize_step([(0, 1)], None), Err(ResizeError::OutOfOrder { token: 0 }));
+    assert_eq!(
+        (resized_tree.resize_cursor(), resized_tree.leaf_bits(), resized_tree.root()),
         (None, 4, tree.root()),
         "the resize should be aborted without changing the tree"
     );
-    grown.start_growing();
-    assert!(grown.resize_step([(5 << 60, 1)], None).unwrap());
-    assert_eq!(grown.leaf_bits(), 5);
-    grown.verify().unwrap();
+    resized_tree.start_growing();
+    assert!(resized_tree.resize_step([(5 << 60, 1)], None).unwrap());
+    assert_eq!(resized_tree.leaf_bits(), 5);
+    resized_tree.verify().unwrap();
 }

@@ -36,7 +36,7 @@ fn entries_in_one_leaf(top_bits: u64, len: u64) -> Vec<SnapshotEntry> {
     (0..len).map(entry).collect()
 }
 
-/// Generates expected key counts that size a tree at 2^4 to 2^12 leaves.
+/// Generates values for `expected_keys` that give a tree between 2^4 and 2^12 leaves.
 fn any_expected_key_count() -> impl Strategy<Value = u64> {
     (0..9_u32).prop_map(|shift| 192 << shift)
 }
@@ -78,7 +78,7 @@ fn equal_or_empty_stores_need_no_messages() {
 }
 
 #[test]
-fn equal_data_matches_at_any_tree_depth() {
+fn equal_stores_with_different_tree_depths_need_no_messages() {
     let shallow = build_store((0..500).map(|key_number| (key_number, 0)), 10);
     let deep = build_store((0..500).map(|key_number| (key_number, 0)), 1 << 20);
     assert_ne!(shallow.tree.leaf_bits(), deep.tree.leaf_bits());
@@ -106,12 +106,13 @@ fn diff_of_small_and_large_store_costs_few_bytes() {
 
 #[test]
 fn diff_of_large_leaf_is_split_into_several_messages() {
-    let mut local_entries = entries_in_one_leaf(5, 300_000);
-    let mut remote_entries = local_entries.clone();
-    local_entries.retain(|(token, ..)| token % 7 != 0 || token % 64 != 0);
-    remote_entries.retain(|(token, ..)| token % 1_001 != 1);
-    remote_entries[200_000].2 += 1 << 64;
-    let (a, b) = (StaticStore::from_entries(local_entries, 0), StaticStore::from_entries(remote_entries, 0));
+    let mut a_entries = entries_in_one_leaf(5, 300_000);
+    let mut b_entries = a_entries.clone();
+    // Remove a different small subset from each side, and change the digest of one entry.
+    a_entries.retain(|(token, ..)| token % 7 != 0 || token % 64 != 0);
+    b_entries.retain(|(token, ..)| token % 1_001 != 1);
+    b_entries[200_000].2 += 1 << 64;
+    let (a, b) = (StaticStore::from_entries(a_entries, 0), StaticStore::from_entries(b_entries, 0));
     assert_eq!(a.tree.leaf_bits(), 4);
     let result = assert_exact_diff(&a, &b, DigestWidth::Truncated);
     assert!(result.message_sizes_by_turn.iter().any(|turn| turn.len() > 1));
@@ -151,27 +152,19 @@ fn token_collisions_are_handled_up_to_a_limit() {
 }
 
 #[test]
-fn busy_search_rejects_message_without_changing_state() {
+fn rejects_message_while_busy_without_changing_state() {
     let a = build_store((0..5_000).map(|key_number| (key_number, 0)), 5_000);
     let b = build_store([(1, 0), (9_999, 0)], 0);
-    let (local_summary, remote_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
-    let mut responder = DiffSearch::responder(
-        &remote_summary,
-        &local_summary,
-        DigestWidth::Truncated,
-        MethodPreference::Tree,
-    );
+    let (a_summary, b_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
+    let mut responder =
+        DiffSearch::responder(&b_summary, &a_summary, DigestWidth::Truncated, MethodPreference::Tree);
     let message = responder.start(&b).unwrap().message.unwrap();
-    let mut busy_search = DiffSearch::responder(
-        &local_summary,
-        &remote_summary,
-        DigestWidth::Truncated,
-        MethodPreference::Tree,
-    );
+    let mut busy_search =
+        DiffSearch::responder(&a_summary, &b_summary, DigestWidth::Truncated, MethodPreference::Tree);
     // A responder has pending work until it has been started, so it cannot accept a message yet.
     assert_eq!(busy_search.handle_message(&a, message.clone()).unwrap_err(), DiffError::Busy);
     assert!(busy_search.start(&a).unwrap().message.is_some());
-    let mut initiator = DiffSearch::initiator(&local_summary, &remote_summary, DigestWidth::Truncated);
+    let mut initiator = DiffSearch::initiator(&a_summary, &b_summary, DigestWidth::Truncated);
     assert_eq!(initiator.start(&a).unwrap().next, NextAction::Wait);
     assert!(initiator.handle_message(&a, message).unwrap().message.is_some());
 }
@@ -182,30 +175,25 @@ fn search_is_deterministic() {
         let a = build_store((0..9_000).map(|key_number| (key_number, 0)), 9_000);
         let b =
             build_store((50..9_050).map(|key_number| (key_number, u64::from(key_number % 500 == 0))), 9_000);
-        let (local_summary, remote_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
+        let (a_summary, b_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
         let mut initiator = support::SearchDriver::new(
             &a,
-            DiffSearch::initiator(&local_summary, &remote_summary, DigestWidth::Truncated),
+            DiffSearch::initiator(&a_summary, &b_summary, DigestWidth::Truncated),
         );
         let mut responder = support::SearchDriver::new(
             &b,
-            DiffSearch::responder(
-                &remote_summary,
-                &local_summary,
-                DigestWidth::Truncated,
-                MethodPreference::Tree,
-            ),
+            DiffSearch::responder(&b_summary, &a_summary, DigestWidth::Truncated, MethodPreference::Tree),
         );
-        initiator.step(None).unwrap();
-        responder.step(None).unwrap();
+        initiator.advance(None).unwrap();
+        responder.advance(None).unwrap();
         let mut sent = Vec::new();
         while !(initiator.is_done && responder.is_done) {
             for bytes in std::mem::take(&mut responder.outbox) {
-                initiator.step(support::decode(&bytes)).unwrap();
+                initiator.advance(support::decode(&bytes)).unwrap();
                 sent.push(bytes);
             }
             for bytes in std::mem::take(&mut initiator.outbox) {
-                responder.step(support::decode(&bytes)).unwrap();
+                responder.advance(support::decode(&bytes)).unwrap();
                 sent.push(bytes);
             }
         }

@@ -84,7 +84,7 @@ pub(crate) async fn compare(
         });
         let keys = pending.iter().map(|item| item.difference.key.clone()).collect();
         let latest = check_keys(nodes, keys).await?;
-        pending = carry_over_unchanged_since(pending, latest);
+        pending = carry_over_timestamps(pending, latest);
     }
     let (mut differences, mut unstable_keys) = (Vec::new(), Vec::new());
     for item in pending {
@@ -122,7 +122,7 @@ async fn check_keys(nodes: &[ComparedNode], keys: Vec<Key>) -> Result<Vec<Pendin
 
 /// Returns `later`, with `unchanged_since` copied from `earlier` for each unchanged difference. Both lists
 /// must be in the same order.
-fn carry_over_unchanged_since(
+fn carry_over_timestamps(
     earlier: Vec<PendingDifference>,
     mut later: Vec<PendingDifference>,
 ) -> Vec<PendingDifference> {
@@ -280,7 +280,8 @@ fn build_row(names: &[String], difference: KeyDifference) -> DifferenceRow {
 
 /// The maximum number of concurrent range requests to each node.
 const RANGE_CONCURRENCY: usize = 8;
-/// The size of the whole token space in progress units. One unit is a range whose path has eight hex digits.
+/// The total of the progress bar, which stands for the whole token space. A range whose path has eight hex
+/// digits counts as one unit.
 pub(crate) const PROGRESS_TOTAL: u64 = 1 << 32;
 
 /// The result of one descent through the Merkle trees.
@@ -318,7 +319,7 @@ async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result
         }
         RangeDiff::Equal => return Ok(tree_diff),
     };
-    let mut compared_size = PROGRESS_TOTAL - frontier.iter().map(|path| range_size(path)).sum::<u64>();
+    let mut completed_units = PROGRESS_TOTAL - frontier.iter().map(|path| range_size(path)).sum::<u64>();
     while !frontier.is_empty() {
         let mut next_level = Vec::new();
         let mut range_diffs = stream::iter(frontier)
@@ -328,19 +329,19 @@ async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result
             .buffered(RANGE_CONCURRENCY);
         while let Some(result) = range_diffs.next().await {
             let (range_diff, path) = result?;
-            compared_size += range_size(&path);
+            completed_units += range_size(&path);
             match range_diff {
                 RangeDiff::Equal => {}
                 RangeDiff::Keys(keys) => tree_diff.keys.extend(keys),
                 RangeDiff::Subranges(subranges) => {
-                    compared_size -=
-                        subranges.iter().map(|path| range_size(path)).sum::<u64>().min(compared_size);
+                    completed_units -=
+                        subranges.iter().map(|path| range_size(path)).sum::<u64>().min(completed_units);
                     next_level.extend(subranges);
                 }
             }
             let count = tree_diff.keys.len();
-            progress.update(compared_size, || {
-                format!("compared {}%, {count} keys differ", compared_size * 100 / PROGRESS_TOTAL)
+            progress.update(completed_units, || {
+                format!("compared {}%, {count} keys differ", completed_units * 100 / PROGRESS_TOTAL)
             });
         }
         drop(range_diffs);

@@ -79,7 +79,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         ));
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
-    // `copied_fraction` runs from 0 to 2^32.
+    // The total is 2^32, because `copied_fraction` is a fixed-point fraction that runs from 0 to 2^32.
     let (started, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
     let mut report_progress = |status: ConversionProgress| {
         progress.update(status.copied_fraction, || pluralize(status.rows, "row", "rows"))
@@ -93,8 +93,8 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         error => {
             let current_engine = EngineKind::detect(&dir.engine_path()).unwrap_or(source_engine).name();
             // sled reports some operating system errors only as text.
-            let is_full = matches!(error, EngineError::Io { kind: ErrorKind::StorageFull, .. }) || error.to_string().contains(NO_SPACE_MESSAGE);
-            let reason = if is_full {
+            let is_disk_full = matches!(error, EngineError::Io { kind: ErrorKind::StorageFull, .. }) || error.to_string().contains(NO_SPACE_MESSAGE);
+            let reason = if is_disk_full {
                 format!("{NO_SPACE_MESSAGE} for a copy of the live data. Free space, delete keys, or move the directory to a larger disk")
             } else {
                 error.to_string()

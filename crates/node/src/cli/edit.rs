@@ -318,8 +318,8 @@ fn remaining_ttl(expires: &str, now: Timestamp) -> Result<std::time::Duration, C
 }
 
 /// Joins the siblings into one text, newest first. Returns the text and the conflict marker lines in it. The
-/// marker before each sibling includes that sibling's dot (its unique write ID), so no value can contain the
-/// same line.
+/// marker before each sibling includes that sibling's dot (its unique write ID), so that a line of a value is
+/// not mistaken for a marker.
 fn join_with_markers(siblings: &[Sibling]) -> (Vec<u8>, Vec<String>) {
     let (count, mut text, mut conflict_markers) = (siblings.len(), Vec::new(), Vec::new());
     let mut push_marker = |text: &mut Vec<u8>, marker: String| {

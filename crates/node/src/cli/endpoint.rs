@@ -20,7 +20,7 @@ use crate::settings::{self, Settings};
 /// The timeout for a readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The request timeout for a node that was looked up by name or ID.
+/// The timeout for requests to a node that `connect_by_name` found in the membership.
 const TARGET_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The environment variable that holds an access token.
@@ -74,11 +74,9 @@ impl EndpointArgs {
     fn add_credentials(&self, options: ClientOptions) -> Result<ClientOptions, CliError> {
         let is_non_empty = |path: &PathBuf| !path.as_os_str().is_empty();
         let access_token = match self.token_file.as_ref().filter(|path| is_non_empty(path)) {
-            Some(path) => {
-                Some(model::text::decode_text(read_flag_file("--token-file", path)?).map_err(|error| {
-                    CliError::Refused(format!("--token-file {} cannot be used: {error}", path.display()))
-                })?)
-            }
+            Some(path) => Some(model::text::decode_text(read_file_argument("--token-file", path)?).map_err(
+                |error| CliError::Refused(format!("--token-file {} cannot be used: {error}", path.display())),
+            )?),
             None => std::env::var_os(ACCESS_TOKEN_VARIABLE)
                 .map(|access_token| access_token.to_string_lossy().into_owned()),
         };
@@ -87,7 +85,7 @@ impl EndpointArgs {
             .ca
             .as_ref()
             .filter(|path| is_non_empty(path))
-            .map(|path| read_flag_file("--ca", path))
+            .map(|path| read_file_argument("--ca", path))
             .transpose()?;
         if let (Some(path), Some("")) = (&self.token_file, access_token.as_deref()) {
             return Err(CliError::Refused(format!("--token-file {} is empty", path.display())));
@@ -189,7 +187,7 @@ impl EndpointArgs {
     }
 }
 
-fn read_flag_file(flag: &str, path: &Path) -> Result<Vec<u8>, CliError> {
+fn read_file_argument(flag: &str, path: &Path) -> Result<Vec<u8>, CliError> {
     std::fs::read(path).map_err(|error| file_error(flag, path, &format!("cannot be read: {error}")))
 }
 
@@ -329,7 +327,8 @@ fn discover_local_node() -> Result<LocalNode, CliError> {
         settings.map_err(|error| CliError::Refused(format!("{error}; or specify a node with --endpoint")))?;
     Ok(LocalNode {
         endpoint: local_endpoint(&settings),
-        // If the user cannot read the certificate, the node is verified through its CA like any other node.
+        // If the certificate file is unreadable, the client verifies the node against the trusted CAs, as it
+        // does for a remote node.
         certificate: settings.http_cert.and_then(|path| fs::read(path).ok()),
     })
 }

@@ -66,6 +66,7 @@ fn confirmation_prompt(
     let (state, data_loss) = if member.id == view.node.id {
         ("the queried node itself".to_owned(), "it will leave without handing over its data".to_owned())
     } else {
+        // `last_identical` is the time at which the member was last verified in sync.
         let data_loss = match &member.last_identical {
             Some(at) => format!(
                 "it was last verified in sync with {queried_node_name} {}, and later writes that it has not replicated will be lost",

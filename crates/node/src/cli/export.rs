@@ -106,6 +106,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         summary = stream_export(&remote, &prefix, &mut target, arguments.json) => summary?,
         () = stop_signal => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
     };
+    // `true` allows overwriting an existing file.
     target.commit(true).map_err(|error| CliError::from_output_error(&error))?;
     let line = format!(
         "exported {}, {}, in {:.1} s",
@@ -511,7 +512,8 @@ async fn export_to_directory(
         output::print_json(&summary)?;
     } else {
         output::print(
-            summary.render(directory, Screen::stdout()) + &import::skipped_table(Screen::stdout(), &skipped),
+            summary.render(directory, Screen::stdout())
+                + &import::render_skipped_table(Screen::stdout(), &skipped),
         )?;
     }
     import::fail_if_skipped(&skipped, "key was", "keys were")

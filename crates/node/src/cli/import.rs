@@ -27,8 +27,8 @@ use super::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sa
 /// The maximum number of failures that are listed individually.
 const FAILURES_LISTED_MAX: usize = 10;
 
-/// The import aborts after this many consecutive failures, because the cause is then the cluster and not the
-/// files.
+/// The import aborts after this many consecutive failures, because so many failures indicate a problem with
+/// the cluster rather than with the files.
 const CONSECUTIVE_FAILURES_MAX: usize = 20;
 
 /// Import an export file, or all readable files in a directory with their paths as keys
@@ -87,7 +87,7 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
     } else {
         output::print(summary.render(Screen::stdout()))?;
     }
-    match summary.failed.len() {
+    match summary.failures.len() {
         0 => fail_if_skipped(&summary.skipped, "file was", "files were"),
         count => {
             Err(CliError::Failed(format!("{count} of the files were not written; run the same import again")))
@@ -135,7 +135,7 @@ struct DirectoryImportSummary {
     bytes: u64,
     elapsed: Duration,
     skipped: Vec<SkippedPath>,
-    failed: Vec<(PathBuf, String)>,
+    failures: Vec<(PathBuf, String)>,
     /// The number of files that were not attempted because the import was aborted.
     not_attempted: usize,
 }
@@ -175,12 +175,12 @@ impl DirectoryImportSummary {
                 self.bytes += bytes;
             }
             FileOutcome::Skipped(reason) => self.skipped.push(SkippedPath { path: file.path, reason }),
-            FileOutcome::Failed(message) => self.failed.push((file.path, message)),
+            FileOutcome::Failed(message) => self.failures.push((file.path, message)),
         }
     }
 
     fn to_view(&self) -> DirectoryImportView {
-        let failed = self.failed.iter().map(|(path, error)| FailedFileView {
+        let failed = self.failures.iter().map(|(path, error)| FailedFileView {
             path: from_directory::display_path(path),
             error: error.clone(),
         });
@@ -209,16 +209,16 @@ impl DirectoryImportSummary {
             text.push_str(&format!(
                 "skipped {}:\n{}",
                 self.skipped.len(),
-                skipped_table(screen, &self.skipped)
+                render_skipped_table(screen, &self.skipped)
             ));
         }
-        for (path, message) in self.failed.iter().take(FAILURES_LISTED_MAX) {
+        for (path, message) in self.failures.iter().take(FAILURES_LISTED_MAX) {
             let line =
                 format!("not written: {}: {}", from_directory::display_path(path), output::sanitize(message));
             text.push_str(&format!("{}\n", screen.paint(Colour::Red, &line)));
         }
         if let Some(omitted) =
-            self.failed.len().checked_sub(FAILURES_LISTED_MAX).filter(|omitted| *omitted > 0)
+            self.failures.len().checked_sub(FAILURES_LISTED_MAX).filter(|omitted| *omitted > 0)
         {
             text.push_str(&format!("and {omitted} more were not written\n"));
         }
@@ -238,6 +238,7 @@ impl ImportTarget for RemoteClient {
         match self.client.put_with(&file.key, value, &options).await {
             Ok(_) => Ok(()),
             Err(Error::Problem(problem)) if problem.status == 413 => Err(PutError::TooLarge),
+            // `true` tells `error_message` that the request was a write.
             Err(error) if is_retryable(&error) => Err(PutError::Retryable(error_message(error, true))),
             Err(error) => Err(PutError::Failed(error_message(error, true))),
         }
@@ -333,7 +334,7 @@ fn progress_bar(bytes: u64) -> ProgressBar {
     bar
 }
 
-/// The maximum number of paths listed for each reason. `--json` lists all of them.
+/// The maximum number of skipped paths that are listed for each skip reason. `--json` lists all of them.
 const PATHS_PER_REASON_MAX: usize = 5;
 
 /// A file that `import --dir` skipped, or a key that `export --dir` skipped.
@@ -415,7 +416,7 @@ impl SkippedPath {
 
 /// Renders a table with the count and the first few paths for each reason, or an empty string if nothing was
 /// skipped.
-pub(crate) fn skipped_table(screen: Screen, skipped: &[SkippedPath]) -> String {
+pub(crate) fn render_skipped_table(screen: Screen, skipped: &[SkippedPath]) -> String {
     let mut by_reason: BTreeMap<&SkipReason, Vec<&SkippedPath>> = BTreeMap::new();
     for item in skipped {
         by_reason.entry(&item.reason).or_default().push(item);
@@ -467,7 +468,7 @@ mod tests {
             .collect();
         let denied = SkipReason::from_io_error(&io::ErrorKind::PermissionDenied.into());
         skipped.push(SkippedPath { path: "/etc/shadow".into(), reason: denied });
-        insta::assert_snapshot!(skipped_table(Screen::PLAIN, &skipped), @r"
+        insta::assert_snapshot!(render_skipped_table(Screen::PLAIN, &skipped), @r"
         skipped  reason                         path
         7        a symbolic link                /etc/link0
                                                 /etc/link1
@@ -477,7 +478,7 @@ mod tests {
                                                 and 2 more
         1        unreadable: permission denied  /etc/shadow
         ");
-        assert_eq!(skipped_table(Screen::PLAIN, &[]), "");
+        assert_eq!(render_skipped_table(Screen::PLAIN, &[]), "");
     }
 
     // The following tests import into a fake node that records its requests.
@@ -492,9 +493,12 @@ mod tests {
         (status, [(header::CONTENT_TYPE, "application/problem+json")], document.to_string()).into_response()
     }
 
-    /// Records a PUT, or returns an error that depends on the body. A body over 100 bytes gets 413, and the
-    /// body `refused` gets 409. The body `later` gets 503 on its first attempt. The handler remembers that
-    /// attempt under the key `asked`.
+    /// Records a PUT, or returns an error that depends on the body:
+    ///
+    /// - A body over 100 bytes gets 413.
+    /// - The body `refused` gets 409.
+    /// - The body `later` gets 503 on its first attempt. To remember that attempt, the handler inserts the
+    ///   key `asked` into `received`.
     async fn handle_put(
         State(received): State<ReceivedPuts>,
         uri: Uri,
@@ -543,7 +547,7 @@ mod tests {
             [("a b.json", b"{}"), ("deep/er/c%d", b"\x00\xff"), ("empty", b""), ("busy", b"later")];
         let summary = run_import(&remote, &files).await;
         assert_eq!((summary.imported_files, summary.bytes), (4, 9));
-        assert!(summary.skipped.is_empty() && summary.failed.is_empty());
+        assert!(summary.skipped.is_empty() && summary.failures.is_empty());
         let mut received = received.lock().unwrap();
         assert!(received.remove("asked").is_some());
         let octet_stream = "application/octet-stream".to_owned();
@@ -567,7 +571,7 @@ mod tests {
             [&SkipReason::TooLarge]
         );
         assert_eq!(
-            summary.failed.iter().map(|(_, message)| message.as_str()).collect::<Vec<_>>(),
+            summary.failures.iter().map(|(_, message)| message.as_str()).collect::<Vec<_>>(),
             ["resolve them first"]
         );
     }
@@ -579,7 +583,7 @@ mod tests {
             bytes: 2048,
             elapsed: Duration::from_millis(1_230),
             skipped: vec![SkippedPath { path: "/etc/link".into(), reason: SkipReason::Symlink }],
-            failed: vec![("/etc/x".into(), "resolve them first".into())],
+            failures: vec![("/etc/x".into(), "resolve them first".into())],
             unchanged_files: 1,
             not_attempted: 3,
         };

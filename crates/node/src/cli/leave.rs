@@ -49,6 +49,7 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     if arguments.force && arguments.yes {
         output::print_stderr(&prompt);
     }
+    // A forced leave requires `--yes` if there is no terminal for the prompt.
     output::confirm(arguments.yes, arguments.force, &prompt)?;
     let mut last_line = String::new();
     let mut status = remote.client.leave(arguments.force).await.map_err(explain_write)?;
@@ -95,7 +96,7 @@ async fn select_node(arguments: &LeaveArgs) -> Result<RemoteClient, CliError> {
     }
     let mut remotes = arguments.endpoints.connect_each()?;
     match (remotes.pop(), remotes.is_empty()) {
-        (Some(only), true) => Ok(only),
+        (Some(remote), true) => Ok(remote),
         _ => Err(CliError::Refused(
             "several endpoints were given: select the node that should leave with --node".into(),
         )),

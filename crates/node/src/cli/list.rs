@@ -256,9 +256,9 @@ mod tests {
     }
 
     fn list_output(arguments: &[&str]) -> String {
-        let line = TestCommandLine::parse_from(std::iter::once(&"list").chain(arguments));
-        let value = line.list.values.then_some("a\nb");
-        render_rows(Screen::PLAIN, sample_rows(value), &line.list).unwrap()
+        let command_line = TestCommandLine::parse_from(std::iter::once(&"list").chain(arguments));
+        let value = command_line.list.values.then_some("a\nb");
+        render_rows(Screen::PLAIN, sample_rows(value), &command_line.list).unwrap()
     }
 
     #[test]

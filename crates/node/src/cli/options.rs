@@ -13,7 +13,7 @@ pub(crate) struct WriteQuorumArgs {
     pub(crate) w: HowMany,
 
     /// How long to wait for those members, at most 20s [default: 5s]
-    #[arg(long, value_name = "DURATION", value_parser = http_api::parse_ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = http_api::parse_duration)]
     pub(crate) timeout: Option<Duration>,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct ReadArgs {
     r: HowMany,
 
     /// How long to wait for those members, at most 20s [default: 5s]
-    #[arg(long, value_name = "DURATION", value_parser = http_api::parse_ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = http_api::parse_duration)]
     timeout: Option<Duration>,
 
     /// A context token for this key. The result is at least as recent as the response that returned the token

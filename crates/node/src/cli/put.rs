@@ -46,7 +46,7 @@ pub(crate) struct PutArgs {
     context: Option<String>,
 
     /// Expire the value after this duration, such as 30s, 5m (minutes), 12h or 7d [default: never]
-    #[arg(long, value_name = "DURATION", value_parser = http_api::parse_ttl, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = http_api::parse_duration, allow_hyphen_values = true)]
     ttl: Option<Duration>,
 
     #[command(flatten)]

@@ -100,7 +100,7 @@ struct QuarantinedValue {
 struct ValueRow {
     /// The percent-encoded key.
     key: String,
-    /// The ID of the write that created the value.
+    /// The dot, which is the ID of the write that created the value.
     dot: String,
     /// The time of the write by the writer's clock, in RFC 3339 format.
     #[serde(rename = "written")]
@@ -306,7 +306,7 @@ enum ImportOutcome {
     /// The value is added as a sibling of the key's current values.
     #[serde(rename = "brought")]
     Added,
-    /// The key already has this write, or an equal value that lives at least as long.
+    /// The key already has this write, or has an equal value that expires no earlier.
     #[serde(rename = "there")]
     AlreadyPresent,
     /// The value has expired since it was quarantined.
@@ -415,9 +415,9 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
 /// Decides the outcome for one value from the current siblings of its key.
 async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<ImportRow, CliError> {
     let value_row = build_row(item);
-    let current = remote.client.get_siblings(&item.key).await;
+    let siblings_result = remote.client.get_siblings(&item.key).await;
     let (outcome, existing_sibling_count, reason) =
-        match current.map_err(|error| ValueError::classify(error, false)) {
+        match siblings_result.map_err(|error| ValueError::classify(error, false)) {
             Ok(current) => (plan_outcome(item, &current), current.siblings.len(), None),
             Err(ValueError::Rejected(reason)) => {
                 output::print_stderr(&format!("{} cannot be read: {reason}", value_row.key));

@@ -43,9 +43,9 @@ pub(crate) async fn run(arguments: RepairArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     let initial_repairs = remote.client.repairs().await?;
     let accepted_request = remote.client.repair(&arguments.peer).await.map_err(explain_write)?;
-    let running = initial_repairs.repairs.into_iter().filter(|session| session.outcome.is_none());
-    let running: BTreeSet<String> = running.map(|session| session.id).collect();
-    let mut tracker = RepairTracker::new(&accepted_request, initial_repairs.node_id, running);
+    let running_sessions = initial_repairs.repairs.into_iter().filter(|session| session.outcome.is_none());
+    let running_session_ids: BTreeSet<String> = running_sessions.map(|session| session.id).collect();
+    let mut tracker = RepairTracker::new(&accepted_request, initial_repairs.node_id, running_session_ids);
     let mut progress = RepairProgress::new(arguments.json);
     let summary = wait_for_completion(&remote, &accepted_request, &mut tracker, &mut progress).await;
     progress.finish();
@@ -163,14 +163,15 @@ impl RepairProgress {
 
 /// Formats the progress line. The remaining time is the node's own estimate, or `-` if it has none yet.
 fn progress_message(session: &RepairSession) -> String {
-    let transferred = session.sent.saturating_add(session.received);
+    // `sent` and `received` count entries.
+    let transferred_entries = session.sent.saturating_add(session.received);
     let rate = format_bytes(session.rate_bytes_per_second);
     // `found` is the number of differing keys found so far, and `estimate` is the number expected at the
     // start.
     let total = session.found.max(session.estimate);
     format!(
         "{} of {total} keys by {}  {rate}/s  {} left",
-        transferred,
+        transferred_entries,
         method_name(session),
         format_remaining_time(session)
     )
@@ -196,7 +197,7 @@ pub(crate) struct RepairTracker {
     requested_at_ms: u64,
     /// The IDs of the sessions that were already running at the time of the request. If such a session is
     /// with the requested peer, it also belongs to this repair.
-    already_running: BTreeSet<String>,
+    already_running_ids: BTreeSet<String>,
     /// The latest observed state of each session of this repair, by session ID.
     sessions: BTreeMap<String, RepairSession>,
 }
@@ -228,7 +229,7 @@ pub(crate) struct RepairSummary {
     entries_received: u64,
     bytes_sent: u64,
     bytes_received: u64,
-    /// The size of the data that either side lacked, which is the minimum that the repair had to transfer.
+    /// The size of the data that one side or the other lacked. A repair must transfer at least this much.
     #[serde(rename = "bytes_ideal")]
     missing_bytes: u64,
     elapsed_ms: u64,
@@ -236,13 +237,13 @@ pub(crate) struct RepairSummary {
 }
 
 impl RepairTracker {
-    fn new(accepted_request: &RepairBegun, node_id: NodeId, already_running: BTreeSet<String>) -> Self {
+    fn new(accepted_request: &RepairBegun, node_id: NodeId, already_running_ids: BTreeSet<String>) -> Self {
         Self {
             peer: accepted_request.peer.clone(),
             peer_id: accepted_request.peer_id,
             node_id,
             requested_at_ms: accepted_request.since_ms,
-            already_running,
+            already_running_ids,
             sessions: BTreeMap::new(),
         }
     }
@@ -253,18 +254,18 @@ impl RepairTracker {
             return RepairState::WrongNode;
         }
         for session in view.repairs.iter().filter(|session| session.peer_id == self.peer_id) {
-            if session.started_ms >= self.requested_at_ms || self.already_running.contains(&session.id) {
+            if session.started_ms >= self.requested_at_ms || self.already_running_ids.contains(&session.id) {
                 self.sessions.insert(session.id.clone(), session.clone());
             }
         }
         // Prefer a running session, and otherwise take the one that started last.
-        let newest =
+        let current_session =
             self.sessions.values().max_by_key(|session| (session.outcome.is_none(), session.started_ms));
         // The node limits its concurrent sessions, so a session with another member may delay this repair.
-        let other_session = view.repairs.iter().find(|session| session.outcome.is_none());
+        let blocking_session = view.repairs.iter().find(|session| session.outcome.is_none());
         let waiting =
-            || RepairState::Waiting { blocked_by: other_session.map(|session| session.peer.clone()) };
-        match newest {
+            || RepairState::Waiting { blocked_by: blocking_session.map(|session| session.peer.clone()) };
+        match current_session {
             None => waiting(),
             Some(session) => match session.outcome {
                 None => RepairState::Running(Box::new(session.clone())),

@@ -198,10 +198,10 @@ fn describe_governor(view: &Repairs) -> String {
     }
 }
 
-/// Returns yellow while repair is throttled because of client latency. `brake` is the reason for the
-/// throttling. `Foreground` means that client latency has risen. `Floor` means that the latency is still high
-/// although repair is at its minimum rate.
+/// Returns yellow while repair is throttled because of client latency.
 fn governor_colour(view: &Repairs) -> Colour {
+    // `brake` is the cause of the throttling. With `Foreground`, client latency has risen. With `Floor`, it
+    // is still high although repair runs at its minimum rate.
     match view.governor.as_ref().map(|governor| governor.brake) {
         Some(Brake::Foreground | Brake::Floor) => Colour::Yellow,
         _ => Colour::Dim,
@@ -231,6 +231,7 @@ fn finished_cells(session: &RepairSession, view: &Repairs) -> Vec<TableCell> {
     cells.push(TableCell::plain(format_ago(seconds_ago)));
     let colour = match session.outcome {
         Some(RepairOutcome::Identical) => Colour::Green,
+        // `More` means that another session must follow.
         Some(RepairOutcome::More | RepairOutcome::Busy) => Colour::Yellow,
         _ => Colour::Red,
     };

@@ -14,9 +14,9 @@ use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{MemberRow, collect_member_rows};
 
 /// Repair counts as stalled if the members' data has differed for too long. The limit is this base time, plus
-/// `DIVERGENCE_PER_MEMBER_MS` for each member.
-const DIVERGENCE_BASE_MS: u64 = 60_000;
-const DIVERGENCE_PER_MEMBER_MS: u64 = 3_000;
+/// `DIVERGENCE_LIMIT_PER_MEMBER_MS` for each member.
+const DIVERGENCE_LIMIT_BASE_MS: u64 = 60_000;
+const DIVERGENCE_LIMIT_PER_MEMBER_MS: u64 = 3_000;
 
 /// Check whether it is safe to restart a node with this version now
 ///
@@ -41,7 +41,7 @@ struct UpgradeReport {
     /// The wire protocol version of this binary.
     #[serde(rename = "wire")]
     wire_version: u8,
-    /// Whether it is safe to restart a node with this binary now. The JSON name means "fit for a restart".
+    /// Whether it is safe to restart a node with this binary now.
     #[serde(rename = "fit")]
     is_safe: bool,
     /// The reasons why a restart is not safe.
@@ -114,7 +114,7 @@ fn find_obstacles(
     peer_views: &BTreeMap<String, ClusterView>,
 ) -> Vec<String> {
     let mut obstacles: Vec<String> = rows.iter().filter_map(|row| member_obstacle(row, peer_views)).collect();
-    let limit_ms = DIVERGENCE_BASE_MS + DIVERGENCE_PER_MEMBER_MS * rows.len() as u64;
+    let limit_ms = DIVERGENCE_LIMIT_BASE_MS + DIVERGENCE_LIMIT_PER_MEMBER_MS * rows.len() as u64;
     if let Some(divergence_age_ms) =
         view.difference_age_ms.filter(|divergence_age_ms| *divergence_age_ms > limit_ms)
     {

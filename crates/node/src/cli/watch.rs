@@ -54,8 +54,8 @@ struct EventRow<'a> {
     /// The key of a delete event.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
-    /// The key and metadata of a put event. `Listed` is the type in which a key listing returns the same
-    /// fields.
+    /// The key and metadata of a put event. These are the same fields as in a key listing, so the type is
+    /// `Listed`.
     #[serde(flatten)]
     put: Option<Listed>,
     /// The reason for a disconnect, or for a reset (a point at which changes may have been missed).
@@ -81,8 +81,8 @@ async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
     let options = WatchOptions { values: arguments.values, after: arguments.after.clone() };
     let mut events = arguments.endpoints.connect()?.client.watch(&prefix, options).await?;
     let screen = Screen::stdout();
-    // The watch is now active. A script can wait for this message before it writes, and the watch then
-    // reports all of its writes.
+    // The watch is now active. A script can wait for this message to be sure that the watch reports the
+    // script's later writes.
     if !arguments.json {
         output::print_stderr("watching; press Ctrl-C to stop");
     }

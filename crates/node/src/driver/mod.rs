@@ -67,15 +67,15 @@ enum IncarnationExit {
     Stopped,
     /// The node has left its cluster.
     LeftCluster,
-    /// The node was the only member of an empty cluster. It gave up that cluster in order to join the cluster
-    /// of its seeds.
+    /// The node was the only member of a cluster without data. It abandoned that cluster in order to join the
+    /// cluster of its seeds.
     ClusterDissolved,
     /// The store found a damaged record and closed, leaving this storage engine open. The next incarnation
     /// opens a new store on the same engine.
     StoreDamaged(Arc<dyn Engine>),
 }
 
-/// The two stages of stopping a node.
+/// The cancellation tokens for the two stages of stopping a node.
 #[derive(Clone, Copy)]
 struct StopSignals<'a> {
     /// Cancelled from outside, to request a shutdown.
@@ -235,8 +235,8 @@ impl Node {
         self.files.save_meta(meta).map_err(|error| self.files.unusable_dir_error(error))
     }
 
-    /// Returns a random writer ID for a new incarnation. The previous ID is reused only if a test has
-    /// disabled a safety rule.
+    /// Returns a random writer ID, which identifies a new incarnation. The previous ID is reused only if a
+    /// test has disabled a safety rule.
     fn next_writer_id(&self, after_data_loss: bool) -> WriterId {
         let last_writer = self.node_state.member().map(|member| member.incarnation);
         let previous =
@@ -245,7 +245,7 @@ impl Node {
     }
 
     /// Runs one incarnation. `reusable_engine` is set if the previous incarnation ended because of a damaged
-    /// record. `is_restart` is true if the process has just started with existing member metadata.
+    /// record. `is_process_restart` is true if the process has just started with existing member metadata.
     async fn run_incarnation(
         &self,
         meta: Meta,
@@ -266,6 +266,7 @@ impl Node {
         // timestamps.
         let start_timestamp = first_timestamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
             .ok_or_else(|| self.files.unusable_dir_error("the clock's reservation cannot be written"))?;
+        // The contact record announces this node's addresses to the other members.
         let contact = self.join_request.contact(start_timestamp);
         self.set_identity(&meta, incarnation, &contact, is_process_restart).await?;
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
@@ -356,18 +357,21 @@ impl Node {
         if let Some(tracer) = &self.node_state.tracer {
             telemetry::traces::spawn_repair_tracing(tracer, &member);
         }
-        let stop = CancellationToken::new();
+        let stop_protocol = CancellationToken::new();
         let owned_inbox = std::mem::replace(inbox, Inbox::closed());
         let (result_tx, mut result_rx) = oneshot::channel();
-        let protocol_stop = stop.clone();
+        let stop_requested = stop_protocol.clone();
         std::thread::Builder::new()
             .name("protocol".into())
             .spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
                 let result = match runtime {
-                    Ok(runtime) => {
-                        runtime.block_on(protocol.run(initial_actions, owned_inbox, events_rx, protocol_stop))
-                    }
+                    Ok(runtime) => runtime.block_on(protocol.run(
+                        initial_actions,
+                        owned_inbox,
+                        events_rx,
+                        stop_requested,
+                    )),
                     Err(error) => Err(error.to_string()),
                 };
                 let _ = result_tx.send(result);
@@ -385,7 +389,7 @@ impl Node {
             draining.cancel();
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, member.write_gate.close()).await;
         }
-        stop.cancel();
+        stop_protocol.cancel();
         match result_rx.await {
             Ok(Ok(output)) => *inbox = output.inbox,
             other => return to_incarnation_exit(other),

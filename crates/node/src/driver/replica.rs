@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::disk::blocking_limiter::BlockingLimiter;
 use super::runtime::clock::MonotonicClock;
-use super::service::store_error;
+use super::service::to_service_error;
 use super::service::watches::Watches;
 
 /// An open store, and the state that its readers share.
@@ -63,9 +63,9 @@ impl Replica {
     }
 
     /// Returns the current time for deciding whether values have expired. This is normally the wall-clock
-    /// time. The cluster removes expired values up to a time called the *expiry horizon*. If the wall clock
-    /// lags far behind that horizon, the returned time is adjusted.
-    pub fn expiry_time(&self) -> ExpiryTime {
+    /// time. The cluster has already removed the values that expired before its *expiry horizon*. A wall
+    /// clock that is far earlier than the horizon must be wrong, so the returned time is then corrected.
+    pub fn now_for_expiry(&self) -> ExpiryTime {
         self.clock.expiry_time(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
     }
 
@@ -74,7 +74,7 @@ impl Replica {
     }
 
     pub async fn read_entry(&self, key: &Key) -> Result<Option<Entry>, ServiceError> {
-        self.blocking_limiter.run(|| self.store.get(key)).await.map_err(|error| store_error(&error))
+        self.blocking_limiter.run(|| self.store.get(key)).await.map_err(|error| to_service_error(&error))
     }
 
     /// Reads the local entry for a GET, and decides whether it suffices (see [`ReadCoordinator::plan`]).
@@ -89,7 +89,7 @@ impl Replica {
     ) -> Result<LocalRead, ServiceError> {
         let client_context = context_token.map(|text| self.decode_context_token(key, text)).transpose()?;
         let entry = self.read_entry(key).await?;
-        let coordinator = self.read_coordinator(self.expiry_time());
+        let coordinator = self.read_coordinator(self.now_for_expiry());
         let plan = coordinator.plan(entry.as_ref(), client_context.as_ref(), watermark, required_members);
         Ok(LocalRead { entry, client_context, plan })
     }
@@ -149,11 +149,12 @@ mod tests {
         let value = NewValue { value: "v".into(), content_type: None, expiry: Expiry::NEVER };
         let entry = put(Entry::default(), None, dot, value, Hlc::ZERO, &WriteLimits::default()).unwrap();
         let membership = MembershipVersion([7; 16]);
-        let response = replica.get_response(&key, &entry, SiblingSelection::Winner, membership);
+        let response = replica.build_get_response(&key, &entry, SiblingSelection::Winner, membership);
         let context_token = response.context.as_deref();
 
-        // The replica lacks the write in the context token. It must catch up only if that write is newer than
-        // the watermark.
+        // The replica lacks the write that the context token covers. If that write is newer than the
+        // watermark, the replica must catch up. Otherwise every member has received the write, so it must
+        // have been deleted since.
         let read = replica.read_local(&key, context_token, Hlc::ZERO, 1).await.unwrap();
         assert_eq!(read.plan, ReadPlan::CatchUp);
         assert_eq!(read.client_context, Some(ClientContext::from_entry(&entry, membership.short_hash())));

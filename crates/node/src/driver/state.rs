@@ -38,8 +38,8 @@ use super::telemetry::traces::Tracer;
 pub struct ActiveMember {
     /// The local copy of the data. A request that only reads local data needs no other field.
     pub replica: Arc<Replica>,
-    /// The random writer ID of this incarnation. It is part of the dot of every write that this node
-    /// coordinates.
+    /// The random writer ID of this incarnation. Every write that this node coordinates has it in its dot
+    /// (the write's unique ID).
     pub incarnation: WriterId,
     /// The limits on client writes.
     pub limits: WriteLimits,
@@ -62,8 +62,8 @@ pub struct ActiveMember {
     pub peer_refusals: PeerRefusals,
     /// Seeds that belong to another cluster.
     pub foreign_seeds: ForeignSeeds,
-    /// Lets the watchdog detect a hung disk while a client write waits for the clock. The clock must persist
-    /// an upper bound on its timestamps before it can issue them.
+    /// Tracks the disk writes in which the clock persists an upper bound on its timestamps. Client writes
+    /// wait for them, so the watchdog must detect if they hang.
     pub clock_save_tracker: OperationTracker,
     pub files: Arc<NodeFiles>,
 }
@@ -259,7 +259,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         name: meta.name.clone(),
         // The node may lack data, so it answers 503.
         serving: ServingState::Behind,
-        membership_version: meta.membership.version(),
+        membership_version: meta.membership.member_set_hash(),
         members: Vec::new(),
         last_exchange: gossip::core::LastExchange::default(),
         majority_repair: gossip::core::MajorityRepairStatus::default(),

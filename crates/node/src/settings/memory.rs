@@ -4,21 +4,21 @@ use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// The default memory for the cache and for request bodies, on a machine with enough memory.
-const DEFAULT_CACHE_BYTES: u64 = 256 << 20;
-const DEFAULT_BODY_MEMORY_BYTES: u64 = 256 << 20;
+/// The upper limits of the defaults for the cache and for request bodies.
+const DEFAULT_CACHE_BYTES_MAX: u64 = 256 << 20;
+const DEFAULT_BODY_MEMORY_BYTES_MAX: u64 = 256 << 20;
 /// The smallest sizes that work.
 pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
 pub(super) const BODY_MEMORY_BYTES_MIN: u64 = 72 << 20;
 
 /// Returns the default cache size, an eighth of the available memory.
 pub(super) fn default_cache_memory() -> u64 {
-    memory_share(memory_limit(), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES)
+    memory_share(memory_limit(), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES_MAX)
 }
 
 /// Returns the default memory for request bodies, a quarter of the available memory.
 pub(super) fn default_body_memory() -> u64 {
-    memory_share(memory_limit(), 4, BODY_MEMORY_BYTES_MIN, DEFAULT_BODY_MEMORY_BYTES)
+    memory_share(memory_limit(), 4, BODY_MEMORY_BYTES_MIN, DEFAULT_BODY_MEMORY_BYTES_MAX)
 }
 
 /// Returns the memory available to this process. The result is cached, because every load of the settings
@@ -106,8 +106,9 @@ mod tests {
 
     #[test]
     fn default_cache_scales_with_memory_up_to_cap() {
-        let cache = |mib: u64| memory_share(Some(mib * MIB), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES) / MIB;
+        let cache =
+            |mib: u64| memory_share(Some(mib * MIB), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES_MAX) / MIB;
         assert_eq!([32, 256, 1024, 2048, 65536].map(cache), [8, 32, 128, 256, 256]);
-        assert_eq!(memory_share(None, 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES), DEFAULT_CACHE_BYTES);
+        assert_eq!(memory_share(None, 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES_MAX), DEFAULT_CACHE_BYTES_MAX);
     }
 }

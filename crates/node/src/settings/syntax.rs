@@ -78,7 +78,7 @@ pub(super) const REPAIR_RATE: Syntax<Option<NonZeroU64>> = Syntax {
     format: |rate| rate.map(|rate| format_size(rate.get())),
 };
 
-/// The bytes per second that the scrub (the background check for damaged data) reads. 0 disables the scrub.
+/// How many bytes per second the scrub (the background check for damaged data) reads. 0 disables the scrub.
 pub(super) const SCRUB_RATE: Syntax<u64> =
     Syntax { parse: |text, _| parse_size(text).filter(|rate| *rate == 0 || *rate >= 64 << 10), ..SIZE };
 

@@ -355,7 +355,7 @@ define_settings! {
                 the proxy occasionally sends a request on a connection that is being closed. The headers of \
                 a request must also arrive within this time.",
             syntax: DURATION,
-            // The minimum exceeds the 15 s for which Mangrove's own clients keep idle connections.
+            // Mangrove's own clients keep an idle connection for 15 s, so the minimum is longer than that.
             range: 20_000 * MS..=HOUR,
             expected: "a duration from 20s to 1h, with its unit",
             default: Duration::from_secs(180),

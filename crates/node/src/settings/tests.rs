@@ -253,7 +253,7 @@ fn error_for_invalid_value_includes_source_and_expected_format() {
 }
 
 #[test]
-fn paths_strip_quotes_expand_tilde_and_reject_dollar_references() {
+fn path_settings_strip_quotes_expand_tilde_and_reject_shell_variables() {
     let home = std::env::home_dir().unwrap();
     let (quoted, home_relative) = (("MANGROVE_DATA_DIR", "\"/srv/x\""), ("MANGROVE_SECRET_FILE", "~/secret"));
     let settings =

@@ -39,7 +39,7 @@ pub(super) fn validate(
     }
     if settings.http.port() != 0
         && settings.http.port() == settings.gossip.port()
-        && addresses_overlap(settings)
+        && http_and_gossip_ips_overlap(settings)
     {
         return Err(SettingsError(format!(
             "HTTP and gossip cannot both listen on port {}: change --http or --gossip",
@@ -107,7 +107,7 @@ fn validate_client_security(
     Ok(())
 }
 
-fn addresses_overlap(settings: &Settings) -> bool {
+fn http_and_gossip_ips_overlap(settings: &Settings) -> bool {
     let (http, gossip) = (settings.http.ip(), settings.gossip.ip());
     http == gossip || http.is_unspecified() || gossip.is_unspecified()
 }

@@ -222,8 +222,8 @@ impl TypedValueParser for PathArgParser {
 
     fn parse_ref(&self, command: &Command, argument: Option<&Arg>, value: &OsStr) -> Result<PathBuf, Error> {
         // If the option has an environment variable, the value may not have passed through a shell. An empty
-        // value then counts as unset, and quotes are stripped. For any other option, the shell has already
-        // removed its quotes, so the remaining ones are part of the path.
+        // value then counts as unset, and quotes are stripped. The value of any other option has passed
+        // through a shell, so any remaining quotes are part of the path.
         let has_env_var = argument.is_some_and(|argument| argument.get_env().is_some());
         if has_env_var && value.is_empty() {
             return Ok(PathBuf::new());
@@ -256,7 +256,8 @@ pub(crate) fn with_path_expansion(command: Command) -> Command {
     command.mut_args(set_parser).mut_subcommands(with_path_expansion)
 }
 
-/// Makes `path` absolute for log lines, whose readers do not know the process's working directory.
+/// Makes `path` absolute. Log lines use this, because their readers do not know the process's working
+/// directory.
 pub(crate) fn absolute_path(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf())
 }
@@ -346,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_host_names_with_port() {
+    fn host_name_list_rejects_ports_urls_and_partial_wildcards() {
         assert_eq!(parse_host_names("a.example, b"), Some(vec!["a.example".to_owned(), "b".to_owned()]));
         assert_eq!(parse_host_names("*"), Some(vec!["*".to_owned()]));
         for invalid in ["a.example:80", "http://a.example", "*.example"] {

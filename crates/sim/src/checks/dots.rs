@@ -63,7 +63,7 @@ impl World {
     }
 
     /// Returns whether `dot` is at or below a watermark that the writing node had no way to learn. Peers
-    /// treat such a write as already replaced, so the checks expect it to be lost.
+    /// treat such a write as already replaced, so the checks allow it to be lost.
     ///
     /// This happens if the node was restored from an old backup and its clock is also slow. It also happens
     /// if every disk that stored the highest watermark was restored from a backup. That watermark still has
@@ -73,15 +73,16 @@ impl World {
             return false;
         };
         let is_above_stored_watermarks = dot.hlc > self.stored_gc_bounds(local_meta.cluster, None).watermark;
-        let is_below_watermark = dot.hlc <= self.max_watermark(local_meta.cluster);
+        let is_below_highest_watermark = dot.hlc <= self.max_watermark(local_meta.cluster);
         self.reuses_published_time(&local_meta, dot)
-            || (is_below_watermark
+            || (is_below_highest_watermark
                 && (is_above_stored_watermarks || self.may_have_stale_watermark(&local_meta)))
     }
 
     /// Returns whether the node was restored from a backup and has reused a time that it had already
-    /// *published*. By publishing a time, a node tells its peers that it will write nothing at or below it,
-    /// so they may advance the watermark that far. A slow clock can make a restored node break this promise.
+    /// *published*. By publishing a time, a node guarantees that it will write nothing at or below that time,
+    /// so its peers may advance the watermark that far. A restored node with a slow clock can break this
+    /// guarantee.
     fn reuses_published_time(&self, local_meta: &Meta, dot: Dot) -> bool {
         let last_published_at = self.ledger.published_times.get(&(local_meta.cluster, local_meta.node));
         self.ledger.ever_restored_nodes.contains(&local_meta.node)
@@ -130,9 +131,13 @@ impl World {
     }
 }
 
-// The `covered` check: if a context covers a write's dot, one of the following must be true. The write is a
-// sibling of the entry, or the context also covers a write that replaced it, or faults destroyed all of its
-// copies. Otherwise the context claims a write that it never saw, and merging the entry would drop an
+// The `covered` check: if a context covers a write's dot, one of the following must be true:
+//
+// - The write is a sibling of the entry.
+// - The context also covers a later write that replaced this one.
+// - Faults destroyed all copies of the write.
+//
+// Otherwise the context covers a write that the entry never saw, and merging the entry would drop an
 // acknowledged write.
 
 impl World {
@@ -146,8 +151,8 @@ impl World {
         // A store that cannot be read has stopped and serves no requests.
         let Ok(current) = member.store.get(key) else { return };
         let previous = match &current {
-            Some(entry) => member.observed.entries.insert(key.clone(), entry.clone()),
-            None => member.observed.entries.remove(key),
+            Some(entry) => member.observed_store.entries.insert(key.clone(), entry.clone()),
+            None => member.observed_store.entries.remove(key),
         };
         if previous == current {
             return;
@@ -157,17 +162,18 @@ impl World {
         }
         let GcBounds { watermark, horizon } = member.store.gc_bounds();
         let in_tree = |entry: &&Entry| !is_collected_tombstone(entry, watermark);
-        let (old, new) = (previous.as_ref().filter(in_tree), current.as_ref().filter(in_tree));
+        let (old_tree_entry, new_tree_entry) =
+            (previous.as_ref().filter(in_tree), current.as_ref().filter(in_tree));
         let digest = |entry: Option<&Entry>| entry.map(|entry| entry.digest(key, &member.digest_key));
-        let change = merkle::RangeDigest::delta(digest(old), digest(new));
-        member.observed.root = member.observed.root.add(change);
+        let change = merkle::RangeDigest::delta(digest(old_tree_entry), digest(new_tree_entry));
+        member.observed_store.root = member.observed_store.root.add(change);
         let tombstone_count = |entry: Option<&Entry>| u64::from(entry.is_some_and(Entry::is_tombstone));
-        member.observed.tombstone_count += tombstone_count(new);
-        member.observed.tombstone_count -= tombstone_count(old);
+        member.observed_store.tombstone_count += tombstone_count(new_tree_entry);
+        member.observed_store.tombstone_count -= tombstone_count(old_tree_entry);
         let cluster = member.cluster;
-        // A context may shrink only when garbage collection removes the entry. That happens if the entry is a
-        // collected tombstone, or if all of its values expired by the *horizon*, the time up to which expired
-        // values can be removed.
+        // A context may shrink only when garbage collection removes the entry. Either the entry is a
+        // collected tombstone, or all of its values expired by the *horizon* (the time up to which expired
+        // values can be removed).
         let is_collectable = |entry: &Entry| {
             entry.is_fully_expired_at(horizon)
                 || (current.is_none() && is_collected_tombstone(entry, watermark))
@@ -214,13 +220,13 @@ pub(crate) fn is_collected_tombstone(entry: &Entry, watermark: Hlc) -> bool {
 
 impl World {
     /// Returns whether a write exists only outside the cluster, so that the members may continue without it.
-    /// This requires that no current member has its value, apart from orphans (see `is_orphan`). In addition,
-    /// one of the following must be true:
+    /// No current member may have the value, unless the watermark has advanced without that member (see
+    /// `is_orphan`). In addition, one of the following must be true:
     ///
     /// - A removed member coordinated the write, or has a copy that the other members lost. That member's
     ///   disk is retained for operators to inspect.
-    /// - A node that is unknown to `membership` has the write. This happens if the member that admitted the
-    ///   node then lost its disk. The node is removed and must join again (`Rule::RemoveLateAdditions`).
+    /// - A node that is unknown to `membership` has the write. This happens if a member admitted the node and
+    ///   then lost its disk. The node is removed and must join again (`Rule::RemoveLateAdditions`).
     pub(crate) fn exists_only_outside_cluster(
         &self,
         membership: &Membership,
@@ -235,12 +241,12 @@ impl World {
         };
         let is_removed =
             |node: NodeId| membership.removals().any(|(id, _)| id == node) || is_removed_and_collected(node);
-        let any_host_matches = |matches_meta: &dyn Fn(&Meta) -> bool,
-                                matches_entry: &dyn Fn(&Entry) -> bool| {
+        let any_host_has_entry = |matches_meta: &dyn Fn(&Meta) -> bool,
+                                  matches_entry: &dyn Fn(&Entry) -> bool| {
             self.hosts.values().any(|host| match host.member() {
                 Some(member) => {
                     matches_meta(member.core.meta())
-                        && member.observed.entries.get(&write.key).is_some_and(matches_entry)
+                        && member.observed_store.entries.get(&write.key).is_some_and(matches_entry)
                 }
                 None => {
                     let is_match = host.stored_meta().is_some_and(|meta| matches_meta(&meta));
@@ -251,11 +257,11 @@ impl World {
         let has_sibling = |entry: &Entry| entry.sibling(dot).is_some();
         let covers = |entry: &Entry| entry.context().covers(dot);
         let has_outside_source = is_removed(write.node)
-            || any_host_matches(&|meta| membership.addition(meta.node).is_none(), &covers)
-            || (write.lost_a_copy && any_host_matches(&|meta| is_removed(meta.node), &covers));
-        let is_regular_member =
+            || any_host_has_entry(&|meta| membership.addition(meta.node).is_none(), &covers)
+            || (write.lost_a_copy && any_host_has_entry(&|meta| is_removed(meta.node), &covers));
+        let is_non_orphan_member =
             |meta: &Meta| membership.contains(meta.node) && !self.is_orphan(meta, dot.hlc);
-        has_outside_source && !any_host_matches(&is_regular_member, &has_sibling)
+        has_outside_source && !any_host_has_entry(&is_non_orphan_member, &has_sibling)
     }
 
     /// Returns whether the node is an orphan at time `at`: the cluster's watermark has reached `at` without
@@ -301,13 +307,13 @@ pub(crate) fn verify_coverage(
             continue;
         }
         // A write without a hash is a delete. An exempt write may be missing, for example because a fault
-        // destroyed it. A settled write has expired or was replaced, so a node need not have any trace of it.
+        // destroyed it. A write leaves no trace if it expired, or if its replacement was garbage-collected.
         let is_accounted_for = !context.covers(dot)
             || write.value_hash.is_none()
             || write.is_exempt_from_checks()
             || ledger.is_expired(write)
             || write.replaced_by.iter().any(|successor| context.covers(*successor))
-            || ledger.may_have_left_no_trace(dot, watermark, &covers)
+            || ledger.is_settled(dot, watermark, &covers)
             || is_only_outside_cluster(dot, write);
         if !is_accounted_for {
             return Err(format!(

@@ -1,6 +1,6 @@
-//! Checks that no acknowledged write is lost. A write must be on at least as many disks as the response to
-//! its client claimed. A write that the cluster should still serve must not be quarantined (moved from the
-//! store to a separate file).
+//! Checks that no acknowledged write is lost. A write must be on at least as many disks as the client was
+//! told. If the cluster should still serve a write, no node may quarantine it (move it from the store to a
+//! separate file).
 //!
 //! The *ledger* is the simulator's record of every write. If a fault destroys a write, this file marks it as
 //! lost in the ledger, and the checks no longer require it.
@@ -114,8 +114,7 @@ impl World {
             let must_be_durable = |write: &LedgerWrite| write.acknowledged && !write.is_exempt_from_checks();
             for (dot, write) in self.ledger.writes.iter().filter(|(_, write)| must_be_durable(write)) {
                 let covers = |dot| any_disk_covers(&disks, write.cluster, &write.key, dot);
-                let is_settled =
-                    || self.ledger.may_have_left_no_trace(*dot, self.max_watermark(write.cluster), &covers);
+                let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &covers);
                 if !covers(*dot) && !is_settled() {
                     let (host, key) = (write.host, &write.key);
                     return Err(format!(
@@ -131,7 +130,7 @@ impl World {
     /// Records that a leaving node has handed over its data, so its disk no longer counts as a copy.
     ///
     /// A fault may have corrupted the recipient's record of a write, or destroyed the recipient's disk. The
-    /// leaving node cannot know that, so such a write is marked as lost and is not a violation.
+    /// leaving node cannot know that. Such a write is therefore marked as lost, and the check does not fail.
     pub(crate) fn record_handover(&mut self, host: HostId) {
         if let Some(host) = self.hosts.get_mut(&host) {
             host.has_handed_over = true;
@@ -150,7 +149,7 @@ impl World {
         let lost: Vec<Dot> = dots.map(|(dot, _)| *dot).collect();
         for dot in lost {
             if let Some(write) = self.ledger.writes.get_mut(&dot) {
-                write.lost = true;
+                write.is_loss_expected = true;
             }
         }
         self.check_acknowledged_writes_survive();
@@ -158,10 +157,10 @@ impl World {
 
     /// Marks the unacknowledged writes of a crashed host as lost if no disk has them. The watermark is then
     /// allowed to advance past these writes, although no member has them.
-    pub(crate) fn record_unflushed_loss(&mut self, host: HostId) {
+    pub(crate) fn record_loss_of_unflushed_writes(&mut self, host: HostId) {
         let Ok(disks) = self.entries_on_disks(None) else { return };
         for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, w)| w.host == host && !w.acknowledged) {
-            write.lost |= !any_disk_covers(&disks, write.cluster, &write.key, *dot);
+            write.is_loss_expected |= !any_disk_covers(&disks, write.cluster, &write.key, *dot);
         }
     }
 
@@ -177,14 +176,14 @@ impl World {
             return;
         };
         // A context implicitly covers every dot up to some timestamp. The members' contexts may therefore
-        // cover a write that only a removed member has. For such a write, only the value itself (a sibling)
-        // counts as a copy.
+        // cover a write although only a removed node has its value. For such a write, another disk counts as
+        // a copy only if it has the value itself.
         let is_removed = self.ledger.removed_nodes.contains(&node);
         let mut context = Context::default();
         let entries =
             durable_entries(sim_host).ok().flatten().map(|(_, entries)| entries).unwrap_or_default();
-        // `observed` is the checker's copy of the store, which includes unflushed writes.
-        let observed = sim_host.member().and_then(|member| member.observed.entries.get(key));
+        // The checker's copy of the store also includes the unflushed writes.
+        let observed = sim_host.member().and_then(|member| member.observed_store.entries.get(key));
         for entry in entries.get(key).into_iter().chain(observed) {
             context.merge(entry.context());
         }
@@ -199,13 +198,13 @@ impl World {
                     true => any_disk_has_value(&other_disks, cluster, key, dot),
                     false => any_disk_covers(&other_disks, cluster, key, dot),
                 };
-                write.lost |= !is_on_other_disk;
+                write.is_loss_expected |= !is_on_other_disk;
             }
         }
         // A node that started without its data must regain `required_dots` before it serves clients. Drop
         // this requirement for the key, because its writes may now be lost.
         for member in self.hosts.values_mut().filter_map(Host::member_mut) {
-            member.observed.required_dots.remove(key);
+            member.observed_store.required_dots.remove(key);
         }
     }
 
@@ -221,7 +220,8 @@ impl World {
         })
     }
 
-    /// Handles the loss of the host's disk if no other disk has the cluster's highest watermark or horizon.
+    /// Updates the ledger if the host is losing the only disk that has the cluster's highest watermark or
+    /// horizon.
     ///
     /// The nodes need these bounds to recognize a write that was garbage-collected. Once the bounds are lost,
     /// replaced values are allowed to reappear. A garbage-collected write is marked as lost unless a context
@@ -231,9 +231,9 @@ impl World {
             return;
         };
         let remaining_bounds = self.stored_gc_bounds(cluster, Some(host));
-        let horizon = self.ledger.max_horizons.get(&cluster).copied().unwrap_or_default();
+        let max_horizon = self.ledger.max_horizons.get(&cluster).copied().unwrap_or_default();
         let watermark_regressed = remaining_bounds.watermark < self.max_watermark(cluster);
-        if !watermark_regressed && remaining_bounds.horizon >= horizon {
+        if !watermark_regressed && remaining_bounds.horizon >= max_horizon {
             return;
         }
         if watermark_regressed {
@@ -241,23 +241,24 @@ impl World {
             self.ledger.purged_contexts.retain(|(key_cluster, _), _| *key_cluster != cluster);
         }
         for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, write)| write.cluster == cluster) {
-            let expired_only_by_lost_horizon =
-                write.expiry.is_expired_at(horizon) && !write.expiry.is_expired_at(remaining_bounds.horizon);
+            let expired_only_by_lost_horizon = write.expiry.is_expired_at(max_horizon)
+                && !write.expiry.is_expired_at(remaining_bounds.horizon);
             let was_collected =
                 expired_only_by_lost_horizon || (watermark_regressed && dot.hlc > remaining_bounds.watermark);
-            write.lost |= was_collected && !any_disk_covers(other_disks, cluster, &write.key, *dot);
+            write.is_loss_expected |=
+                was_collected && !any_disk_covers(other_disks, cluster, &write.key, *dot);
         }
     }
 
-    /// Records that a node has left the cluster and its disk is about to be wiped. If faults destroyed all
-    /// other copies of a write on that disk, the write is marked as lost.
+    /// Records that a node has left the cluster and its disk is about to be wiped. If that disk has the last
+    /// copy of a write because faults destroyed the others, the write is marked as lost.
     pub(crate) fn record_wipe_after_leave(&mut self, host: HostId) {
         let Ok(other_disks) = self.entries_on_disks(Some(host)) else { return };
         for dot in self.durable_dots(host) {
             let Some(write) = self.ledger.writes.get_mut(&dot).filter(|write| write.lost_a_copy) else {
                 continue;
             };
-            write.lost |= !any_disk_covers(&other_disks, write.cluster, &write.key, dot);
+            write.is_loss_expected |= !any_disk_covers(&other_disks, write.cluster, &write.key, dot);
         }
     }
 
@@ -297,23 +298,23 @@ impl World {
                 .and_then(entries_on_other_disks)
                 .is_some_and(any_has_applied_write);
             let Some(write) = self.ledger.writes.get_mut(&dot) else { continue };
-            // The members may have lost this value in an earlier fault and continued without it. Their
-            // contexts then cover all dots up to a later time, including this one, although no member has the
-            // value.
+            // A removed node may have the last copy of a value that the members lost in an earlier fault. The
+            // members continued without the value, so their contexts cover all dots up to a later time,
+            // including this one. `survives` is then true, although no member has the value.
             let was_last_copy = is_removed
                 && write.lost_a_copy
                 && write.value_hash.is_some()
                 && write.replaced_by.is_empty()
                 && !any_disk_has_value(&other_disks, write.cluster, &write.key, dot);
             write.lost_a_copy = true;
-            write.lost |= !survives || was_last_copy;
+            write.is_loss_expected |= !survives || was_last_copy;
         }
         self.record_gc_bounds_loss(host, &other_disks);
         // A node that started without its data must regain `required_dots` before it serves clients. Drop
         // this requirement, because those writes may now be lost.
         for host in self.hosts.values_mut() {
             if let Some(member) = host.member_mut() {
-                member.observed.required_dots.clear();
+                member.observed_store.required_dots.clear();
             }
         }
     }
@@ -331,8 +332,8 @@ pub(crate) struct ReplicationExpectation {
 }
 
 /// The state of the cluster at the start of a quorum request: the members that the coordinator knows, and the
-/// number of disks or records lost so far. The checks compare it with the state at the end, to detect changes
-/// during the request.
+/// number of disks or records lost so far. The checks capture the same state again at the end, to detect
+/// changes during the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestStartState {
     pub(crate) membership: BTreeSet<NodeId>,
@@ -363,9 +364,9 @@ impl World {
         self.hosts.values().filter(is_member).filter_map(|host| durable_entry(host, key)).collect()
     }
 
-    /// Returns whether an entry counts as a copy of the write `dot`: it has the write's value, or the write
-    /// was applied to it. The value counts even if the older values remain next to it, which can happen on a
-    /// coordinator that was restored from a backup.
+    /// Returns whether an entry counts as a copy of the write `dot`. It counts if the write was applied to
+    /// it, or if it has the write's value. A coordinator that was restored from a backup may keep the
+    /// replaced values next to that value, and its entry still counts.
     pub(crate) fn counts_as_copy(&self, entry: &Entry, dot: Dot) -> bool {
         entry.sibling(dot).is_some() || self.is_write_applied(entry, dot)
     }
@@ -387,7 +388,7 @@ impl World {
         })
     }
 
-    /// Checks the number of copies that the coordinator reports to a client against the disks.
+    /// Checks that the disks have at least as many copies as the coordinator reports to its client.
     pub(crate) fn check_reported_replica_count(
         &mut self,
         host: HostId,
@@ -396,9 +397,9 @@ impl World {
         outcome: Result<(), QuorumError>,
     ) {
         let ReplicationExpectation { dot, quorum, start_state } = expectation;
-        let Some(current) = self
+        let Some(end_state) = self
             .capture_request_start_state(host)
-            .filter(|current| current.data_loss_count == start_state.data_loss_count)
+            .filter(|end_state| end_state.data_loss_count == start_state.data_loss_count)
         else {
             return;
         };
@@ -408,14 +409,14 @@ impl World {
             .hosts
             .get(&host)
             .and_then(Host::stored_meta)
-            .is_none_or(|meta| !current.membership.contains(&meta.node))
+            .is_none_or(|meta| !end_state.membership.contains(&meta.node))
         {
             return;
         }
         // Consider only the nodes that were members throughout the request. The coordinator did not count
         // members that joined later, and the disk of a member that has left no longer counts as a copy.
         let members_throughout_request: BTreeSet<NodeId> =
-            start_state.membership.intersection(&current.membership).copied().collect();
+            start_state.membership.intersection(&end_state.membership).copied().collect();
         // Skip the check if a member was removed without the coordinator's knowledge, because the coordinator
         // may have counted its disk. A member that the coordinator knows to be leaving was not counted.
         let Some(member) = self.hosts.get(&host).and_then(Host::member) else { return };
@@ -425,6 +426,7 @@ impl World {
             return;
         }
         let reported_copies = match outcome {
+            // `quorum.of(n)` is the number of copies that the quorum requires among `n` members.
             Ok(()) => quorum.of(members_throughout_request.len()),
             Err(QuorumError::TooFewResponses(count)) => count,
             Err(_) => return,
@@ -432,8 +434,7 @@ impl World {
         let entries = self.durable_entries_on_members(host, &(&members_throughout_request - &removed), key);
         let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, *dot)).count();
         let Some(write) = self.ledger.writes.get(dot) else { return };
-        let is_settled =
-            || self.ledger.may_have_left_no_trace(*dot, self.max_watermark(write.cluster), &|_| false);
+        let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &|_| false);
         // The coordinator's quarantine file counts as a copy.
         let copies = copies + usize::from(write.quarantined);
         let result = if copies >= reported_copies || is_settled() {
@@ -447,7 +448,7 @@ impl World {
         if let Some(write) =
             self.ledger.writes.get_mut(dot).filter(|_| reported_copies > members_throughout_request.len() / 2)
         {
-            write.acked_by_majority_of = members_throughout_request;
+            write.members_at_majority_ack = members_throughout_request;
         }
     }
 
@@ -498,17 +499,16 @@ impl World {
     fn may_be_quarantined(&self, host: HostId, dot: Dot, write: &LedgerWrite) -> bool {
         let Some(member) = self.hosts.get(&host).and_then(|host| host.member()) else { return true };
         let is_removed = |node| self.ledger.removed_nodes.contains(&node);
-        let is_surviving = |dot, successor: &LedgerWrite| {
-            (successor.acknowledged || !successor.lost) && !self.only_on_removed_members(dot)
+        let is_surviving_write = |dot, successor: &LedgerWrite| {
+            (successor.acknowledged || !successor.is_loss_expected) && !self.only_on_removed_members(dot)
         };
-        // A settled write may always be quarantined. Every member has already seen the write that replaced
-        // it, so it does not matter which nodes still store that later write.
-        let is_settled =
-            || self.ledger.may_have_left_no_trace(dot, self.max_watermark(write.cluster), &|_| false);
+        // A settled write may always be quarantined. If a later write replaced it, every member has already
+        // seen the later write. It then does not matter which nodes still store the later write.
+        let is_settled = || self.ledger.is_settled(dot, self.max_watermark(write.cluster), &|_| false);
         !write.acknowledged
             || write.is_exempt_from_checks()
             || write.may_resurrect
-            || self.ledger.is_replaced(write, &is_surviving)
+            || self.ledger.is_replaced(write, &is_surviving_write)
             || self.ledger.is_expired(write)
             || is_settled()
             || is_removed(member.node)
@@ -524,7 +524,7 @@ impl World {
         });
         members.any(|member| {
             let stored_entry =
-                member.observed.entries.get(&write.key).filter(|_| member.cluster == write.cluster);
+                member.observed_store.entries.get(&write.key).filter(|_| member.cluster == write.cluster);
             stored_entry.is_some_and(|entry| entry.sibling(dot).is_some())
         })
     }

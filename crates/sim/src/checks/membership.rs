@@ -56,18 +56,19 @@ impl World {
         };
         self.allow_resurrection_if_all_were_behind(previous, current);
         self.check_watermark(host, previous, current);
-        // A node must have dropped all deleted values by the time it becomes up to date. It becomes up to
-        // date in one of three ways: it is validated, it catches up, or it is an orphan and learns the
-        // cluster's watermark. An *orphan* is a node whose introducer (the member that admitted it) was later
-        // removed, so the other members may not have waited for it.
+        // An *orphan* is a node whose introducer (the member that admitted it) was later removed. The other
+        // members may have advanced the watermark without waiting for the orphan.
+        //
+        // A node must not have any deleted values after it is validated or catches up. The same holds after
+        // an orphan learns the cluster's watermark.
         let orphan_learned_watermark = self.is_orphan(previous, current.stability.watermark);
         if became_validated || (current.caught_up && !previous.caught_up) || orphan_learned_watermark {
             self.check_no_resurrected_keys(host);
         }
         let local_node = current.node;
-        // A node has handed off its data only if it is announcing its own, unforced leave. A restored node
-        // may instead learn that it left earlier. Such a node has not handed off the writes that it accepted
-        // since the restore.
+        // Record a handover of data only if the node is announcing its own, unforced leave. A node that was
+        // restored from a backup may instead learn that it left earlier. Such a node has not handed over the
+        // writes that it accepted since the restore.
         let leaving = self.hosts.get(&host).and_then(|host| host.member()?.core.leaving_status());
         if leaving == Some(LeavingStatus::Announcing)
             && previous.membership.contains(local_node)
@@ -75,13 +76,13 @@ impl World {
         {
             self.record_handover(host);
         }
-        self.check_removals(host, &previously_removed, previous, current);
+        self.check_evictions(host, &previously_removed, previous, current);
         self.check_pruned_members(host, &previously_removed, previous, current);
         self.check_additions(host, previous, current);
     }
 
     /// Checks that each eviction that this node has just carried out had promises from a majority.
-    fn check_removals(
+    fn check_evictions(
         &mut self,
         host: HostId,
         previously_removed: &BTreeSet<NodeId>,
@@ -96,16 +97,17 @@ impl World {
             // already checked.
             let is_new_removal =
                 previous.membership.contains(removed_node) && !previously_removed.contains(&removed_node);
-            // One kind of removal needs no promises (`Rule::RemoveLateAdditions`). A node may learn of a new
-            // member whose addition time is already at or below the watermark. That member's writes could be
-            // mistaken for replaced ones, so the node removes it immediately.
+            // One more kind of removal needs no promises (`Rule::RemoveLateAdditions`). A node may learn that
+            // a member's addition time is at or below the watermark. That member's writes could be mistaken
+            // for writes that were already superseded, so the node removes the member immediately. Every
+            // other removal is *ordinary*.
             let is_added_below_watermark = |meta: &Meta| {
                 let addition = meta.membership.addition(removed_node);
                 addition.is_some_and(|addition| addition.added_at <= current.stability.watermark)
             };
-            let is_new_eviction =
+            let is_ordinary_new_removal =
                 is_new_removal && (is_added_below_watermark(previous) || !is_added_below_watermark(current));
-            if is_new_eviction && removal.removed_by == current.node && needs_promises {
+            if is_ordinary_new_removal && removal.removed_by == current.node && needs_promises {
                 let result = self.verify_promises(previous, removed_node);
                 self.record_check("roster", result.map_err(|reason| format!("{host} {reason}")));
             }
@@ -121,8 +123,8 @@ impl World {
         current: &Meta,
     ) {
         let pruned = previous.membership.members().filter(|id| current.membership.addition(*id).is_none());
-        // A node can infer a removal when an ID is missing from a peer's garbage-collected membership. It
-        // then records `GC_SENTINEL` as the remover.
+        // If a peer has garbage-collected an ID from its membership, a node can infer that the member was
+        // removed. The node does not know the remover, so it records the placeholder `GC_SENTINEL`.
         let inferred_removals = current
             .membership
             .removals()
@@ -188,7 +190,8 @@ impl World {
         if self.ledger.last_checked_memberships.insert(host, membership_summary) == Some(membership_summary) {
             return;
         }
-        let member_set_hash = membership.version();
+        // Unlike `version`, this hash does not change when a member restarts.
+        let member_set_hash = membership.member_set_hash();
         let recorded_hash =
             *self.ledger.member_sets_by_version.entry((current.cluster, version)).or_insert(member_set_hash);
         let result = if recorded_hash == member_set_hash {
@@ -203,7 +206,8 @@ impl World {
     }
 
     /// Verifies that the eviction of `target` had promises from a majority of all members, and from a
-    /// majority of the established members. A member is established once all members know of its addition.
+    /// majority of the established members. A member is *established* once all members know of its addition,
+    /// which is certain if the addition is at or below the watermark.
     fn verify_promises(&self, previous: &Meta, target: NodeId) -> Result<(), String> {
         let members: BTreeSet<NodeId> = previous.membership.members().collect();
         let has_promised = |id: &NodeId| self.ledger.promises.contains(&(*id, target, previous.node));
@@ -215,9 +219,9 @@ impl World {
         };
         let established: Vec<&NodeId> = members.iter().filter(is_established).collect();
         let established_promise_count = established.iter().filter(|id| has_promised(id)).count();
-        // `established` may miss some members: an addition above the watermark can also be known to all
-        // members. The check therefore also accepts a majority of the members that the ledger shows to be
-        // known to all.
+        // `established` may miss some members, because all members can also know of an addition above the
+        // watermark. The ledger records which members are really known to all, so the check accepts a
+        // majority of those too.
         let is_known_to_all = |id: &&NodeId| {
             members.iter().all(|member| self.ledger.known_member_pairs.contains(&(*member, **id)))
         };

@@ -4,8 +4,8 @@
 //! The table uses these terms:
 //!
 //! - A *dot* is the unique id of a write. An entry's *context* is the set of dots that the entry has seen.
-//! - A node's *summary vector* has one time per member. The node has all data that the member had at that
-//!   time. The earliest of these times is the node's *stable time*.
+//! - A node's *summary vector* has one time per member, and claims that the node has all data that the member
+//!   had at that time. The earliest of these times is the node's *stable time*.
 //! - The *watermark* is the time up to which every member knows every write.
 //! - A *quarantined* write was moved from the store to a separate file.
 //! - A *promise* is a member's persisted vote for an eviction.
@@ -46,7 +46,7 @@ use std::time::Duration;
 pub(crate) use self::durability::ReplicationExpectation;
 pub use self::quiescence::CONVERGENCE_TIMEOUT;
 pub(crate) use self::responses::ReadExpectation;
-pub(crate) use self::stability::{AgreedHorizon, MemberHistories};
+pub(crate) use self::stability::{HorizonLimits, MemberHistories};
 use crate::host::HostId;
 use crate::world::World;
 
@@ -245,8 +245,9 @@ mod tests {
         let mut world = two_member_world();
         world.check_store(HOST);
         assert_eq!(violation_text(&world), "");
-        // Pretend that the disk has an entry that no step wrote.
-        first_member(&mut world).observed.entries.remove(&key(1));
+        // `observed` is the checker's copy of the store. Removing the key from it makes the store appear to
+        // have an entry that no step wrote.
+        first_member(&mut world).observed_store.entries.remove(&key(1));
         world.check_store(HOST);
         assert!(
             violation_text(&world).contains("changed outside any checked step"),
@@ -265,7 +266,7 @@ mod tests {
         let targets = world.gc_targets();
         world.run_until_quiescent().unwrap();
         assert_eq!(world.verify_gc_complete(&targets), Ok(()));
-        first_member(&mut world).observed.entries.insert(key(1), tombstone);
+        first_member(&mut world).observed_store.entries.insert(key(1), tombstone);
         let result = world.verify_gc_complete(&targets);
         assert!(result.as_ref().is_err_and(|reason| reason.contains("a tombstone")), "{result:?}");
     }
@@ -287,15 +288,17 @@ mod tests {
     }
 
     #[test]
-    fn detects_rejected_value_in_store() {
+    fn detects_stored_value_of_rejected_write() {
         let mut world = two_member_world();
         let key = key(1);
+        // The cluster has only two members, so a write that needs three is rejected.
         let options = Some(RequestOptions::new(HowMany::Members(NonZeroU16::new(3).unwrap())));
-        let request = OpRequest { host: HOST, key: &key, token: None, options };
+        let request = OpRequest { host: HOST, key: &key, context_token: None, options };
         let result = world.put_with_options(request, "another".into(), None);
         assert!(matches!(result, OpResult::RequirementUnmet(_)), "{result}");
         world.put(HOST, &key, "a third".into(), None);
         assert_eq!(violation_text(&world), "");
+        // This stores the same value as the rejected write, which the checker must notice.
         world.put(HOST, &key, "another".into(), None);
         assert!(violation_text(&world).contains("was rejected"), "{}", violation_text(&world));
     }
@@ -308,15 +311,16 @@ mod tests {
             Condition::IfMatch { with_context_token: true },
         ] {
             let mut world = two_member_world();
+            // `If-None-Match` needs the absent key 0, and `If-Match` needs the existing key 1.
             let key = key(u16::from(condition != Condition::IfNoneMatch));
-            let OpResult::Read(_, token) = world.get(HOST, &key, true) else {
+            let OpResult::Read(_, context_token) = world.get(HOST, &key, true) else {
                 panic!("expected a read result")
             };
             let options = Some(RequestOptions {
                 condition: Some(condition),
                 ..RequestOptions::new(HowMany::default())
             });
-            let request = OpRequest { host: HOST, key: &key, token: token.as_ref(), options };
+            let request = OpRequest { host: HOST, key: &key, context_token: context_token.as_ref(), options };
             let first = world.put_with_options(request, "first".into(), None);
             let second = world.put_with_options(request, "second".into(), None);
             assert!(

@@ -130,17 +130,17 @@ impl World {
         if reference_by_cluster.is_empty()
             && !any_blocked
             && !any_bootstrapping
-            && !self.exited_in_different_clusters()
+            && !self.have_nodes_of_several_clusters_exited()
         {
             return Err("no member is serving".into());
         }
         Ok(if any_blocked { Convergence::ExceptBlockedNodes } else { Convergence::Complete })
     }
 
-    /// Returns whether nodes of several clusters have exited because their seeds belong to another cluster.
-    /// This happens if the node that created the cluster loses its disk and, while partitioned, creates a
-    /// second cluster.
-    fn exited_in_different_clusters(&self) -> bool {
+    /// Returns whether the nodes that have exited permanently belong to more than one cluster. A node exits
+    /// if its seeds belong to another cluster. A second cluster arises if the founding node loses its disk
+    /// and founds a new cluster while it is partitioned.
+    fn have_nodes_of_several_clusters_exited(&self) -> bool {
         let exited_cluster = |host: &Host| {
             host.permanent_exit_reason.as_ref().and(host.stored_meta()).map(|meta| meta.cluster)
         };
@@ -148,7 +148,7 @@ impl World {
     }
 
     /// Returns whether all remaining members are behind and at least one other member is permanently lost.
-    /// They then wait until an operator evicts that member.
+    /// The remaining members then wait until an operator evicts the lost one.
     fn has_no_repair_source(&self, meta: &Meta) -> bool {
         // A node that exited because its seeds belong to another cluster needs an operator, so it cannot
         // repair its peers.
@@ -180,8 +180,8 @@ impl World {
                 .filter(|host| host.permanent_exit_reason.is_none())
                 .filter_map(Host::stored_meta)
         };
-        let is_missing = |id: NodeId| !active_metas().any(|other| is_meta_of(&other, id));
-        meta.membership.members().all(|id| meta.membership.is_leaving(id) || is_missing(id))
+        let is_lost = |id: NodeId| !active_metas().any(|other| is_meta_of(&other, id));
+        meta.membership.members().all(|id| meta.membership.is_leaving(id) || is_lost(id))
     }
 
     /// Verifies that there is a valid reason why the node has not joined a cluster. For example, a running
@@ -220,9 +220,12 @@ impl World {
             any_member_running = true;
             let name_owners = meta.membership.all_by_name(&host.settings.name);
             // Find the members that could vote for an eviction run by `meta.node`. Two kinds of member
-            // cannot. The first has promised to evict `meta.node` itself. If the node that requested the
-            // promise has lost its disk, the promise remains until an operator retries the eviction on
-            // another member. The second was admitted by two clusters and joined the other one.
+            // cannot:
+            //
+            // - A member that has promised (durably voted) to evict `meta.node` itself. If the requester of
+            //   that vote has lost its disk, the promise remains until an operator retries the eviction on
+            //   another member.
+            // - A member that two clusters admitted, and that joined the other cluster.
             let potential_voters = members().filter(|other| {
                 other.cluster == meta.cluster && !other.promises.has_promised_to_remove(meta.node)
             });
@@ -270,7 +273,8 @@ impl World {
             if member.status.as_ref().is_none_or(|status| status.serving != ServingState::Ready) {
                 continue;
             }
-            let entries = &member.observed.entries;
+            // `observed` is the checker's copy of the member's store.
+            let entries = &member.observed_store.entries;
             for (dot, write) in &self.ledger.writes {
                 // An exempt write may be missing, for example because a fault destroyed it. A write without a
                 // hash is a delete.
@@ -291,7 +295,7 @@ impl World {
                 let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
                 // A node need not have any trace of a write that has expired or was replaced.
                 let may_have_left_no_trace =
-                    || self.ledger.may_have_left_no_trace(*dot, self.max_watermark(member.cluster), &covers);
+                    || self.ledger.is_settled(*dot, self.max_watermark(member.cluster), &covers);
                 if !is_present && !is_replaced && !may_have_left_no_trace() {
                     return Err(format!("{dot} of {} was acknowledged but is missing at {id}", write.key));
                 }
@@ -321,12 +325,14 @@ impl World {
     fn must_stay_deleted(&self, delete: &crate::ledger::AckedDelete) -> bool {
         delete.deleted_dots.iter().all(|deleted| {
             let Some(write) = self.ledger.writes.get(deleted) else { return true };
-            let successors = write.replaced_by.iter();
+            let successor_dots = write.replaced_by.iter();
             let successor_writes: Vec<_> =
-                successors.filter_map(|dot| Some((dot, self.ledger.writes.get(dot)?))).collect();
+                successor_dots.filter_map(|dot| Some((dot, self.ledger.writes.get(dot)?))).collect();
             successor_writes.is_empty()
                 || successor_writes.iter().any(|(dot, successor)| {
-                    successor.acknowledged && !successor.lost && !self.only_on_removed_members(**dot)
+                    successor.acknowledged
+                        && !successor.is_loss_expected
+                        && !self.only_on_removed_members(**dot)
                 })
         })
     }
@@ -344,14 +350,14 @@ impl World {
             if !is_serving {
                 continue;
             }
-            let entries = member.observed.entries.iter();
+            let entries = member.observed_store.entries.iter();
             for (key, sibling) in
                 entries.flat_map(|(key, entry)| entry.siblings().iter().map(move |s| (key, s)))
             {
                 // Skip a value that is marked as lost and has also expired. The client that overwrote it may
                 // have considered it expired already, so the overwrite need not have removed it.
                 let must_stay_replaced = |write: &&LedgerWrite| {
-                    !(write.may_resurrect || write.lost && self.ledger.is_expired(write))
+                    !(write.may_resurrect || write.is_loss_expected && self.ledger.is_expired(write))
                 };
                 let Some(write) = self.ledger.writes.get(&sibling.dot()).filter(must_stay_replaced) else {
                     continue;
@@ -374,7 +380,10 @@ impl World {
     fn write_survives(&self, dot: Dot) -> bool {
         let write = self.ledger.writes.get(&dot);
         write.is_some_and(|write| {
-            write.acknowledged && !write.lost && !write.quarantined && !self.only_on_removed_members(dot)
+            write.acknowledged
+                && !write.is_loss_expected
+                && !write.quarantined
+                && !self.only_on_removed_members(dot)
         })
     }
 
@@ -398,7 +407,7 @@ impl World {
         let has_write = |host: &&Host| match host.member() {
             Some(member) => {
                 let stored_entry =
-                    member.observed.entries.get(&write.key).filter(|_| member.cluster == write.cluster);
+                    member.observed_store.entries.get(&write.key).filter(|_| member.cluster == write.cluster);
                 stored_entry.is_some_and(is_write_applied)
             }
             None => {
@@ -418,12 +427,12 @@ impl World {
     }
 }
 
-// Garbage collection: take the time that the slowest clock shows at convergence. Within a bounded time, every
-// member's watermark must pass that time. Older tombstones must then be removed from the Merkle tree, and
-// from the disk after the grace period.
+// Garbage collection: within a bounded time, every member's watermark must pass the time that the slowest
+// clock showed at convergence. Older tombstones must then be removed from the Merkle tree, and from the disk
+// after the grace period.
 
-/// A hybrid logical clock counts as stalled if it is this far ahead of the node's wall clock. Its timestamps
-/// will then not advance before the check times out.
+/// A hybrid logical clock counts as stalled if it is this far ahead of the node's wall clock. It then stands
+/// still until the wall clock catches up, which the check does not wait for.
 const STALLED_CLOCK_LEAD_MS: u64 = 30_000;
 /// The check waits for tombstones to be purged only if the grace period is at most this long.
 const AWAITED_PURGE_GRACE_MAX: Duration = Duration::from_secs(30);
@@ -448,9 +457,10 @@ impl World {
             let Some(next_timestamp) = member.clock.peek_next(host.wall_clock.unix_ms(self.now)) else {
                 continue;
             };
-            let is_stalled =
+            let is_clock_stalled =
                 next_timestamp.millis() > host.wall_clock.unix_ms(self.now) + STALLED_CLOCK_LEAD_MS;
-            let host_target = match (is_stalled, self.ledger.ever_restored_nodes.contains(&member.node)) {
+            let host_target = match (is_clock_stalled, self.ledger.ever_restored_nodes.contains(&member.node))
+            {
                 (false, _) => Hlc::new(floor_to_step(next_timestamp).millis() + STEP_MS, 0),
                 (true, false) => Hlc::new(floor_to_step(next_timestamp).millis(), 0),
                 // Before it was restored from a backup, this node reported a later time to its peers. The
@@ -465,11 +475,12 @@ impl World {
         GcTargets { serving_nodes: self.serving_nodes(), watermarks }
     }
 
-    /// Returns the first watermark step after the cluster's latest write or member addition. An idle cluster
-    /// advances its watermark only slowly beyond that step.
+    /// Returns the first multiple of `STEP_MS` after the cluster's latest write or member addition. An idle
+    /// cluster advances its watermark only slowly beyond that time.
     fn watermark_step_after_last_change(&self, cluster: ClusterId) -> Hlc {
         let last_change = |member: &Member| {
-            let write_times = member.observed.entries.values().map(|entry| entry.context().max_timestamp());
+            let write_times =
+                member.observed_store.entries.values().map(|entry| entry.context().max_timestamp());
             write_times
                 .chain(member.core.meta().membership.member_additions().map(|(_, add)| add.added_at))
                 .max()
@@ -533,7 +544,7 @@ impl World {
             }
             let is_overdue =
                 |entry: &Entry| entry.is_tombstone() && entry.context().max_timestamp() <= *target;
-            let overdue = member.observed.entries.iter().find(|(_, entry)| is_overdue(entry));
+            let overdue = member.observed_store.entries.iter().find(|(_, entry)| is_overdue(entry));
             if let Some((key, _)) =
                 overdue.filter(|_| self.core_config.purge_grace <= AWAITED_PURGE_GRACE_MAX)
             {
@@ -579,7 +590,7 @@ mod tests {
     }
 
     fn observed_entries(world: &mut World) -> &mut BTreeMap<Key, Entry> {
-        &mut world.hosts.get_mut(&HostId(2)).and_then(Host::member_mut).unwrap().observed.entries
+        &mut world.hosts.get_mut(&HostId(2)).and_then(Host::member_mut).unwrap().observed_store.entries
     }
 
     #[test]
@@ -654,8 +665,8 @@ mod tests {
         let combined =
             Entry::from_parts(context, old_entry.siblings().to_vec(), old_entry.max_expiry()).unwrap();
         assert!(!world.is_write_applied(&combined, delete), "the entry still has the deleted value");
-        // A value counts as expired once the cluster's expiry horizon passes it. In an idle cluster, the
-        // horizon advances every five minutes.
+        // A value counts as expired once the members' agreed expiry time (the horizon) passes it. In an idle
+        // cluster, that time advances every five minutes.
         world.run_for(Duration::from_secs(360)).unwrap();
         assert!(world.is_write_applied(&combined, delete));
     }

@@ -1,9 +1,9 @@
 //! Checks the responses that clients receive: a node serves only after it has caught up, reads return
 //! sufficiently recent data, and only one of several competing conditional writes succeeds.
 //!
-//! A write may legitimately be missing in two cases. It is *settled* if it has expired, or if a later write
-//! or garbage collection has removed it. It is *exempt* if it was lost to a fault, quarantined, or removed by
-//! a delete that created no dot.
+//! A write may legitimately be missing in two cases. It is *obsolete* if it has expired, or if a later write
+//! or garbage collection has removed it. It is *exempt* if a fault destroyed it, a node quarantined it, or a
+//! delete removed it without creating a dot (a write ID) of its own.
 //!
 //! The *ledger* is the simulator's record of all writes. The *watermark* is the time up to which tombstones
 //! have been garbage-collected.
@@ -26,7 +26,7 @@ use crate::world::World;
 
 impl World {
     /// Returns the dots that every other up-to-date member of the host's cluster has on its disk.
-    pub(crate) fn dots_common_to_all_members(&self, host: HostId) -> BTreeMap<Key, BTreeSet<Dot>> {
+    pub(crate) fn dots_on_all_other_members(&self, host: HostId) -> BTreeMap<Key, BTreeSet<Dot>> {
         let mut common: Option<BTreeMap<Key, BTreeSet<Dot>>> = None;
         let Some(local_meta) = self.hosts.get(&host).and_then(|h| h.stored_meta()) else {
             return BTreeMap::new();
@@ -82,16 +82,16 @@ impl World {
         if self.refusal_reason(host, false).is_some() || member.core.meta().membership.len() == 1 {
             return;
         }
-        let Some(required) = member.observed.required_dots.get(key) else { return };
+        let Some(required) = member.observed_store.required_dots.get(key) else { return };
         let Ok(entry) = member.store.get(key) else { return };
         let context = context_of(entry.as_ref());
         let covers = |dot| context.covers(dot);
-        let is_settled =
-            |dot| self.ledger.may_have_left_no_trace(dot, self.max_watermark(member.cluster), &covers);
-        // The required dots come from the members' contexts. A context covers all dots up to a certain time
-        // (its floor), so the required dots can include writes that were lost.
+        let is_obsolete = |dot| self.ledger.is_settled(dot, self.max_watermark(member.cluster), &covers);
+        // The required dots come from the members' contexts. A context also covers every dot up to a certain
+        // time, even one that the member never received. The required dots can therefore include writes that
+        // were lost.
         let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt_from_checks);
-        let missing = required.iter().find(|dot| !covers(**dot) && !is_settled(**dot) && !is_exempt(dot));
+        let missing = required.iter().find(|dot| !covers(**dot) && !is_obsolete(**dot) && !is_exempt(dot));
         let result = missing.map_or(Ok(()), |dot| {
             Err(format!("{host} serves {key} without {dot}, which every member had when it started"))
         });
@@ -112,10 +112,10 @@ impl World {
     }
 }
 
-// The check named `shown` verifies that quorum reads are fresh. Suppose that a write was on so many disks at
-// the start of the read that every read quorum includes one of those disks. The response must then reflect
-// that write or a write that replaced it. With `w=quorum`, `r=quorum` and an unchanged membership, this
-// includes every acknowledged write.
+// The check named `shown` verifies that quorum reads are fresh. Suppose that, when the read starts, a write
+// is on enough disks to overlap with every read quorum. The response must then reflect that write or a write
+// that replaced it. With `w=quorum`, `r=quorum` and an unchanged membership, every acknowledged write meets
+// this condition.
 
 /// The writes that the response to a quorum read must reflect.
 #[derive(Debug)]
@@ -146,8 +146,8 @@ impl World {
         // majorities still overlap after one member is added or removed.
         let acked_by_majority = |write: &LedgerWrite| {
             let membership_changes =
-                write.acked_by_majority_of.symmetric_difference(&baseline.membership).count();
-            !write.acked_by_majority_of.is_empty()
+                write.members_at_majority_ack.symmetric_difference(&baseline.membership).count();
+            !write.members_at_majority_ack.is_empty()
                 && !write.lost_a_copy
                 && membership_changes <= 1
                 && read_quorum > member_count / 2
@@ -177,11 +177,7 @@ impl World {
             covers(*dot)
                 || self.ledger.writes.get(dot).is_none_or(|write| {
                     write.is_exempt_from_checks()
-                        || self.ledger.may_have_left_no_trace(
-                            *dot,
-                            self.max_watermark(write.cluster),
-                            &covers,
-                        )
+                        || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &covers)
                 })
         };
         let missing = expectation.dots.iter().find(|dot| !is_accounted_for(dot));
@@ -228,10 +224,7 @@ impl World {
             if !client_context.context().covers(dot) {
                 continue;
             }
-            if !covers(dot)
-                && !self.ledger.may_have_left_no_trace(dot, watermark, &covers)
-                && !is_exempt(dot, write)
-            {
+            if !covers(dot) && !self.ledger.is_settled(dot, watermark, &covers) && !is_exempt(dot, write) {
                 return Err(format!("{key} without {dot}, which its client has seen"));
             }
         }
@@ -272,17 +265,17 @@ impl World {
         dot: Option<Dot>,
     ) {
         let (Some(dot), true) = (dot, *conditions != Preconditions::default()) else { return };
-        let OpRequest { host, key, token, .. } = request;
+        let OpRequest { host, key, context_token: token, .. } = request;
         let conflicting_write = if conditions.if_none_match.is_some() {
             self.live_value_written_at(host, key, dot)
         } else {
             let matched_dots = token.map(|token| token.returned_dots.clone()).unwrap_or_default();
-            let winner_of =
+            let earlier_write_that_matched =
                 |matched: &Dot| self.ledger.successful_if_match_writes.get(&(host, *matched)).copied();
             let conflicting_write = matched_dots
                 .iter()
-                .filter_map(winner_of)
-                .find(|winner| !self.may_have_no_live_value(host, *winner, dot));
+                .filter_map(earlier_write_that_matched)
+                .find(|earlier_write| !self.may_have_no_live_value(host, *earlier_write, dot));
             self.ledger
                 .successful_if_match_writes
                 .extend(matched_dots.into_iter().map(|matched| ((host, matched), dot)));

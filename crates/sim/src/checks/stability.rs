@@ -1,7 +1,7 @@
 //! Checks the state that garbage collection relies on: summary vectors, the watermark, purged tombstones and
 //! the expiry horizon.
 //!
-//! These terms are used (see `docs/internals/forgetting.md`):
+//! The checks use these terms (see `docs/internals/forgetting.md`):
 //!
 //! - A node's *summary vector* has one *component* per member: the time up to which the node has that
 //!   member's data. Nodes *publish* (gossip) the vector periodically. A node's *own component* is the time up
@@ -10,7 +10,8 @@
 //! - The *expiry horizon* is the time up to which expired values can be removed.
 //! - A node is *behind* if it may lack data that the other members rely on. Otherwise it is *caught up*.
 //! - A node is *unvalidated* from its start until a session shows that its disk is not an old backup.
-//! - An *orphan* is a node that was admitted by a member that the others then removed.
+//! - A node is an *orphan* if the member that admitted it was later removed. The other members may have
+//!   advanced the watermark without waiting for it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -33,13 +34,13 @@ use crate::world::World;
 // member acquired each write. When a persisted component increases, only the writes that X acquired between
 // the old and the new time are checked.
 
-/// A write in a member's history. The member *acquires* a write when its context first covers the dot, even
-/// if the value has already been replaced.
+/// A write in a member's history. The member *acquires* a write when its causal context first covers the
+/// write's dot, even if the value has already been replaced.
 #[derive(Clone, Debug)]
 struct AcquiredWrite {
     /// The time on the member's clock at which it acquired the write.
     acquired_at: Hlc,
-    /// The time at which the member lost the write because its disk was lost or restored, if it did.
+    /// The time at which the member lost the write, if its disk was lost or restored from a backup.
     lost_at: Option<Hlc>,
     key: Key,
     dot: Dot,
@@ -58,8 +59,8 @@ struct History {
 pub(crate) struct MemberHistories(BTreeMap<(ClusterId, NodeId), History>);
 
 impl World {
-    /// Adds to the member's history the dots that `current` covers and `previous` does not. Their acquisition
-    /// time is the member's next timestamp.
+    /// Adds to the member's history the dots that `current` covers and `previous` does not. `acquired_at` is
+    /// the next timestamp that the member's clock would issue.
     pub(super) fn record_acquired_writes(
         &mut self,
         host: HostId,
@@ -79,8 +80,8 @@ impl World {
             return;
         }
         let history = self.ledger.histories.0.entry((cluster, node)).or_default();
-        // A restored node can reuse timestamps from before its last publication. That publication did not
-        // include the write, so the write must get a later time.
+        // After a restore from a backup, the node's clock can be earlier than its last publication. That
+        // publication did not include the write, so `acquired_at` must be later than the publication.
         let first_unpublished = history.last_published.next().unwrap_or(Hlc::MAX);
         let last_acquired_at = history.writes.last().map_or(Hlc::ZERO, |last_write| last_write.acquired_at);
         let acquired_at = next_timestamp.max(first_unpublished).max(last_acquired_at);
@@ -102,13 +103,13 @@ impl World {
         // start time.
         let started_at = member.core.meta().membership.contact(member.node).map(|contact| contact.stamp);
         let Some(history) = self.ledger.histories.0.get_mut(&(member.cluster, member.node)) else { return };
-        let (last_published, entries) = (history.last_published, &member.observed.entries);
+        let (last_published, entries) = (history.last_published, &member.observed_store.entries);
         let is_still_stored =
             |acquired: &AcquiredWrite| context_of(entries.get(&acquired.key)).covers(acquired.dot);
         history.writes.retain(|acquired| acquired.acquired_at <= last_published || is_still_stored(acquired));
-        // Set the time of the loss to just after the last publication, or to the start of this incarnation if
-        // that is earlier. The start can be earlier if the clock was set back along with the disk, so that
-        // the new incarnation reuses old timestamps.
+        // Date the loss just after the last publication, because the member still had the write when it
+        // published. Use the start of this incarnation instead if that is earlier. This happens if the clock
+        // was set back along with the disk, so that the new incarnation reuses old timestamps.
         let lost_at = last_published.next().into_iter().chain(started_at).min();
         for acquired in history.writes.iter_mut().filter(|acquired| acquired.lost_at.is_none()) {
             acquired.lost_at = if is_still_stored(acquired) { None } else { lost_at };
@@ -177,7 +178,7 @@ impl World {
         acquired: &AcquiredWrite,
     ) -> bool {
         let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
-        // The cluster may continue without a write that only a removed or unknown member has.
+        // The cluster may continue without a write if only a removed or unknown member has that write.
         let is_only_outside_cluster =
             |write: &LedgerWrite| self.exists_only_outside_cluster(&meta.membership, acquired.dot, write);
         covers(acquired.dot)
@@ -187,7 +188,7 @@ impl World {
                 .writes
                 .get(&acquired.dot)
                 .is_none_or(|write| write.is_exempt_from_checks() || is_only_outside_cluster(write))
-            || self.ledger.may_have_left_no_trace(acquired.dot, self.max_watermark(meta.cluster), &covers)
+            || self.ledger.is_settled(acquired.dot, self.max_watermark(meta.cluster), &covers)
     }
 
     /// Checks all components of the persisted vector, including those that were checked before.
@@ -217,8 +218,8 @@ impl World {
                 "{host} has a watermark of {to}, above its stable time of {stable}, but is not behind"
             ))
         } else if current.caught_up {
-            // A new member may have writes of any age, and a node that was behind has not been checked yet.
-            // In both cases the check starts from time zero.
+            // If a member has joined, it may bring writes of any age. If this node was behind, its earlier
+            // watermarks were not checked. In both cases the check starts from time zero.
             let member_joined = current.membership.id_count() > previous.membership.id_count();
             let from = if previous.caught_up && !member_joined { from } else { Hlc::ZERO };
             self.verify_writes_known(host, current, from, to)
@@ -238,9 +239,9 @@ impl World {
         let max_dot_at = |hlc| Dot { hlc, writer: WriterId(u64::MAX) };
         let range = (Bound::Excluded(max_dot_at(from)), Bound::Included(max_dot_at(to)));
         for (dot, write) in self.ledger.writes.range(range) {
-            // The guarantee excludes the writes of a node that was admitted on the other side of a partition.
-            // Its writes may already be below the watermark, so it is removed when the partition ends and
-            // must join again (`Rule::RemoveLateAdditions`).
+            // The guarantee excludes writes from a node that was admitted on the other side of a partition.
+            // Those writes may already be below the watermark. When the partition ends, that node is
+            // therefore removed and must join again (`Rule::RemoveLateAdditions`).
             let is_unknown_writer = meta.membership.addition(write.node).is_none();
             if !write.acknowledged
                 || write.is_exempt_from_checks()
@@ -250,12 +251,13 @@ impl World {
                 continue;
             }
             let key = &write.key;
-            let local_context = context_of(member.observed.entries.get(key));
+            let local_context = context_of(member.observed_store.entries.get(key));
             let covers = |dot| local_context.covers(dot);
             let is_known = covers(*dot)
-                // A delete counts as known if the node has none of the values that it deleted.
+                // A delete (a write without a `value_hash`) counts as known if the node has none of the
+                // deleted values.
                 || (write.value_hash.is_none() && !self.has_value_replaced_by(member, *dot, key))
-                || (write.value_hash.is_some() && self.ledger.may_have_left_no_trace(*dot, to, &covers))
+                || (write.value_hash.is_some() && self.ledger.is_settled(*dot, to, &covers))
                 || self.exists_only_outside_cluster(&meta.membership, *dot, write)
                 || self.only_on_removed_members(*dot)
                 || self.has_undetected_corruption(host, Some(key))
@@ -275,7 +277,7 @@ impl World {
 
     /// Returns whether the member still has a value that the write `dot` was intended to replace.
     fn has_value_replaced_by(&self, member: &Member, dot: Dot, key: &Key) -> bool {
-        let siblings = member.observed.entries.get(key).into_iter().flat_map(Entry::siblings);
+        let siblings = member.observed_store.entries.get(key).into_iter().flat_map(Entry::siblings);
         let mut sibling_writes = siblings.filter_map(|sibling| self.ledger.writes.get(&sibling.dot()));
         sibling_writes.any(|write| {
             let may_remain =
@@ -304,12 +306,17 @@ impl World {
         let (cluster, watermark) = (member.cluster, member.store.gc_bounds().watermark);
         match (previous, current) {
             (Some(tombstone), None) if is_collected_tombstone(tombstone, watermark) => {
-                member.observed.purged_contexts.entry(key.clone()).or_default().merge(tombstone.context());
+                member
+                    .observed_store
+                    .purged_contexts
+                    .entry(key.clone())
+                    .or_default()
+                    .merge(tombstone.context());
                 // A restored node can coordinate a delete whose timestamp is below the cluster's watermark.
                 // That delete is lost when the node learns the watermark, so the values that it deleted may
                 // remain.
                 let is_lost_delete = |(dot, write): (Dot, &LedgerWrite)| {
-                    write.lost && write.value_hash.is_none() && tombstone.context().covers(dot)
+                    write.is_loss_expected && write.value_hash.is_none() && tombstone.context().covers(dot)
                 };
                 if self.ledger.writes_for_key(cluster, key).any(is_lost_delete) {
                     return;
@@ -324,7 +331,7 @@ impl World {
                 // The check skips a node that is behind, because such a node accepts all of its peers'
                 // entries, including tombstones that it had purged.
                 let purged_context =
-                    member.observed.purged_contexts.get(key).filter(|_| member.core.meta().caught_up);
+                    member.observed_store.purged_contexts.get(key).filter(|_| member.core.meta().caught_up);
                 if purged_context.is_some_and(|purged_context| purged_context.includes(incoming.context()))
                     && is_collected_tombstone(incoming, watermark)
                 {
@@ -342,9 +349,9 @@ impl World {
         let Some(purged) = self.ledger.purged_contexts.get(&(cluster, key.clone())) else { return };
         let result = self.hosts.get(&host).filter(|h| self.is_caught_up_member(h, cluster)).and_then(|h| {
             let member = h.member().filter(|m| !self.is_orphan(m.core.meta(), purged.max_timestamp()))?;
-            let entry = member.observed.entries.get(key)?;
+            let entry = member.observed_store.entries.get(key)?;
             let horizon =
-                self.ledger.agreed_horizons.get(&cluster).map_or(Hlc::ZERO, |agreed| agreed.horizon);
+                self.ledger.horizon_limits.get(&cluster).map_or(Hlc::ZERO, |limits| limits.highest_horizon);
             let may_resurrect = |dot| self.ledger.may_resurrect(dot);
             Some(verify_no_purged_sibling(entry, purged, horizon, &may_resurrect).map_err(|dot| {
                 format!(
@@ -360,16 +367,16 @@ impl World {
     pub(super) fn check_no_resurrected_keys(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         let cluster = member.cluster;
-        for key in member.observed.entries.keys().cloned().collect::<Vec<_>>() {
+        for key in member.observed_store.entries.keys().cloned().collect::<Vec<_>>() {
             self.check_no_resurrection(host, cluster, &key);
         }
     }
 
     /// Returns whether the host runs a member of `cluster` that is known to be up to date.
     ///
-    /// A restored node is not known to be up to date until it is validated by a member that kept running.
-    /// While such a node exists, other unvalidated nodes are excluded too, because they may have contacted
-    /// only the restored node.
+    /// A node that was restored from a backup may be outdated until a session with a member that kept running
+    /// validates it. While such a node exists, no unvalidated node counts as up to date, because it may have
+    /// synced only with the restored node.
     fn is_caught_up_member(&self, host: &Host, cluster: ClusterId) -> bool {
         let Some(member) = host.member() else { return false };
         let meta = member.core.meta();
@@ -395,26 +402,27 @@ fn verify_no_purged_sibling(
     unexpired.map(Sibling::dot).find(|dot| purged.covers(*dot) && !may_resurrect(*dot)).map_or(Ok(()), Err)
 }
 
-// The `expired` check: the horizon does not exceed the latest time that a majority of the members has
-// published. In a cluster of two, that is the earlier of the two times. The horizon may also advance by the
-// elapsed time in two cases: while one of two members is down, and after clocks that were ahead have been
-// corrected. The check also verifies that no value has already expired when it is written.
+// The `expired` check: the horizon does not exceed the *majority time*, which is the latest time that a
+// majority of the members has published. In a cluster of two, that is the earlier of the two members' times.
+// In two cases the horizon may instead advance as fast as real time: while one of two members is down, and
+// after clocks that were ahead have been corrected. The check also verifies that no value has already expired
+// when it is written.
 
 /// The granularity with which the horizon advances.
 const HORIZON_STEP: Duration = Duration::from_secs(10);
 
-/// The bounds that the checks track for a cluster's expiry horizon.
+/// The values from which the check computes how far a cluster's expiry horizon may advance.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AgreedHorizon {
-    /// The latest time that a majority of the members has published.
-    majority_published: Hlc,
-    /// An earlier value of `majority_published`, and the simulated time at which it was published. The check
-    /// extrapolates from this pair by adding the elapsed time. A new value that exceeds the extrapolation
-    /// replaces the pair.
-    published_anchor: (Hlc, Duration),
+pub(crate) struct HorizonLimits {
+    /// The highest majority time so far.
+    max_majority_time: Hlc,
+    /// An earlier majority time, and the simulated time at which it was reached. The check extrapolates from
+    /// this pair by adding the elapsed time. A majority time that exceeds the extrapolation replaces the
+    /// pair.
+    majority_anchor: (Hlc, Duration),
     /// The highest horizon that has passed the check on any member.
-    pub(crate) horizon: Hlc,
-    /// Like `published_anchor`, but for the horizon: an earlier horizon, and the simulated time at which it
+    pub(crate) highest_horizon: Hlc,
+    /// Like `majority_anchor`, but for the horizon: an earlier horizon, and the simulated time at which it
     /// was persisted.
     horizon_anchor: (Hlc, Duration),
 }
@@ -431,19 +439,19 @@ impl World {
         let mut published_times: Vec<Hlc> = current.membership.members().map(published_time_of).collect();
         published_times.sort_unstable_by(|a, b| b.cmp(a));
         let majority_time = published_times.get(published_times.len() / 2).copied().unwrap_or_default();
-        let agreed = self.ledger.agreed_horizons.entry(current.cluster).or_default();
-        agreed.majority_published = agreed.majority_published.max(majority_time);
-        let (anchor_timestamp, anchored_at) = agreed.published_anchor;
+        let limits = self.ledger.horizon_limits.entry(current.cluster).or_default();
+        limits.max_majority_time = limits.max_majority_time.max(majority_time);
+        let (anchor_timestamp, anchored_at) = limits.majority_anchor;
         let extrapolated_ms =
             anchor_timestamp.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64;
         if majority_time.millis() > extrapolated_ms {
-            agreed.published_anchor = (majority_time, self.now);
+            limits.majority_anchor = (majority_time, self.now);
         }
         let (horizon, justified_horizon) =
-            (current.stability.horizon, agreed.majority_published.max(agreed.horizon));
+            (current.stability.horizon, limits.max_majority_time.max(limits.highest_horizon));
         let two_member_limit_ms =
             extrapolated_ms.max(majority_time.millis()) + HORIZON_STEP.as_millis() as u64;
-        let (anchor_timestamp, anchored_at) = agreed.horizon_anchor;
+        let (anchor_timestamp, anchored_at) = limits.horizon_anchor;
         // The extra millisecond allows for rounding, because hosts count whole milliseconds.
         let elapsed_limit_ms =
             anchor_timestamp.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64 + 1;
@@ -452,9 +460,9 @@ impl World {
             || is_two_member_advance
             || horizon.millis() <= elapsed_limit_ms
         {
-            agreed.horizon = agreed.horizon.max(horizon);
+            limits.highest_horizon = limits.highest_horizon.max(horizon);
             if horizon.millis() > elapsed_limit_ms {
-                agreed.horizon_anchor = (horizon, self.now);
+                limits.horizon_anchor = (horizon, self.now);
             }
             Ok(())
         } else {

@@ -1,4 +1,4 @@
-//! Checks that a store's Merkle root, counts and sketch cells match its data.
+//! Checks that a store's Merkle root, counts and sketch (a rateless IBLT) match its data.
 //!
 //! The checks keep their own copy of each member's entries, the *observed* state. After each write, they
 //! compare the store's root and counts with the totals of that copy. When a store is opened, and at the end
@@ -44,24 +44,27 @@ impl World {
     /// Initializes the observed state from a newly opened store, and runs the full checks on it. `is_behind`
     /// is set if the node may lack data and must catch up before it serves.
     pub(crate) fn check_opened_store(&mut self, host: HostId, is_behind: bool) {
-        // A node that is behind must acquire these writes before it serves clients again.
-        let required_dots =
-            if is_behind { self.dots_common_to_all_members(host) } else { Default::default() };
+        // A node that is behind must acquire these writes before it serves clients again. A *dot* is the ID
+        // of a write.
+        let required_dots = if is_behind { self.dots_on_all_other_members(host) } else { Default::default() };
         let Some(Ok(Some((_, entries)))) = self.hosts.get(&host).map(durable_entries) else { return };
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
-        member.observed.entries = entries;
-        member.observed.required_dots = required_dots;
+        member.observed_store.entries = entries;
+        member.observed_store.required_dots = required_dots;
         recompute_observed_totals(member);
         let entries: Vec<_> =
-            member.observed.entries.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
+            member.observed_store.entries.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
         let (cluster, membership) = (member.cluster, member.core.meta().membership.clone());
         let watermark = self.max_watermark(cluster);
         self.check_store(host);
+        // The node may have lost writes while it was down. Its summary vector (its durable record of which
+        // writes it has) must still be correct.
         self.record_lost_writes_in_history(host);
         self.check_whole_summary_vector(host);
         self.check_no_resurrected_keys(host);
-        // The ledger is the simulator's record of all client writes. It must account for every dot in every
-        // entry.
+        // Compare each entry with the ledger, the simulator's record of all client writes. Every sibling must
+        // be such a write. If the entry's context covers a write that is not a sibling, there must be a valid
+        // reason for its absence.
         for (key, entry) in entries {
             let is_only_outside_cluster =
                 |dot, write: &LedgerWrite| self.exists_only_outside_cluster(&membership, dot, write);
@@ -82,8 +85,9 @@ impl World {
 }
 
 impl World {
-    /// Checks the entries that a garbage collection step may have changed. Such a step purges tombstones, or
-    /// advances the watermark and the expiry horizon (the time up to which expired values are removed).
+    /// Checks the entries that a garbage collection step may have changed. Such a step either deletes
+    /// collected tombstones from the disk, or advances the watermark and the expiry horizon. The *horizon* is
+    /// the time up to which expired values are removed.
     pub(crate) fn check_gc_step(&mut self, host: HostId) {
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         recompute_observed_totals(member);
@@ -91,7 +95,7 @@ impl World {
         let has_expired_value = |entry: &Entry| entry.next_expiry().is_expired_at(horizon);
         let is_affected =
             |entry: &Entry| is_collected_tombstone(entry, watermark) || has_expired_value(entry);
-        let affected = member.observed.entries.iter().filter(|(_, entry)| is_affected(entry));
+        let affected = member.observed_store.entries.iter().filter(|(_, entry)| is_affected(entry));
         let affected: Vec<_> = affected.map(|(key, _)| key.clone()).collect();
         affected.iter().for_each(|key| self.check_key(host, key));
         self.check_root(host);
@@ -101,19 +105,19 @@ impl World {
 /// Recomputes the expected root and tombstone count from the observed entries and the current watermark.
 fn recompute_observed_totals(member: &mut Member) {
     let watermark = member.store.gc_bounds().watermark;
-    member.observed.root = merkle::RangeDigest::default();
-    member.observed.tombstone_count = 0;
+    member.observed_store.root = merkle::RangeDigest::default();
+    member.observed_store.tombstone_count = 0;
     for (key, entry) in
-        member.observed.entries.iter().filter(|(_, entry)| !is_collected_tombstone(entry, watermark))
+        member.observed_store.entries.iter().filter(|(_, entry)| !is_collected_tombstone(entry, watermark))
     {
         let digest = entry.digest(key, &member.digest_key);
-        member.observed.root = member.observed.root.add(merkle::RangeDigest::from_entry(digest));
-        member.observed.tombstone_count += u64::from(entry.is_tombstone());
+        member.observed_store.root = member.observed_store.root.add(merkle::RangeDigest::from_entry(digest));
+        member.observed_store.tombstone_count += u64::from(entry.is_tombstone());
     }
 }
 
 fn verify_totals(member: &Member) -> Result<(), String> {
-    let (root, expected) = (member.store.root(), member.observed.root);
+    let (root, expected) = (member.store.root(), member.observed_store.root);
     if root != expected {
         return Err(format!(
             "the store's root ({} entries) differs from the root of the observed writes ({} entries)",
@@ -121,7 +125,7 @@ fn verify_totals(member: &Member) -> Result<(), String> {
         ));
     }
     let counts = member.store.counts();
-    let tombstones = member.observed.tombstone_count;
+    let tombstones = member.observed_store.tombstone_count;
     if counts.tombstones != tombstones || counts.keys + tombstones != expected.count {
         return Err(format!(
             "the store reports {counts:?}, but {tombstones} of {} entries are tombstones",
@@ -134,10 +138,10 @@ fn verify_totals(member: &Member) -> Result<(), String> {
 fn verify_store(member: &Member) -> Result<(), String> {
     // The number of snapshots is limited, and sessions may be using all of them. Without a snapshot, the
     // check of the sketch cells is skipped.
-    let snapshot = member.store.take_snapshot().ok().map(|(snapshot, _)| snapshot);
+    let snapshot_id = member.store.take_snapshot().ok().map(|(snapshot_id, _)| snapshot_id);
     let result =
-        verify_against_rebuilt_tree(member, snapshot.map(|snapshot| member.store.snapshot(snapshot)));
-    snapshot.into_iter().for_each(|snapshot| member.store.release_snapshot(snapshot));
+        verify_against_rebuilt_tree(member, snapshot_id.map(|snapshot| member.store.snapshot(snapshot)));
+    snapshot_id.into_iter().for_each(|snapshot| member.store.release_snapshot(snapshot));
     result
 }
 
@@ -153,7 +157,7 @@ fn verify_against_rebuilt_tree(member: &Member, snapshot: Option<StoreSnapshot<'
         if !is_collected_tombstone(entry, watermark) {
             tree.update(key.token().0, None, Some(entry.digest(key, &member.digest_key)));
         }
-        if member.observed.entries.get(key) != Some(entry) {
+        if member.observed_store.entries.get(key) != Some(entry) {
             return Err(format!("{key} changed outside any checked step"));
         }
     }

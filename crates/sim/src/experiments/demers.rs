@@ -70,8 +70,8 @@ fn run_epidemic(k: u8, fanout: usize, rng: &mut StdRng) -> EpidemicStats {
     let mut infected_at: Vec<Option<u32>> = vec![None; SITES];
     let rumor_key = key(0);
     let mut infective = BTreeSet::from([0_usize]);
-    if let (Some(first), Some(infected_round)) = (sites.first_mut(), infected_at.first_mut()) {
-        first.enqueue(Duration::ZERO, rumor_key.clone(), []);
+    if let (Some(first_site), Some(infected_round)) = (sites.first_mut(), infected_at.first_mut()) {
+        first_site.enqueue(Duration::ZERO, rumor_key.clone(), []);
         *infected_round = Some(0);
     }
     let (mut round, mut rumors_sent) = (0_u32, 0_u64);
@@ -101,12 +101,12 @@ fn run_epidemic(k: u8, fanout: usize, rng: &mut StdRng) -> EpidemicStats {
         infective.retain(|site| sites.get(*site).is_some_and(|spreader| spreader.pending_count() > 0));
     }
     let infection_rounds: Vec<u32> = infected_at.iter().flatten().copied().collect();
-    let reached = infection_rounds.len().max(1) as f64;
+    let infected_count = infection_rounds.len().max(1) as f64;
     EpidemicStats {
         k,
         residue: 1.0 - infection_rounds.len() as f64 / SITES as f64,
         traffic: rumors_sent as f64 / SITES as f64,
-        t_ave: infection_rounds.iter().map(|round| f64::from(*round)).sum::<f64>() / reached,
+        t_ave: infection_rounds.iter().map(|round| f64::from(*round)).sum::<f64>() / infected_count,
         t_last: f64::from(infection_rounds.into_iter().max().unwrap_or(0)),
     }
 }

@@ -129,9 +129,9 @@ pub fn measure_detection(config: &DetectionConfig, progress: &mut dyn FnMut(f64)
         }
         progress(f64::from(progress_steps + crash + 1) / f64::from(progress_steps + config.crash_count));
     }
-    let detected = config.crash_count.saturating_sub(report.undetected_crashes).max(1);
+    let detected_crashes = config.crash_count.saturating_sub(report.undetected_crashes).max(1);
     (report.mean_first_detection, report.mean_full_detection) =
-        (first_detection_sum / detected, full_detection_sum / detected);
+        (first_detection_sum / detected_crashes, full_detection_sum / detected_crashes);
     report
 }
 
@@ -264,15 +264,15 @@ impl DetectionSim {
             (*slot, *timer) = (None, None);
         }
         // Datagrams in flight to the crashed node are dropped, but those that it already sent still arrive.
-        let others = self.detectors.len() - 1;
-        let observers_aware_of_crash = |sim: &Self| sim.marked_down_by.get(node).map_or(0, BTreeSet::len);
+        let observer_count = self.detectors.len() - 1;
+        let count_detections = |sim: &Self| sim.marked_down_by.get(node).map_or(0, BTreeSet::len);
         let (mut first_detection, mut full_detection) = (None, None);
         while full_detection.is_none() && self.now < crashed_at + DETECTION_TIMEOUT {
             self.run_for(Duration::from_millis(10));
-            if first_detection.is_none() && observers_aware_of_crash(self) > 0 {
+            if first_detection.is_none() && count_detections(self) > 0 {
                 first_detection = Some(self.now - crashed_at);
             }
-            if observers_aware_of_crash(self) == others {
+            if count_detections(self) == observer_count {
                 full_detection = Some(self.now - crashed_at);
             }
         }

@@ -25,7 +25,7 @@ use crate::host::HostId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Partition {
     /// The percentage of nodes on the first side. Each side always has at least one node.
-    pub percent: u32,
+    pub first_side_percent: u32,
     /// The duration of the partition, which starts at the first write.
     pub duration: Duration,
 }
@@ -33,7 +33,7 @@ pub struct Partition {
 impl Partition {
     /// Returns how many of `nodes` nodes are on the first side.
     pub fn first_side_size(&self, nodes: usize) -> usize {
-        (nodes * self.percent as usize / 100).clamp(1, nodes.saturating_sub(1).max(1))
+        (nodes * self.first_side_percent as usize / 100).clamp(1, nodes.saturating_sub(1).max(1))
     }
 }
 

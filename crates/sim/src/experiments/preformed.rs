@@ -15,7 +15,7 @@ use storage::MemoryEngine;
 use crate::clock::WallClock;
 use crate::disk::MetaFile;
 use crate::host::{HostId, HostSettings};
-use crate::world::{SimEvent, World, address, build_contact};
+use crate::world::{SimEvent, World, build_contact, gossip_address};
 
 /// The largest cluster in which each pair of nodes has its own random number generator.
 const PER_PAIR_RNG_NODES_MAX: u16 = 64;
@@ -80,7 +80,7 @@ fn build_membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipEr
     for (id, node) in ids {
         membership
             .add(*node, Addition { added_at: added_at(id.0), introducer, name: format!("n{}", id.0) })?;
-        membership.set_contact(*node, build_contact(&address(*id, 0), added_at(id.0)))?;
+        membership.set_contact(*node, build_contact(&gossip_address(*id, 0), added_at(id.0)))?;
     }
     Ok(membership)
 }
@@ -138,9 +138,9 @@ mod tests {
             .filter_map(|host| host.member().map(|member| member.core.membership_version()))
             .collect();
         assert_eq!(versions.len(), 1, "the membership versions differ");
-        let sent = &world.monitor.as_ref().unwrap().traffic;
-        let frames_per_node = sent.values().map(|sent| sent.frames).sum::<u64>() / u64::from(NODES);
-        let bytes_per_node = sent.values().map(|sent| sent.bytes).sum::<u64>() / u64::from(NODES);
+        let traffic = &world.monitor.as_ref().unwrap().traffic;
+        let frames_per_node = traffic.values().map(|sent| sent.frames).sum::<u64>() / u64::from(NODES);
+        let bytes_per_node = traffic.values().map(|sent| sent.bytes).sum::<u64>() / u64::from(NODES);
         assert!(
             frames_per_node < 300 && bytes_per_node < 400_000,
             "{frames_per_node} frames, {bytes_per_node} bytes per node"

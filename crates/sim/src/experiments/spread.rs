@@ -71,7 +71,7 @@ struct SpreadSim<'a> {
     config: &'a SpreadConfig,
     now: Duration,
     event_queue: EventQueue<SimEvent>,
-    nodes: Vec<RumorSpreader>,
+    spreaders: Vec<RumorSpreader>,
     live_nodes: Vec<NodeId>,
     arrivals: Vec<BTreeMap<u16, Arrival>>,
     messages_sent: Vec<u64>,
@@ -92,7 +92,7 @@ pub fn measure_spread(config: &SpreadConfig) -> SpreadReport {
         config,
         now: Duration::ZERO,
         event_queue: EventQueue::default(),
-        nodes: live_nodes.iter().map(|id| RumorSpreader::new(*id, config.fanout)).collect(),
+        spreaders: live_nodes.iter().map(|id| RumorSpreader::new(*id, config.fanout)).collect(),
         arrivals: vec![BTreeMap::new(); config.nodes],
         messages_sent: vec![0; config.nodes],
         live_nodes,
@@ -124,7 +124,7 @@ impl SpreadSim<'_> {
             SimEvent::Round { node } => self.run_round(node),
             SimEvent::Rumor { from, to, push, hops } => self.handle_rumor(from, to, &push, &hops),
             SimEvent::RumorResponse { to, batch, duplicates } => {
-                if let Some(spreader) = self.nodes.get_mut(to) {
+                if let Some(spreader) = self.spreaders.get_mut(to) {
                     spreader.handle_response(batch, &duplicates);
                 }
             }
@@ -139,7 +139,7 @@ impl SpreadSim<'_> {
             return false;
         }
         arrivals.insert(write_number, Arrival { at: self.now, hops });
-        if let Some(spreader) = self.nodes.get_mut(node) {
+        if let Some(spreader) = self.spreaders.get_mut(node) {
             spreader.enqueue(self.now, key(write_number), informed.iter().copied());
         }
         self.schedule_round(node);
@@ -147,13 +147,13 @@ impl SpreadSim<'_> {
     }
 
     fn schedule_round(&mut self, node: usize) {
-        if let Some(at) = self.nodes.get(node).and_then(RumorSpreader::next_deadline) {
+        if let Some(at) = self.spreaders.get(node).and_then(RumorSpreader::next_deadline) {
             self.event_queue.push(at.max(self.now), SimEvent::Round { node });
         }
     }
 
     fn run_round(&mut self, node: usize) {
-        let Some(spreader) = self.nodes.get_mut(node) else { return };
+        let Some(spreader) = self.spreaders.get_mut(node) else { return };
         if spreader.next_deadline().is_none_or(|at| at > self.now) {
             return;
         }
@@ -209,14 +209,14 @@ impl SpreadSim<'_> {
         let latency = |(write_number, arrival): (&u16, &Arrival)| {
             arrival.at.saturating_sub(write_times.get(write_number).copied().unwrap_or_default())
         };
-        let reached = arrivals().count();
-        let reached_by_rumor = arrivals().filter(|(_, arrival)| arrival.hops > 0).count();
+        let arrival_count = arrivals().count();
+        let rumor_arrival_count = arrivals().filter(|(_, arrival)| arrival.hops > 0).count();
         let node_write_pairs = self.config.nodes * usize::from(self.config.writes);
         SpreadReport {
-            residue: 1.0 - reached as f64 / node_write_pairs.max(1) as f64,
+            residue: 1.0 - arrival_count as f64 / node_write_pairs.max(1) as f64,
             rounds: arrivals().map(|(_, arrival)| arrival.hops).max().unwrap_or(0),
             mean_latency: arrivals().map(latency).sum::<Duration>()
-                / u32::try_from(reached_by_rumor.max(1)).unwrap_or(u32::MAX),
+                / u32::try_from(rumor_arrival_count.max(1)).unwrap_or(u32::MAX),
             max_latency: arrivals().map(latency).max().unwrap_or_default(),
             traffic: self.rumors_sent as f64 / node_write_pairs.max(1) as f64,
             max_messages_sent: self.messages_sent.iter().copied().max().unwrap_or(0),

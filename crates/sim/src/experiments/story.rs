@@ -74,15 +74,16 @@ pub fn run_story(seed: u64) -> Result<Story, Violation> {
         core,
         seed,
     };
+    // `tail_permille: 0` disables the latency tail, so no message has an unusually long delay.
     let slow_network = NetworkConfig { tail_permille: 0, bytes_per_ms: 100, ..NetworkConfig::default() };
     let mut world = build_world(&config, slow_network);
-    let violation = |world: &World, reason: &str| {
+    let build_violation = |world: &World, reason: &str| {
         let (at, step) = (world.now, world.stats.steps);
         Violation { check: "story", reason: reason.to_owned(), at, step }
     };
     // The nodes start as members, so they do not have to join first.
     if let Err(error) = world.add_preformed_cluster(SERVERS) {
-        return Err(violation(&world, &error.to_string()));
+        return Err(build_violation(&world, &error.to_string()));
     }
     // Wait until the nodes have connected to each other and are idle.
     world.run_for(Duration::from_secs(40))?;
@@ -92,13 +93,13 @@ pub fn run_story(seed: u64) -> Result<Story, Violation> {
     monitor.writes.insert(file_key.clone(), TrackedWrite { started_at, arrivals: Vec::new() });
     world.monitor = Some(Box::new(monitor));
     if let OpResult::Refused(reason) = world.put(HostId(1), &file_key, vec![b'.'; FILE_BYTES].into(), None) {
-        return Err(violation(&world, &reason));
+        return Err(build_violation(&world, &reason));
     }
     world.run_for(Duration::from_secs(1))?;
     let events = world.monitor.take().and_then(|monitor| monitor.events).unwrap_or_default();
     while !world.all_verified_in_sync(started_at) {
         if world.now > started_at + Duration::from_secs(120) {
-            return Err(violation(&world, "the servers were not verified in sync within two minutes"));
+            return Err(build_violation(&world, "the servers were not verified in sync within two minutes"));
         }
         world.run_for(Duration::from_millis(10))?;
     }
@@ -118,9 +119,10 @@ impl World {
         self.hosts.values().all(|host| {
             let is_verified = |member: &crate::host::Member| {
                 let peer_count = member.core.meta().membership.len().saturating_sub(1);
-                let since = host.wall_clock.unix_ms(since);
+                let since_ms = host.wall_clock.unix_ms(since);
                 // `last_identical_ms` holds the time at which each peer was last verified in sync.
-                member.core.meta().last_identical_ms.values().filter(|at| **at > since).count() == peer_count
+                member.core.meta().last_identical_ms.values().filter(|at| **at > since_ms).count()
+                    == peer_count
             };
             host.member().is_some_and(is_verified)
         })
@@ -141,8 +143,8 @@ fn group_into_rounds(events: &[StoryEvent], started_at: Duration) -> Vec<Round> 
     let mut holders = vec![1];
     for (index, event) in events.iter().enumerate() {
         let StoryEvent::Rumor { at, from, to } = event else { continue };
-        // If the rumor was new to its receiver, the next event shows that the receiver stored it at the same
-        // instant.
+        // If the receiver did not have the file yet, the next event is a `Stored` event for that receiver at
+        // the same instant.
         let is_stored_by_receiver = |next: &StoryEvent| matches!(next, StoryEvent::Stored { at: stored_at, host } if stored_at == at && host == to);
         let is_new = events.get(index + 1).is_some_and(is_stored_by_receiver);
         if is_new {

@@ -23,7 +23,7 @@ impl World {
         self.schedule_fault_end(duration, fault);
     }
 
-    /// Sets how many more bytes of values the host's store accepts from other members.
+    /// Limits the data that the host's store accepts from other members to `bytes` more bytes of values.
     pub(super) fn set_peer_budget(&self, id: HostId, bytes: u64) {
         if let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) {
             member.store.set_peer_budget(bytes);
@@ -52,7 +52,8 @@ impl World {
         }
         let is_stopped = host.member().is_some_and(|member| member.store.stop_reason().is_some());
         if is_stopped {
-            // Kill only the process, so that all unflushed writes survive (1,000 per mille).
+            // Kill the process without a power loss. `Prefix` is in thousandths, so all unflushed writes
+            // survive.
             self.crash(id, SurvivingWrites::Prefix(1_000), false);
         }
         self.schedule_restart(id, Duration::from_millis(500), false);
@@ -118,7 +119,7 @@ impl World {
         }
         // A process that exited after a failed flush may have left unflushed writes in the disk's cache, and
         // these are now lost.
-        self.record_unflushed_loss(id);
+        self.record_loss_of_unflushed_writes(id);
         self.check_acknowledged_writes_survive();
         self.schedule_restart(id, downtime, false);
     }

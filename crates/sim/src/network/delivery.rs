@@ -33,9 +33,9 @@ pub(crate) struct SimConnection {
     pub(crate) dialer: HostId,
     pub(crate) acceptor: HostId,
     /// The epoch of the dialer's host at the time of the dial. A host's *epoch* is a counter that changes
-    /// when its node stops or restarts. `acceptor_epoch` is the epoch of the acceptor's host at the time of
-    /// the handshake.
+    /// when its node stops or restarts.
     pub(crate) dialer_epoch: u64,
+    /// The epoch of the acceptor's host at the time of the handshake.
     pub(crate) acceptor_epoch: u64,
     pub(crate) cluster: ClusterId,
     pub(crate) dialer_node: NodeId,
@@ -53,7 +53,7 @@ pub(crate) struct SimConnection {
     /// The time at which delivery stalled.
     pub(crate) stalled_since: Option<Duration>,
     /// Whether a [`SimEvent::PartialFrameProgress`] is queued.
-    pub(crate) progress_report_scheduled: bool,
+    pub(crate) partial_frame_report_scheduled: bool,
     pub(crate) is_broken: bool,
     /// Whether the dialer has learned that the connection closed. `acceptor_notified` is the same for the
     /// acceptor.
@@ -146,7 +146,7 @@ impl World {
         if was_idle && conn.stalled_since.is_none() {
             self.event_queue.push(at, SimEvent::Delivery { conn: id });
         }
-        self.schedule_progress_report(id);
+        self.schedule_partial_frame_report(id);
     }
 
     /// Restores the normal delays between two hosts. Frames that are already in flight speed up too.
@@ -180,16 +180,16 @@ impl World {
             return;
         }
         let frame_bytes = conn.in_flight.front().map_or(0, |(_, bytes)| bytes.len());
-        let should_stall = self
+        let exceeds_size_limit = self
             .net
             .frame_size_limits
             .get(&(from, to))
             .is_some_and(|max_frame_bytes| frame_bytes > *max_frame_bytes);
-        if (should_stall || self.net.is_partitioned(from, to)) && !conn.is_broken {
+        if (exceeds_size_limit || self.net.is_partitioned(from, to)) && !conn.is_broken {
             conn.stalled_since = Some(now);
             return self
                 .event_queue
-                .push(now + IDLE_TIMEOUT, SimEvent::SilenceTimeout { conn: id, since: now });
+                .push(now + IDLE_TIMEOUT, SimEvent::StallTimeout { conn: id, since: now });
         }
         let Some((_, bytes)) = conn.in_flight.pop_front() else { return };
         if let Some((at, _)) = conn.in_flight.front() {
@@ -244,7 +244,7 @@ impl World {
     }
 
     /// Breaks a connection that has remained stalled for the whole idle timeout.
-    pub(crate) fn handle_silence_timeout(&mut self, id: ConnectionId, since: Duration) {
+    pub(crate) fn handle_stall_timeout(&mut self, id: ConnectionId, since: Duration) {
         if self.connections.get(&id).is_some_and(|conn| conn.stalled_since == Some(since)) {
             self.break_connection(id, None, true);
         }

@@ -24,6 +24,7 @@ impl World {
         // fires first may take effect.
         self.with_outbound(host, peer, |outbound| {
             is_due = outbound.next_dial_at.take_if(|at| *at <= now).is_some();
+            // A dial that starts now uses up the pending request to skip the backoff.
             outbound.skip_backoff &= !is_due;
         });
         let Some(sim_host) = self.hosts.get(&host).filter(|_| is_due) else { return };
@@ -54,7 +55,7 @@ impl World {
             in_flight: VecDeque::new(),
             last_arrival: now,
             stalled_since: None,
-            progress_report_scheduled: false,
+            partial_frame_report_scheduled: false,
             is_broken: false,
             dialer_notified: false,
             acceptor_notified: false,
@@ -77,6 +78,8 @@ impl World {
         let (dial_at, mut was_expedited) = (self.now + LOCAL_DELAY, false);
         self.with_outbound(host, peer, |outbound| {
             outbound.backoff_until = Duration::ZERO;
+            // If no dial is scheduled, the host is dialing or connected. It then skips its next backoff
+            // instead.
             outbound.skip_backoff = outbound.next_dial_at.is_none();
             was_expedited = outbound.next_dial_at.is_some_and(|at| at > dial_at);
             outbound.next_dial_at = outbound.next_dial_at.map(|at| at.min(dial_at));
@@ -89,7 +92,7 @@ impl World {
     /// Handles a dialer's hello at the acceptor.
     pub(crate) fn handle_hello(&mut self, id: ConnectionId) {
         let Some(conn) = self.connections.get(&id) else { return };
-        let (from, to, peer, incarnation) =
+        let (from, to, dialer_node, incarnation) =
             (conn.dialer, conn.acceptor, conn.dialer_node, conn.dialer_incarnation);
         let (expected_node, cluster, dialer_epoch) = (conn.acceptor_node, conn.cluster, conn.dialer_epoch);
         let now = self.now;
@@ -99,6 +102,7 @@ impl World {
         let (address, is_running) = (host.address.clone(), !host.is_down());
         if host.member().is_none() {
             // The host is down, or its node has not joined a cluster yet.
+            // Only a running node counts as having refused the connection.
             return self.fail_dial(id, now + return_delay, is_running);
         }
         let wire_versions = |host: HostId| self.hosts.get(&host).map(|host| host.wire_versions);
@@ -117,13 +121,13 @@ impl World {
         }
         let dialer_address = self.hosts.get(&from).map_or(address, |h| h.address.clone());
         let Some(member) = self.hosts.get_mut(&to).and_then(|h| h.member_mut()) else { return };
-        let hello = HelloIds { cluster, from: peer, to: Some(expected_node) };
+        let hello = HelloIds { cluster, from: dialer_node, to: Some(expected_node) };
         if check_hello(hello, member.cluster, member.node).is_err() {
             return self.fail_dial(id, now + return_delay, true);
         }
-        let local_incarnation = member.incarnation;
-        let previous_inbound = member.inbound.insert(peer, id);
-        let outbound = member.outbound.get(&peer);
+        let acceptor_incarnation = member.incarnation;
+        let previous_inbound = member.inbound.insert(dialer_node, id);
+        let outbound = member.outbound.get(&dialer_node);
         let outbound_id = outbound.and_then(|outbound| outbound.conn);
         let should_dial_back =
             outbound.is_some_and(|outbound| !outbound.is_open && outbound.address == dialer_address);
@@ -139,7 +143,7 @@ impl World {
             );
         }
         if should_dial_back {
-            self.expedite_dial(to, peer);
+            self.expedite_dial(to, dialer_node);
         }
         if let Some(outbound_id) =
             outbound_id.filter(|outbound_id| self.is_superseded(*outbound_id, Side::Dialer, new_connection))
@@ -151,10 +155,15 @@ impl World {
         // During a partition the welcome is lost. The dialer then sees a failed dial, and needs no separate
         // notification that the connection closed.
         (conn.acceptor_epoch, conn.acceptor_open, conn.acceptor_incarnation, conn.dialer_notified) =
-            (epoch, true, Some(local_incarnation), is_partitioned);
+            (epoch, true, Some(acceptor_incarnation), is_partitioned);
         self.handle_core_event(
             to,
-            Event::Connected { peer, incarnation, address: Some(dialer_address), capabilities: CAPABILITIES },
+            Event::Connected {
+                peer: dialer_node,
+                incarnation,
+                address: Some(dialer_address),
+                capabilities: CAPABILITIES,
+            },
         );
         if is_partitioned {
             self.event_queue.push(

@@ -12,15 +12,15 @@ use rand::{Rng, RngExt};
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
-/// The first value that racing conditional writes use. It keeps their values distinct from those of other
-/// requests.
+/// The conditional writes in a race write numbers from this one upwards, so that their values differ from
+/// those of other requests.
 const RACE_VALUES_START: u64 = 40_000;
 
 /// Gives random options to half of the requests, and adds quorum requests and races between conditional
 /// writes. Half of all simulation runs skip this step.
 pub(super) fn add_request_options(
     host_count: u16,
-    end: Duration,
+    workload_end: Duration,
     ops: &mut Vec<(Duration, Op)>,
     rng: &mut StdRng,
 ) {
@@ -33,10 +33,10 @@ pub(super) fn add_request_options(
         }
     }
     for race in 0..rng.random_range(0..4) {
-        ops.extend(conditional_write_race(host_count, end, RACE_VALUES_START + race * 100, rng));
+        ops.extend(conditional_write_race(host_count, workload_end, RACE_VALUES_START + race * 100, rng));
     }
     for _ in 0..rng.random_range(0..12) {
-        ops.extend(quorum_write_then_reads(host_count, end, rng));
+        ops.extend(quorum_write_then_reads(host_count, workload_end, rng));
     }
     ops.sort_by_key(|(at, _)| *at);
 }
@@ -63,11 +63,11 @@ fn random_timeout(rng: &mut impl Rng) -> Duration {
 /// precondition: either the key has no value, or it is unchanged since a preceding read.
 fn conditional_write_race(
     host_count: u16,
-    end: Duration,
+    workload_end: Duration,
     first_value: u64,
     rng: &mut StdRng,
 ) -> Vec<(Duration, Op)> {
-    let start = Duration::from_micros(rng.random_range(2_000_000..end.as_micros() as u64));
+    let start = Duration::from_micros(rng.random_range(2_000_000..workload_end.as_micros() as u64));
     let (host, key) = (HostId(rng.random_range(1..=host_count)), rng.random_range(0..8));
     let condition = match rng.random::<bool>() {
         true => Condition::IfNoneMatch,
@@ -95,8 +95,8 @@ fn conditional_write_race(
 }
 
 /// Generates a quorum write, followed shortly by quorum reads at random nodes.
-fn quorum_write_then_reads(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
-    let start = Duration::from_micros(rng.random_range(2_000_000..end.as_micros() as u64));
+fn quorum_write_then_reads(host_count: u16, workload_end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
+    let start = Duration::from_micros(rng.random_range(2_000_000..workload_end.as_micros() as u64));
     let key = rng.random_range(0..8);
     let options = RequestOptions::new(HowMany::Quorum);
     let mut build_op = |kind, delay_ms: u64| {

@@ -4,7 +4,8 @@
 //! The *watermark* is the time up to which every member has every write. A node's *summary vector* records,
 //! for each member, the time up to which the node has that member's data.
 //!
-//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n.
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and
+//! `put_acked(host, n, ..)` writes key n.
 
 use std::time::Duration;
 

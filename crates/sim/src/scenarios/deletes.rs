@@ -36,7 +36,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 repeatedly and restart between writes. If they dropped old writers to keep the context \
                 small, the first value would reappear as a sibling when the member returns.",
         configure: default_config,
-        script: many_writers_while_member_is_down,
+        script: restarts_and_overwrites_while_member_is_down,
     },
     Scenario {
         rule: Rule::SessionUsesSnapshotRoots,
@@ -79,7 +79,7 @@ fn short_purge_grace(config: &mut SimConfig) {
 /// Raises the network latency so that a session takes longer than the interval between two writes.
 fn high_latency(config: &mut SimConfig) {
     without_rumors(config);
-    (config.network.delay_min, config.network.delay_typical) =
+    (config.network.delay_min, config.network.normal_delay_max) =
         (Duration::from_millis(15), Duration::from_millis(25));
 }
 
@@ -119,7 +119,7 @@ fn delete_of_old_value(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(20))
 }
 
-fn many_writers_while_member_is_down(world: &mut World) -> Result<(), Violation> {
+fn restarts_and_overwrites_while_member_is_down(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(3), 1, "first", None)?;
     world.run_for(secs(1))?;
@@ -191,8 +191,8 @@ fn rumor_from_restored_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "before", None)?;
     let (_, context_token) = world.read(h(1), 1, false)?;
-    // The restart gives host 1 a new writer ID, so the token from the earlier read does not cover the next
-    // write.
+    // The restart gives host 1 a new writer ID, so the context token from the earlier read does not cover the
+    // next write.
     world.inject(&Fault::Restart { host: h(1), downtime: Duration::from_millis(100), new_address: false });
     world.wait_until_serving(&[h(1)])?;
     world.run_for(secs(2))?;
@@ -214,6 +214,7 @@ fn rumor_from_restored_node(world: &mut World) -> Result<(), Violation> {
     world.wait_until_serving(&[h(3)])?;
     // The restored node reconnects, but without a session it does not learn the watermark.
     world.run_for(secs(1))?;
+    // The context token does not cover "old", so this write becomes a sibling of that deleted value.
     world.put_acked(h(3), 1, "beside", context_token.as_ref())?;
     world.run_for(secs(5))?;
     world.restart_with_automatic_sessions()

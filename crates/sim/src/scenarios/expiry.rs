@@ -68,6 +68,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn is_visible(world: &mut World, host: HostId, key_number: u16) -> Result<bool, Violation> {
+    // `true` requests all siblings. The first element of the result is the number of values.
     Ok(world.read(host, key_number, true)?.0 > 0)
 }
 
@@ -96,8 +97,9 @@ fn clock_one_day_ahead(world: &mut World) -> Result<(), Violation> {
         world.put_acked_with_ttl(h(2), key_number, "a session", secs(5))?;
     }
     world.run_for(secs(50))?;
-    let remaining = (10..30).filter(|key_number| world.has_record(h(2), &key(*key_number))).count();
-    if remaining > 0 {
+    let expired_keys_on_disk =
+        (10..30).filter(|key_number| world.has_record(h(2), &key(*key_number))).count();
+    if expired_keys_on_disk > 0 {
         return world.scenario_error("expired values were not removed while a member is down");
     }
     expect_visible(world, h(2), 1)

@@ -1,15 +1,13 @@
 //! Scenarios for members that leave or are evicted.
 //!
-//! These terms are used:
+//! `h(n)` is host number n. The scenarios use these terms:
 //!
 //! - The *watermark* is the time up to which every member has every write. It is computed from the *summary
 //!   vectors*, in which the members publish how much of each other's data they have.
-//! - The *floor* of a context is a time up to which the context covers every write. It comes from the
-//!   watermark.
-//! - A member's *addition* is the record of its admission, and its *introducer* is the member that admitted
-//!   it.
-//! - An *orphan* is a new node that joined during a partition, and whose introducer was then evicted by the
-//!   members on the other side.
+//! - A context covers every write up to its *floor*, a time that is taken from the watermark.
+//! - A member's *addition* is the record of its admission. Its *introducer* is the member that admitted it.
+//! - An *orphan* is a node that joined during a partition. The members on the other side evicted its
+//!   introducer without knowing of the new node.
 
 use gossip::core::ServingState;
 use gossip::meta::Meta;
@@ -18,7 +16,7 @@ use model::{Hlc, NodeId};
 
 use super::{Scenario, h, partition, secs, without_rumors};
 use crate::checks::Violation;
-use crate::client::{ClientToken, OpResult, key};
+use crate::client::{OpResult, ReceivedContextToken, key};
 use crate::disk::SurvivingWrites;
 use crate::fault::Fault;
 use crate::host::HostId;
@@ -106,7 +104,7 @@ impl World {
     /// Waits until each host's watermark has reached the addition of every member. The members are then
     /// *established*, which means that all members know of them. An eviction needs a majority of the
     /// established members.
-    fn wait_for_watermark_past_additions(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
+    fn wait_until_members_established(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         let has_passed_additions = |world: &Self, host: &HostId| {
             let meta = world.meta(*host).ok();
             let all_below_watermark = |meta: Meta| {
@@ -126,7 +124,7 @@ impl World {
     }
 
     /// Returns whether the membership of `host` records the removal of the node on `other`.
-    fn has_removed(&self, host: HostId, other: HostId) -> bool {
+    fn knows_of_removal(&self, host: HostId, other: HostId) -> bool {
         let node = self.hosts.get(&other).and_then(|h| h.stored_meta()).map(|meta| meta.node);
         let meta = self.meta(host).ok();
         meta.zip(node).is_some_and(|(meta, node)| meta.membership.removal(node).is_some())
@@ -137,8 +135,8 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "value", None)?;
     world.run_for(secs(25))?;
-    // Set host 3's clock back. Timestamps never decrease, so its timestamps stand still for a minute while
-    // those of the other hosts advance.
+    // Set host 3's clock back. Timestamps never decrease, so host 3's timestamps stand still for a minute
+    // while those of the other hosts advance.
     world.inject(&Fault::ClockJump { host: h(3), delta_ms: -60_000 });
     world.run_for(secs(10))?;
     world.put_acked(h(1), 2, "an idle member would not publish", None)?;
@@ -165,7 +163,7 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     // Host 1 must learn of the eviction and publish its summary vector before it completes a session with
     // host 2. The slow link ensures this order, and the partition then interrupts the session.
     world.inject(&Fault::SlowNetwork { a: h(1), b: h(2), factor: 400, duration: secs(60) });
-    if !world.run_until(secs(30), |world| world.has_removed(h(1), h(3)))? {
+    if !world.run_until(secs(30), |world| world.knows_of_removal(h(1), h(3)))? {
         return world.scenario_error("host 1 did not learn of the removal");
     }
     world.inject(&partition(&[1], secs(3)));
@@ -205,14 +203,14 @@ fn leave_with_unreplicated_write(world: &mut World) -> Result<(), Violation> {
 /// node ID once the watermark of the remaining members has passed host 4's addition.
 fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violation> {
     world.start_cluster(3)?;
-    world.wait_for_watermark_past_additions(&[h(1), h(2), h(3)])?;
+    world.wait_until_members_established(&[h(1), h(2), h(3)])?;
     world.inject(&partition(&[1, 4], secs(90)));
     world.add_and_start_host(h(4), "n4", seeds, false);
     world.wait_until_serving(&[h(4)])?;
     world.put_acked(h(4), 1, "under their floors", None)?;
     world.run_for(secs(10))?;
     world.inject(&Fault::Evict { host: h(2), target: h(1), force: false });
-    if !world.run_until(secs(7), |world| world.has_removed(h(2), h(1)))? {
+    if !world.run_until(secs(7), |world| world.knows_of_removal(h(2), h(1)))? {
         return world.scenario_error("the majority did not evict host 1");
     }
     let meta = world.meta(h(4))?;
@@ -256,7 +254,7 @@ fn orphan_contacts_seed(world: &mut World) -> Result<(), Violation> {
 
 fn majority_of_new_members(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
-    world.wait_for_watermark_past_additions(&[h(1), h(2), h(3)])?;
+    world.wait_until_members_established(&[h(1), h(2), h(3)])?;
     world.inject(&partition(&[1, 4, 5], secs(40)));
     for id in [4, 5] {
         world.add_and_start_host(h(id), &format!("n{id}"), &[h(1)], false);
@@ -267,7 +265,7 @@ fn majority_of_new_members(world: &mut World) -> Result<(), Violation> {
         world.inject(&Fault::Evict { host: h(host), target: h(target), force: false });
         world.run_for(secs(1))?;
     }
-    if !world.run_until(secs(8), |world| world.has_removed(h(2), h(1)))? {
+    if !world.run_until(secs(8), |world| world.knows_of_removal(h(2), h(1)))? {
         return world.scenario_error("the majority did not evict host 1");
     }
     world.run_for(secs(60))?;
@@ -309,10 +307,10 @@ impl World {
     /// Partitions host 2 and writes a value there. The other members then evict host 2, which does not learn
     /// of its eviction. Returns a context token from host 1. The token's floor covers that write, although
     /// host 1 never received it.
-    fn context_token_covering_unreplicated_write(&mut self) -> Result<ClientToken, Violation> {
+    fn context_token_covering_unreplicated_write(&mut self) -> Result<ReceivedContextToken, Violation> {
         self.start_cluster(3)?;
         self.put_acked(h(1), 1, "known to all", None)?;
-        self.wait_for_watermark_past_additions(&[h(1), h(2), h(3)])?;
+        self.wait_until_members_established(&[h(1), h(2), h(3)])?;
         self.inject(&partition(&[2], secs(90)));
         let write_time = match self.put(h(2), &key(1), "known to one".into(), None) {
             OpResult::Written(Some(dot)) => dot.hlc,
@@ -320,7 +318,7 @@ impl World {
         };
         self.run_for(secs(10))?;
         self.inject(&Fault::Evict { host: h(1), target: h(2), force: false });
-        if !self.run_until(secs(7), |world| world.has_removed(h(1), h(2)))? {
+        if !self.run_until(secs(7), |world| world.knows_of_removal(h(1), h(2)))? {
             return self.scenario_error("the majority did not evict host 2");
         }
         let watermark_passed =
@@ -341,8 +339,8 @@ mod tests {
     use crate::host::HostSettings;
     use crate::world::seed_name;
 
-    /// Host 2 force-evicts the other members. From then on, its watermark says nothing about their
-    /// watermarks. Host 2 must therefore not trust the floor of a context token from an evicted member, even
+    /// Host 2 force-evicts the other members. From then on, its watermark no longer implies that they have
+    /// its writes. Host 2 must therefore not trust the floor of a context token from an evicted member, even
     /// if its own watermark has passed that floor.
     #[test]
     fn context_token_from_force_evicted_member_does_not_overwrite_unseen_value() {

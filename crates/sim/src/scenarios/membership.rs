@@ -98,13 +98,14 @@ fn two_founders(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(2), 1, "two", None)?;
     world.run_for(secs(20))?;
     // A cluster's *watermark* is the time up to which all of its members have every write. By now, each
-    // cluster's watermark is later than the other cluster's write. If the clusters merged, a member would
-    // receive a value that it lacks although the value is older than its watermark. It would conclude that
-    // the value had been replaced, and the value would be moved to a quarantine file.
+    // cluster's watermark is later than the other cluster's write. If the clusters merged, each member would
+    // receive an unknown value from before its watermark. The member would conclude that this value had been
+    // replaced, and the value would end up in a quarantine file.
     for (id, value) in both.iter().zip(["one", "two"]) {
         let result = world.get(*id, &key(1), true);
         if !matches!(&result, OpResult::Read(values, _) if *values == [value]) {
             let reason = format!("{id} returned {result:?}, but its own cluster has {value}");
+            // "knowing" is the check that a node's responses reflect the writes that the node must have.
             world.record_check("knowing", Err(reason));
         }
     }
@@ -258,7 +259,7 @@ mod tests {
 
     use super::*;
     use crate::disk::SurvivingWrites;
-    use crate::world::address;
+    use crate::world::gossip_address;
 
     /// Asserts that three members converge with a fourth that joins while datagrams are being dropped.
     fn assert_converges(hosts: &[HostId], directions: DatagramDirections) {
@@ -363,7 +364,8 @@ mod tests {
             world.run_for(secs(60))?;
             let frames = world.stats().frames - frames_before;
             assert!(frames < 2_000, "{frames} frames in an idle minute");
-            let value_counts = (1..=3).map(|id| world.read(h(id), 1, true).map(|(values, _)| values));
+            let value_counts =
+                (1..=3).map(|id| world.read(h(id), 1, true).map(|(value_count, _)| value_count));
             value_counts.collect::<Result<Vec<_>, _>>()
         };
         assert_eq!(scenario().unwrap(), [0, 0, 0]);
@@ -427,7 +429,7 @@ mod tests {
     #[test]
     fn keeps_running_if_seeds_are_members_that_founded_new_clusters() {
         let mut world = world_with_two_clusters();
-        world.stop_and_set_seeds(h(3), &[1, 2].map(|id| address(h(id), 0)));
+        world.stop_and_set_seeds(h(3), &[1, 2].map(|id| gossip_address(h(id), 0)));
         for id in [1, 2] {
             world.stop_and_set_seeds(h(id), &[]);
             world.inject(&Fault::WipeDisk { host: h(id), downtime: secs(1) });

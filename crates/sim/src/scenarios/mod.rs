@@ -33,7 +33,7 @@ use gossip::rules::{Rule, Rules};
 use model::{Hlc, Key};
 
 use crate::checks::Violation;
-use crate::client::{ClientToken, OpResult};
+use crate::client::{OpResult, ReceivedContextToken};
 use crate::fault::Fault;
 use crate::host::{HostId, HostSettings};
 use crate::run::RunOutcome;
@@ -114,13 +114,17 @@ impl World {
         Err(Violation { check: "scenario", reason: reason.to_owned(), at, step })
     }
 
-    /// Adds a host with the given node name and seeds, and starts it. If `can_found` is set, the node may
-    /// create a new cluster even though it has seeds.
-    fn add_and_start_host(&mut self, id: HostId, name: &str, seeds: &[HostId], can_found: bool) {
+    /// Adds a host with the given node name and seeds, and starts it. If `can_create_cluster` is set, the
+    /// node may create a new cluster even though it has seeds.
+    fn add_and_start_host(&mut self, id: HostId, name: &str, seeds: &[HostId], can_create_cluster: bool) {
         let seeds = seeds.iter().map(|seed| seed_name(*seed)).collect();
         self.add_host(
             id,
-            HostSettings { name: name.to_owned(), seeds, can_create_cluster_despite_seeds: can_found },
+            HostSettings {
+                name: name.to_owned(),
+                seeds,
+                can_create_cluster_despite_seeds: can_create_cluster,
+            },
         );
         self.start(id);
     }
@@ -138,6 +142,7 @@ impl World {
 
     fn wait_until_serving(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         for _ in 0..600 {
+            // `true` checks whether the host would refuse a write.
             if hosts.iter().all(|host| self.refusal_reason(*host, true).is_none()) {
                 return Ok(());
             }
@@ -192,10 +197,10 @@ impl World {
         host: HostId,
         key_number: u16,
         value: &str,
-        token: Option<&ClientToken>,
+        context_token: Option<&ReceivedContextToken>,
     ) -> Result<(), Violation> {
         self.write_and_await_ack(host, |world| {
-            world.put(host, &crate::client::key(key_number), value.to_owned().into(), token)
+            world.put(host, &crate::client::key(key_number), value.to_owned().into(), context_token)
         })
     }
 
@@ -242,9 +247,9 @@ impl World {
         host: HostId,
         key_number: u16,
         all_siblings: bool,
-    ) -> Result<(usize, Option<ClientToken>), Violation> {
+    ) -> Result<(usize, Option<ReceivedContextToken>), Violation> {
         match self.get(host, &crate::client::key(key_number), all_siblings) {
-            OpResult::Read(values, token) => Ok((values.len(), token)),
+            OpResult::Read(values, context_token) => Ok((values.len(), context_token)),
             other => self.scenario_error(&format!("a read at {host} failed: {other:?}")),
         }
     }
@@ -260,8 +265,8 @@ fn manual_sessions(config: &mut SimConfig) {
 impl World {
     /// Requests a session between two members and waits until they are verified in sync.
     fn run_session(&mut self, initiator: HostId, responder: HostId) -> Result<(), Violation> {
-        // The fingerprint combines two times, one per side: when that side last verified that the other is in
-        // sync. It changes when a new session completes.
+        // Each side records when it last verified that the other side is in sync. The fingerprint combines
+        // these two times, so it changes when a new session completes.
         let verification_fingerprint = |world: &Self| -> Option<u64> {
             let (a, b) = (world.hosts.get(&initiator)?.member()?, world.hosts.get(&responder)?.member()?);
             Some(
@@ -315,7 +320,8 @@ impl World {
     /// entry for the key.
     fn last_write_time(&self, host: HostId, key_number: u16) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|h| h.member());
-        let entry = member.and_then(|member| member.observed.entries.get(&crate::client::key(key_number)));
+        let entry =
+            member.and_then(|member| member.observed_store.entries.get(&crate::client::key(key_number)));
         entry.map_or(model::Hlc::ZERO, |entry| entry.context().max_timestamp())
     }
 

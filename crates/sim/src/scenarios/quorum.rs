@@ -10,7 +10,7 @@ use model::HowMany;
 
 use super::{Scenario, h, secs, without_rumors};
 use crate::checks::Violation;
-use crate::client::{ClientToken, OpRequest, OpResult, RequestOptions, key};
+use crate::client::{OpRequest, OpResult, ReceivedContextToken, RequestOptions, key};
 use crate::fault::Fault;
 use crate::host::HostId;
 use crate::world::World;
@@ -49,7 +49,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-fn three_members() -> HowMany {
+fn quorum_of_three() -> HowMany {
     HowMany::Members(NonZeroU16::MIN.saturating_add(2))
 }
 
@@ -60,8 +60,8 @@ fn all_members_options() -> Option<RequestOptions> {
 impl World {
     /// Runs until every client request that waits for other members has completed.
     fn wait_for_pending_ops(&mut self) -> Result<(), Violation> {
-        // Run briefly first. `run_until` returns immediately if no request is pending, and would then miss a
-        // violation that is already recorded.
+        // Run briefly first, so that any violation that is already recorded gets reported. `run_until` does
+        // not report it if no request is pending, because it then returns immediately.
         self.run_for(Duration::from_millis(1))?;
         if self.run_until(secs(1), |world| world.pending_ops.is_empty())? {
             return Ok(());
@@ -72,14 +72,12 @@ impl World {
     fn read_and_wait(
         &mut self,
         host: HostId,
-        context_token: Option<&ClientToken>,
+        context_token: Option<&ReceivedContextToken>,
         options: RequestOptions,
     ) -> Result<(), Violation> {
         let key = key(1);
-        let result = self.get_with_options(
-            OpRequest { host, key: &key, token: context_token, options: Some(options) },
-            true,
-        );
+        let result =
+            self.get_with_options(OpRequest { host, key: &key, context_token, options: Some(options) }, true);
         if let OpResult::Refused(reason) | OpResult::RequirementUnmet(reason) = result {
             return self.scenario_error(&reason);
         }
@@ -90,7 +88,7 @@ impl World {
 fn write_to_both_members(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     let key = key(1);
-    let request = OpRequest { host: h(1), key: &key, token: None, options: all_members_options() };
+    let request = OpRequest { host: h(1), key: &key, context_token: None, options: all_members_options() };
     let result = world.put_with_options(request, "value".into(), None);
     let OpResult::Written(Some(_)) = result else { return world.scenario_error(&result.to_string()) };
     world.run_for(Duration::from_millis(5))?;
@@ -133,8 +131,8 @@ fn member_leaves_during_quorum_write(world: &mut World) -> Result<(), Violation>
     world.run_for(secs(1))?;
     world.inject(&Fault::Partition { group: vec![h(2)], one_way: false, duration: secs(10) });
     let key = key(1);
-    let options = RequestOptions { timeout: secs(30), ..RequestOptions::new(three_members()) };
-    let request = OpRequest { host: h(1), key: &key, token: None, options: Some(options) };
+    let options = RequestOptions { timeout: secs(30), ..RequestOptions::new(quorum_of_three()) };
+    let request = OpRequest { host: h(1), key: &key, context_token: None, options: Some(options) };
     let result = world.put_with_options(request, "value".into(), None);
     let OpResult::Written(Some(_)) = result else { return world.scenario_error(&result.to_string()) };
     world.run_for(secs(1))?;

@@ -54,8 +54,8 @@ impl World {
         self.hosts[&host].member().map_or(0, |member| member.store.counts().keys)
     }
 
-    /// Returns how long the host has been unable to complete repairs with a majority of the members. Returns
-    /// `None` if its status does not warn about this.
+    /// Returns how long the host has been unable to complete repairs with a majority of the members, or
+    /// `None` if its status reports no stall.
     fn repair_stalled_for(&self, host: HostId) -> Option<Duration> {
         self.status(host)
             .majority_repair
@@ -172,7 +172,7 @@ fn joining_node_switches_from_slow_peer_to_fast_peer() {
 /// A restart interrupts the first repair, and the second repair takes minutes. The traffic of the second
 /// repair must count as contact with the peer, even though no session has completed.
 #[test]
-fn repair_in_progress_keeps_node_from_appearing_isolated() {
+fn node_does_not_appear_isolated_during_long_repair() {
     let mut world = start_cluster_with_fanout(2, 0);
     world.throttle(1, 2, SATELLITE);
     world.put_acked(h(1), 1, &"v".repeat(4 << 20), None).unwrap();
@@ -279,6 +279,7 @@ fn hung_disk_does_not_delay_peers_and_its_member_catches_up() {
 fn member_with_full_disk_accepts_only_deletes_and_catches_up() {
     let mut world = start_cluster_with_fanout(3, 4);
     world.write_20kb_values(h(1), 2);
+    // Host 3's disk is nearly full, so it rejects values from its peers but still accepts deletes.
     world.inject(&Fault::NoSpaceForPeers { host: h(3), duration: secs(120) });
     world.put_acked(h(1), 2, "does not fit", None).unwrap();
     world.delete(h(1), &key(0), None);

@@ -6,6 +6,9 @@
 //!
 //! A node cannot tell whether it was only restarted or was restored from a backup. After every start it is
 //! therefore *unvalidated*, until a session with a peer shows that its disk is not an old backup.
+//!
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and
+//! `put_acked(host, n, ..)` writes key n.
 
 use std::time::Duration;
 
@@ -51,7 +54,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 writes up to the present, its summary vector would look complete, and a new write would \
                 replace the missing one without having seen it.",
         configure: manual_sessions,
-        script: restored_node_with_complete_vector,
+        script: restored_node_whose_vector_looks_complete,
     },
     Scenario {
         rule: Rule::RestartIsReconfiguration,
@@ -132,7 +135,7 @@ fn write_after_backup(world: &mut World, host: HostId) -> Result<(), Violation> 
     world.put_acked(host, 1, "behind the backup", None)
 }
 
-fn restored_node_with_complete_vector(world: &mut World) -> Result<(), Violation> {
+fn restored_node_whose_vector_looks_complete(world: &mut World) -> Result<(), Violation> {
     let all_hosts = [h(1), h(2), h(3)];
     world.start_cluster(3)?;
     for host in [h(1), h(3)] {
@@ -203,10 +206,10 @@ mod tests {
     use super::*;
     use crate::world::SimConfig;
 
-    /// Host 2's clock is fast. The host is then restored from a backup, and its clock is corrected. Its new
-    /// writes now have timestamps that the other members' vectors already claim to cover. Those claims must
-    /// be ignored. Otherwise host 2's next publication would move the watermark past a write that no other
-    /// member has.
+    /// Host 2's clock is fast, so the other members' vectors come to cover future timestamps of host 2. The
+    /// host is then restored from a backup, and its clock is corrected. Its new writes now get timestamps
+    /// that those vectors already claim to cover. The claims must be ignored. Otherwise host 2's next
+    /// publication would move the watermark past a write that no other member has.
     #[test]
     fn reused_timestamps_do_not_advance_watermark() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };

@@ -204,9 +204,9 @@ mod tests {
     use super::*;
     use crate::SurvivingWrites;
 
-    /// Enough keys to exceed a session's initial flow-control credit. The sender must then wait for more
-    /// credit, which delays the session's closing frame. That frame would make the receiver wait for its
-    /// pending merges.
+    /// Enough keys to exceed a session's initial flow-control credit. The receiver finishes all pending
+    /// merges when the session's closing frame arrives. Waiting for more credit delays that frame, so the
+    /// merges stay pending long enough for this test.
     const KEY_COUNT: u16 = 1_800;
 
     fn pending_merge_ids(world: &World) -> Vec<u64> {
@@ -244,6 +244,7 @@ mod tests {
             }
             if seed % 2 == 1 {
                 world.run_for(Duration::from_millis(1)).unwrap();
+                // `Prefix(500)` keeps the oldest 500 thousandths of the unflushed writes.
                 world.inject(&crash(SurvivingWrites::Prefix(500)));
             }
             world.run_for(secs(20)).unwrap();

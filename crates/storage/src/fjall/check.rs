@@ -1,8 +1,8 @@
 //! Checks fjall's files for damage before fjall opens them.
 //!
 //! A *table* is an SSTable, a *journal* is a write-ahead log, and a *tree* is an LSM tree. A *flush* here is
-//! a call of `Engine::flush`, not a memtable flush. Each flush writes its number, the *flush count*, to every
-//! tree.
+//! a call of `Engine::flush`, not a memtable flush. Flushes are numbered, and each one writes its number (the
+//! *flush count*) to every tree.
 //!
 //! fjall mishandles several kinds of damage:
 //!
@@ -94,9 +94,9 @@ fn has_valid_section_count(table: &Path) -> io::Result<bool> {
 
 /// Returns the lowest flush count of any tree, reading only the tables and ignoring the journals.
 ///
-/// The trees are opened through `lsm_tree` directly. fjall would replay the journals into new tables, which
-/// would hide a gap in them.
-pub(super) fn last_flush_in_tables(dir: &Path) -> lsm_tree::Result<u64> {
+/// The trees are opened through `lsm_tree` directly. fjall would replay the journals into new tables, and the
+/// flush count in those tables would then hide a missing journal.
+pub(super) fn flush_count_in_tables(dir: &Path) -> lsm_tree::Result<u64> {
     let mut min_flush_count = u64::MAX;
     for tree_number in 1..TREE_COUNT {
         let counter = SequenceNumberCounter::default;
@@ -125,9 +125,9 @@ pub(super) struct JournalScan {
 
 /// Scans the journals, which must be given in ascending order.
 ///
-/// The checksum of a batch does not cover its sequence number, although that number decides which write of a
-/// key wins and which batches are replayed. The scan therefore requires ascending numbers. If two batches are
-/// out of order, either could be the damaged one, so both are treated as unreadable.
+/// The checksum of a batch does not cover its sequence number. Yet that number decides which write of a key
+/// wins and which batches are replayed. To detect a corrupt number, the scan requires the numbers to ascend.
+/// If two batches are out of order, either could be the damaged one, so both are treated as unreadable.
 pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
     let mut scans: Vec<JournalScan> = Vec::with_capacity(files.len());
     // This holds the previous batch's sequence number, the index of its journal, and the state of that
@@ -164,7 +164,8 @@ pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
     Ok(scans)
 }
 
-/// Returns the highest flush number that is missing before or between the journals, or 0 if none is missing.
+/// Returns the highest flush number that the journals skip, either before the first journal or between two of
+/// them. Returns 0 if they skip none.
 ///
 /// fjall removes a journal once the tables contain all of its writes, so missing flushes are normal. However,
 /// fjall does not notice if a journal is lost before its writes have reached the tables. The caller therefore
@@ -245,8 +246,9 @@ impl JournalReader<'_> {
         let (mut hasher, mut flush_count) = (Xxh3Default::new(), None);
         for _ in 0..u32::from_le_bytes([a, b, c, d]) {
             let Some(header) = self.read_array::<21>()? else { return Ok(None) };
-            // An item's header has the tag 2 and ends with the key length and two value lengths. The 0 in the
-            // pattern means uncompressed, in which case both value lengths are equal.
+            // An item's header starts with the tag 2. Its third byte is 0 if the value is uncompressed. It
+            // ends with the key length (`k`, `l`) and two value lengths, which are equal for an uncompressed
+            // value.
             let [2, _, 0, _, _, _, _, _, _, _, _, k, l, _, _, _, _, v, w, x, y] = header else {
                 return Ok(None);
             };

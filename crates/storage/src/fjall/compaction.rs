@@ -20,12 +20,13 @@ use crate::chunks::{EncodedValue, decode_value};
 use crate::engine::{DiskUsage, MaintenanceContext};
 use crate::reserve::free_bytes;
 
-/// Keys that are removed from the key index trigger a full merge of the `indexes` tree. Their number must
-/// reach both this minimum and the tree's row count divided by `REMOVED_INDEX_KEYS_DIVISOR`.
+/// The `indexes` tree contains the key index, the ordered list of all keys. The tree is fully merged once
+/// enough keys have been removed from that index. The number of removed keys must reach both this minimum and
+/// the tree's row count divided by `REMOVED_INDEX_KEYS_DIVISOR`.
 const REMOVED_INDEX_KEYS_MIN: u64 = 4_096;
 const REMOVED_INDEX_KEYS_DIVISOR: u64 = 64;
-/// The maximum amount of live data for a full merge, unless disk space is low. A full merge blocks the tree's
-/// other merges, and eventually its writers.
+/// Unless disk space is low, a full merge runs only if the live data is at most this large. The reason is
+/// that a full merge blocks the tree's other merges, and eventually its writers.
 const NON_URGENT_MERGE_BYTES_MAX: u64 = 1 << 30;
 /// The approximate size of a row in a table, excluding its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 24;
@@ -43,12 +44,13 @@ impl OpenDatabase {
     /// Returns the disk usage. Its `headroom` is the free space needed to flush all memtables and then run a
     /// full merge.
     pub(super) fn measure_disk_usage(&self) -> DiskUsage {
-        let (table_bytes, memtable_bytes) = (self.table_bytes(), self.memtable_bytes());
+        let (table_bytes, memtable_bytes) = (self.current_table_bytes(), self.memtable_bytes());
         let mut headroom = table_bytes + 2 * memtable_bytes + FREE_BYTES_MIN;
         // A merge in progress has already used part of the headroom. Measuring that requires a directory
         // listing, which is skipped when there is plenty of free space.
         if free_bytes(&self.dir) / 4 < headroom {
-            headroom -= self.table_file_bytes().saturating_sub(table_bytes).min(table_bytes + memtable_bytes);
+            headroom -=
+                self.all_table_file_bytes().saturating_sub(table_bytes).min(table_bytes + memtable_bytes);
         }
         DiskUsage { stored: table_bytes + memtable_bytes, headroom, reusable: 0 }
     }
@@ -73,23 +75,28 @@ impl OpenDatabase {
             >= (indexes.approximate_len() as u64 / REMOVED_INDEX_KEYS_DIVISOR).max(REMOVED_INDEX_KEYS_MIN)
             && self.has_space_for(indexes.disk_space() + 2 * indexes.tree.active_memtable().size())
         {
-            self.merge_fully(&[indexes], maintenance)?;
+            self.flush_and_merge_trees(&[indexes], maintenance)?;
         }
         Ok(())
     }
 
-    /// Fully merges all trees. Returns false if the live data does not fit in the free space, or if it
-    /// exceeds `NON_URGENT_MERGE_BYTES_MAX` and disk space is not low.
+    /// Fully merges all trees. Returns false and does nothing in two cases:
+    ///
+    /// - The live data does not fit in the free space.
+    /// - The live data exceeds `NON_URGENT_MERGE_BYTES_MAX`, and disk space is not low.
     pub(super) fn compact_trees(&self, maintenance: &MaintenanceContext<'_>) -> fjall::Result<bool> {
         let is_feasible = |live_bytes: u64| {
             (maintenance.disk_is_low || live_bytes <= NON_URGENT_MERGE_BYTES_MAX)
                 && self.has_space_for(self.space_needed_for_merge(live_bytes))
         };
-        if !is_feasible(self.table_bytes() + self.memtable_bytes()) && !is_feasible(self.live_bytes()?) {
+        // Try the cheap upper bound first, because `live_bytes` reads every row.
+        if !is_feasible(self.current_table_bytes() + self.memtable_bytes())
+            && !is_feasible(self.live_bytes()?)
+        {
             return Ok(false);
         }
         let [entries, indexes, large_values] = self.trees.all();
-        self.merge_fully(&[large_values, entries, indexes], maintenance)?;
+        self.flush_and_merge_trees(&[large_values, entries, indexes], maintenance)?;
         Ok(true)
     }
 
@@ -98,7 +105,11 @@ impl OpenDatabase {
         live_bytes + self.memtable_bytes().min(2 * live_bytes)
     }
 
-    fn merge_fully(&self, trees: &[&Keyspace], maintenance: &MaintenanceContext<'_>) -> fjall::Result<()> {
+    fn flush_and_merge_trees(
+        &self,
+        trees: &[&Keyspace],
+        maintenance: &MaintenanceContext<'_>,
+    ) -> fjall::Result<()> {
         self.removed_index_keys.store(0, Ordering::Relaxed);
         self.flush_memtables(trees, maintenance)?;
         for tree in trees.iter().filter(|tree| tree.table_count() > 0 && (maintenance.should_continue)()) {
@@ -109,8 +120,8 @@ impl OpenDatabase {
     }
 
     /// Fully merges a tree on a helper thread, while the calling thread keeps deleting obsolete tables. The
-    /// full merge first waits for fjall's own merges. Those make tables obsolete, and the full merge may need
-    /// that disk space.
+    /// full merge first waits for fjall's background merges. Those merges leave obsolete tables, and the full
+    /// merge may need their disk space.
     fn merge_tree(&self, tree: &Keyspace) -> fjall::Result<()> {
         thread::scope(|scope| {
             let merge =
@@ -151,13 +162,13 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// Releases the old versions of each tree that no read still uses. This deletes the tables that belong
+    /// Releases each tree's old versions, unless a read still uses them. This deletes the tables that belong
     /// only to those versions, and writes nothing to the disk.
     pub(super) fn release_old_versions(&self) -> fjall::Result<()> {
         let (sequence, snapshots) = (&self.db.supervisor.seqno, &self.db.supervisor.snapshot_tracker);
-        // fjall releases a version once the next version's sequence number is safe to garbage-collect. The
-        // highest safe number is always one below the latest published number. Publishing a new number
-        // therefore makes the current one safe.
+        // fjall releases a version once the sequence number of the next version is *safe*, which means that
+        // it may be garbage-collected. The highest safe number is one below the latest published number. So
+        // publish a new number, to make the current one safe.
         snapshots.publish(sequence.next());
         // Close enough snapshots to make fjall recompute the safe number.
         for _ in 0..SNAPSHOTS_PER_VERSION_GC {
@@ -176,13 +187,13 @@ impl OpenDatabase {
         !self.merge_gate.has_paused_merge() && free_bytes(&self.dir) >= bytes + FREE_BYTES_MIN
     }
 
-    pub(super) fn table_bytes(&self) -> u64 {
+    pub(super) fn current_table_bytes(&self) -> u64 {
         self.trees.all().iter().map(|tree| tree.disk_space()).sum()
     }
 
     /// Returns the size of all table files, including those that are still being written or are waiting to be
     /// deleted.
-    pub(super) fn table_file_bytes(&self) -> u64 {
+    pub(super) fn all_table_file_bytes(&self) -> u64 {
         let dirs = self.trees.all().map(|tree| fs::read_dir(tree.path().join("tables")));
         let files = dirs.into_iter().flatten().flatten().flatten();
         files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
@@ -257,8 +268,8 @@ mod tests {
             engine.trees.large_values.rotate_memtable_and_wait().unwrap();
         }
         engine.trees.large_values.major_compact().unwrap();
-        assert!(engine.table_file_bytes() >= engine.table_bytes() + 200_000);
+        assert!(engine.all_table_file_bytes() >= engine.current_table_bytes() + 200_000);
         engine.run_maintenance(&MAINTENANCE).unwrap();
-        assert!(engine.table_file_bytes() < engine.table_bytes() + 100_000);
+        assert!(engine.all_table_file_bytes() < engine.current_table_bytes() + 100_000);
     }
 }

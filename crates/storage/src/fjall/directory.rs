@@ -28,8 +28,9 @@ const TREE_NAMES: [&str; 3] = ["entries", "rows", "large"];
 const STAGING_SUFFIX: &str = ".making";
 /// Once the journals reach this total size, fjall writes the contents of the oldest one to tables.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
-/// fjall's first worker thread only flushes memtables. It puts merge requests back in the queue, and
-/// busy-loops until another worker takes them. One additional worker per tree prevents that.
+/// fjall's first worker thread only writes memtables to disk. If it receives a merge request, it puts the
+/// request back in the queue, and busy-loops until another worker takes it. One additional worker per tree
+/// prevents that loop.
 const WORKER_THREADS: usize = 1 + TREE_NAMES.len();
 /// The maximum number of open table files. fjall's default of 900 exceeds the node's budget of file
 /// descriptors.
@@ -62,8 +63,8 @@ pub(super) fn create(dir: &Path) -> fjall::Result<()> {
 ///
 /// This syncs the journals, and drops their page cache if a write has failed (see `crash_cleanup`). It then
 /// truncates a torn write at the end of the newest journal. A crash cannot tear data that was already synced.
-/// Invalid data therefore counts as damage if it is in an older journal, or if it precedes the last known
-/// flush.
+/// Invalid data is therefore damage, and not a torn write, if it is in an older journal or precedes the last
+/// known flush.
 ///
 /// The directory lock is held throughout, because another process or a recently dropped engine may still be
 /// writing.
@@ -103,14 +104,14 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
     }
     let scans = check::scan_journals(&files)?;
     // Build the bytes that the last known flush wrote to the journal: the key length, the value length twice,
-    // the key and the value. If these bytes appear after invalid data, that data was synced, so it is damage
-    // and not a torn write.
+    // the key and the value. If these bytes appear after invalid data, the flush had synced that data. The
+    // invalid data is then damage and not a torn write.
     let (_, flush_count) = FlushMarker::open(&dir.join("mark"))?;
     let last_flush_bytes =
         [&[1, 0, 8, 0, 0, 0, 8, 0, 0, 0][..], &FLUSH_COUNT_KEY, &flush_count.to_be_bytes()].concat();
     // Find the newest journal with data. It may not be the last file: fjall may have created another journal
     // and then failed to switch to it.
-    let newest_journal = scans.iter().rposition(|scan| scan.valid_end > 0).unwrap_or(0);
+    let newest_journal_index = scans.iter().rposition(|scan| scan.valid_end > 0).unwrap_or(0);
     for (index, ((number, file), scan)) in file_numbers.iter().zip(&files).zip(&scans).enumerate() {
         let JournalScan { valid_end: end, trailing_bytes, has_bad_sequence: out_of_order, .. } = *scan;
         if out_of_order {
@@ -119,7 +120,7 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
             )));
         }
         if trailing_bytes > 0
-            && (index < newest_journal
+            && (index < newest_journal_index
                 || check::contains_bytes(file, end, trailing_bytes, &last_flush_bytes)?)
         {
             return Ok(Err(format!("the journal {number}.jnl is damaged at {end}")));
@@ -136,7 +137,7 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
 }
 
 /// Checks that the tables contain every flush that is missing from the journals. fjall deletes a journal only
-/// after writing it to the tables, so any other missing flush means that a journal was lost.
+/// after writing it to the tables. If a flush is in neither place, a journal was lost.
 fn check_no_journal_is_lost(dir: &Path, scans: &[JournalScan]) -> fjall::Result<Result<(), String>> {
     let last_missing_flush = check::last_missing_flush(scans);
     let reported_gap_file = small_file::load(&dir.join(REPORTED_GAP_FILE)).ok().flatten();
@@ -145,7 +146,8 @@ fn check_no_journal_is_lost(dir: &Path, scans: &[JournalScan]) -> fjall::Result<
     {
         return Ok(Ok(()));
     }
-    let last_flush_in_tables = match catch_panic("read the tables", || Ok(check::last_flush_in_tables(dir))) {
+    let last_flush_in_tables = match catch_panic("read the tables", || Ok(check::flush_count_in_tables(dir)))
+    {
         Ok(last_flush_in_tables) => last_flush_in_tables?,
         Err(panic) => return Ok(Err(panic.to_string())),
     };

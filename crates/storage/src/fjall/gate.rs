@@ -18,10 +18,10 @@ use crate::reserve::free_bytes;
 
 /// Merges and memtable flushes must leave this much free space for the journal (the write-ahead log).
 pub(super) const FREE_BYTES_MIN: u64 = 4 << 20;
-/// A paused merge resumes once this much space is free. The node has a preallocated reserve file, which it
-/// releases so that deletes can run on a full disk. This value exceeds the size of that file, so that a merge
-/// does not resume and use up the released space.
-pub(super) const RESUME_FREE_BYTES: u64 = 40 << 20;
+/// A paused merge resumes once this much space is free. On a full disk, the node releases a preallocated
+/// reserve file so that deletes can run. This threshold exceeds the size of that file, so that a merge does
+/// not resume and use up the released space.
+pub(super) const FREE_BYTES_TO_RESUME_MERGE: u64 = 40 << 20;
 /// A merge checks the free space each time that it has written this many bytes.
 const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -69,7 +69,7 @@ impl MergeGate {
         }
         tracing::warn!("the disk is full: a merge of tables is paused until there is space");
         paused_merges.fetch_add(1, Ordering::Relaxed);
-        while free_bytes(dir) < RESUME_FREE_BYTES + bytes {
+        while free_bytes(dir) < FREE_BYTES_TO_RESUME_MERGE + bytes {
             if disabled.load(Ordering::Relaxed) {
                 return Err(io::Error::new(
                     io::ErrorKind::StorageFull,

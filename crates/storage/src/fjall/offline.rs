@@ -1,9 +1,9 @@
 //! Compacts a closed database on a nearly full disk, where fjall's background work would get in the way.
 //!
-//! fjall starts merging (compacting) its SSTables as soon as it opens. These merges still copy deleted values
-//! if the deletes are only in the memtable, so they may run out of space even though the live data would fit.
-//! fjall also keeps up to 64 MB of journal (write-ahead log), however small the disk is. Opening the database
-//! without its worker threads avoids both problems.
+//! fjall starts merging (compacting) its SSTables as soon as it opens. If a delete is only in the memtable, a
+//! merge still copies the deleted value. The merge may therefore run out of space even though the live data
+//! would fit. fjall also keeps up to 64 MB of journal (write-ahead log), however small the disk is. Opening
+//! the database without its worker threads avoids both problems.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,7 +13,7 @@ use std::path::Path;
 use fjall::AbstractTree;
 
 use super::directory::{self, WorkerThreads};
-use super::gate::RESUME_FREE_BYTES;
+use super::gate::FREE_BYTES_TO_RESUME_MERGE;
 use super::pacer::{journal_numbers, journal_path};
 use super::{OpenDatabase, to_engine_error};
 use crate::disk_engine::{EngineOptions, OpenError};
@@ -26,10 +26,10 @@ const OPERATION: &str = "compact the closed store";
 const AMPLE_FREE_BYTES: u64 = 4 << 30;
 /// The journals count as large if their size exceeds the free space divided by this number.
 const LARGE_JOURNAL_DIVISOR: u64 = 4;
-/// A compaction is worthwhile only if it frees at least 1/`FREED_SPACE_DIVISOR` of the size of the live data,
-/// and at least `FREED_BYTES_MIN`.
-const FREED_SPACE_DIVISOR: u64 = 8;
-const FREED_BYTES_MIN: u64 = 1 << 20;
+/// A compaction is worthwhile only if it reclaims at least `live bytes / RECLAIMED_SPACE_DIVISOR`, and at
+/// least `RECLAIMED_BYTES_MIN`.
+const RECLAIMED_SPACE_DIVISOR: u64 = 8;
+const RECLAIMED_BYTES_MIN: u64 = 1 << 20;
 /// The extra space allowed for LSM tombstones and table indexes.
 const MARGIN_BYTES: u64 = 1 << 20;
 
@@ -38,7 +38,7 @@ const MARGIN_BYTES: u64 = 1 << 20;
 pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(), OpenError> {
     let free = free_bytes(dir);
     if free >= AMPLE_FREE_BYTES
-        || (free >= directory::total_bytes(dir) + RESUME_FREE_BYTES && !has_large_journals(dir))
+        || (free >= directory::total_bytes(dir) + FREE_BYTES_TO_RESUME_MERGE && !has_large_journals(dir))
     {
         return Ok(());
     }
@@ -62,10 +62,9 @@ fn run_offline(
 ) -> Result<bool, OpenError> {
     let (database, data_loss) = OpenDatabase::open(dir, options, WorkerThreads::Disabled)?;
     // The merge gate normally pauses a merge that runs out of space. Disable the gate, so that the merge
-    // fails instead.
+    // fails instead of waiting.
     database.merge_gate.disable();
-    // Data loss and errors need no handling here. The database is opened normally afterwards, which detects
-    // them again.
+    // Data loss and errors need no handling here. The normal open that follows detects them again.
     Ok(data_loss.is_none()
         && warn_on_error(catch_panic(OPERATION, || {
             step(&database).map_err(|error| to_engine_error(OPERATION, error))
@@ -87,8 +86,9 @@ impl OpenDatabase {
     /// Returns whether an offline compaction fits on the disk and frees enough space. The output files of an
     /// unfinished merge count as free space, because opening the database deletes them.
     fn can_shrink(&self) -> fjall::Result<bool> {
-        let (table_bytes, live_bytes) = (self.table_bytes(), self.live_bytes()?);
-        let free = free_bytes(&self.dir).saturating_add(self.table_file_bytes().saturating_sub(table_bytes));
+        let (table_bytes, live_bytes) = (self.current_table_bytes(), self.live_bytes()?);
+        let free =
+            free_bytes(&self.dir).saturating_add(self.all_table_file_bytes().saturating_sub(table_bytes));
         let (journal_size, flush_size) = (journal_bytes(&self.dir), self.memtable_bytes().min(live_bytes));
         // The memtable flush must fit now. The merge runs after the journals are removed, so it can also use
         // their space.
@@ -96,7 +96,7 @@ impl OpenDatabase {
             && free + journal_size >= flush_size + live_bytes + MARGIN_BYTES;
         Ok(fits
             && (table_bytes + journal_size).saturating_sub(live_bytes)
-                >= (live_bytes / FREED_SPACE_DIVISOR).max(FREED_BYTES_MIN))
+                >= (live_bytes / RECLAIMED_SPACE_DIVISOR).max(RECLAIMED_BYTES_MIN))
     }
 
     /// Flushes the memtables if a compaction is worthwhile. Returns true if the tables now contain all data,
@@ -136,7 +136,7 @@ fn replace_journals(dir: &Path) -> io::Result<()> {
 }
 
 fn has_large_journals(dir: &Path) -> bool {
-    journal_bytes(dir) >= (free_bytes(dir) / LARGE_JOURNAL_DIVISOR).max(FREED_BYTES_MIN)
+    journal_bytes(dir) >= (free_bytes(dir) / LARGE_JOURNAL_DIVISOR).max(RECLAIMED_BYTES_MIN)
 }
 
 /// Returns the disk space that the journals use. It is computed from the block count, because journals are

@@ -21,8 +21,7 @@ use crate::marker::WriteFailureFlag;
 use crate::reserve::free_bytes;
 use crate::sync_thread::SyncThread;
 
-/// A background sync starts each time this many bytes have been written. This is the window size of
-/// `SyncThread`.
+/// A background sync starts each time this many bytes (one *window*) have been written.
 const SYNC_WINDOW_BYTES: i64 = 4 << 20;
 /// The bounds on the size of a memtable.
 const MEMTABLE_BYTES_RANGE: std::ops::RangeInclusive<u64> = (4 << 20)..=(64 << 20);
@@ -33,8 +32,9 @@ const SEALED_MEMTABLES_MAX: usize = 2;
 /// Rotation waits while level 0 of a tree has this many runs. fjall itself stalls writes at twenty.
 const L0_RUNS_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// If the backlog does not change for this many polls, the memtable is rotated anyway. fjall starts a merge
-/// (an LSM compaction) only when a new table appears, so further waiting would not help.
+/// If the backlog of sealed memtables and level-0 runs does not change for this many polls, the memtable is
+/// rotated anyway. fjall starts a merge (an LSM compaction) only when a new table appears, so further waiting
+/// would not help.
 const STALLED_POLLS_MAX: u32 = 400;
 
 pub(super) struct WritePacer {
@@ -48,16 +48,16 @@ impl WritePacer {
     pub(super) fn start(
         journal: Journal,
         trees: Trees,
-        gate: MergeGate,
+        merge_gate: MergeGate,
         cache_bytes: u64,
     ) -> io::Result<WritePacer> {
         let (memtable_limit, shutdown) = (memtable_size_limit(cache_bytes), Arc::new(AtomicBool::new(false)));
         let thread_shutdown = Arc::clone(&shutdown);
         let sync_thread = SyncThread::start(SYNC_WINDOW_BYTES, 0, move |_| {
             journal.sync().map_err(to_io_error)?;
-            // Stop waiting if a merge is paused because the disk is full. That merge may never finish, and
-            // deletes must not wait for it.
-            let should_abort = || thread_shutdown.load(Ordering::Relaxed) || gate.has_paused_merge();
+            // Stop waiting for the backlog if a merge is paused because the disk is full. That merge may
+            // never finish, and the deletes that would free space must not wait for it.
+            let should_abort = || thread_shutdown.load(Ordering::Relaxed) || merge_gate.has_paused_merge();
             trees
                 .all()
                 .into_iter()
@@ -121,7 +121,8 @@ fn rotate_memtable_if_full(
         if should_abort() {
             return Ok(());
         }
-        // This call fails if one of fjall's threads has failed, which ends the wait.
+        // Call fjall only to detect a failure of one of its threads, which would otherwise make this wait
+        // endless.
         journal.flush_to_os().map_err(to_io_error)?;
         std::thread::sleep(POLL_INTERVAL);
         let current_backlog = backlog();
@@ -197,6 +198,7 @@ impl Journal {
             previous_journal.iter().chain(&sync_state.newest).try_for_each(|(_, file)| file.sync_data());
         if let Err(error) = result {
             sync_state.failure = Some((error.kind(), error.to_string()));
+            // Set a flag in the marker file. It warns that the page cache may hold data that is not on disk.
             let _ = WriteFailureFlag::open(&self.dir.join("mark")).and_then(|flag| flag.set());
             return Err(error.into());
         }

@@ -38,16 +38,16 @@ impl fmt::Debug for FjallEngine {
 }
 
 impl FjallEngine {
-    /// Opens or creates the engine in `dir`, which must contain nothing else. If the directory is damaged,
-    /// this renames it and never deletes it. The new directory contains the data that was still readable, or
-    /// is empty (see [`crate::EngineKind::replace`]).
+    /// Opens or creates the engine in `dir`, which must contain nothing else. A damaged directory is renamed,
+    /// never deleted, and a new one replaces it. The new directory contains the data that was still readable,
+    /// or is empty (see [`crate::EngineKind::replace`]).
     ///
     /// # Errors
     /// Returns an error, and leaves the directory unchanged, in these cases:
     ///
     /// - The directory is locked or not writable.
     /// - The disk is faulty or full.
-    /// - No data is readable, and `options` does not allow an empty replacement.
+    /// - No data is readable, and `options` does not allow starting with an empty engine.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<OpenedEngine<FjallEngine>, EngineError> {
         disk_engine::open(dir, options)
     }
@@ -64,10 +64,10 @@ impl FjallEngine {
     fn reopen(&self) -> Result<bool, EngineError> {
         let Some(mut database) = self.lock_exclusively() else { return Ok(false) };
         database.as_ref().map_err(Clone::clone)?.flush()?;
-        // The database must be closed before the directory is opened again. Assigning a placeholder error
-        // drops it.
+        // The database must be closed before the directory is opened again. Overwriting it with a placeholder
+        // error closes it.
         *database = Err(EngineError::io(REOPEN_OPERATION, &io::ErrorKind::Interrupted.into()));
-        *database = match disk_engine::open_with_retry::<FjallEngine>(&self.dir, &self.options) {
+        *database = match disk_engine::open_retrying_while_locked::<FjallEngine>(&self.dir, &self.options) {
             Ok((reopened, None)) => reopened.database.into_inner().unwrap_or_else(PoisonError::into_inner),
             Ok((_, Some(data_loss))) => Err(damaged_error(REOPEN_OPERATION, &data_loss)),
             Err(error) => Err(error.into_error(REOPEN_OPERATION)),
@@ -158,13 +158,14 @@ impl Engine for FjallEngine {
         }
     }
 
-    /// fjall can lose writes silently: its recovery does not notice a missing journal, and no checksum covers
-    /// the sequence number of a batch.
+    /// fjall can silently lose a write while it retains later ones: its recovery does not notice a missing
+    /// journal, and no checksum covers the sequence number of a batch.
     fn may_lose_writes_out_of_order(&self) -> bool {
         true
     }
 
-    /// Starting a range read requires a seek in every table.
+    /// Starting a range read requires a seek in every SSTable, which costs about as much as reading this many
+    /// rows.
     fn seek_cost_in_rows(&self) -> u64 {
         32
     }

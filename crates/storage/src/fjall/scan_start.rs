@@ -13,10 +13,10 @@ pub(super) struct ScanStart(Mutex<ScanStartState>);
 #[derive(Debug, Default)]
 struct ScanStartState {
     lower_bound: Vec<u8>,
-    /// The number of scans that have started, which is also the ID of the latest scan.
-    scan_count: u64,
+    /// The ID of the scan that started last.
+    latest_scan_id: u64,
     /// The smallest key that was written since the latest scan started.
-    smallest_written: Option<Vec<u8>>,
+    smallest_written_key: Option<Vec<u8>>,
 }
 
 impl ScanStart {
@@ -31,8 +31,8 @@ impl ScanStart {
         if key < &*state.lower_bound {
             state.lower_bound = key.to_vec();
         }
-        if state.smallest_written.as_deref().is_none_or(|smallest| key < smallest) {
-            state.smallest_written = Some(key.to_vec());
+        if state.smallest_written_key.as_deref().is_none_or(|smallest| key < smallest) {
+            state.smallest_written_key = Some(key.to_vec());
         }
     }
 
@@ -40,20 +40,20 @@ impl ScanStart {
     /// called before the scan reads any row.
     pub(super) fn start_scan(&self) -> (Vec<u8>, u64) {
         let mut state = self.lock();
-        state.scan_count += 1;
-        state.smallest_written = None;
-        (state.lower_bound.clone(), state.scan_count)
+        state.latest_scan_id += 1;
+        state.smallest_written_key = None;
+        (state.lower_bound.clone(), state.latest_scan_id)
     }
 
     /// Records that the scan found no row before `key`. The bound advances only for the latest scan, and not
     /// past any key that was written during that scan.
     pub(super) fn record_first_key(&self, scan_id: u64, key: &[u8]) {
         let mut state = self.lock();
-        if state.scan_count == scan_id {
-            let smallest_written = state.smallest_written.take();
+        if state.latest_scan_id == scan_id {
+            let smallest_written_key = state.smallest_written_key.take();
             state.lower_bound =
-                smallest_written.filter(|smallest| &**smallest < key).unwrap_or_else(|| key.to_vec());
-            state.smallest_written = Some(state.lower_bound.clone());
+                smallest_written_key.filter(|smallest| &**smallest < key).unwrap_or_else(|| key.to_vec());
+            state.smallest_written_key = Some(state.lower_bound.clone());
         }
     }
 }

@@ -8,8 +8,9 @@ use std::path::Path;
 
 use crate::data_dir::display_path;
 
-/// Gives `new_dir` and its subdirectories the group and mode of `old_dir`. For regular files, the template is
-/// the engine's marker file `mark` in `old_dir`. The owner already matches (see [`crate::DataDir::lock`]).
+/// Gives `new_dir` and its subdirectories the group and mode of `old_dir`. Regular files get the group and
+/// mode of the engine's marker file, `old_dir/mark`. The owner already matches (see
+/// [`crate::DataDir::lock`]).
 pub(crate) fn copy_attributes(old_dir: &Path, new_dir: &Path) -> io::Result<()> {
     apply_recursively(
         new_dir,
@@ -42,8 +43,8 @@ fn apply_recursively(
     fs::set_permissions(path, template.permissions())
 }
 
-/// Returns a description of the first symbolic link or mount point at or below `path`. Replacing a directory
-/// that contains one would move the data to another disk, or fail halfway.
+/// Returns a description of the first symbolic link or mount point at or below `path`. If a directory
+/// contains either, replacing the directory would move the data to another disk or fail halfway.
 pub(crate) fn find_link_or_mount(path: &Path) -> io::Result<Option<String>> {
     let metadata = fs::symlink_metadata(path)?;
     if metadata.is_symlink() {

@@ -13,9 +13,11 @@ const VALUES_PER_LEAF: usize = 16;
 ///
 /// sled splits its cache into 256 shards, and updates the size of a shard only after every 64 accesses. Up to
 /// 16,384 pages, of up to a third of a megabyte each, could therefore stay in memory regardless of the cache
-/// size. To force earlier updates, this type follows each read or write with extra lookups of the same key.
-/// The more bytes were loaded, the more lookups it issues. This limits the memory that sled has not yet
-/// counted to about the configured cache size.
+/// size.
+///
+/// To force earlier updates, this type follows each read or write with extra lookups of the same key. Each
+/// lookup counts as an access. Their number is proportional to the bytes loaded, so the memory that sled has
+/// not yet counted stays at about the configured cache size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CacheAccounting {
     /// One extra lookup is issued per this many loaded bytes.

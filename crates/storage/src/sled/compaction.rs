@@ -32,9 +32,9 @@ const HEADROOM_DIVISOR: u64 = 4;
 const HEADROOM_BYTES: u64 = 5 * SEGMENT;
 /// A compaction runs only if it makes at least 1/`MIN_RECLAIM_DIVISOR` of the file reusable.
 const MIN_RECLAIM_DIVISOR: u64 = 16;
-/// A compaction can shrink the file only if the live data is at most this large. Shrinking may take several
-/// passes.
+/// A compaction can shrink the file only if the live data is at most this large.
 const SHRINKABLE_LIVE_BYTES_MAX: u64 = 16 << 20;
+/// The maximum number of passes in one compaction. Shrinking the file may take several passes.
 const PASSES_MAX: usize = 3;
 /// The number of changes after which sled rewrites a page.
 const CHANGES_PER_REWRITE: usize = 10;
@@ -124,25 +124,28 @@ impl SledEngine {
         // A compaction that stops halfway leaves the file larger than before. It therefore starts only if it
         // is expected to fit on the disk and to free enough space.
         let (disk_free_bytes, file_bytes) = (free_bytes(&self.dir), self.file_bytes());
-        let is_feasible = |live: u64| {
-            (disk_free_bytes >= compaction_growth_bytes(live) + free_bytes_to_keep(live)
-                || live <= file_bytes / SPARSE_DIVISOR)
-                && compacted_bytes_max(live) + file_bytes / MIN_RECLAIM_DIVISOR <= file_bytes
-                && (maintenance.disk_is_low || live <= SHRINKABLE_LIVE_BYTES_MAX)
+        let should_compact = |live_bytes: u64| {
+            (disk_free_bytes >= compaction_growth_bytes(live_bytes) + free_bytes_to_keep(live_bytes)
+                || live_bytes <= file_bytes / SPARSE_DIVISOR)
+                && compacted_bytes_max(live_bytes) + file_bytes / MIN_RECLAIM_DIVISOR <= file_bytes
+                && (maintenance.disk_is_low || live_bytes <= SHRINKABLE_LIVE_BYTES_MAX)
         };
-        let Some(live) =
-            self.count_live_bytes(&|live| is_feasible(live) && (maintenance.should_continue)())?
+        let Some(live_bytes) =
+            self.count_live_bytes(&|live| should_compact(live) && (maintenance.should_continue)())?
         else {
             return Ok(false);
         };
-        let passes = if live <= SHRINKABLE_LIVE_BYTES_MAX { PASSES_MAX } else { 1 };
-        self.run_compaction(maintenance, free_bytes_to_keep(live).min(disk_free_bytes / 2), |compaction| {
-            compaction.run(passes)
-        })
+        let passes = if live_bytes <= SHRINKABLE_LIVE_BYTES_MAX { PASSES_MAX } else { 1 };
+        self.run_compaction(
+            maintenance,
+            free_bytes_to_keep(live_bytes).min(disk_free_bytes / 2),
+            |compaction| compaction.run(passes),
+        )
     }
 
-    /// When disk space is low, drains sparse segments in proportion to the other writes. Without this, sled's
-    /// own cleanup cannot keep up with small writes such as deletes, and the file grows.
+    /// When disk space is low, drains sparse segments. The more bytes were written since the last call, the
+    /// more pages it moves. Without this, sled's own cleanup cannot keep up with small writes such as
+    /// deletes, and the file grows.
     pub(super) fn reclaim_segments_if_disk_is_low(
         &self,
         maintenance: &MaintenanceContext<'_>,
@@ -173,8 +176,8 @@ impl SledEngine {
         work: impl FnOnce(&mut Compaction<'_>) -> Result<(), CompactionError>,
     ) -> sled::Result<bool> {
         let disk_free_bytes_min = disk_free_bytes_min.max(FREE_BYTES_MIN);
-        // While sled may truncate segments, the log must sync all earlier segments before it writes a new
-        // one.
+        // sled may truncate a drained segment before the moved pages are durable. Until the log reaches the
+        // offset below, it therefore syncs all earlier segments before it writes a new one.
         self.log.truncation_risk_end.store(i64::MAX, Ordering::Relaxed);
         let result =
             work(&mut Compaction { engine: self, maintenance, disk_free_bytes_min, last_check_offset: 0 });
@@ -193,20 +196,24 @@ impl SledEngine {
     /// Returns the size of the live data. Calls `should_continue` periodically with the running total, and
     /// returns `None` if it returns false.
     fn count_live_bytes(&self, should_continue: &dyn Fn(u64) -> bool) -> sled::Result<Option<u64>> {
-        let (mut live, mut live_at_last_check) = (0, 0);
+        let (mut live_bytes, mut live_bytes_at_last_check) = (0, 0);
         for tree in self.trees() {
+            // The tracker keeps sled's cache near its configured size during the scan.
             let mut cache_tracker = self.cache_accounting.start_scan();
             for row in tree {
                 let (key, value) = row?;
                 cache_tracker.record_load(tree, &key, value.len())?;
-                live += row_bytes(&key, value.len() as u64);
-                if live - live_at_last_check >= CHECK_INTERVAL_BYTES && !should_continue(live) {
+                live_bytes += row_bytes(&key, value.len() as u64);
+                if live_bytes - live_bytes_at_last_check >= CHECK_INTERVAL_BYTES
+                    && !should_continue(live_bytes)
+                {
                     return Ok(None);
                 }
-                live_at_last_check = live - (live - live_at_last_check) % CHECK_INTERVAL_BYTES;
+                live_bytes_at_last_check =
+                    live_bytes - (live_bytes - live_bytes_at_last_check) % CHECK_INTERVAL_BYTES;
             }
         }
-        Ok(should_continue(live).then_some(live))
+        Ok(should_continue(live_bytes).then_some(live_bytes))
     }
 
     fn trees(&self) -> impl Iterator<Item = &Tree> {
@@ -221,20 +228,20 @@ impl SledEngine {
 
 /// Returns an upper bound on the file space that `live` bytes of data occupy after a compaction. After a
 /// compaction, live data fills more than half of every segment.
-fn compacted_bytes_max(live: u64) -> u64 {
-    2 * live + (TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT
+fn compacted_bytes_max(live_bytes: u64) -> u64 {
+    2 * live_bytes + (TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT
 }
 
 /// Returns how much a compaction may extend the file. Segments start to drain only after half of their pages
 /// have been rewritten.
-fn compaction_growth_bytes(live: u64) -> u64 {
-    live / 3 * 2 + TRUNCATION_LAG_SEGMENTS * SEGMENT
+fn compaction_growth_bytes(live_bytes: u64) -> u64 {
+    live_bytes / 3 * 2 + TRUNCATION_LAG_SEGMENTS * SEGMENT
 }
 
 /// Returns the free disk space that a compaction must leave untouched. That space is for further deletes, and
 /// for a smaller compaction after those deletes.
-fn free_bytes_to_keep(live: u64) -> u64 {
-    (FREE_BYTES_MIN + live).min(HEADROOM_BYTES)
+fn free_bytes_to_keep(live_bytes: u64) -> u64 {
+    (FREE_BYTES_MIN + live_bytes).min(HEADROOM_BYTES)
 }
 
 struct Compaction<'a> {
@@ -267,7 +274,7 @@ impl Compaction<'_> {
     /// Rewrites most pages, which drops their removed values and leaves the remaining pages in sparse
     /// segments. Returns the size of the live data.
     fn rewrite_pages(&mut self, pass: usize) -> Result<u64, CompactionError> {
-        let (engine, mut live) = (self.engine, 0);
+        let (engine, mut live_bytes) = (self.engine, 0);
         for tree in engine.trees() {
             let mut cache_tracker = engine.cache_accounting.start_scan();
             // The rows are numbered from a different start in each pass, so that each pass selects different
@@ -275,7 +282,7 @@ impl Compaction<'_> {
             for (row, row_number) in tree.iter().zip(2 * pass..) {
                 let (key, value) = row?;
                 cache_tracker.record_load(tree, &key, value.len())?;
-                live += row_bytes(&key, value.len() as u64);
+                live_bytes += row_bytes(&key, value.len() as u64);
                 if row_number.is_multiple_of(ROWS_PER_REWRITE) {
                     // Appending a zero byte gives a key that sorts directly after this row and is normally
                     // absent.
@@ -283,21 +290,21 @@ impl Compaction<'_> {
                 }
             }
         }
-        Ok(live)
+        Ok(live_bytes)
     }
 
     /// Drains sparse segments and lets sled truncate them, until the file stops shrinking.
     fn drain_segments(&mut self) -> Result<(), CompactionError> {
         let meta = &self.engine.meta;
         loop {
-            let previous_len = self.engine.file_bytes();
-            self.move_pages(previous_len / FILE_BYTES_PER_MOVE)?;
+            let previous_file_bytes = self.engine.file_bytes();
+            self.move_pages(previous_file_bytes / FILE_BYTES_PER_MOVE)?;
             // Pad the log, because sled truncates a freed segment only after the log has advanced far enough.
             for _ in 0..TRUNCATION_LAG_SEGMENTS * SEGMENT / PADDING_KEY.len() as u64 {
                 log_noop_removal(meta, &PADDING_KEY)?;
                 self.throttle_and_check()?;
             }
-            if self.engine.file_bytes() >= previous_len {
+            if self.engine.file_bytes() >= previous_file_bytes {
                 return Ok(());
             }
         }
@@ -341,8 +348,8 @@ impl Compaction<'_> {
     }
 }
 
-/// Appends a removal of the absent `key` to sled's log, which `Tree::remove` would not do. If the key is
-/// present, this does nothing.
+/// Appends a removal of the absent `key` to sled's log. `Tree::remove` would log nothing for an absent key.
+/// If the key is present, this function does nothing.
 fn log_noop_removal(tree: &Tree, key: &[u8]) -> sled::Result<()> {
     tree.compare_and_swap(key, None::<&[u8]>, None::<&[u8]>).map(drop)
 }

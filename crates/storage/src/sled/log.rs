@@ -25,9 +25,10 @@ const WRITES_PER_SYNC_CHECK: u64 = 4;
 ///
 /// sled assumes that written data is synced. It overwrites a segment once the segment's pages have been
 /// copied to later segments, and after a crash it trusts every segment except the newest. A power failure
-/// could therefore destroy both the old and the new copy of data that had long been durable. To prevent that,
-/// segment N is written only after all segments up to N - 2 are synced. As soon as segment N starts, segment
-/// N - 1 is synced while writes continue.
+/// could therefore destroy both the old and the new copy of data that had long been durable.
+///
+/// To prevent that, segment N is written only after all segments up to N - 2 are synced. As soon as segment N
+/// starts, segment N - 1 is synced while writes continue.
 ///
 /// If writes outpace the disk, client writes start to wait when the current segment is half full. They wait
 /// before taking the store's lock ([`crate::Engine::wait_for_write_capacity`]), so reads can continue. The
@@ -39,7 +40,7 @@ pub(crate) struct SledLog {
     write_count: AtomicU64,
     /// The end of the log at the last check.
     pub(super) end_offset: AtomicI64,
-    /// The log offset at which a compaction can no longer make sled truncate its file.
+    /// Until the log reaches this offset, a recent compaction may cause sled to truncate its file.
     ///
     /// If a compaction moved the pages of an old segment to segment N, sled truncates the old segment as soon
     /// as segment N + 1 starts. Segment N must be durable by then. Below this offset, a new segment is
@@ -82,6 +83,7 @@ impl SledLog {
         self.end_offset.fetch_max(end, Ordering::Relaxed);
         self.sync_thread.advance_to(end)?;
         if end < self.truncation_risk_end.load(Ordering::Relaxed) {
+            // Wait for all earlier segments. `window_start` returns the start of the current segment.
             self.sync_thread.wait_until_synced(self.sync_thread.window_start(end))?;
         }
         Ok(())
@@ -121,7 +123,8 @@ fn log_end_offset(db: &Db) -> ::sled::Result<i64> {
 }
 
 /// The state for making a flush durable: separate handles for syncing sled's files, and the flush count. The
-/// count is stored both in the engine and in a marker file, so a comparison detects lost writes.
+/// count is stored both in the engine and in a marker file. If the engine's count is lower after a restart,
+/// the engine has lost writes.
 #[derive(Debug)]
 pub(super) struct FlushState {
     log_file: File,

@@ -23,9 +23,9 @@ impl Store {
         self.change_log.last_seq()
     }
 
-    /// Sets the change callback, replacing any previous one. The next change invokes it after a call to
-    /// `changes_after` with `notify_if_empty` has returned no keys. The callback runs under the store's write
-    /// lock, so it must be fast and must not call the store.
+    /// Sets the change callback, replacing any previous one. To arm the callback for the next change, call
+    /// `changes_after` with `notify_if_empty`. The callback runs under the store's write lock, so it must be
+    /// fast and must not call the store.
     pub fn on_change(&self, callback: Box<dyn Fn() + Send + Sync>) {
         self.change_log.set_change_callback(callback);
     }
@@ -35,6 +35,7 @@ impl Store {
     pub(super) fn append_to_change_log(&self, txn: &WriteTxn<'_>, write_count: u64, last_seq: Seq) {
         let base_seq = last_seq.0.saturating_sub(write_count);
         let changed_keys = txn.changes.iter().filter_map(|change| {
+            // Skip the writes that left the siblings unchanged, which have no offset.
             let offset = change.change_log_offset?;
             Some((Seq(base_seq + offset + 1), change.key.as_bytes()))
         });

@@ -30,8 +30,8 @@ pub(crate) struct CleanStopMarker {
 }
 
 impl CleanStopMarker {
-    /// Reads the marker from an engine. Returns `None` if it is missing or unreadable, or was written with a
-    /// different digest key.
+    /// Reads the marker from an engine. Returns `None` if the marker is missing or unreadable, or was written
+    /// with a different digest key (the cluster's secret key for record digests).
     pub(super) fn read(engine: &dyn Engine, digest_key: &DigestKey) -> Option<CleanStopMarker> {
         let bytes = engine.get(Space::Metadata, CLEAN_STOP_KEY).ok()??;
         let marker = decode_clean_stop(&bytes)?;
@@ -53,10 +53,14 @@ impl CleanStopMarker {
     fn encode(&self, digest_key: &DigestKey) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
         out.extend_from_slice(CLEAN_STOP_MAGIC);
-        let TombstoneStats { tombstones, tombstone_bytes, collected, collected_bytes } =
-            self.stats.tombstone_stats;
+        let TombstoneStats {
+            tombstones,
+            tombstone_bytes,
+            awaiting_purge: collected,
+            awaiting_purge_bytes: collected_bytes,
+        } = self.stats.tombstone_stats;
         let numbers =
-            [self.stats.keys, tombstones, tombstone_bytes, collected, collected_bytes, self.root.count];
+            [self.stats.live_keys, tombstones, tombstone_bytes, collected, collected_bytes, self.root.count];
         numbers.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
         out.extend_from_slice(&self.root.sum.to_be_bytes());
         out.extend_from_slice(&self.gc_cursor.time.as_u64().to_be_bytes());
@@ -79,34 +83,34 @@ fn decode_clean_stop(bytes: &[u8]) -> Option<CleanStopMarker> {
     let tombstone_stats = TombstoneStats {
         tombstones: read_u64()?,
         tombstone_bytes: read_u64()?,
-        collected: read_u64()?,
-        collected_bytes: read_u64()?,
+        awaiting_purge: read_u64()?,
+        awaiting_purge_bytes: read_u64()?,
     };
-    let count = read_u64()?;
+    let entry_count = read_u64()?;
     let sum = u128::from(read_u64()?) << 64 | u128::from(read_u64()?);
-    let time = Hlc::from_u64(read_u64()?);
+    let gc_cursor_time = Hlc::from_u64(read_u64()?);
     let (cursor_bytes, _mac) = rest.split_last_chunk::<32>()?;
     let last_key = match cursor_bytes.split_first()? {
         (0, []) => None,
         (1, last_key) if last_key.len() <= ENGINE_KEY_BYTES_MAX => Some(last_key.into()),
         _ => return None,
     };
-    let root = RangeDigest { count, sum };
+    let root = RangeDigest { count: entry_count, sum };
     let marker = CleanStopMarker {
         root,
-        stats: EntryStats { keys, tombstone_stats },
-        gc_cursor: GcCursor { time, last_key },
+        stats: EntryStats { live_keys: keys, tombstone_stats },
+        gc_cursor: GcCursor { time: gc_cursor_time, last_key },
     };
-    (keys.checked_add(tombstone_stats.tombstones) == Some(count)).then_some(marker)
+    (keys.checked_add(tombstone_stats.tombstones) == Some(entry_count)).then_some(marker)
 }
 
 impl Store {
     /// Closes the store at shutdown. Flushes all writes and saves the clean stop marker, so that the next
     /// open reads only digests instead of verifying every record.
     ///
-    /// Later writes fail with [`StoreError::Closed`]. Otherwise a crash during such a write could leave a key
-    /// index row without its record. The digests would still match the marker, so the next start would not
-    /// notice.
+    /// Later writes fail with [`StoreError::Closed`]. If they were allowed, a crash during such a write could
+    /// leave a row in the key index (the ordered list of keys) without its record. The digests would still
+    /// match the marker, so the next start would not notice.
     ///
     /// # Errors
     /// Returns an error if the store has failed, is already closed or cannot write. Without a marker, the
@@ -115,7 +119,7 @@ impl Store {
         let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.lock_for_write()?;
         state.closed = true;
-        // The key index (the ordered list of keys) is written lazily. Complete it before saving the marker.
+        // The key index is written lazily. Complete it before saving the marker.
         while self.has_deferred_index_keys() {
             self.write_deferred_index_keys(&mut state)?;
         }
@@ -126,6 +130,8 @@ impl Store {
         };
         let mut batch = Batch::new();
         batch.put(Space::Metadata, CLEAN_STOP_KEY, marker.encode(&self.digest_key));
+        // The marker replaces the checksum checkpoint, which detects lost writes after a crash. An older
+        // release that opens this store would not update the checkpoint, and would leave it stale.
         checksum::remove_checkpoint(&*self.engine, &mut batch)?;
         self.apply(&batch)?;
         let last_seq = self.last_assigned_seq();

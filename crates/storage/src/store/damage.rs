@@ -20,7 +20,7 @@ use crate::scrub::ScrubProgress;
 
 /// The maximum number of damaged records that recovery removes. If more records are damaged, the whole engine
 /// is considered damaged.
-pub const DAMAGED_REMOVED_MAX: usize = 10_000;
+pub const DAMAGED_RECORDS_MAX: usize = 10_000;
 /// Damaged records are passed to the loss handler in batches of at most this many records, or about
 /// `BYTES_PER_CALLBACK` bytes.
 const RECORDS_PER_CALLBACK: usize = 64;
@@ -29,10 +29,10 @@ const BYTES_PER_CALLBACK: usize = 4 << 20;
 /// The raw contents of a record that failed verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedRecord {
-    /// The record's key in the engine. If intact, it is the key's token (hash position; 8 bytes, big-endian)
-    /// followed by the key.
+    /// The record's key in the engine. If intact, it consists of an 8-byte big-endian token (hash position),
+    /// followed by the client's key.
     pub engine_key: Box<[u8]>,
-    /// The record's key, if the engine key can be decoded.
+    /// The client's key, if it can be decoded from `engine_key`.
     pub key: Option<Key>,
     /// A description of the damage.
     pub reason: String,

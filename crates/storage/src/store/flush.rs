@@ -149,7 +149,7 @@ mod tests {
     use crate::{GcBounds, MemoryEngine};
 
     #[test]
-    fn large_merge_defers_flush_until_small_write_or_key_index_catches_up() {
+    fn large_merge_schedules_no_flush_until_its_index_updates_are_written() {
         let store =
             Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
                 .unwrap();

@@ -3,9 +3,11 @@
 //! Tombstones are removed in two phases:
 //!
 //! 1. A tombstone is *collected* once it is at or below the *watermark*, the time up to which every member
-//!    knows every write. This removes it from the Merkle tree, the sketch (the table that peers use to find
-//!    differences) and the entry counts. The *GC cursor* records how far collection has progressed.
-//! 2. It is *purged* from disk after a grace period. Until then, merges still see it.
+//!    has every write. Collection removes the tombstone from the Merkle tree, the sketch (the table that
+//!    peers use to find differences) and the entry counts. The *GC cursor* records how far collection has
+//!    progressed.
+//! 2. The tombstone is *purged* from disk after a grace period. Until then, merges of entries from peers
+//!    still see it.
 //!
 //! Expired values are removed in a single phase, once their expiry time is at or below the *horizon*. The
 //! horizon is the time up to which the cluster agrees that values have expired. The watermark and the horizon
@@ -59,9 +61,9 @@ pub struct TombstoneStats {
     pub tombstone_bytes: u64,
     /// The number of collected tombstones, which have left the tree and stay on disk until the grace period
     /// ends.
-    pub collected: u64,
+    pub awaiting_purge: u64,
     /// The size of the collected tombstones, in bytes.
-    pub collected_bytes: u64,
+    pub awaiting_purge_bytes: u64,
 }
 
 /// The maximum number of index rows that are processed each time the write lock is taken.
@@ -121,8 +123,8 @@ impl Store {
     /// at or below `up_to`. A call processes at most `limit` tombstones. A limit of 0 is treated as 1.
     ///
     /// Merges no longer see purged tombstones, so a delayed copy of a deleted value could bring the value
-    /// back. The caller must therefore wait until the grace period is over. It must also wait for the end of
-    /// every anti-entropy session that was open when the tombstones were collected.
+    /// back. Before it purges, the caller must therefore wait until the grace period is over. The caller must
+    /// also wait for every anti-entropy session that was open when the tombstones were collected.
     ///
     /// # Errors
     /// Returns an error if the store fails or is closed. Part of the work may have been done.
@@ -190,8 +192,8 @@ impl Store {
             }
             if loaded.entry.is_fully_expired_at(horizon) {
                 progress.expired += 1;
-                // The change log, which feeds watches, reports a value as soon as it expires by the local
-                // clock. If that has happened, the removal must not be reported a second time.
+                // The change log, which feeds watches, reports an expiry as soon as the local clock reaches
+                // it. If the log has already reported this expiry, it must not report the removal too.
                 let already_in_change_log =
                     loaded.entry.siblings().len() == 1 && self.expiry_notifier.is_in_change_log(*time);
                 let previous = if already_in_change_log { previous.without_siblings() } else { *previous };
@@ -354,8 +356,8 @@ type ExpiryCallback = Box<dyn Fn() + Send + Sync>;
 pub(super) struct ExpiryNotifier {
     /// The time up to which all expiries have been appended to the change log.
     logged_up_to: AtomicU64,
-    /// The next expiry time that the listener knows about. Writing a value that expires earlier invokes the
-    /// callback. 0 disables the notification.
+    /// The next expiry time that the listener knows about, or 0 to disable notifications. Writing a value
+    /// that expires earlier invokes the callback.
     next_known_expiry: AtomicU64,
     callback: Mutex<Option<ExpiryCallback>>,
 }
@@ -387,9 +389,9 @@ impl ExpiryNotifier {
 }
 
 impl Store {
-    /// Sets the callback that runs when a newly written value expires before the next known expiry, which is
-    /// the time that [`Store::log_expired_keys`] last returned. This replaces any previous callback. The
-    /// callback must not call the store.
+    /// Sets the callback that runs when a newly written value expires before the next known expiry. The next
+    /// known expiry is the last result of [`Store::log_expired_keys`]. The callback replaces any previous
+    /// one, and must not call the store.
     pub fn on_earlier_expiry(&self, callback: Box<dyn Fn() + Send + Sync>) {
         *self.expiry_notifier.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
     }
@@ -403,7 +405,8 @@ impl Store {
         // Enable notifications for all expiry times before reading the index, so that no concurrent write is
         // missed.
         self.expiry_notifier.next_known_expiry.store(u64::MAX, Ordering::SeqCst);
-        // If the clock was set back, values that expire a second time are logged again.
+        // If the clock was set back, restart from `now`. Values then expire a second time, and are logged
+        // again.
         let logged_up_to = Hlc::from_u64(self.expiry_notifier.logged_up_to.load(Ordering::SeqCst)).min(now);
         let mut from = logged_up_to.next().map(|next| Bound::Included(encode_index_row(next, &[])));
         while let Some(start) = from.take() {

@@ -45,9 +45,9 @@ impl AtomicGcBounds {
     }
 }
 
-/// The progress of tombstone collection, which removes tombstones from the Merkle tree. Tombstones are
-/// collected in order of time, and tombstones with equal times in order of their key on disk (the *engine
-/// key*). A tombstone is in the tree if and only if this cursor has not passed it.
+/// The progress of tombstone collection, which removes tombstones from the Merkle tree. Collection proceeds
+/// in order of time, and then of *engine key* (the key on disk). A tombstone is in the tree if and only if
+/// this cursor has not passed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct GcCursor {
     pub(super) time: Hlc,

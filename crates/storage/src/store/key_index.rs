@@ -1,10 +1,10 @@
 //! Defers writes to the key index (the ordered index of live keys), and repairs that index after a crash.
 //!
-//! A repair session delivers keys in the order of their tokens (hash positions). In the key index, these are
-//! random inserts, so writing an index row costs as much as writing its record. When the store merges many
-//! entries from a peer, it therefore buffers their index keys in memory, where listings can see them. It
-//! writes them later, in key order. Flushes do not wait for deferred keys, because the next start can rebuild
-//! them from the records.
+//! A repair session delivers keys in the order of their tokens (hash positions). The index is sorted by key,
+//! so these inserts are random, and writing an index row costs as much as writing its record. When the store
+//! merges many entries from a peer, it therefore defers the index rows: it buffers their keys in memory, and
+//! later writes them in key order. Listings also read this buffer. Flushes do not wait for deferred keys,
+//! because the next start can rebuild them from the records.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -128,7 +128,8 @@ impl Store {
         let keys = self.deferred_index_keys.next_batch();
         let mut batch = Batch::with_capacity(keys.len() + 1);
         if let Some(checksum) = &mut state.checksum {
-            // The batch changes no records, so its checksum checkpoint lists no changes.
+            // A checkpoint lists how the batch changes the checksum of all records. This batch changes no
+            // records, so the list is empty.
             checksum.write_checkpoint(&mut batch, std::iter::empty());
         }
         for index_key in &keys {
@@ -154,14 +155,18 @@ pub(super) fn rebuild_key_index(
     let differences = TokenSumDiff::compute(engine, entry_count)?;
     let mut stale_row_remover = IndexWriter::new(engine);
     for_each_key(engine, Space::KeyIndex, &mut |index_key| match Key::new(index_key.to_vec()) {
-        Ok(key) if !differences.is_mismatched(key.token().0) || is_live(engine, &key, digest_key)? => Ok(()),
+        Ok(key)
+            if !differences.is_in_mismatched_bucket(key.token().0) || is_live(engine, &key, digest_key)? =>
+        {
+            Ok(())
+        }
         _ => stale_row_remover.remove(Space::KeyIndex, index_key),
     })?;
     let removed = stale_row_remover.finish()?;
     let mut missing_row_writer = IndexWriter::new(engine);
     for_each_key(engine, Space::Entries, &mut |engine_key| {
         let Ok((token, key)) = record::decode_engine_key(engine_key) else { return Ok(()) };
-        if differences.is_mismatched(token)
+        if differences.is_in_mismatched_bucket(token)
             && engine.get(Space::KeyIndex, key.as_bytes())?.is_none()
             && is_live(engine, &key, digest_key)?
         {
@@ -201,7 +206,7 @@ impl TokenSumDiff {
             Bound::Unbounded,
             headers_only,
             &mut |engine_key, value| {
-                // Only tombstones have a GC time, so a record without one is live.
+                // A record is live unless it is a tombstone, and only tombstones have a `gc_time`.
                 if let Some((token, _)) = record::split_engine_key(engine_key)
                     && record::decode_header(value).is_some_and(|header| header.gc_time.is_none())
                 {
@@ -224,7 +229,7 @@ impl TokenSumDiff {
         self.0.get_mut(bucket).into_iter().for_each(|sum| *sum = op(*sum, token));
     }
 
-    fn is_mismatched(&self, token: u64) -> bool {
+    fn is_in_mismatched_bucket(&self, token: u64) -> bool {
         self.0.get(self.bucket(token)) != Some(&0)
     }
 }

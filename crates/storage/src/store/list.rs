@@ -107,14 +107,14 @@ impl Store {
             let keys_needed = rows_max.saturating_sub(page.rows.len()).saturating_add(1);
             let keys = self.read_key_index(&cursor, keys_needed.clamp(KEYS_PER_READ_MIN, keys_per_read))?;
             let Some(last_key) = keys.last().cloned() else { return Ok(page) };
-            let needs_entries = query.include_entries || self.may_have_hidden_keys(query.now)?;
+            let needs_entries = query.include_entries || self.may_have_expired_or_stale_keys(query.now)?;
             for key in keys {
                 if cursor.is_under_last_common_prefix(&key) || key.is_reserved() != query.list_reserved_keys {
                     continue;
                 }
                 scanned_keys += 1;
                 let scan_limit_reached = scanned_keys > KEYS_SCANNED_PER_PAGE_MAX;
-                let entry = if needs_entries { self.visible_entry(&key, query.now)? } else { None };
+                let entry = if needs_entries { self.unexpired_entry(&key, query.now)? } else { None };
                 if needs_entries && entry.is_none() && !scan_limit_reached {
                     cursor.mark_visited(&key);
                     continue;
@@ -132,8 +132,9 @@ impl Store {
         }
     }
 
-    /// Returns whether the key index may contain keys that a listing must omit.
-    fn may_have_hidden_keys(&self, now: Hlc) -> Result<bool, StoreError> {
+    /// Returns whether the key index may contain keys that a listing must omit, because their values have
+    /// expired or their records are missing.
+    fn may_have_expired_or_stale_keys(&self, now: Hlc) -> Result<bool, StoreError> {
         // If the store stopped in the middle of a write, an index row may exist without its record.
         if self.stop_reason().is_some() {
             return Ok(true);
@@ -143,7 +144,7 @@ impl Store {
     }
 
     /// Returns the key's entry if it has an unexpired sibling.
-    fn visible_entry(&self, key: &Key, now: Hlc) -> Result<Option<Entry>, StoreError> {
+    fn unexpired_entry(&self, key: &Key, now: Hlc) -> Result<Option<Entry>, StoreError> {
         let Some(entry) = self.get(key)?.filter(|entry| !entry.siblings().is_empty()) else {
             self.remove_stale_index_key(key);
             return Ok(None);
@@ -255,8 +256,8 @@ impl<'a> ListCursor<'a> {
         if self.query.reverse { self.last_visited.clone().unwrap_or(key) } else { key }
     }
 
-    /// Moves the cursor past `last_key`. If the listing has returned a common prefix of `last_key`, also
-    /// skips all other keys under that prefix. Returns false if no key can follow.
+    /// Moves the cursor past `last_key`. If `last_key` starts with the most recently returned common prefix,
+    /// also skips all other keys with that prefix. Returns false if no key can follow.
     fn advance_past(&mut self, last_key: &Key) -> bool {
         let common_prefix = self
             .last_common_prefix

@@ -1,17 +1,18 @@
 //! Background work that runs in bounded steps.
 //!
 //! The Merkle tree is resized incrementally to avoid pauses. A resize reads the digests of all entries in the
-//! order of their tokens (hash positions). Each write processes a few entries, and more are processed while
-//! the node is idle.
+//! order of their tokens (hash positions). Each write advances the resize by a few entries, and the node
+//! processes more while it is idle.
 
 use std::ops::{Bound, ControlFlow};
 
 use super::{GcCursor, Store, StoreError, StoreState, record};
 use crate::engine::{Space, ValuePart};
 
-/// The minimum number of entries that a write processes while the tree is resizing. The key count must double
-/// before the tree needs to grow again. So if each write processes more than one entry, a resize finishes
-/// before the next is due. Processing an entry costs about as much as the write's own bookkeeping.
+/// The minimum number of entries by which a write advances a resize. The tree grows again only after the key
+/// count has doubled, which takes one write per existing entry. So if each write processes more than one
+/// entry, a resize finishes before the next is due. Processing an entry costs about as much as the write's
+/// own bookkeeping.
 const RESIZE_ENTRIES_PER_WRITE: usize = 8;
 /// The maximum number of entries that one transaction processes while the tree is resizing.
 const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
@@ -33,8 +34,9 @@ impl Store {
     /// A step either resizes the tree or updates the key index. It takes well under a millisecond if the
     /// pages are cached.
     ///
-    /// A large merge of entries from a peer defers its key index updates to these steps. The merge is flushed
-    /// after the last of those updates, unless another write or a waiting caller needs a flush sooner.
+    /// When the store merges many entries from a peer, it defers their key index updates to these steps. The
+    /// store flushes the merged entries after the last update, or sooner if another write or a waiting caller
+    /// needs a flush.
     ///
     /// # Errors
     /// Returns an error if the store has stopped (rejects writes after a failure). The step also stops the

@@ -10,7 +10,7 @@ use model::{Entry, Hlc, Key, MergeOutcome};
 use super::record;
 use crate::engine::{Space, ValuePart};
 use crate::store::txn::{PreviousRecord, WriteTxn};
-use crate::store::{GcCursor, LoadedRecord, Seq, Store, StoreError, Version};
+use crate::store::{GcCursor, LoadedRecord, Seq, Store, StoreError, WriteCount};
 
 /// The maximum number of entries per transaction. A client's write may have to wait for one transaction.
 const ENTRIES_PER_TXN: usize = 128;
@@ -64,9 +64,9 @@ impl IncomingEntry<'_> {
 impl Store {
     /// Merges a batch of entries from other nodes. The store does not check them against any limits.
     ///
-    /// The batch is split into chunks of about a hundred entries. Each chunk is merged in token order while
-    /// the write lock is held once. Entries for the same key are merged in batch order. The fastest input is
-    /// a batch of hundreds of entries in token order.
+    /// The batch is split into chunks of about a hundred entries. Each chunk takes the write lock once, and
+    /// is merged in the order of its keys' tokens (hash positions). Entries for the same key are merged in
+    /// batch order. The fastest input is a batch of hundreds of entries in token order.
     ///
     /// Two timestamps decide what counts as garbage. The *horizon* is the time up to which the cluster agrees
     /// that values have expired. The *watermark* is the time up to which every member knows every write.
@@ -130,10 +130,10 @@ impl Store {
         let (prefetched, mut dot_collisions) = (self.prefetch(&groups)?, 0);
         let mut state = self.lock_for_write()?;
         let horizon = self.gc_bounds().horizon;
-        for (group, (version, prefetched)) in groups.into_iter().zip(prefetched) {
+        for (group, (write_count, prefetched)) in groups.into_iter().zip(prefetched) {
             let Some(first) = group.first() else { continue };
             let loaded =
-                self.reload_if_stale(first.key, first.token, &first.engine_key, version, prefetched)?;
+                self.reload_if_stale(first.key, first.token, &first.engine_key, write_count, prefetched)?;
             dot_collisions += self.merge_key(loaded, group, horizon, &state.gc_cursor, &mut txn, changed);
         }
         if txn.changes.is_empty() {
@@ -145,19 +145,20 @@ impl Store {
         Ok(dot_collisions)
     }
 
-    /// Reads the stored record of each key before the lock is taken. Each record comes with a counter of
-    /// writes, which later shows whether a write has made the record stale. A large record is not read, and
-    /// is returned as `None`.
+    /// Reads the stored record of each key before the lock is taken. Each record comes with the current value
+    /// of its key's write counter. If the counter changes later, the record may be stale. A large record is
+    /// not read, and is returned as `None`.
     fn prefetch(
         &self,
         groups: &[&[IncomingEntry<'_>]],
-    ) -> Result<Vec<(Version, Option<LoadedRecord>)>, StoreError> {
+    ) -> Result<Vec<(WriteCount, Option<LoadedRecord>)>, StoreError> {
         self.ensure_not_stopped()?;
         let keys = groups.iter().filter_map(|group| group.first());
-        // Each counter must be loaded before its key is read. One seek can serve as the read of many later
-        // keys, by showing that they are absent. So load all counters before the first read.
+        // Each counter must be loaded before its key is read. A seek by `Lookahead` effectively reads many
+        // later keys at once, because it shows that they are absent. All counters are therefore loaded before
+        // the first read.
         let mut prefetched: Vec<_> =
-            keys.clone().map(|first| (self.write_counters.get(first.token), None)).collect();
+            keys.clone().map(|first| (self.record_versions.get(first.token), None)).collect();
         let mut lookahead = Lookahead::default();
         for (position, (first, (_, loaded))) in (1..).zip(keys.zip(&mut prefetched)) {
             *loaded = self.read_with_lookahead(
@@ -185,8 +186,8 @@ impl Store {
         let previous = PreviousRecord::new(&loaded, &first.engine_key, gc_cursor);
         let (current, mut digest) = self.drop_expired(loaded, horizon, first.key);
         let mut current = Cow::<Entry>::Owned(current);
-        // `copied_from` is the incoming entry that was stored as it arrived, if any. Its precomputed digest
-        // and record are reused.
+        // If the key has no entry, the incoming entry may be stored unchanged. `copied_from` then refers to
+        // that entry, so that its precomputed digest and record can be reused.
         let (mut copied_from, mut dot_collisions) = (None, 0);
         for remote in group.iter().filter(|remote| remote.digest.is_some()) {
             if remote.digest == digest {

@@ -81,14 +81,14 @@ pub use reclaim::{CompactionScheduler, DiskState};
 pub use scan::read_all;
 pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, SnapshotRow, StoreSnapshot};
 use txn::{EntryStats, PreviousRecord, WriteTxn};
-use versions::{StripedVersions, Version};
+use versions::{StripedWriteCounters, WriteCount};
 
 use crate::change_log::SharedChangeLog;
 use crate::checksum::Checksum;
 use crate::chunks::INLINE_BYTES_MAX;
 use crate::engine::{Engine, EngineError, INLINE_PREFIX_BYTES, Space};
 use crate::store::damage::StopState;
-pub use crate::store::damage::{DAMAGED_REMOVED_MAX, DamagedRecord, DataLoss, LossHandler};
+pub use crate::store::damage::{DAMAGED_RECORDS_MAX, DamagedRecord, DataLoss, LossHandler};
 use crate::store::gc::ExpiryNotifier;
 
 /// The sequence number of a write, which is unique within a store. Writes are numbered from 1, and 0
@@ -164,7 +164,7 @@ pub struct Store {
     engine: Arc<dyn Engine>,
     digest_key: DigestKey,
     state: Mutex<StoreState>,
-    write_counters: StripedVersions,
+    record_versions: StripedWriteCounters,
     last_seq: AtomicU64,
     durable_seq: AtomicU64,
     idle_signal: IdleSignal,
@@ -228,7 +228,7 @@ impl Store {
         self.ensure_not_stopped()?;
         let token = key.token().0;
         let engine_key = record::engine_key(token, key.as_bytes());
-        let prefetched_version = self.write_counters.get(token);
+        let prefetched_version = self.record_versions.get(token);
         let prefetched = self.read_small_record(key, &engine_key)?;
         let mut state = self.lock_for_write()?;
         let loaded = self.reload_if_stale(key, token, &engine_key, prefetched_version, prefetched)?;
@@ -262,9 +262,9 @@ impl Store {
         self.lock().tree.root()
     }
 
-    /// Returns the sequence number of the last write. Once that write is durable, so is everything that was
-    /// read before this call. A read can see a write before the write has a sequence number, so this call
-    /// waits for any write in progress.
+    /// Returns the sequence number of the last write. Once that write is durable, all data that the caller
+    /// has read so far is durable too. A write becomes visible shortly before it gets its number, so this
+    /// call waits for any write in progress.
     #[must_use]
     pub fn last_seq(&self) -> Seq {
         let _write_lock = self.lock();
@@ -380,11 +380,11 @@ impl Store {
         key: &Key,
         token: u64,
         engine_key: &[u8],
-        prefetched_version: Version,
+        prefetched_version: WriteCount,
         prefetched: Option<LoadedRecord>,
     ) -> Result<LoadedRecord, StoreError> {
         match prefetched {
-            Some(loaded) if prefetched_version == self.write_counters.get(token) => Ok(loaded),
+            Some(loaded) if prefetched_version == self.record_versions.get(token) => Ok(loaded),
             _ => self.read_record(key, engine_key),
         }
     }

@@ -9,10 +9,10 @@ use merkle::Tree;
 use model::DigestKey;
 
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
-use super::damage::{DAMAGED_REMOVED_MAX, DataLoss, LossHandler, remove_damaged_records};
+use super::damage::{DAMAGED_RECORDS_MAX, DataLoss, LossHandler, remove_damaged_records};
 use super::scan::{ScanMode, StartupScanResult, scan_all};
 use super::{
-    AtomicGcBounds, GapStatus, GcBounds, GcCursor, Seq, Store, StoreError, StoreState, StripedVersions,
+    AtomicGcBounds, GapStatus, GcBounds, GcCursor, Seq, Store, StoreError, StoreState, StripedWriteCounters,
     key_index, record, txn,
 };
 use crate::checksum;
@@ -30,7 +30,8 @@ const WRONG_DIGEST_KEY_MISMATCH_PERCENT: u64 = 90;
 /// With fewer records than this, the percentage alone does not prove a wrong digest key, because ordinary
 /// damage can also affect nearly all of them.
 const WRONG_DIGEST_KEY_RECORDS_MIN: u64 = 16;
-/// The metadata key of the *identity row*, which stores a hash of the digest key that last opened the store.
+/// The metadata key of the *identity row*. That row stores a hash of the digest key with which the store was
+/// last opened.
 const IDENTITY_KEY: &[u8] = b"identity";
 
 impl Store {
@@ -43,9 +44,9 @@ impl Store {
     /// It then compares the sum of the digests with the stored checksum, and checks the indexes against the
     /// entries.
     ///
-    /// `gc_bounds` must be the bounds that the node has persisted. The store opens as if
-    /// [`Store::advance_gc`] had run up to those bounds: expired values are removed, and obsolete tombstones
-    /// are in the engine but not in the tree.
+    /// `gc_bounds` records how far garbage collection has progressed, and must be the value that the node has
+    /// persisted. The store opens as if [`Store::advance_gc`] had run up to those bounds: expired values are
+    /// removed, and obsolete tombstones are in the engine but not in the tree.
     ///
     /// Damaged or missing records do not cause an error. They appear in [`Store::open_report`]. The store
     /// then opens in the stopped state and rejects writes, because the lost data must first be restored from
@@ -67,7 +68,7 @@ impl Store {
     ///
     /// Before the first write, the caller must start a new incarnation of the node, with a new writer ID. It
     /// must also restore the lost data from other members. Nothing is removed if more than
-    /// [`DAMAGED_REMOVED_MAX`] records are damaged or the engine cannot read all of its data.
+    /// [`DAMAGED_RECORDS_MAX`] records are damaged or the engine cannot read all of its data.
     ///
     /// # Errors
     /// See [`Store::open`]. Also returns an error if `on_loss` or the engine fails, which leaves the
@@ -113,7 +114,7 @@ impl Store {
         let store = Store {
             engine,
             digest_key,
-            write_counters: StripedVersions::new(),
+            record_versions: StripedWriteCounters::new(),
             state: Mutex::new(StoreState {
                 tree,
                 stats,
@@ -162,14 +163,15 @@ impl Store {
 /// costs a later resize of the tree.
 fn estimate_entries(engine: &dyn Engine) -> u64 {
     let mut buf = [0; 8];
-    let to = record::token_upper_bound(SAMPLE_LAST_TOKEN, &mut buf);
+    let upper_bound = record::token_upper_bound(SAMPLE_LAST_TOKEN, &mut buf);
     let mut sampled = 0_u64;
     let mut visit = |_: &[u8], _: &[u8]| {
         sampled += 1;
         ControlFlow::Continue(())
     };
     // Read errors are ignored here because the full scan encounters and reports them.
-    let _sample = engine.range(Space::Entries, Bound::Unbounded, to, ValuePart::Prefix(0), &mut visit);
+    let _sample =
+        engine.range(Space::Entries, Bound::Unbounded, upper_bound, ValuePart::Prefix(0), &mut visit);
     sampled.saturating_mul(256)
 }
 
@@ -177,16 +179,16 @@ fn estimate_entries(engine: &dyn Engine) -> u64 {
 /// that was used to build the tree. The cursor marks how far garbage collection has progressed, and the
 /// tombstones before it are left out of the tree.
 ///
-/// The fast path reads only digests. It requires a clean stop marker, and the marker's GC cursor must not be
-/// beyond the watermark (the time up to which tombstones may be garbage-collected). The cursor is beyond the
-/// watermark only if an older watermark has been restored.
+/// The fast path reads only digests, and requires a clean stop marker. The marker's GC cursor must also be at
+/// or below the watermark (the time up to which tombstones may be garbage-collected). That condition fails
+/// only if an older watermark has been restored.
 fn load_records(
     engine: &dyn Engine,
     digest_key: &DigestKey,
     gc_bounds: GcBounds,
     progress: &mut dyn FnMut(u64),
 ) -> (StartupScanResult, GcCursor) {
-    // Without a clean stop marker, there is nothing to mismatch.
+    // This stays true if there is no clean stop marker to compare with.
     let mut matches_clean_stop = true;
     if let Some(clean_stop) = CleanStopMarker::read(engine, digest_key) {
         let tree = Tree::with_capacity(clean_stop.root.count);
@@ -227,17 +229,18 @@ fn has_matching_identity(engine: &dyn Engine, digest_key: &DigestKey) -> Result<
 
 impl StartupScanResult {
     /// Returns whether the store was written with a different digest key (see
-    /// [`super::OpenReport::wrong_digest_key`]). In a store with few records, a matching identity row shows
-    /// that the digest key is correct. The mismatches then count as damage.
+    /// [`super::OpenReport::wrong_digest_key`]). That is assumed if nearly all records fail their digest
+    /// check. The exception is a store with few records whose identity row matches the digest key. Its
+    /// mismatches count as damage.
     fn has_wrong_digest_key(&self, engine: &dyn Engine, digest_key: &DigestKey) -> bool {
         let mismatches =
             self.damaged_records.iter().filter(|(_, reason)| reason == record::DIGEST_MISMATCH).count()
                 as u64;
-        let records = self.report.intact_record_count + self.damaged_records.len() as u64;
+        let record_count = self.report.intact_record_count + self.damaged_records.len() as u64;
         let mostly_mismatched =
-            mismatches > 0 && mismatches * 100 >= records * WRONG_DIGEST_KEY_MISMATCH_PERCENT;
+            mismatches > 0 && mismatches * 100 >= record_count * WRONG_DIGEST_KEY_MISMATCH_PERCENT;
         mostly_mismatched
-            && (records >= WRONG_DIGEST_KEY_RECORDS_MIN
+            && (record_count >= WRONG_DIGEST_KEY_RECORDS_MIN
                 || !has_matching_identity(engine, digest_key).unwrap_or(false))
     }
 
@@ -246,7 +249,7 @@ impl StartupScanResult {
     /// follows removes their index rows.
     fn remove_damaged(&mut self, engine: &dyn Engine, on_loss: LossHandler<'_>) -> Result<(), StoreError> {
         let damaged = std::mem::take(&mut self.damaged_records);
-        if self.report.read_failure.is_some() || damaged.len() > DAMAGED_REMOVED_MAX {
+        if self.report.read_failure.is_some() || damaged.len() > DAMAGED_RECORDS_MAX {
             return Ok(());
         }
         if self.report.gap.is_some() {
@@ -258,9 +261,9 @@ impl StartupScanResult {
         Ok(())
     }
 
-    /// Repairs the key index if its fingerprint (a hash of its rows) differs from the one computed from the
-    /// records. A crash can leave stale rows in the index. A crash also loses the rows that a large merge of
-    /// entries from a peer had buffered in memory.
+    /// Repairs the key index if its fingerprint (a hash of its rows) differs from the fingerprint that is
+    /// computed from the records. A crash can leave stale rows in the index. It can also lose rows, because a
+    /// large merge of entries from a peer buffers its index rows in memory.
     fn rebuild_key_index_if_needed(
         &mut self,
         engine: &dyn Engine,
@@ -271,6 +274,7 @@ impl StartupScanResult {
         }
         (self.report.key_index_rows_removed, self.report.key_index_rows_added) =
             key_index::rebuild_key_index(engine, digest_key, self.report.intact_record_count)?;
+        // The runbook quotes this message, in which "names" means the key index.
         tracing::warn!(
             removed = self.report.key_index_rows_removed,
             added = self.report.key_index_rows_added,

@@ -1,4 +1,4 @@
-//! Reports the damage that was found, and the index repairs that were made, while a store was opened.
+//! Reports what opening a store found and did: damaged records, missing writes and index repairs.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub struct OpenReport {
     /// entries. The scan skips these checks after a clean shutdown, if the stored digests add up to the
     /// Merkle root that the shutdown saved.
     pub fully_verified: bool,
-    /// The first damaged records, up to the limit for listing. The store rejects writes unless all damaged
+    /// The first `LISTED_DAMAGED_RECORDS_MAX` damaged records. The store rejects writes unless all damaged
     /// records were removed.
     pub damaged_records: Vec<DamagedRecordInfo>,
     /// The total number of damaged records, including unlisted ones. If the engine fails during the scan, the
@@ -31,7 +31,7 @@ pub struct OpenReport {
     /// (the secret key for record digests) belongs to a different store. In that case the store rejects
     /// writes and no records are removed.
     pub wrong_digest_key: bool,
-    /// Set if records have silently disappeared or have reverted to older versions.
+    /// Set if the store has a *gap*: records have silently disappeared or have reverted to older versions.
     pub gap: Option<GapStatus>,
     /// The engine error that ended the scan early, if any.
     pub read_failure: Option<ReadFailure>,

@@ -60,7 +60,8 @@ pub struct DiskState {
 pub struct CompactionScheduler {
     /// The bytes that were deleted or replaced since the last compaction.
     replaced_bytes: u64,
-    /// The number of bytes by which the live data has shrunk from its peak since the last compaction.
+    /// How far the live data has shrunk, in bytes. This is measured from its largest size after the last
+    /// compaction.
     shrunk_bytes: u64,
     postponed_steps: u32,
     /// The free disk space at the last compaction attempt, if the engine declined that attempt. The engine
@@ -102,19 +103,19 @@ impl CompactionScheduler {
         self.replaced_bytes = self.replaced_bytes.saturating_add(replaced);
         self.shrunk_bytes = self.shrunk_bytes.saturating_add(replaced).saturating_sub(written);
         self.steps_since_attempt = self.steps_since_attempt.saturating_add(1);
-        let deletes_settled = replaced == 0 || self.postponed_steps >= POSTPONED_STEPS_MAX;
-        self.postponed_steps = if deletes_settled { 0 } else { self.postponed_steps + 1 };
+        let is_done_postponing = replaced == 0 || self.postponed_steps >= POSTPONED_STEPS_MAX;
+        self.postponed_steps = if is_done_postponing { 0 } else { self.postponed_steps + 1 };
 
         let should_continue = || store.lock_if_open().is_ok();
         let maintenance = MaintenanceContext {
             disk_is_low: disk.is_low,
-            may_rewrite_data: deletes_settled,
+            may_rewrite_data: is_done_postponing,
             should_continue: &should_continue,
         };
         let stop_store =
             |error: EngineError| store.stop_for_failure(&format!("background work failed: {error}"));
         store.engine.run_maintenance(&maintenance).map_err(stop_store)?;
-        if !deletes_settled || !self.is_compaction_due(store.disk_usage().stored, disk) {
+        if !is_done_postponing || !self.is_compaction_due(store.disk_usage().stored, disk) {
             return Ok(false);
         }
         // Buffered deletes must reach the engine before it can drop the deleted values.
@@ -144,6 +145,8 @@ impl CompactionScheduler {
         let has_enough_garbage =
             self.replaced_bytes >= (stored_bytes / REPLACED_FRACTION_DIVISOR).max(REPLACED_BYTES_MIN);
         if disk.is_low {
+            // A declined compaction may fit once the free space has grown by a quarter, and by at least 1
+            // MiB.
             let may_fit_now = |previous_free: u64| {
                 disk.free > previous_free.saturating_add((previous_free / 4).max(1 << 20))
             };

@@ -48,7 +48,7 @@ pub(super) struct StartupScanResult {
     /// The engine key of each damaged record and a description of its damage, sorted by engine key.
     pub(super) damaged_records: Vec<(Box<[u8]>, String)>,
     /// The index fingerprints that were computed from the records. Only a `Verify` scan computes the
-    /// fingerprint of the time indexes.
+    /// fingerprint of the time indexes (the expiry and tombstone indexes).
     pub(super) expected_fingerprints: IndexFingerprints,
     /// The fingerprints of the stored indexes.
     pub(super) stored_fingerprints: IndexFingerprints,
@@ -205,7 +205,7 @@ impl Scanner<'_> {
         let (first, next) = ([slice], slice.checked_add(1).map(|next| [next]));
         let from = if slice == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
         let to = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));
-        let part = if self.mode == ScanMode::Verify {
+        let value_part = if self.mode == ScanMode::Verify {
             ValuePart::Full
         } else {
             ValuePart::Prefix(record::HEADER_BYTES)
@@ -219,7 +219,7 @@ impl Scanner<'_> {
             }
             if disconnected { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        let result = self.engine.range(Space::Entries, from, to, part, &mut visit);
+        let result = self.engine.range(Space::Entries, from, to, value_part, &mut visit);
         send(ScanMessage::Entries(chunk))?;
         if let Err(error) = result {
             self.read_failed.store(true, Ordering::Relaxed);
@@ -281,8 +281,8 @@ impl Scanner<'_> {
     fn key_index_fingerprint(&self) -> Result<Fingerprint, EngineError> {
         let mut fingerprint = Fingerprint::default();
         let mut visit = |index_key: &[u8], _: &[u8]| {
-            // An invalid key is counted as token 0, so that the fingerprint does not match that of the
-            // records.
+            // Count an invalid key as token 0. The fingerprint then differs from the expected one, which
+            // reveals the damage.
             fingerprint.add(Key::new(index_key.to_vec()).map_or(0, |key| key.token().0));
             ControlFlow::Continue(())
         };

@@ -46,10 +46,10 @@ pub struct SnapshotRow {
     pub digest: u128,
     /// The entry, checked against its digest. `None` if the entry has changed since the snapshot, or if it
     /// may be too large to read under the write lock.
-    pub stored: Option<StoredEntry>,
+    pub stored_entry: Option<StoredEntry>,
 }
 
-/// A scanned entry that is currently in the tree.
+/// A scanned entry in its current state, which may be newer than the snapshot.
 struct CurrentRow<'a> {
     token: u64,
     key: &'a [u8],
@@ -153,8 +153,14 @@ impl StoreSnapshot<'_> {
                 .changed_keys_in(first_token, u64::MAX)
                 .nth(ROWS_PER_LOCK)
                 .map_or(u64::MAX, |change| change.token);
-            let last_scanned_token =
-                self.visit_current(&state.gc_cursor, first_token, last_token, None, limits, &mut copy)?;
+            let last_scanned_token = self.visit_current_entries(
+                &state.gc_cursor,
+                first_token,
+                last_token,
+                None,
+                limits,
+                &mut copy,
+            )?;
             let changed_keys = snapshot
                 .changed_keys_in(first_token, last_scanned_token)
                 .map(|change| (change.token, change.key.to_vec(), change.snapshot_digest));
@@ -165,8 +171,8 @@ impl StoreSnapshot<'_> {
             let [engine_key, record] =
                 [key_len, record_len].map(|length| rest.split_off(..length).unwrap_or_default());
             let decoded = match record.len() {
-                // The scan cuts large records to this length, so this record may be incomplete. Decode only
-                // its key.
+                // The scan truncates large records to this length, so this record may be incomplete. Decode
+                // only its key.
                 INLINE_PREFIX_BYTES => self.store.decode_scanned_key(engine_key).map(|key| (key, None)),
                 _ => self
                     .store
@@ -181,21 +187,26 @@ impl StoreSnapshot<'_> {
                 })
                 .is_err()
             {
-                rows.push(SnapshotRow { token, key, digest, stored });
+                rows.push(SnapshotRow { token, key, digest, stored_entry: stored });
             }
         }
         if !changed_keys.is_empty() {
             rows.extend(changed_keys.into_iter().filter_map(|(token, key, snapshot_digest)| {
-                Some(SnapshotRow { token, key: Key::new(key).ok()?, digest: snapshot_digest?, stored: None })
+                Some(SnapshotRow {
+                    token,
+                    key: Key::new(key).ok()?,
+                    digest: snapshot_digest?,
+                    stored_entry: None,
+                })
             }));
             rows.sort_by(|a, b| (a.token, &a.key).cmp(&(b.token, &b.key)));
         }
         Ok((rows, last_scanned_token.checked_add(1)))
     }
 
-    /// Visits the entries that are currently in the tree until a limit is reached. Returns the token up to
-    /// which all keys have been visited. The caller must hold the write lock.
-    fn visit_current(
+    /// Visits the current entries, except for collected tombstones, until a limit is reached. Returns the
+    /// token up to which all keys have been visited. The caller must hold the write lock.
+    fn visit_current_entries(
         &self,
         gc_cursor: &GcCursor,
         first_token: u64,
@@ -290,7 +301,7 @@ impl SnapshotReader for StoreSnapshot<'_> {
                 let mut rows: Vec<SnapshotEntry> = Vec::new();
                 let mut collect = |row: CurrentRow<'_>| rows.push((row.token, row.key.into(), row.digest));
 
-                let last_scanned_token = self.visit_current(
+                let last_scanned_token = self.visit_current_entries(
                     &state.gc_cursor,
                     first,
                     last,
@@ -341,7 +352,7 @@ impl SnapshotReader for StoreSnapshot<'_> {
                     }
                 };
 
-                self.visit_current(
+                self.visit_current_entries(
                     &state.gc_cursor,
                     first,
                     last,
@@ -474,8 +485,9 @@ impl StoreSnapshot<'_> {
         state: &StoreState,
         snapshot: &TreeSnapshot,
     ) -> Result<bool, SnapshotError> {
-        // Reading through a short gap between two spans is cheaper than a new seek. The longest such gap is
-        // the average token distance between rows, multiplied by the cost of a seek in rows.
+        // Reading through a short gap between two spans is cheaper than a new seek. A seek costs as much as
+        // reading `seek_cost_in_rows` rows. Multiplying by the average token distance between rows gives the
+        // longest gap that is worth reading through.
         let token_gap_max =
             (u64::MAX / state.tree.root().count.max(1)).saturating_mul(self.store.engine.seek_cost_in_rows());
         let spans_end = span_scan.spans.len().min(span_scan.cursor.span_index + SPANS_PER_LOCK);
@@ -556,8 +568,8 @@ impl SpanScan<'_> {
         end
     }
 
-    /// Processes one row. `digest` is `None` if the row is not in the tree. If a limit has been reached,
-    /// saves the position in the cursor and returns false.
+    /// Processes one row. `digest` is `None` for a collected tombstone. If a limit has been reached, saves
+    /// the position in the cursor and returns false.
     fn visit_row(&mut self, token: u64, key: &[u8], digest: Option<u128>) -> bool {
         while self.spans.get(self.cursor.span_index).is_some_and(|(_, last)| token > *last) {
             self.cursor = SpanCursor { span_index: self.cursor.span_index + 1, after: None };

@@ -2,7 +2,8 @@
 //! and the open snapshots to match.
 //!
 //! A *record* is an entry's encoding on disk. It is stored under an *engine key*, which consists of the key's
-//! hash position (its *token*) and the key. The *key index* lists the live keys in key order.
+//! hash position (its *token*) and the key. The *key index* lists the live keys in key order. The *change
+//! log* lists the recently changed keys for watch requests.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -68,8 +69,7 @@ pub(super) struct PreviousRecord {
     pub(super) digest: Option<u128>,
     pub(super) times: IndexTimes,
     pub(super) entry_state: EntryState,
-    /// The result of `hash_siblings`. A write appears in the change log only if it changes this hash. Watch
-    /// requests read that log.
+    /// The result of `hash_siblings`. A write appears in the change log only if it changes this hash.
     siblings_hash: u64,
     /// The size of the engine key and the record, or 0 if there was none.
     bytes: usize,
@@ -274,7 +274,7 @@ impl Store {
         self.churn.add(txn.written_bytes as u64, txn.replaced_bytes as u64);
         for change in &txn.changes {
             let (old_digest, new_digest) = (change.old_state.tree_digest(), change.new_state.tree_digest());
-            self.write_counters.increment(change.token);
+            self.record_versions.increment(change.token);
             state.tree.update(change.token, old_digest, new_digest);
             state.stats.subtract(change.old_state);
             state.stats.add(change.new_state);
@@ -284,9 +284,9 @@ impl Store {
         }
         let seq = match write_count {
             0 => self.last_assigned_seq(),
-            // A large batch from a repair defers its key index rows. Do not request a flush until the last
-            // deferred row has been written. The delay is safe, because the peer that sent the entries has
-            // them on disk.
+            // A large batch from a repair buffers its key index rows in memory. Do not request a flush until
+            // the last of these rows has been written. The delay is safe, because the peer that sent the
+            // entries has them on disk.
             //
             // Fewer flushes also save work with fjall. Each flush writes a flush counter into fjall's tables,
             // which makes their key ranges overlap. fjall then has to compact those tables repeatedly.
@@ -308,7 +308,7 @@ impl Store {
 /// Counters of the entries in each state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct EntryStats {
-    pub(super) keys: u64,
+    pub(super) live_keys: u64,
     pub(super) tombstone_stats: TombstoneStats,
 }
 
@@ -322,29 +322,29 @@ impl EntryStats {
     }
 
     pub(super) fn merge(&mut self, other: &EntryStats) {
-        self.keys += other.keys;
+        self.live_keys += other.live_keys;
         self.tombstone_stats.tombstones += other.tombstone_stats.tombstones;
         self.tombstone_stats.tombstone_bytes += other.tombstone_stats.tombstone_bytes;
-        self.tombstone_stats.collected += other.tombstone_stats.collected;
-        self.tombstone_stats.collected_bytes += other.tombstone_stats.collected_bytes;
+        self.tombstone_stats.awaiting_purge += other.tombstone_stats.awaiting_purge;
+        self.tombstone_stats.awaiting_purge_bytes += other.tombstone_stats.awaiting_purge_bytes;
     }
 
     pub(super) fn counts(&self) -> EntryCounts {
-        EntryCounts { keys: self.keys, tombstones: self.tombstone_stats.tombstones }
+        EntryCounts { keys: self.live_keys, tombstones: self.tombstone_stats.tombstones }
     }
 
     fn adjust(&mut self, entry_state: EntryState, op: fn(u64, u64) -> u64) {
         let tombstone_stats = &mut self.tombstone_stats;
         match entry_state {
             EntryState::Absent => {}
-            EntryState::Live { .. } => self.keys = op(self.keys, 1),
+            EntryState::Live { .. } => self.live_keys = op(self.live_keys, 1),
             EntryState::Tombstone { bytes, .. } => {
                 tombstone_stats.tombstones = op(tombstone_stats.tombstones, 1);
                 tombstone_stats.tombstone_bytes = op(tombstone_stats.tombstone_bytes, bytes);
             }
             EntryState::Collected { bytes } => {
-                tombstone_stats.collected = op(tombstone_stats.collected, 1);
-                tombstone_stats.collected_bytes = op(tombstone_stats.collected_bytes, bytes);
+                tombstone_stats.awaiting_purge = op(tombstone_stats.awaiting_purge, 1);
+                tombstone_stats.awaiting_purge_bytes = op(tombstone_stats.awaiting_purge_bytes, bytes);
             }
         }
     }
@@ -388,7 +388,7 @@ impl IndexTimes {
         if space == Space::Expiry { self.expiry } else { self.gc_time }
     }
 
-    /// Adds the entry's index rows to `fingerprint`.
+    /// Adds the entry's index rows to `fingerprint`, an order-independent hash of a set of rows.
     pub(super) fn add_to_fingerprint(self, fingerprint: &mut Fingerprint, token: u64) {
         for space in TIME_INDEXES {
             if let Some(time) = self.time_for(space) {
@@ -409,8 +409,9 @@ pub(super) fn decode_index_row(row: &[u8]) -> Option<(Hlc, &[u8])> {
     Some((Hlc::from_u64(u64::from_be_bytes(*time)), engine_key))
 }
 
-/// Hashes an index row, so that the fingerprint changes even if two rows only swap their times. The mixer is
-/// the SplitMix64 finalizer (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", 2014).
+/// Hashes an index row. Time and token are mixed, so that the fingerprint changes even if two rows only swap
+/// their times. The mixer is the SplitMix64 finalizer (Steele, Lea and Flood, "Fast splittable pseudorandom
+/// number generators", 2014).
 fn hash_index_row(space: Space, time: Hlc, token: u64) -> u64 {
     let mix = |x: u64| {
         let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -445,7 +446,8 @@ pub(super) fn time_index_fingerprint(engine: &dyn Engine) -> Result<Fingerprint,
         engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut |row, _| {
             let decoded = decode_index_row(row)
                 .and_then(|(time, engine_key)| Some((time, split_engine_key(engine_key)?.0)));
-            // A malformed row is counted as 0, so that the fingerprint does not match that of the records.
+            // A malformed row is added with the hash 0. That changes the row count, so the fingerprint
+            // differs from the one computed from the records.
             fingerprint.add(decoded.map_or(0, |(time, token)| hash_index_row(space, time, token)));
             ControlFlow::Continue(())
         })?;
@@ -502,21 +504,21 @@ impl<'a> IndexWriter<'a> {
 
     pub(super) fn put(&mut self, space: Space, row: &[u8]) -> Result<(), EngineError> {
         self.batch.put(space, row, Bytes::new());
-        self.apply_if_at_least(ROWS_PER_BATCH)
+        self.apply_batch_if_rows_reach(ROWS_PER_BATCH)
     }
 
     pub(super) fn remove(&mut self, space: Space, row: &[u8]) -> Result<(), EngineError> {
         self.batch.remove(space, row);
-        self.apply_if_at_least(ROWS_PER_BATCH)
+        self.apply_batch_if_rows_reach(ROWS_PER_BATCH)
     }
 
     /// Applies the last batch and returns the total number of rows that were written or removed.
     pub(super) fn finish(mut self) -> Result<u64, EngineError> {
-        self.apply_if_at_least(1)?;
+        self.apply_batch_if_rows_reach(1)?;
         Ok(self.written)
     }
 
-    fn apply_if_at_least(&mut self, min_rows: usize) -> Result<(), EngineError> {
+    fn apply_batch_if_rows_reach(&mut self, min_rows: usize) -> Result<(), EngineError> {
         if self.batch.writes().len() >= min_rows {
             let batch = std::mem::take(&mut self.batch);
             self.engine.apply(&batch)?;

@@ -1,4 +1,4 @@
-//! Striped version counters, which let a writer read a record before it takes the write lock (optimistic
+//! Striped write counters, which let a writer read a record before it takes the write lock (optimistic
 //! concurrency control).
 //!
 //! Reading a record may wait for the disk and includes verification. It is the slowest part of most writes,
@@ -12,27 +12,27 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const STRIPE_COUNT: usize = 4_096;
 
 /// Counts the writes to each stripe of tokens.
-pub(super) struct StripedVersions(Box<[AtomicU32]>);
+pub(super) struct StripedWriteCounters(Box<[AtomicU32]>);
 
 /// The value of a token's counter at one point in time.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Version(u32);
+pub(super) struct WriteCount(u32);
 
-impl StripedVersions {
-    pub(super) fn new() -> StripedVersions {
-        StripedVersions(std::iter::repeat_with(AtomicU32::default).take(STRIPE_COUNT).collect())
+impl StripedWriteCounters {
+    pub(super) fn new() -> StripedWriteCounters {
+        StripedWriteCounters(std::iter::repeat_with(AtomicU32::default).take(STRIPE_COUNT).collect())
     }
 
-    /// Returns the current value of the token's counter. A read that starts after this call sees every write
-    /// that the counter has counted.
-    pub(super) fn get(&self, token: u64) -> Version {
-        Version(self.stripe(token).map_or(0, |version| version.load(Ordering::Acquire)))
+    /// Returns the current value of the token's counter. A read that starts after this call sees all writes
+    /// that this value includes.
+    pub(super) fn get(&self, token: u64) -> WriteCount {
+        WriteCount(self.stripe(token).map_or(0, |counter| counter.load(Ordering::Acquire)))
     }
 
     /// Records a write. Call this under the write lock, after the write has been applied to the engine.
     pub(super) fn increment(&self, token: u64) {
-        if let Some(version) = self.stripe(token) {
-            version.fetch_add(1, Ordering::Release);
+        if let Some(counter) = self.stripe(token) {
+            counter.fetch_add(1, Ordering::Release);
         }
     }
 

@@ -77,7 +77,7 @@ impl World {
                 let bytes = (engine_key(key).len() + 24 + model::stored::encode(entry).len()) as u64;
                 let (count, sum) = match is_in_tree(entry, self.gc_bounds.watermark) {
                     true => (&mut expected_stats.tombstones, &mut expected_stats.tombstone_bytes),
-                    false => (&mut expected_stats.collected, &mut expected_stats.collected_bytes),
+                    false => (&mut expected_stats.awaiting_purge, &mut expected_stats.awaiting_purge_bytes),
                 };
                 (*count, *sum) = (*count + 1, *sum + bytes);
             }

@@ -35,7 +35,8 @@ impl FakeService {
                 continue;
             }
             if page.rows.len() == request.limit {
-                // A reverse listing resumes at an exclusive bound, and a forward listing at an inclusive one.
+                // A forward listing resumes at the first key that was not returned. A reverse listing resumes
+                // below the last key that was returned.
                 page.next_page_key = if request.reverse { last_key } else { Key::new(key_bytes).ok() };
                 break;
             }

@@ -222,7 +222,6 @@ impl DataService for FakeService {
         }
         state.check_preconditions(&request.key, &request.options.conditions)?;
         state.last_write_options = request.options;
-        // With `add_as_sibling`, the value replaces nothing.
         if !request.add_as_sibling {
             state.remove_covered_siblings(&request.key, request.context)?;
         }
@@ -464,7 +463,7 @@ impl TelemetryService for FakeService {
         }
     }
 
-    fn history(&self) -> Vec<SampleView> {
+    fn status_history(&self) -> Vec<SampleView> {
         vec![SampleView { at_ms: 1_700_000_000_000, member_count: 2, ..SampleView::default() }]
     }
 

@@ -67,6 +67,7 @@ pub fn sample_gc_view() -> GcView {
             id: NodeId(2),
             name: "b".into(),
             since: Some(UnixMillis(1_700_000_003_250)),
+            // The latest progress report of `b` is old.
             why: Some(WaitsWhy::Slow),
         }),
         horizon: None,
@@ -75,7 +76,8 @@ pub fn sample_gc_view() -> GcView {
         // The number of obsolete (replaced or deleted) values that the node rejected from peers.
         resurrections_blocked: 3,
         quarantined: 0,
-        // `purged` counts the tombstones that have left the Merkle tree but are still on disk.
+        // Despite its name, `purged` counts tombstones that are still on disk. They have only been removed
+        // from the Merkle tree.
         waiting: WaitingTombstones { tombstones: 4, tombstone_bytes: 400, purged: 5, purged_bytes: 500 },
     }
 }

@@ -27,8 +27,8 @@ pub fn build_tree_range<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u
 
 /// Reports every local key as missing on the peer.
 pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeComparison {
-    let to_difference = |to_difference: &Vec<u8>| KeyDifference {
-        key: Key::new(to_difference.clone()).unwrap(),
+    let to_difference = |key: &Vec<u8>| KeyDifference {
+        key: Key::new(key.clone()).unwrap(),
         has_local_entry: true,
         has_remote_entry: false,
     };
@@ -55,8 +55,8 @@ pub fn build_export(prefix: Vec<u8>, fails: bool) -> ExportStream {
     stream::iter([Ok(prefix.into()), Ok("rest".into())].into_iter().chain(failure)).boxed()
 }
 
-/// Rejects every entry. So that tests can check the request's flags, the response echoes each flag as a count
-/// of 0 or 1: `undelete` in `brought`, `restore` in `restored`, and `dry_run` in `there`.
+/// Rejects every entry. The response also echoes the request's flags, so that tests can check them. Each flag
+/// becomes a count of 0 or 1: `undelete` in `brought`, `restore` in `restored`, and `dry_run` in `there`.
 pub fn import(request: &ImportRequest) -> Imported {
     let refused =
         request.entries.iter().map(|entry| Refused { key: entry.key.to_percent(), reason: "no".into() });

@@ -44,8 +44,8 @@ pub fn sketch_decode(data: &[u8]) {
                 DecodeStatus::InProgress => steps += 1,
                 status => break status,
             }
-            // The decoder stops peeling once it exceeds the cell count by 64 (`PEEL_LIMIT_SLACK`), hence the
-            // 65 in these bounds.
+            // The decoder stops once it has peeled (extracted) more than `cell_count + PEEL_LIMIT_SLACK`
+            // units. The slack is 64, so these bounds use 65.
             assert!(steps <= 40 * (decoder.cell_count() + 65));
         };
         assert!(decoder.peeled_count() <= decoder.cell_count() + 65);
@@ -59,16 +59,16 @@ pub fn sketch_decode(data: &[u8]) {
     }
 }
 
-/// The fuzz target `find_message`. Feeds arbitrary messages to a diff search, which must either continue or
-/// return an error. Asserts that the search reports only entries of the local store, in order and without
-/// duplicates.
+/// The fuzz target `find_message`, which covers the diff search. It feeds arbitrary messages to a search,
+/// which must either continue or return an error. Asserts that the search reports only entries of the local
+/// store, in order and without duplicates.
 ///
 /// The first byte configures the search (see `new_search`). The remaining bytes are bincode-encoded messages.
 pub fn find_message(data: &[u8]) {
     let Some((flags, mut rest)) = data.split_first() else { return };
     let store = new_local_store();
     let mut search = new_search(&store, *flags);
-    let mut differing = Vec::new();
+    let mut differing_entries = Vec::new();
     let mut result = search.start(&store);
     while let Ok(step) = result {
         if let Some(message) = &step.message {
@@ -76,7 +76,7 @@ pub fn find_message(data: &[u8]) {
             assert_eq!(bytes.len(), message.encoded_len());
             assert!(bytes.len() <= MESSAGE_BYTES_MAX);
         }
-        differing.extend(step.differing);
+        differing_entries.extend(step.differing);
         result = match step.next {
             NextAction::Resume => search.resume(&store),
             NextAction::Done => break,
@@ -92,23 +92,23 @@ pub fn find_message(data: &[u8]) {
             }
         };
     }
-    assert!(differing.windows(2).all(|pair| (pair[0].0, &pair[0].1) < (pair[1].0, &pair[1].1)));
-    assert!(differing.iter().all(|entry| store.entries.contains(entry)));
+    assert!(differing_entries.windows(2).all(|pair| (pair[0].0, &pair[0].1) < (pair[1].0, &pair[1].1)));
+    assert!(differing_entries.iter().all(|entry| store.entries.contains(entry)));
 }
 
 /// Creates the search under test. Bits 0 and 1 of `flags` select the side and the method, bit 3 selects
 /// full-width digests, and bit 4 makes the peer claim an impossibly large number of entries.
 pub fn new_search(store: &FuzzStore, flags: u8) -> DiffSearch {
-    let local = store.tree_summary().unwrap();
-    let mut remote = local;
-    remote.root.sum ^= 1;
-    remote.root.count = if flags & 16 == 0 { 300 } else { u64::MAX };
+    let local_summary = store.tree_summary().unwrap();
+    let mut remote_summary = local_summary;
+    remote_summary.root.sum ^= 1;
+    remote_summary.root.count = if flags & 16 == 0 { 300 } else { u64::MAX };
     let width = if flags & 8 == 0 { DigestWidth::Truncated } else { DigestWidth::Full };
     match flags & 3 {
-        0 => DiffSearch::initiator(&local, &remote, width),
-        1 => DiffSearch::responder(&local, &remote, width, MethodPreference::Sketch),
-        2 => DiffSearch::responder(&local, &remote, width, MethodPreference::Tree),
-        _ => DiffSearch::responder(&local, &remote, width, MethodPreference::Auto),
+        0 => DiffSearch::initiator(&local_summary, &remote_summary, width),
+        1 => DiffSearch::responder(&local_summary, &remote_summary, width, MethodPreference::Sketch),
+        2 => DiffSearch::responder(&local_summary, &remote_summary, width, MethodPreference::Tree),
+        _ => DiffSearch::responder(&local_summary, &remote_summary, width, MethodPreference::Auto),
     }
 }
 
@@ -156,16 +156,16 @@ impl SnapshotReader for FuzzStore {
 
     fn entries(
         &self,
-        first: u64,
-        last: u64,
+        first_token: u64,
+        last_token: u64,
         after: Option<(u64, &[u8])>,
         limit: usize,
     ) -> Result<Vec<SnapshotEntry>, SnapshotError> {
         let is_after_cursor = |entry: &&SnapshotEntry| match after {
             Some(after) => (entry.0, &*entry.1) > after,
-            None => entry.0 >= first,
+            None => entry.0 >= first_token,
         };
-        let page = self.entries.iter().filter(is_after_cursor).take_while(|entry| entry.0 <= last);
+        let page = self.entries.iter().filter(is_after_cursor).take_while(|entry| entry.0 <= last_token);
         Ok(page.take(limit).cloned().collect())
     }
 

@@ -24,12 +24,12 @@ pub(crate) struct InboundLinks {
 pub(super) struct InboundLink {
     pub peer: NodeId,
     pub incarnation: WriterId,
-    pub remote: SocketAddr,
+    pub remote_address: SocketAddr,
     /// The gossip address that the peer advertised in its hello.
     pub advertised_address: String,
     pub closer: Closer,
-    /// Cancelled after this connection's `Disconnected` event has been sent to the driver (the code that runs
-    /// the protocol).
+    /// A one-shot signal. It fires (is cancelled) after this connection's `Disconnected` event has been sent
+    /// to the driver, which is the code that runs the protocol.
     finished: CancellationToken,
 }
 
@@ -50,7 +50,7 @@ impl InboundLinks {
         let link = Arc::new(InboundLink {
             peer,
             incarnation,
-            remote,
+            remote_address: remote,
             advertised_address,
             closer,
             finished: CancellationToken::new(),
@@ -69,7 +69,7 @@ impl InboundLinks {
 
     /// Returns the source address of the peer's link.
     pub(crate) fn remote_address(&self, peer: NodeId) -> Option<SocketAddr> {
-        lock(&self.by_peer).get(&peer).map(|link| link.remote)
+        lock(&self.by_peer).get(&peer).map(|link| link.remote_address)
     }
 
     /// Returns the incarnation and advertised address of the peer's link.

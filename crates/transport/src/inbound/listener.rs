@@ -37,7 +37,7 @@ pub(crate) async fn run(listener: TcpListener, shared: Arc<Shared>) {
             }
         };
         if shared.isolation.is_active() {
-            // This node is simulating a partition, so drop the connection.
+            // An operator has isolated this node to rehearse a partition, so drop the connection.
             continue;
         }
         match limiter.try_acquire(remote.ip()) {

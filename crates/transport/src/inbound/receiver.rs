@@ -31,6 +31,7 @@ impl InboundConnection {
         let _guard = shared.inbound_links.unregister_on_drop(&link);
         if let Some(peer) = shared.peer(hello.from) {
             peer.handle_inbound_connection(&link.advertised_address);
+            // Close the outbound connection if it leads to a different incarnation of the peer.
             peer.close_if_superseded(&shared, link.connection());
         }
         if let Some(previous_link) = previous_link {
@@ -104,9 +105,9 @@ async fn read_frames(
     remote: SocketAddr,
     link: &InboundLink,
 ) -> DisconnectReason {
-    let mut progress = FrameProgress::default();
+    let mut frame_progress = FrameProgress::default();
     loop {
-        let frame = match progress.next(reader).await {
+        let frame = match frame_progress.next(reader).await {
             ReadOutcome::Frame(frame) => frame,
             ReadOutcome::Partial(bytes) => {
                 match shared.send_event(TransportEvent::PartialFrame { peer: link.peer, bytes }).await {
@@ -121,9 +122,13 @@ async fn read_frames(
             Some(Ok(frame)) if frame.is_empty() => continue,
             Some(Ok(frame)) => frame.freeze(),
             Some(Err(error)) => {
-                let (reason, kind) = classify_read_error(&error);
-                if let Some(kind) = kind {
-                    shared.report_bad_input(remote, kind, format!("from node {}: {error}", link.peer));
+                let (reason, bad_input_kind) = classify_read_error(&error);
+                if let Some(bad_input_kind) = bad_input_kind {
+                    shared.report_bad_input(
+                        remote,
+                        bad_input_kind,
+                        format!("from node {}: {error}", link.peer),
+                    );
                 }
                 return reason;
             }

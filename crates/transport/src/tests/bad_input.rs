@@ -1,7 +1,10 @@
 //! Tests of invalid input from non-members and misbehaving peers.
 //!
-//! `hello(2, 200)` is the handshake request of node 2 in incarnation 200. The last two arguments of `encode`
-//! are the lowest and the highest transport version that the sender supports.
+//! `hello(2, 200)` is the handshake request of node 2 in incarnation 200. An incarnation is one run of a
+//! node. The last two arguments of `encode` are the lowest and the highest transport version that the sender
+//! supports.
+//!
+//! The `bad_*` counters count rejected connections by cause.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -42,9 +45,9 @@ async fn invalid_first_frame_closes_connection() {
         assert_eq!(a.counters().bad_first_frame, index as u64 + 1);
     }
     let mut raw = RawPeer::connect(&a).await;
-    let mut too_long = hello(2, 200).encode(ConnectionPurpose::Frames, 1, 1).unwrap().to_vec();
-    too_long.resize(2_049, 0);
-    raw.send_frame(&too_long).await;
+    let mut oversized_hello = hello(2, 200).encode(ConnectionPurpose::Frames, 1, 1).unwrap().to_vec();
+    oversized_hello.resize(2_049, 0);
+    raw.send_frame(&oversized_hello).await;
     raw.assert_closed().await;
     assert_eq!(a.counters().bad_first_frame, 6);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
@@ -209,7 +212,7 @@ async fn disconnects_peer_that_sends_invalid_response() {
 }
 
 #[tokio::test]
-async fn reported_bad_frame_closes_connection() {
+async fn reporting_a_bad_frame_closes_the_connection() {
     let mut a = start_node(1).await;
     let mut raw = RawPeer::connect_as(&a, 2, 200).await;
     raw.send_frame(b"???").await;

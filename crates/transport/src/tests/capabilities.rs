@@ -14,7 +14,8 @@ fn send_frames_with_and_without_capability(node: &TestNode, to: u64) {
 }
 
 /// Sends a hello (the first handshake message) without capabilities, followed by the raw bytes `appended`.
-/// Returns the capabilities in the node's `Accepted` event.
+/// Capabilities come at the end of a hello, so these bytes can supply them. Returns the capabilities in the
+/// node's `Accepted` event.
 async fn negotiate(transport_version: u16, appended: &[u8]) -> Capabilities {
     let mut node = start_node(2).await;
     let mut raw = RawPeer::connect(&node).await;
@@ -62,7 +63,7 @@ async fn drops_queued_frame_if_peer_turns_out_to_lack_capability() {
 }
 
 #[tokio::test]
-async fn stops_sending_frame_after_peer_restarts_without_capability() {
+async fn skips_frame_if_restarted_peer_lacks_capability() {
     let (mut sender, mut receiver) = (start_node(1).await, start_node(2).await);
     sender.add_peer(2, &receiver);
     send_frames_with_and_without_capability(&sender, 2);

@@ -13,7 +13,7 @@ impl TestNode {
 }
 
 #[tokio::test]
-async fn sends_datagrams_to_ip_or_host_name_from_listening_port() {
+async fn datagrams_leave_from_the_listening_port_and_reach_an_ip_or_host_name() {
     let (a, mut b) = (start_node(1).await, start_node(2).await);
     a.transport.send_datagram(NodeId(2), &b.address(), "by address".into());
     let (bytes, from) = b.next_datagram().await;
@@ -26,7 +26,7 @@ async fn sends_datagrams_to_ip_or_host_name_from_listening_port() {
         assert_eq!(b.next_datagram().await.0.as_ref(), [n]);
     }
     // `localhost` may have several addresses. Each datagram then goes to all of them until the peer responds
-    // from one, so the count can exceed 4.
+    // from one address, so `datagrams_out` can exceed the four datagrams above.
     assert!(a.counters().datagrams_out >= 4);
 }
 

@@ -27,6 +27,7 @@ async fn start_members_and_duplicates() -> ([TestNode; 2], [TestNode; 2]) {
     let duplicates = [start_duplicate(201, &members).await, start_duplicate(202, &members).await];
     duplicates[0].send(1, "first");
     duplicates[1].send(3, "second");
+    // The second field of a received frame is the sender's incarnation.
     assert_eq!(members[0].next_frame().await.1, 201);
     assert_eq!(members[1].next_frame().await.1, 202);
     (members, duplicates)
@@ -47,7 +48,7 @@ async fn start_with_second_duplicate_refused() -> ([TestNode; 2], [TestNode; 2],
 }
 
 #[tokio::test]
-async fn duplicate_stays_isolated_if_recheck_is_refused() {
+async fn duplicate_stays_isolated_if_member_refuses_it_again() {
     let (_members, [first, second], refusal) = start_with_second_duplicate_refused().await;
     assert!(refusal.reason.contains(&format!("runs already, at {}", first.address())), "{refusal}");
     assert!(second.transport.is_isolated());

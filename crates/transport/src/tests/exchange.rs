@@ -1,5 +1,5 @@
-//! Tests of frame delivery between well-behaved nodes. The test node with the ID `n` has the incarnation
-//! `n * 100`.
+//! Tests of frame delivery between well-behaved nodes. Test node `n` has the node ID `n` and the incarnation
+//! ID `n * 100`. An incarnation is one run of a node.
 
 use super::*;
 

@@ -62,7 +62,7 @@ async fn frame_waits_until_durable() {
 }
 
 #[tokio::test]
-async fn frame_is_dropped_if_its_store_write_cannot_become_durable() {
+async fn drops_frame_if_required_seq_cannot_become_durable() {
     let (_durable, mut a) = start_gated_node(1, Limits::default()).await;
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
@@ -164,6 +164,7 @@ async fn connections_stay_open_while_driver_is_paused() {
         ..Limits::default()
     };
     let (mut a, mut b) = (start_node_with(1, limits.clone()).await, start_node_with(2, limits).await);
+    // Each extra connection queues one event. That fills the inbox, because nothing reads it yet.
     let (_fills_inbox_of_a, _fills_inbox_of_b) =
         (RawPeer::connect_as(&a, 8, 800).await, RawPeer::connect_as(&b, 8, 800).await);
     a.wait_for_counters(|counters| counters.accepted == 1).await;

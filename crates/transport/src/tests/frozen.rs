@@ -89,7 +89,8 @@ fn handshake_encoding_is_frozen() {
 async fn interoperates_with_previous_version() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/connection.txt"));
     // By default, the current release also offers a newer transport version, which an old node never selects.
-    // Apart from that offer and the appended capabilities, both releases write the same bytes.
+    // This test disables that offer. Both releases then write the same bytes, except for the capabilities
+    // that the current release appends.
     let limits =
         Limits { transport_version_max: 1, capabilities: Capabilities::MEMBER_GC, ..Limits::default() };
     assert_eq!(Limits::default().negotiate_transport_version(1, 1), Some(1));
@@ -107,9 +108,9 @@ async fn interoperates_with_previous_version() {
     old_acceptor
         .send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap())
         .await;
-    let mut frames = vec![0; 9];
-    old_acceptor.0.read_exact(&mut frames).await.unwrap();
-    golden.check_encoding("its first frame", &frames);
+    let mut first_frame = vec![0; 9];
+    old_acceptor.0.read_exact(&mut first_frame).await.unwrap();
+    golden.check_encoding("its first frame", &first_frame);
 
     let mut old_dialer = RawPeer::connect(&current_node).await;
     // The old node sends a hello, a keepalive and one frame.

@@ -1,7 +1,8 @@
 //! Tests of idle timeouts, and of reconnecting after a restart, an address change or a new incarnation.
 //!
-//! A test node starts with the incarnation `id * 100`. `next_dialed` returns the peer's ID and incarnation,
-//! and `next_frame` also returns the payload.
+//! An *incarnation* identifies one run of a node. A test node starts with the incarnation `id * 100`.
+//! `next_dialed` returns `(peer ID, incarnation)`, and `next_frame` returns
+//! `(peer ID, incarnation, payload)`.
 
 use super::*;
 
@@ -90,7 +91,7 @@ async fn second_connection_of_same_incarnation_replaces_first() {
 }
 
 #[tokio::test]
-async fn reconnects_after_local_incarnation_changes() {
+async fn reconnects_after_local_incarnation_change() {
     let (mut a, mut b) = (start_node(1).await, start_node(2).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     let mut renamed = identity(1, 100);
@@ -153,9 +154,9 @@ async fn close_ends_both_connections_and_removed_peer_is_not_redialed() {
     a.transport.remove_peer(NodeId(2));
     a.next_disconnect().await;
     assert_eq!(a.transport.try_send(NodeId(2), frame("x")), Err(SendError::NoAddress));
-    let dialed = a.counters().dialed;
+    let dials_before = a.counters().dialed;
     tokio::time::sleep(QUIET_PERIOD).await;
-    assert_eq!(a.counters().dialed, dialed);
+    assert_eq!(a.counters().dialed, dials_before);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
 }
 

@@ -13,7 +13,7 @@ impl TestNode {
 }
 
 #[tokio::test]
-async fn join_works_before_identity_is_set() {
+async fn join_succeeds_before_node_identity_is_set() {
     let seed = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     let joiner = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     let address = format!("localhost:{}", seed.transport.local_address().port());
@@ -46,7 +46,7 @@ async fn dropped_or_unanswered_join_request_is_refused() {
 }
 
 #[tokio::test]
-async fn reply_is_abandoned_when_joiner_disconnects() {
+async fn pending_reply_is_abandoned_when_joiner_disconnects() {
     let (mut seed, joiner) = (start_node(1).await, start_node(2).await);
     let address = seed.address();
     let join_task = tokio::spawn(async move { joiner.transport.join(&address, "x".into()).await });
@@ -96,7 +96,7 @@ async fn joining_a_non_mangrove_server_fails_with_bad_response() {
 }
 
 #[tokio::test]
-async fn join_carries_request_and_response_of_maximum_size() {
+async fn largest_join_request_and_response_are_delivered() {
     let mut seed = start_node(1).await;
     let joiner = start_node(2).await;
     let limits = Limits::default();

@@ -81,7 +81,7 @@ async fn nodes_with_same_secret_exchange_frames_and_heartbeats() {
 }
 
 #[tokio::test]
-async fn both_sides_report_missing_secret() {
+async fn both_sides_report_that_only_one_has_a_secret() {
     let secret = Secret::random();
     let (mut encrypted, mut plain) = (start_with_secret(1, &secret).await, start_node(2).await);
     encrypted.add_peer(2, &plain);
@@ -217,7 +217,7 @@ fn issue_certificates(
 }
 
 #[tokio::test]
-async fn operator_certificates_are_verified_by_authority_and_host() {
+async fn verifies_issuer_and_host_name_of_operator_certificates() {
     let (our_ca, other_ca, secrets) =
         (TestAuthority::new(), TestAuthority::new(), parse_secrets(&[&Secret::random()]));
     let keys_for_host = |id, host, files: &Certificates| {

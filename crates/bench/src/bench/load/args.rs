@@ -211,7 +211,7 @@ impl LoadArgs {
     pub(super) fn scenario_config(&self) -> scenario::ScenarioConfig {
         scenario::ScenarioConfig {
             dataset: self.dataset(),
-            keys: self.keys,
+            key_count: self.keys,
             clients: usize::from(self.clients),
             threads: self.threads(),
             seconds: self.seconds,

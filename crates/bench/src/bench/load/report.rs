@@ -69,7 +69,7 @@ pub(super) struct RepairStats {
     #[serde(rename = "of_unhindered")]
     pub(super) fraction_of_baseline_rate: f64,
     #[serde(rename = "ended")]
-    pub(super) finished_before_load: bool,
+    pub(super) finished_during_load: bool,
 }
 
 impl OperationReport {
@@ -158,7 +158,8 @@ impl MeasurementReport {
         let rows = self.operations.iter().map(|(name, row)| row.table_cells(name)).collect();
         let header = ["ms", "requests", "per second", "p50", "p90", "p99", "p99.9", "max", "errors"];
         text.push_str(&screen.table(&header, rows));
-        // Warn only if over 1% were unsent. A few requests always become due just as the measurement ends.
+        // Warn only if over 1% were unsent. Even with fast nodes, a few requests are scheduled too close to
+        // the end of the measurement to be sent.
         if self.unsent > self.successful_requests / 100 {
             let warning =
                 format!("{} requests were due but never sent: the nodes were too slow\n", self.unsent);
@@ -180,7 +181,7 @@ impl RepairStats {
             self.entries_per_second,
             format_bytes(self.bytes_per_second as u64),
             self.fraction_of_baseline_rate * 100.0,
-            if self.finished_before_load { "; it finished before the load did" } else { "" }
+            if self.finished_during_load { "; it finished before the load did" } else { "" }
         )
     }
 }
@@ -237,7 +238,7 @@ mod tests {
             entries_per_second: 100.0,
             bytes_per_second: 20_480.0,
             fraction_of_baseline_rate: 0.25,
-            finished_before_load: false,
+            finished_during_load: false,
         };
         report = report.with_repair(repair_stats);
         assert!(report.to_text(Screen::PLAIN).contains(

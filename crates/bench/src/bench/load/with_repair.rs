@@ -46,18 +46,18 @@ pub(super) async fn run_with_repair(nodes: &mut BenchCluster, arguments: &LoadAr
     };
     let without_repair = measure(arguments.load_spec(hosts.clone(), Some(request_rate))).await?;
     arguments.print_report(&MeasurementReport::new("fixed rate, no repair", &without_repair))?;
-    for (index, governor) in [(2, "on"), (3, "off")] {
-        if governor == "off" {
+    for (index, governor_setting) in [(2, "on"), (3, "off")] {
+        if governor_setting == "off" {
             // Node 0 was started with the governor on, so it needs a restart.
             nodes.stop(0).await?;
-            nodes.start(0, &node_flags(governor, arguments.durability))?;
+            nodes.start(0, &node_flags(governor_setting, arguments.durability))?;
             nodes.wait_ready(0).await?;
         }
         let (measurement, mut repair_stats) =
-            measure_fill_under_load(nodes, arguments, index, governor, request_rate).await?;
+            measure_fill_under_load(nodes, arguments, index, governor_setting, request_rate).await?;
         repair_stats.fraction_of_baseline_rate =
             round_to_hundredths(repair_stats.entries_per_second / baseline_repair_rate.max(1e-9));
-        let name = format!("fixed rate, repair, governor {governor}");
+        let name = format!("fixed rate, repair, governor {governor_setting}");
         arguments.print_report(&MeasurementReport::new(&name, &measurement).with_repair(repair_stats))?;
         nodes.kill(index).await?;
     }
@@ -66,9 +66,9 @@ pub(super) async fn run_with_repair(nodes: &mut BenchCluster, arguments: &LoadAr
 
 /// Returns the flags of a node. Rumors and periodic anti-entropy are disabled, so that only the fill
 /// replicates data.
-fn node_flags(governor: &str, durability: Durability) -> Vec<String> {
+fn node_flags(governor_setting: &str, durability: Durability) -> Vec<String> {
     let fixed_flags =
-        ["--anti-entropy", "off", "--rumors", "off", "--repair-governor", governor, "--durability"];
+        ["--anti-entropy", "off", "--rumors", "off", "--repair-governor", governor_setting, "--durability"];
     let mut flags: Vec<String> = fixed_flags.map(str::to_owned).to_vec();
     flags.push(durability.as_str().to_owned());
     flags
@@ -79,7 +79,7 @@ async fn measure_fill_without_load(nodes: &mut BenchCluster, arguments: &LoadArg
     nodes.start(1, &node_flags("on", arguments.durability))?;
     let control_client = nodes.host(0)?.control_client()?;
     let peer_name = nodes.name(1)?;
-    // Start the timeout only once the transfer has started.
+    // Start counting towards `FILL_TIMEOUT` only once the transfer has started.
     wait_for_transfer_sessions(&control_client, &peer_name).await?;
     let started_at = Instant::now();
     while !wait_for_transfer_sessions(&control_client, &peer_name).await?.iter().any(ended_in_sync) {
@@ -142,14 +142,14 @@ async fn measure_fill_under_load(
         loop {
             sleep(REPAIR_POLL_INTERVAL).await;
             let sessions = wait_for_transfer_sessions(&control_client, &peer_name).await?;
-            let (totals, finished_before_load) =
+            let (totals, is_fill_complete) =
                 (sum_entries_and_bytes(&sessions), sessions.iter().any(ended_in_sync));
-            if finished_before_load
+            if is_fill_complete
                 || stop_condition.is_stopped()
                 || started_at.elapsed() >= stop_condition.duration
             {
                 stop_condition.stop();
-                return Ok::<_, CliError>((totals, started_at.elapsed(), finished_before_load));
+                return Ok::<_, CliError>((totals, started_at.elapsed(), is_fill_complete));
             }
         }
     };
@@ -166,7 +166,7 @@ async fn measure_fill_under_load(
         )),
         // The caller sets this field, because it knows the baseline rate.
         fraction_of_baseline_rate: 0.0,
-        finished_before_load,
+        finished_during_load: finished_before_load,
     };
     Ok((measurement?, repair_stats))
 }

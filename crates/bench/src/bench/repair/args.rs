@@ -143,12 +143,12 @@ pub(super) struct BenchPlan {
     pub(super) dataset: Dataset,
     pub(super) key_count: u64,
     pub(super) differing_counts: Vec<u64>,
-    pub(super) shapes: Vec<DivergencePattern>,
+    pub(super) divergence_patterns: Vec<DivergencePattern>,
     pub(super) rtts: Vec<Duration>,
     pub(super) methods: Vec<Method>,
     pub(super) node_count: usize,
     pub(super) runs_per_case: u64,
-    pub(super) clients: usize,
+    pub(super) client_count: usize,
     /// The value of `--isolate`. If `None`, the time is estimated for each case.
     pub(super) isolation_time: Option<Duration>,
 }
@@ -156,7 +156,8 @@ pub(super) struct BenchPlan {
 impl BenchPlan {
     /// Estimates the disk usage of the local nodes, counting the initial keys and the writes of every case.
     pub(super) fn estimate_disk_bytes(&self) -> u64 {
-        let cases_per_differing_count = (self.shapes.len() * self.rtts.len() * self.methods.len()) as u64;
+        let cases_per_differing_count =
+            (self.divergence_patterns.len() * self.rtts.len() * self.methods.len()) as u64;
         let writes = self
             .differing_counts
             .iter()
@@ -198,7 +199,7 @@ fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
         parse_list(&arguments.differ, "--differ", |text| parse_differing_count(text, arguments.keys))?
     };
     let find_shape = |text: &str| DivergencePattern::ALL.into_iter().find(|shape| shape.as_str() == text);
-    let shapes = parse_list(&arguments.shape, "--shape", |text| {
+    let divergence_patterns = parse_list(&arguments.shape, "--shape", |text| {
         find_shape(text)
             .ok_or_else(|| format!("--shape is {text:?}: expected random, cluster, missing or updated"))
     })?;
@@ -216,12 +217,12 @@ fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
         dataset: build_dataset(arguments, &differing_counts)?,
         key_count: arguments.keys,
         differing_counts,
-        shapes,
+        divergence_patterns,
         rtts,
         methods,
         node_count: arguments.nodes,
         runs_per_case: arguments.repeat,
-        clients: usize::from(arguments.clients),
+        client_count: usize::from(arguments.clients),
         isolation_time,
     })
 }
@@ -301,8 +302,8 @@ fn build_dataset(arguments: &RepairArgs, differing_counts: &[u64]) -> Result<Dat
     }
     let keys_needed =
         arguments.keys.saturating_add(differing_counts.iter().sum::<u64>().saturating_mul(arguments.repeat));
-    // `--shape cluster` skips unused keys until it finds a key whose hash is in a given range, so it needs
-    // spare keys.
+    // `--shape cluster` needs keys that are adjacent in the Merkle tree. It skips every generated key whose
+    // hash is outside the chosen range, so it needs spare keys.
     if keys_needed.saturating_mul(8) > dataset.distinct_key_count() {
         return Err(format!("--key-size {} allows too few keys: choose a larger size", arguments.key_size));
     }

@@ -34,7 +34,7 @@ const STYLE: &str = "
 const POINTS_PER_DECADE: i32 = 10;
 
 /// The approximate width in pixels of the label of the fixed-segment curve.
-const LABEL_WIDTH: f64 = 420.0;
+const FIXED_SEGMENT_LABEL_WIDTH: f64 = 420.0;
 
 /// The curve of one repair strategy, as (differing keys, bytes) points.
 struct Series {
@@ -44,35 +44,36 @@ struct Series {
     points: Vec<(f64, f64)>,
 }
 
-/// Maps data values to SVG coordinates. `min` and `max` are (x, y) pairs that hold the base-10 logarithms of
-/// the axis bounds.
+/// Maps data values to SVG coordinates. `log_min` and `log_max` are (x, y) pairs that hold the base-10
+/// logarithms of the axis bounds.
 struct Scale {
-    min: (f64, f64),
-    max: (f64, f64),
+    log_min: (f64, f64),
+    log_max: (f64, f64),
 }
 
 impl Scale {
     /// Chooses axis bounds that are powers of ten and enclose all points.
     fn fit(all_series: &[Series]) -> Self {
         let points = || all_series.iter().flat_map(|series| series.points.iter().copied());
-        let (mut min, mut max) = ((0.0_f64, 9.0_f64), (1.0_f64, 1.0_f64));
+        let (mut log_min, mut log_max) = ((0.0_f64, 9.0_f64), (1.0_f64, 1.0_f64));
         for (differing_count, bytes) in points() {
-            max.0 = max.0.max(differing_count.log10().ceil());
-            min.1 = min.1.min(bytes.log10().floor());
-            max.1 = max.1.max(bytes.log10().ceil());
+            log_max.0 = log_max.0.max(differing_count.log10().ceil());
+            log_min.1 = log_min.1.min(bytes.log10().floor());
+            log_max.1 = log_max.1.max(bytes.log10().ceil());
         }
-        min.1 = min.1.min(max.1 - 1.0).max(0.0);
-        min.0 = min.0.min(max.0 - 1.0);
-        Self { min, max }
+        log_min.1 = log_min.1.min(log_max.1 - 1.0).max(0.0);
+        log_min.0 = log_min.0.min(log_max.0 - 1.0);
+        Self { log_min, log_max }
     }
 
     fn x(&self, differing_count: f64) -> f64 {
-        let fraction = (differing_count.max(1.0).log10() - self.min.0) / (self.max.0 - self.min.0);
+        let fraction =
+            (differing_count.max(1.0).log10() - self.log_min.0) / (self.log_max.0 - self.log_min.0);
         MARGIN_LEFT + fraction * (WIDTH - MARGIN_LEFT - MARGIN_RIGHT)
     }
 
     fn y(&self, bytes: f64) -> f64 {
-        let fraction = (bytes.max(1.0).log10() - self.min.1) / (self.max.1 - self.min.1);
+        let fraction = (bytes.max(1.0).log10() - self.log_min.1) / (self.log_max.1 - self.log_min.1);
         HEIGHT - MARGIN_BOTTOM - fraction * (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM)
     }
 }
@@ -100,8 +101,8 @@ fn select_plotted_rows(rows: &[CaseResult]) -> Vec<&CaseResult> {
         rows.iter().filter(|row| row.case.divergence_pattern != "empty" && row.case.differing_count > 0);
     let Some(first) = rows.next() else { return Vec::new() };
     let has_same_settings = |row: &&CaseResult| {
-        (row.case.divergence_pattern, row.case.method, row.case.rtt)
-            == (first.case.divergence_pattern, first.case.method, first.case.rtt)
+        (row.case.divergence_pattern, row.case.requested_method, row.case.rtt)
+            == (first.case.divergence_pattern, first.case.requested_method, first.case.rtt)
     };
     let mut plotted_rows: Vec<&CaseResult> =
         std::iter::once(first).chain(rows.filter(has_same_settings)).collect();
@@ -129,6 +130,8 @@ fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
         let x_values = std::iter::once(from).chain(intermediate_counts).chain((to > from).then_some(to));
         x_values.map(|differing_count| (differing_count, bytes_at(differing_count).max(1.0))).collect()
     };
+    // The chart compares Mangrove with two computed alternatives: a copy of all entries, and a Merkle tree
+    // that hashes keys into a fixed number of segments.
     let full_copy_bytes = entry_bytes * plan.key_count as f64;
     let fixed_segment_bytes = |differing_count: f64| {
         fixed_segment_tree_bytes(plan.key_count, plan.dataset.key_bytes, differing_count)
@@ -163,7 +166,7 @@ fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
 }
 
 fn draw_captions(svg: &mut Svg, rows: &[&CaseResult], plan: &BenchPlan) {
-    // These are the values of `--shape`. With "cluster", the differing keys are clustered in one part of the
+    // These are the values of `--shape`. "cluster" means that the differing keys are close together in the
     // tree.
     let shape = match rows.first().map(|row| row.case.divergence_pattern) {
         Some("random") => "half updated, a quarter missing on each side",
@@ -191,11 +194,11 @@ fn draw_captions(svg: &mut Svg, rows: &[&CaseResult], plan: &BenchPlan) {
 
 fn draw_axes(svg: &mut Svg, scale: &Scale) {
     let (left, right, bottom) = (MARGIN_LEFT, WIDTH - MARGIN_RIGHT, HEIGHT - MARGIN_BOTTOM);
-    for power in (scale.min.1 as i32)..=(scale.max.1 as i32) {
+    for power in (scale.log_min.1 as i32)..=(scale.log_max.1 as i32) {
         let bytes = 10f64.powi(power);
         svg.grid_line(left, right, scale.y(bytes), 12.0, &format_si_bytes(bytes));
     }
-    for power in (scale.min.0 as i32)..=(scale.max.0 as i32) {
+    for power in (scale.log_min.0 as i32)..=(scale.log_max.0 as i32) {
         let label = format_count(10u64.pow(power.unsigned_abs()));
         svg.centered_text(scale.x(10f64.powi(power)), bottom + 22.0, "soft", &label);
     }
@@ -203,34 +206,37 @@ fn draw_axes(svg: &mut Svg, scale: &Scale) {
 }
 
 fn draw_series(svg: &mut Svg, scale: &Scale, series: &Series) {
-    let Some(first) = series.points.first() else { return };
+    let Some(first_point) = series.points.first() else { return };
     let to_coordinates = |(differing_count, bytes): &(f64, f64)| (scale.x(*differing_count), scale.y(*bytes));
-    let (class, style) = (series.colour_class, series.line_class);
-    svg.polyline(&format!("{class} {style}"), series.points.iter().map(to_coordinates));
+    let (colour_class, line_class) = (series.colour_class, series.line_class);
+    svg.polyline(&format!("{colour_class} {line_class}"), series.points.iter().map(to_coordinates));
     let (right, bottom) = (WIDTH - MARGIN_RIGHT, HEIGHT - MARGIN_BOTTOM);
     // The measured and ideal curves nearly overlap, so they get a legend in an empty corner. The other curves
     // are labelled directly above the line.
-    let (x, y) = match class {
+    let (x, y) = match colour_class {
         "ours" => (right - 250.0, bottom - 62.0),
         "ideal" => (right - 250.0, bottom - 34.0),
         "fixed" => {
             // Place the label above the highest point that it spans.
-            let points_under_label =
-                series.points.iter().map(to_coordinates).filter(|(x, _)| *x <= MARGIN_LEFT + LABEL_WIDTH);
+            let points_under_label = series
+                .points
+                .iter()
+                .map(to_coordinates)
+                .filter(|(x, _)| *x <= MARGIN_LEFT + FIXED_SEGMENT_LABEL_WIDTH);
             (MARGIN_LEFT + 14.0, points_under_label.map(|(_, y)| y).fold(f64::MAX, f64::min) - 14.0)
         }
-        _ => (MARGIN_LEFT + 14.0, scale.y(first.1) - 12.0),
+        _ => (MARGIN_LEFT + 14.0, scale.y(first_point.1) - 12.0),
     };
-    if matches!(class, "ours" | "ideal") {
+    if matches!(colour_class, "ours" | "ideal") {
         let (from, to, y) = (x - 58.0, x - 14.0, y - 5.0);
-        svg.push(format_args!("<line class=\"line {class} {style}\" x1=\"{from:.1}\" y1=\"{y:.1}\" x2=\"{to:.1}\" y2=\"{y:.1}\"/>"));
+        svg.push(format_args!("<line class=\"line {colour_class} {line_class}\" x1=\"{from:.1}\" y1=\"{y:.1}\" x2=\"{to:.1}\" y2=\"{y:.1}\"/>"));
     }
-    let bold = if class == "ours" { " bold" } else { "" };
+    let bold = if colour_class == "ours" { " bold" } else { "" };
     svg.push(format_args!(
-        "<text x=\"{x:.1}\" y=\"{y:.1}\" class=\"{class}-ink{bold}\">{}</text>",
+        "<text x=\"{x:.1}\" y=\"{y:.1}\" class=\"{colour_class}-ink{bold}\">{}</text>",
         series.name
     ));
-    if class == "ours" {
+    if colour_class == "ours" {
         draw_markers(svg, scale, series);
     }
 }

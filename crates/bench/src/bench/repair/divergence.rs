@@ -8,8 +8,8 @@ use crate::error::CliError;
 /// The pattern of differences between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DivergencePattern {
-    /// Half of the differing keys are updated, and a quarter are missing on each side. Their tokens are
-    /// uniformly distributed.
+    /// Half of the differing keys have a newer value on one node. The other half exist on only one node. The
+    /// keys' tokens are uniformly distributed.
     Random,
     /// Like `Random`, but all differing keys are in one token range, so they are adjacent in the tree. A
     /// common key prefix would not achieve this, because tokens are hashes.
@@ -37,13 +37,13 @@ impl DivergencePattern {
 #[derive(Debug, Clone)]
 pub(super) struct KeySet {
     pub(super) dataset: Dataset,
-    /// The numbers of the keys in the dataset. The `choose_*` methods reorder this list.
+    /// The numbers of the keys in the dataset. The `move_*` methods reorder this list.
     key_numbers: Vec<u64>,
     /// The key number at which the search for unused keys continues.
     next_key_number: u64,
     /// The version of the values to write. Each call to `diverge` increments it, so that its writes differ
     /// from the stored values.
-    version: u64,
+    value_version: u64,
 }
 
 /// Limits the search for an unused key in a token range, as a multiple of the expected number of attempts.
@@ -52,7 +52,7 @@ const SEARCH_LIMIT_FACTOR: u64 = 64;
 impl KeySet {
     /// Creates a set with the keys `0..count` at version 0.
     pub(super) fn new(dataset: Dataset, count: u64) -> Self {
-        Self { dataset, key_numbers: (0..count).collect(), next_key_number: count, version: 0 }
+        Self { dataset, key_numbers: (0..count).collect(), next_key_number: count, value_version: 0 }
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -67,7 +67,7 @@ impl KeySet {
         pattern: DivergencePattern,
         node_count: usize,
     ) -> Result<Vec<WriteSpec>, CliError> {
-        self.version += 1;
+        self.value_version += 1;
         let create_count = match pattern {
             DivergencePattern::Random | DivergencePattern::Clustered => differing_count / 4 * 2,
             DivergencePattern::Missing => differing_count,
@@ -75,16 +75,16 @@ impl KeySet {
         };
         let update_count =
             usize::try_from(differing_count - create_count).unwrap_or(usize::MAX).min(self.key_numbers.len());
-        let mut rng = SplitMix64::new(mix64(self.dataset.seed).wrapping_add(self.version));
+        let mut rng = SplitMix64::new(mix64(self.dataset.seed).wrapping_add(self.value_version));
         let token_range = if pattern == DivergencePattern::Clustered {
-            Some(self.choose_adjacent(update_count, &mut rng))
+            Some(self.move_adjacent_keys_to_front(update_count, &mut rng))
         } else {
             None
         };
         if token_range.is_none() {
-            self.choose_random(update_count, &mut rng);
+            self.move_random_keys_to_front(update_count, &mut rng);
         }
-        let version = self.version;
+        let version = self.value_version;
         let mut writes: Vec<WriteSpec> = self
             .key_numbers
             .iter()
@@ -107,7 +107,7 @@ impl KeySet {
             writes.push(WriteSpec { node_index, key_number, value_version: version });
             self.key_numbers.push(key_number);
         }
-        // Shuffle the writes, so that no node receives all of its writes before the others.
+        // Shuffle the writes, so that the writes to different nodes are interleaved.
         for position in (1..writes.len()).rev() {
             writes.swap(position, rng.next_below(position as u64 + 1) as usize);
         }
@@ -115,7 +115,7 @@ impl KeySet {
     }
 
     /// Moves `count` uniformly chosen keys to the front of `key_numbers`.
-    fn choose_random(&mut self, count: usize, rng: &mut SplitMix64) {
+    fn move_random_keys_to_front(&mut self, count: usize, rng: &mut SplitMix64) {
         for position in 0..count {
             let chosen_position =
                 position as u64 + rng.next_below((self.key_numbers.len() - position) as u64);
@@ -124,7 +124,7 @@ impl KeySet {
     }
 
     /// Moves `count` keys with adjacent tokens to the front of `key_numbers`, and returns their token range.
-    fn choose_adjacent(&mut self, count: usize, rng: &mut SplitMix64) -> (u64, u64) {
+    fn move_adjacent_keys_to_front(&mut self, count: usize, rng: &mut SplitMix64) -> (u64, u64) {
         let dataset = self.dataset;
         self.key_numbers.sort_by_cached_key(|key_number| token_of(&dataset, *key_number));
         let offset = rng.next_below((self.key_numbers.len() - count) as u64 + 1) as usize;

@@ -57,13 +57,13 @@ pub(super) async fn run_on_external_cluster(
         value_version: 0,
     };
     let started_at = Instant::now();
-    put_keys(&hosts, plan.dataset, plan.key_count, &nth_write, plan.clients, &progress).await?;
+    put_keys(&hosts, plan.dataset, plan.key_count, &nth_write, plan.client_count, &progress).await?;
     let writes_per_second = plan.key_count as f64 / started_at.elapsed().as_secs_f64().max(1e-3);
     drop(progress);
     wait_converged(&control_clients, CONVERGENCE_TIMEOUT).await?;
     let mut key_set = KeySet::new(plan.dataset, plan.key_count);
-    // A shape is a divergence pattern: it determines which keys differ, and on which node.
-    for shape in &plan.shapes {
+    // A divergence pattern determines which keys differ, and on which node.
+    for pattern in &plan.divergence_patterns {
         for differing_count in &plan.differing_counts {
             let mut samples = Vec::new();
             for _ in 0..plan.runs_per_case {
@@ -72,11 +72,13 @@ pub(super) async fn run_on_external_cluster(
                     .unwrap_or_else(|| estimate_isolation_time(*differing_count, writes_per_second));
                 let cluster = ExternalCluster { hosts: &hosts, control_clients: &control_clients, plan };
                 samples.push(
-                    cluster.measure_partition(&mut key_set, *differing_count, *shape, isolation_time).await?,
+                    cluster
+                        .measure_partition(&mut key_set, *differing_count, *pattern, isolation_time)
+                        .await?,
                 );
             }
             emit_row(CaseResult {
-                case: external_case(plan, hosts.len(), *differing_count, *shape),
+                case: external_case(plan, hosts.len(), *differing_count, *pattern),
                 samples,
             })?;
         }
@@ -96,13 +98,13 @@ fn external_case(
     plan: &BenchPlan,
     node_count: usize,
     differing_count: u64,
-    shape: DivergencePattern,
+    pattern: DivergencePattern,
 ) -> BenchCase {
     BenchCase {
-        keys: plan.key_count,
+        key_count: plan.key_count,
         differing_count,
-        divergence_pattern: shape.as_str(),
-        method: "auto",
+        divergence_pattern: pattern.as_str(),
+        requested_method: "auto",
         node_count,
         rtt: None,
         key_bytes: plan.dataset.key_bytes,
@@ -162,10 +164,10 @@ impl ExternalCluster<'_> {
         self,
         key_set: &mut KeySet,
         differing_count: u64,
-        shape: DivergencePattern,
+        pattern: DivergencePattern,
         isolation_time: Duration,
     ) -> Result<Sample, CliError> {
-        let (keys_before_run, writes) = (key_set.count(), key_set.diverge(differing_count, shape, 2)?);
+        let (keys_before_run, writes) = (key_set.count(), key_set.diverge(differing_count, pattern, 2)?);
         let partition_sides: Vec<Arc<Host>> =
             self.hosts.first().into_iter().chain(self.hosts.last()).cloned().collect();
         let Some(last_node) = self.control_clients.last() else {
@@ -182,7 +184,7 @@ impl ExternalCluster<'_> {
             self.plan.dataset,
             writes.len() as u64,
             &nth_write,
-            self.plan.clients,
+            self.plan.client_count,
             &progress,
         )
         .await?;

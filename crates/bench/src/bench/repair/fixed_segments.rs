@@ -23,10 +23,10 @@ pub(super) fn fixed_segment_tree_bytes(key_count: u64, key_bytes: usize, differi
     let (differing_buckets, differing_segments) =
         (expected_differing_bins(BUCKETS), expected_differing_bins(TOTAL_SEGMENTS));
     // The differing segments contain all differing keys, plus a proportional share of the other keys.
-    let keys_in_segments = differing_count.max(differing_segments)
+    let keys_in_differing_segments = differing_count.max(differing_segments)
         + differing_segments * (key_count as f64 - differing_count).max(0.0) / TOTAL_SEGMENTS;
     HASH_BYTES * (1.0 + BUCKETS + differing_buckets * BUCKETS)
-        + keys_in_segments * (key_bytes as f64 + HASH_BYTES)
+        + keys_in_differing_segments * (key_bytes as f64 + HASH_BYTES)
 }
 
 #[cfg(test)]

@@ -16,8 +16,8 @@ use crate::bench::key_count_if_converged;
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
-/// The maximum number of repair rounds. A cluster of three or more nodes needs two rounds: round one brings
-/// all writes to node 0, and round two distributes them.
+/// The maximum number of repair rounds. A cluster of three or more nodes needs two: the first brings all
+/// writes to node 0, and the second distributes them.
 const ROUNDS_MAX: usize = 4;
 
 /// The time limit for all nodes to report each other as alive.
@@ -51,7 +51,7 @@ pub(super) async fn run_on_local_cluster(
             }
             needs_initial_fill = false;
             let control_clients = wait_all_ready(nodes, plan).await?;
-            for shape in &plan.shapes {
+            for shape in &plan.divergence_patterns {
                 for differing_count in &plan.differing_counts {
                     let case = local_case(plan, *differing_count, shape.as_str(), *method, *rtt);
                     let samples =
@@ -73,10 +73,10 @@ fn local_case(
     rtt: Duration,
 ) -> BenchCase {
     BenchCase {
-        keys: plan.key_count,
+        key_count: plan.key_count,
         differing_count,
         divergence_pattern: shape,
-        method: method.as_str(),
+        requested_method: method.as_str(),
         node_count: plan.node_count,
         rtt: Some(rtt),
         key_bytes: plan.dataset.key_bytes,
@@ -104,7 +104,7 @@ async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<(), 
     nodes.wait_ready(0).await?;
     let progress = Progress::new("writing keys", plan.key_count);
     let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, value_version: 0 };
-    put_keys(&[nodes.host(0)?], plan.dataset, plan.key_count, &nth_write, plan.clients, &progress).await
+    put_keys(&[nodes.host(0)?], plan.dataset, plan.key_count, &nth_write, plan.client_count, &progress).await
 }
 
 /// Restarts node 0 and starts the other nodes, which are empty and copy all keys from it. Returns the cost of
@@ -199,16 +199,16 @@ async fn measure_case(
         // `put_keys` requests only write numbers that exist, so this fallback is never used.
         let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };
         let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
-        put_keys(&hosts, plan.dataset, writes.len() as u64, &nth_write, plan.clients, &progress).await?;
+        put_keys(&hosts, plan.dataset, writes.len() as u64, &nth_write, plan.client_count, &progress).await?;
         drop(progress);
         sleep(SETTLE_DELAY).await;
         let cpu_before = nodes.sample_cpu();
         let totals = repair_until_converged(nodes, plan, control_clients).await?;
         let cpu_time = nodes.cpu_time_since(&cpu_before);
-        let converged_keys = key_count_if_converged(control_clients).await?;
-        if converged_keys != Some(key_set.count()) {
+        let converged_key_count = key_count_if_converged(control_clients).await?;
+        if converged_key_count != Some(key_set.count()) {
             return Err(CliError::Failed(format!(
-                "{differing_count} keys differed and the nodes did not converge to {} keys: {converged_keys:?}",
+                "{differing_count} keys differed and the nodes did not converge to {} keys: {converged_key_count:?}",
                 key_set.count()
             )));
         }

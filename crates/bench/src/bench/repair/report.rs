@@ -24,7 +24,7 @@ pub(super) fn emit_row(
         let (case, wall_ms) = (&row.case, row.median("wall_ms"));
         output::print_stderr(&format!(
             "{} of {} differ ({}{method_suffix}): {wall_ms:.1} ms",
-            case.differing_count, case.keys, case.divergence_pattern
+            case.differing_count, case.key_count, case.divergence_pattern
         ));
     }
     rows.push(row);
@@ -61,7 +61,7 @@ pub(super) fn format_table(screen: Screen, rows: &[CaseResult]) -> String {
     let mut text = format!(
         "{} nodes, {} keys of {} bytes with values of {} bytes; medians of {}\n",
         case.node_count,
-        case.keys,
+        case.key_count,
         case.key_bytes,
         case.value_bytes,
         match rows.iter().map(|row| row.samples.len()).max() {
@@ -85,7 +85,7 @@ fn table_cells(row: &CaseResult) -> Vec<TableCell> {
     let (total, ideal) = (row.median("bytes_total"), row.median("bytes_ideal"));
     let ratio = if ideal > 0.0 { format!(" ({:.2}x)", total / ideal) } else { String::new() };
     let method = match row.methods_used() {
-        methods if methods.is_empty() => row.case.method.to_owned(),
+        methods if methods.is_empty() => row.case.requested_method.to_owned(),
         methods => methods,
     };
     vec![

@@ -12,13 +12,13 @@ use crate::bench::measure::per_second;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BenchCase {
     /// The value of `--keys`.
-    pub(super) keys: u64,
+    pub(super) key_count: u64,
     pub(super) differing_count: u64,
-    /// The pattern of the differences: a value of `--shape`, or "empty" for the initial copy to an empty
-    /// node.
+    /// How the differing keys are distributed: a value of `--shape`, or "empty" for the initial copy to an
+    /// empty node.
     pub(super) divergence_pattern: &'static str,
     /// The requested method of finding differences. With `auto`, the nodes choose a method for each session.
-    pub(super) method: &'static str,
+    pub(super) requested_method: &'static str,
     pub(super) node_count: usize,
     /// The simulated round-trip time, or `None` on an external cluster.
     pub(super) rtt: Option<Duration>,
@@ -138,10 +138,10 @@ impl CaseResult {
         let case = &self.case;
         let mut columns = Vec::new();
         let mut add_column = |name: &str, value: Value| columns.push((name.to_owned(), value));
-        add_column("keys", case.keys.into());
+        add_column("keys", case.key_count.into());
         add_column("differ", case.differing_count.into());
         add_column("shape", case.divergence_pattern.into());
-        add_column("method", case.method.into());
+        add_column("method", case.requested_method.into());
         add_column("found_by", self.methods_used().into());
         add_column("nodes", case.node_count.into());
         add_column("rtt_ms", case.rtt.map_or(Value::Null, |rtt| json_number(to_millis(rtt))));

@@ -21,10 +21,10 @@ pub(super) fn parse_args(arguments: &[&str]) -> RepairArgs {
 /// Returns a result with realistic values.
 pub(super) fn sample_case_result(differing_count: u64, run_count: u64) -> CaseResult {
     let case = BenchCase {
-        keys: 1_000_000,
+        key_count: 1_000_000,
         differing_count,
         divergence_pattern: "random",
-        method: "auto",
+        requested_method: "auto",
         node_count: 2,
         rtt: Some(Duration::ZERO),
         key_bytes: 16,

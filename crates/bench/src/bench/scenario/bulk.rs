@@ -1,4 +1,5 @@
-//! `--scenario many`: measures bulk operations (listings and batched writes) on one node.
+//! Measures bulk operations (listings and batched writes) on one node. The flag `--scenario many` selects
+//! this scenario.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -31,9 +32,16 @@ pub(super) async fn measure_bulk(
     nodes.wait_ready(0).await?;
     let host = nodes.host(0)?;
     let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, value_version: 0 };
-    let progress = Progress::new("writing keys", config.keys);
-    put_keys(std::slice::from_ref(&host), config.dataset, config.keys, &nth_write, config.clients, &progress)
-        .await?;
+    let progress = Progress::new("writing keys", config.key_count);
+    put_keys(
+        std::slice::from_ref(&host),
+        config.dataset,
+        config.key_count,
+        &nth_write,
+        config.clients,
+        &progress,
+    )
+    .await?;
     drop(progress);
     for (name, target) in [
         ("listing, keys alone", "/v1/kv?keys=true"),
@@ -42,9 +50,9 @@ pub(super) async fn measure_bulk(
     ] {
         let mut fastest = None;
         for _ in 0..LISTING_REPEATS {
-            let listing = host.read_listing(target).await.map_err(no_response_error)?;
-            if listing.lines != config.keys {
-                let message = format!("{} of {} keys were listed", listing.lines, config.keys);
+            let listing = host.read_listing(target).await.map_err(request_failed_error)?;
+            if listing.lines != config.key_count {
+                let message = format!("{} of {} keys were listed", listing.lines, config.key_count);
                 return Err(CliError::Failed(message));
             }
             fastest =
@@ -78,16 +86,18 @@ async fn measure_sequential_puts(
     let (mut completed_puts, mut value) = (0, Vec::new());
     while started_at.elapsed() < duration {
         if batch_size == 1 {
-            config.dataset.write_value(completed_puts % config.keys, 1, &mut value);
-            let target = format!("/v1/kv/{}", config.dataset.key(completed_puts % config.keys));
+            config.dataset.write_value(completed_puts % config.key_count, 1, &mut value);
+            let target = format!("/v1/kv/{}", config.dataset.key(completed_puts % config.key_count));
             expect_equal(
-                connection.request("PUT", &target, &value).await.map_err(no_response_error)?.status,
+                connection.request("PUT", &target, &value).await.map_err(request_failed_error)?.status,
                 204,
             )?;
         } else {
             let body = batch_body(config, completed_puts, batch_size, &mut value);
-            let response =
-                connection.request("POST", "/v1/batch", body.as_bytes()).await.map_err(no_response_error)?;
+            let response = connection
+                .request("POST", "/v1/batch", body.as_bytes())
+                .await
+                .map_err(request_failed_error)?;
             expect_equal(response.status, 200)?;
             // Count the successful results without parsing the JSON.
             let successful_puts =
@@ -111,7 +121,7 @@ fn batch_body(
 ) -> String {
     let mut body = "{\"operations\":[".to_owned();
     for put_number in first_put_number..first_put_number + count {
-        let key_number = put_number % config.keys;
+        let key_number = put_number % config.key_count;
         config.dataset.write_value(key_number, 2, value_buffer);
         let value = STANDARD.encode(&*value_buffer);
         let comma = if put_number == first_put_number { "" } else { "," };
@@ -125,7 +135,7 @@ fn batch_body(
     body + "]}"
 }
 
-fn no_response_error(error: RequestError) -> CliError {
+fn request_failed_error(error: RequestError) -> CliError {
     CliError::Failed(format!("no valid response from the node: {}", error.as_str()))
 }
 

@@ -44,7 +44,7 @@ pub(super) async fn measure_cluster(
 ) -> Result<(), CliError> {
     start_all(nodes, Durability::Interval).await?;
     let first_host = nodes.host(0)?;
-    write_keys(&first_host, config, 0, config.keys, "writing keys").await?;
+    write_keys(&first_host, config, 0, config.key_count, "writing keys").await?;
     wait_converged(nodes).await?;
     emit(measure_put_rate(&first_host, config, "single PUT, interval durability").await?)?;
     wait_converged(nodes).await?;
@@ -116,7 +116,7 @@ async fn measure_put_rate(
     let measurement = measure(LoadSpec {
         hosts: vec![host.clone()],
         dataset: config.dataset,
-        key_count: config.keys,
+        key_count: config.key_count,
         mix: OperationMix::only(Operation::Put),
         quorums: QuorumArgs::default(),
         clients: config.clients,
@@ -147,7 +147,7 @@ async fn measure_replication_latency(
     let (mut value, mut latencies) = (Vec::new(), Vec::new());
     for sample_number in 0..REPLICATION_LATENCY_SAMPLES {
         // Use a new key. The lower key numbers belong to the initial keys and to `measure_catch_up`.
-        let key_number = config.keys + KEYS_WRITTEN_WHILE_DOWN + sample_number;
+        let key_number = config.key_count + KEYS_WRITTEN_WHILE_DOWN + sample_number;
         config.dataset.write_value(key_number, 0, &mut value);
         let request_path = format!("/v1/kv/{}", config.dataset.key(key_number));
         let started_at = Instant::now();
@@ -234,7 +234,7 @@ async fn measure_catch_up(
     let last_node = NODE_COUNT - 1;
     nodes.stop(last_node).await?;
     let first_host = nodes.host(0)?;
-    write_keys(&first_host, config, config.keys, KEYS_WRITTEN_WHILE_DOWN, "writing what a node misses")
+    write_keys(&first_host, config, config.key_count, KEYS_WRITTEN_WHILE_DOWN, "writing what a node misses")
         .await?;
     let stats = restart_and_time_catch_up(nodes, last_node, keys_before).await?;
     let note = format!(

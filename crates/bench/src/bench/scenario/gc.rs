@@ -65,9 +65,17 @@ impl<'a> GcCluster<'a> {
             key_number,
             value_version: 0,
         };
-        let progress = Progress::new(label, config.keys);
-        apply_to_keys(&self.hosts, config.dataset, config.keys, action, &nth_write, config.clients, &progress)
-            .await
+        let progress = Progress::new(label, config.key_count);
+        apply_to_keys(
+            &self.hosts,
+            config.dataset,
+            config.key_count,
+            action,
+            &nth_write,
+            config.clients,
+            &progress,
+        )
+        .await
     }
 
     async fn fetch_cluster_views(&self) -> Result<Vec<ClusterView>, CliError> {
@@ -79,20 +87,20 @@ impl<'a> GcCluster<'a> {
     }
 
     /// Waits until all roots are equal and `condition` holds on every node. Returns the time elapsed since
-    /// `since`.
+    /// `started_at`.
     async fn wait_until(
         &self,
         label: &str,
-        since: Instant,
+        started_at: Instant,
         condition: impl Fn(&ClusterView) -> bool,
     ) -> Result<Duration, CliError> {
         loop {
             let views = self.fetch_cluster_views().await?;
             let roots_equal = views.windows(2).all(|pair| matches!(pair, [a, b] if a.root == b.root));
             if roots_equal && views.iter().all(&condition) {
-                return Ok(since.elapsed());
+                return Ok(started_at.elapsed());
             }
-            if since.elapsed() >= GC_TIMEOUT {
+            if started_at.elapsed() >= GC_TIMEOUT {
                 let summaries: Vec<String> = views.iter().map(describe_gc_progress).collect();
                 let summaries = summaries.join("; ");
                 return Err(CliError::Failed(format!("{label}: timeout after {GC_TIMEOUT:?}: {summaries}")));
@@ -101,8 +109,8 @@ impl<'a> GcCluster<'a> {
         }
     }
 
-    /// Reports the current resource usage: records on disk, memory for the Merkle tree and the sketch (a
-    /// rateless IBLT), resident memory and file sizes.
+    /// Reports the current resource usage: records on disk, resident memory, file sizes, and the memory of
+    /// the two structures that find differences (the Merkle tree and the sketch).
     async fn report_footprint(&self, stage: &str, emit: RowSink<'_>) -> Result<(), CliError> {
         let views = self.fetch_cluster_views().await?;
         let sum = |field: fn(&ClusterView) -> u64| views.iter().map(field).sum::<u64>() as f64;
@@ -148,13 +156,13 @@ pub(super) async fn measure_deletes(
     let cluster = GcCluster::start(nodes, config).await?;
     cluster.report_footprint("empty", emit).await?;
     cluster.apply_to_all_keys(KeyAction::Put, "writing keys").await?;
-    cluster.wait_until("replicating all keys", Instant::now(), |view| view.keys == config.keys).await?;
+    cluster.wait_until("replicating all keys", Instant::now(), |view| view.keys == config.key_count).await?;
     cluster.report_footprint("all keys written", emit).await?;
     let started_at = Instant::now();
     cluster.apply_to_all_keys(KeyAction::Delete, "deleting keys").await?;
     let deleted_at = Instant::now();
-    let rate = config.keys as f64 / deleted_at.duration_since(started_at).as_secs_f64().max(0.001);
-    emit(ResultRow::new("deletes", rate, "a second").with_note(format!("{} of them", config.keys)))?;
+    let rate = config.key_count as f64 / deleted_at.duration_since(started_at).as_secs_f64().max(0.001);
+    emit(ResultRow::new("deletes", rate, "a second").with_note(format!("{} of them", config.key_count)))?;
     let propagation_time =
         cluster.wait_until("replicating all deletes", deleted_at, |view| view.keys == 0).await?;
     emit(
@@ -185,7 +193,7 @@ pub(super) async fn measure_expiry(
     cluster.nodes.stop(last_node).await?;
     cluster.hosts.truncate(last_node);
     cluster.report_footprint("empty, one node down", emit).await?;
-    let ttl_seconds = (config.keys / ASSUMED_WRITES_PER_SECOND).max(TTL_SECONDS_MIN);
+    let ttl_seconds = (config.key_count / ASSUMED_WRITES_PER_SECOND).max(TTL_SECONDS_MIN);
     cluster.apply_to_all_keys(KeyAction::PutWithTtl(ttl_seconds), "writing keys that expire").await?;
     let written_at = Instant::now();
     cluster.report_footprint("all keys written", emit).await?;
@@ -195,7 +203,7 @@ pub(super) async fn measure_expiry(
     let purge_time_after_expiry = purge_time.saturating_sub(expired_at.duration_since(written_at));
     let note = format!(
         "after the last of {} expired, {ttl_seconds} s after its write; one node is down",
-        config.keys
+        config.key_count
     );
     emit(
         ResultRow::new("nothing left of any key", purge_time_after_expiry.as_secs_f64(), "s").with_note(note),

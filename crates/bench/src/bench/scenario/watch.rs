@@ -17,7 +17,8 @@ use crate::bench::measure::{
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
-/// The number of concurrent watches. The run with matching prefixes uses a few more (see `hex_prefixes`).
+/// The number of concurrent watches. `hex_prefixes` rounds it up slightly for the run in which writes match
+/// the watches.
 const WATCH_COUNT: usize = 1_000;
 /// The number of pairs of runs. Each pair has one run without watches and one with them. Alternating the runs
 /// makes changes in the machine's speed affect both equally.
@@ -34,13 +35,13 @@ pub(super) async fn measure_watches(
     nodes.wait_ready(0).await?;
     let host = nodes.host(0)?;
     // This warm-up run creates the keys, so that the measured runs only overwrite them.
-    PutStats::default().measure_and_add(nodes, &host, config).await?;
+    PutStats::default().run_and_accumulate(nodes, &host, config).await?;
     let unrelated_prefixes: Vec<String> =
         (0..WATCH_COUNT).map(|number| format!("elsewhere/{number}/")).collect();
     let mut matching_prefixes = hex_prefixes(WATCH_COUNT);
     matching_prefixes.iter_mut().for_each(|prefix| *prefix = config.dataset.padded_prefix() + prefix);
-    // Measure the PUT rate with watches as a percentage of the rate without them. In the first case no write
-    // matches a watch, and in the second each write matches exactly one.
+    // Measure the PUT rate that is kept with watches, as a percentage of the rate without them. In the first
+    // case, no write matches a watch. In the second, each write notifies exactly one watch.
     for (prefixes, name, description) in [
         (unrelated_prefixes, "PUT rate kept, watches of other keys", "no write is told to any"),
         (matching_prefixes, "PUT rate kept, watches of these keys", "each write is told to one"),
@@ -48,9 +49,9 @@ pub(super) async fn measure_watches(
         let (mut without_watches, mut with_watches, mut event_count) =
             (PutStats::default(), PutStats::default(), 0);
         for _ in 0..MEASUREMENT_PAIRS {
-            without_watches.measure_and_add(nodes, &host, config).await?;
+            without_watches.run_and_accumulate(nodes, &host, config).await?;
             let watchers = WatcherPool::start(&host, prefixes.clone()).await?;
-            with_watches.measure_and_add(nodes, &host, config).await?;
+            with_watches.run_and_accumulate(nodes, &host, config).await?;
             event_count += watchers.event_count();
             watchers.stop()?;
         }
@@ -75,7 +76,7 @@ struct PutStats {
 }
 
 impl PutStats {
-    async fn measure_and_add(
+    async fn run_and_accumulate(
         &mut self,
         nodes: &BenchCluster,
         host: &Arc<Host>,
@@ -85,7 +86,7 @@ impl PutStats {
         let measurement_future = measure(LoadSpec {
             hosts: vec![host.clone()],
             dataset: config.dataset,
-            key_count: config.keys,
+            key_count: config.key_count,
             mix: OperationMix::only(Operation::Put),
             quorums: QuorumArgs::default(),
             clients: config.clients,

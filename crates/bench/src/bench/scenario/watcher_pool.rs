@@ -62,7 +62,7 @@ impl WatcherPool {
         self.counters.events.load(Ordering::SeqCst)
     }
 
-    /// Waits until the watches have received `events` events in total.
+    /// Waits until the watches together have received `expected_total` events.
     pub(super) async fn wait_for_events(&self, expected_total: u64) -> Result<(), CliError> {
         self.wait_for(|counters| counters.events.load(Ordering::SeqCst) >= expected_total).await
     }

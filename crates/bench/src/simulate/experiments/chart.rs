@@ -146,14 +146,14 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
 
 /// Maps data values to SVG coordinates within a panel. `min` and `max` are the (x, y) bounds of the axes, as
 /// base-10 logarithms if the axis is logarithmic.
-struct Scale {
+struct PanelScale {
     x_offset: f64,
     is_log_x: bool,
     min: (f64, f64),
     max: (f64, f64),
 }
 
-impl Scale {
+impl PanelScale {
     fn fit(panel: &Panel, x_offset: f64) -> Self {
         let points = || panel.series.iter().flat_map(|series| series.points.iter().copied());
         let scale_x = |x: f64| if panel.is_log_x { x.log10() } else { x };
@@ -189,7 +189,7 @@ impl Scale {
 }
 
 fn draw_panel(svg: &mut Svg, panel: &Panel, x_offset: f64) {
-    let scale = Scale::fit(panel, x_offset);
+    let scale = PanelScale::fit(panel, x_offset);
     let (left, right, bottom) =
         (x_offset + MARGIN_LEFT, x_offset + PANEL_WIDTH - MARGIN_RIGHT, HEIGHT - MARGIN_BOTTOM);
     svg.text(left, 32.0, "ink title", panel.title);

@@ -26,8 +26,9 @@ impl NodeCounts {
     pub(super) fn sizes(&self) -> Vec<usize> {
         match self {
             Self::UpTo(limit) => {
-                let steps = INTERMEDIATE_SIZES.iter().copied().filter(|step| *step >= 10 && step < limit);
-                steps.chain([*limit]).collect()
+                let smaller_sizes =
+                    INTERMEDIATE_SIZES.iter().copied().filter(|size| *size >= 10 && size < limit);
+                smaller_sizes.chain([*limit]).collect()
             }
             Self::List(list) => list.clone(),
         }
@@ -81,7 +82,7 @@ pub(super) fn parse_partition(text: &str) -> Result<Partition, String> {
         return Err(format!("{percent}% is not a whole number between 1% and 99%"));
     }
     let duration = self::parse_duration(duration_text)?;
-    Ok(Partition { percent: percent as u32, duration })
+    Ok(Partition { first_side_percent: percent as u32, duration })
 }
 
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -124,7 +125,7 @@ mod tests {
     fn parses_partition_percent_and_duration() {
         assert_eq!(
             parse_partition("30%:10s"),
-            Ok(Partition { percent: 30, duration: Duration::from_secs(10) })
+            Ok(Partition { first_side_percent: 30, duration: Duration::from_secs(10) })
         );
         for invalid in ["30%", "0%:1s", "100%:1s", "200%:1s", "30%:", "30%:2h", "1.5%:1s", ":"] {
             assert!(parse_partition(invalid).is_err(), "{invalid}");

@@ -124,7 +124,7 @@ fn full_nodes_table(screen: Screen, results: &ExperimentResults) -> String {
 /// - Residue `s`: the fraction of nodes that the rumor never reached.
 /// - Traffic `m`: the number of rumors sent per node.
 /// - `t_ave` and `t_last`: the mean and the maximum number of rounds until the rumor reaches a node.
-fn demers_table(screen: Screen, rows: &[EpidemicStats]) -> String {
+fn demers_table(screen: Screen, measured_rows: &[EpidemicStats]) -> String {
     let header = ["k", "residue s", "", "traffic m", "", "e^-m", "", "t_ave", "", "t_last", ""];
     let to_row = |(paper, measured): (&EpidemicStats, &EpidemicStats)| {
         plain_cells([
@@ -141,7 +141,7 @@ fn demers_table(screen: Screen, rows: &[EpidemicStats]) -> String {
             format!("{:.1}", measured.t_last),
         ])
     };
-    screen.table(&header, TABLE_1987.iter().zip(rows).map(to_row).collect())
+    screen.table(&header, TABLE_1987.iter().zip(measured_rows).map(to_row).collect())
 }
 
 fn detection_table(screen: Screen, results: &ExperimentResults) -> String {

@@ -39,9 +39,9 @@ impl TestNetwork {
             last_event_id: 0,
             rng: StdRng::seed_from_u64(rng_seed ^ 1),
         };
-        let start_spread_ms = *[10, 3_000, 4_000, 10_000].choose(&mut rng).unwrap();
+        let start_window_ms = *[10, 3_000, 4_000, 10_000].choose(&mut rng).unwrap();
         for node in 0..node_count {
-            let start = Duration::from_millis(rng.random_range(0..start_spread_ms));
+            let start = Duration::from_millis(rng.random_range(0..start_window_ms));
             net.schedule(start, Event::Start(node));
         }
         net
@@ -75,9 +75,8 @@ impl TestNetwork {
             Event::Wake(node) => self.step(now, node, |bootstrap| bootstrap.poll(now)),
             Event::JoinRequest { from, to, attempt, request } => {
                 let result = match self.nodes.get_mut(&to) {
-                    // The target has not started yet. `unreachable` builds the result of a failed connection,
-                    // and does not panic.
-                    None => unreachable(),
+                    // The target has not started yet.
+                    None => unreachable_result(),
                     Some(Node::Bootstrapping(bootstrap)) => {
                         SeedResult::Response(bootstrap.handle_join_request(now, &request))
                     }

@@ -34,7 +34,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(2);
 const LONG_REPAIR_THRESHOLD: Duration = Duration::from_secs(1);
 
 impl Core {
-    pub(super) fn session_deadline(&self) -> Option<Duration> {
+    pub(super) fn next_session_deadline(&self) -> Option<Duration> {
         let can_start = self.node.is_active_member() && self.gc.has_store_applied_gc_bounds(&self.node);
         let next_start = if can_start { self.repair.next_session_start_at() } else { None };
         next_start.into_iter().chain(self.repair.next_deadline()).min()
@@ -57,8 +57,8 @@ impl Core {
         {
             let (live_peers, caught_up, peers) =
                 (self.peers.live_peers(&self.node), self.node.meta.caught_up, &self.peers);
-            // A repair between two nodes that are both behind must be the only repair, because no other
-            // repair may change their stores meanwhile.
+            // If this node and the peer are both behind, their repair must run alone. Its outcome depends on
+            // the final state of both stores, which a concurrent repair could change.
             let can_repair_concurrently_with = |peer| caught_up || peers.reported_behind(peer) != Some(true);
             let Some(peer) =
                 self.repair.pick_peer(now, &live_peers, can_repair_concurrently_with, &mut self.node.rng)
@@ -107,7 +107,7 @@ impl Core {
     fn send_keepalive(&mut self, id: SessionId, env: Env<'_>) {
         self.run_session_actions(
             id,
-            vec![SessionAction::Send { frame: SessionFrame::KEEPALIVE, after_durable: Seq::default() }],
+            vec![SessionAction::Send { frame: SessionFrame::KEEPALIVE, required_seq: Seq::default() }],
             env,
         );
     }
@@ -159,9 +159,9 @@ impl Core {
         if let SessionFrame::Open(open) = body {
             return self.handle_open_request(from, id, &open, env);
         }
-        // Accept a frame only for an open session, and only from that session's peer. Tombstones are kept on
-        // disk for open sessions, but not for ended ones. A delayed frame of an ended session could therefore
-        // resurrect a deleted value (`Rule::PurgeAfterGrace`).
+        // Accept a frame only for an open session, and only from that session's peer. Tombstones stay on disk
+        // only as long as an open session may need them. A delayed frame of an ended session could carry a
+        // deleted value whose tombstone is gone, and so resurrect that value (`Rule::PurgeAfterGrace`).
         let session_env = self.session_env(env);
         let Some(session) = self.repair.session(id).filter(|candidate| candidate.peer() == from) else {
             // Send an abort if the peer expects a response, so that it does not wait for its timeout.
@@ -218,9 +218,9 @@ impl Core {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
         for action in actions {
             match action {
-                SessionAction::Send { frame, after_durable: required_seq } => {
+                SessionAction::Send { frame, required_seq } => {
                     self.repair.record_frame(id, Direction::Sent, &frame, env.now.mono);
-                    self.node.send_after(peer, Frame::Session { id, body: frame }, required_seq);
+                    self.node.send_when_durable(peer, Frame::Session { id, body: frame }, required_seq);
                 }
                 SessionAction::Merge(entries) => ingest::merge_entries(
                     peer,
@@ -232,8 +232,8 @@ impl Core {
                 ),
                 SessionAction::Quarantine(entries) => ingest::quarantine(peer, id, entries, &mut self.node),
                 SessionAction::ScheduleResume => self.repair.make_runnable(id),
-                // Only the simulator disables this rule, which makes a session wait until its data is
-                // durable. The session then continues without waiting for the disk.
+                // A session normally waits until its data is durable. The simulator can disable that rule,
+                // and the session then continues immediately.
                 SessionAction::Flush(seq) if !self.node.config.rules.is_enabled(Rule::PublishOnlyDurable) => {
                     let session_env = self.session_env(env);
                     let Some(session) = self.repair.session_mut(id) else { return };
@@ -241,7 +241,7 @@ impl Core {
                     self.run_session_actions(id, actions, env);
                 }
                 SessionAction::Flush(seq) => {
-                    let op = self.node.register_op(PendingOp::Flush(id, seq));
+                    let op = self.node.register_op(PendingOp::SessionFlush(id, seq));
                     self.node.emit(Action::AwaitDurable { op, seq });
                 }
                 SessionAction::End(outcome) => self.end_session(id, &outcome, env),
@@ -272,9 +272,9 @@ impl Core {
 
     /// Aborts the sessions that started before this node fell behind or caught up.
     ///
-    /// That state determines which entries a session accepts, and a session reads it only when it starts. For
-    /// example, an outdated session could still trust a peer that was restored from a backup. It could then
-    /// resurrect a deleted value that another repair has just removed.
+    /// A session checks whether this node is behind only once, at its start. The answer determines which
+    /// entries the session accepts. An outdated session could, for example, still trust a peer that was
+    /// restored from a backup. It could then resurrect a deleted value that another repair has just removed.
     fn abort_outdated_sessions(&mut self, env: Env<'_>) {
         // "Behind" and "caught up" are opposites, so equal values mean that this node has changed state since
         // the session started.
@@ -292,7 +292,7 @@ impl Core {
         }
     }
 
-    pub(super) fn end_session_with(&mut self, peer: NodeId, env: Env<'_>) {
+    pub(super) fn end_session_with_peer(&mut self, peer: NodeId, env: Env<'_>) {
         if let Some(id) = self.repair.session_with(peer).map(Session::id) {
             self.end_session(id, &SessionOutcome::Failed(SessionError::PeerGone), env);
         }

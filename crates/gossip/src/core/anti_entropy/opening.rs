@@ -5,7 +5,8 @@
 //!
 //! - The sender's *GC bounds*: the times up to which it collects tombstones and expired values.
 //! - The sender's *summary vector*: for each member, the time up to which the sender has that member's data.
-//! - *Publications*: short extracts of their summary vectors, which the members gossip periodically.
+//! - *Publications*: short extracts of the members' summary vectors. Each member gossips its own
+//!   periodically.
 //!
 //! A node is *behind* if it may lack data that the other members assume it has; otherwise it is *caught up*.
 //! A session becomes a *repair* if the two Merkle roots differ. A node has a limited number of *slots*, and
@@ -25,7 +26,7 @@ impl Core {
     /// Returns whether there is capacity for another repair. If this node and the peer are both behind, their
     /// repair must be the only one, so that no other repair changes their stores meanwhile.
     pub(super) fn can_start_repair(&self, peer_behind: bool) -> bool {
-        // The argument is `can_run_concurrently`.
+        // The repair may run concurrently with others unless both nodes are behind.
         self.repair.can_start_repair(self.node.meta.caught_up || !peer_behind)
     }
 
@@ -175,9 +176,9 @@ impl Core {
 
     /// Makes a slot available for a session that `peer` initiates, and returns whether that succeeded.
     ///
-    /// If both nodes have sent each other an open request, the request from the smaller ID wins. If the peer
-    /// initiated the existing session, its new request shows that it has abandoned that session. This node
-    /// then ends the session too.
+    /// Two nodes can have only one session with each other. If the peer initiated the existing session, its
+    /// new request shows that it has abandoned that session, so this node ends it too. If both nodes have
+    /// sent each other an open request, the request from the smaller ID wins.
     fn try_make_session_slot(&mut self, peer: NodeId, env: Env<'_>) -> bool {
         let local_id = self.node.meta.node;
         let existing = self.repair.session_with(peer).map(|session| (session.id(), session.is_opening()));

@@ -1,9 +1,13 @@
 //! Handles the end of an anti-entropy session: records that the peer is in sync, or retries, or backs off.
 //!
-//! Sessions also carry the inputs of tombstone garbage collection (GC). A member's *summary vector* records,
-//! for each member, the time up to which it has all of that member's writes. A *publication* is a gossiped
-//! extract of that vector. The *GC bounds* are the times up to which tombstones and expired values are
-//! collected. A node is *behind* if it may lack data that the other members assume it has.
+//! Sessions also carry the inputs of tombstone garbage collection (GC):
+//!
+//! * A member's *summary vector* has one time per member. The owner has all of that member's writes up to
+//!   that time.
+//! * A *publication* is a gossiped extract of a summary vector.
+//! * The *GC bounds* are the times up to which tombstones and expired values are collected.
+//!
+//! A node is *behind* if it may lack data that the other members assume it has.
 
 use std::time::Duration;
 
@@ -43,7 +47,7 @@ impl Core {
         ) {
             self.gc.resend_all_publications(peer);
         }
-        self.gc.record_merge_mode(session.merge_mode());
+        self.gc.record_if_all_behind(session.merge_mode());
         if let Some(root) = session.peer_root() {
             self.peers.record_root(peer, session.is_peer_behind(), root, &mut self.node);
         }
@@ -72,8 +76,8 @@ impl Core {
         let is_down = self.peers.liveness().state(peer) == LivenessState::Down;
         let is_unreachable =
             timed_out && (is_down || self.peers.liveness().connection_only_since(peer).is_some());
-        // If the session was aborted as busy, megabytes of its data may still be queued on a slow link. Only
-        // closing the connection discards that data.
+        // A slow upload that ends because one side is busy may leave megabytes of data in the send queue.
+        // Only closing the connection discards that data.
         if is_unreachable || (is_busy && may_have_send_backlog) {
             self.node.emit(Action::Disconnect { peer, permanent: false });
         }
@@ -144,7 +148,8 @@ impl Core {
 
     /// Schedules a retry because the peer or this node is busy with another repair.
     fn schedule_retry_after_busy(&mut self, peer: NodeId, env: Env<'_>) {
-        self.repair.retry_busy(peer, !self.node.meta.caught_up, env.now.mono, &mut self.node.rng);
+        // A node that is behind retries without a growing backoff.
+        self.repair.retry_after_busy(peer, !self.node.meta.caught_up, env.now.mono, &mut self.node.rng);
     }
 
     fn handle_peer_abort(&mut self, peer: NodeId, reason: AbortReason, env: Env<'_>) {
@@ -177,9 +182,10 @@ impl Core {
         // One exchange should make the memberships equal. If it does not, the delay prevents a busy loop.
         let delay = match (membership_changed, self.peers.is_large_cluster()) {
             (true, false) => Duration::ZERO,
-            (false, false) => {
-                self.repair.first_retry_delay(peer, &mut self.node.rng).unwrap_or(Duration::from_millis(250))
-            }
+            (false, false) => self
+                .repair
+                .delay_if_first_retry(peer, &mut self.node.rng)
+                .unwrap_or(Duration::from_millis(250)),
             // In a large cluster, the membership changes continuously while many members start. An immediate
             // retry would fail again.
             (_, true) => MEMBERSHIP_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0)),

@@ -4,9 +4,9 @@
 //! gossip periodically. Each publication contains the time up to which its sender has the data of all
 //! members. It also says when the sender last completed an anti-entropy session with each peer.
 //!
-//! Evidence about a member is valid only until that member restarts (for one *incarnation*), because the
-//! member may have lost records or been restored from a backup. After a restart, there is no evidence until
-//! the member publishes again. All times are converted to this node's wall clock.
+//! Evidence about a member is valid only for one *incarnation*, that is, until the member restarts. A
+//! restarted member may have lost records or been restored from a backup, so there is no evidence until it
+//! publishes again. All times are converted to this node's wall clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,9 +26,9 @@ use crate::stability::{ConvergenceReport, MemberSyncState, PAIRWISE_MEMBERS_MAX,
 const PROPAGATION_DELAY_MS: u64 = 30_000;
 /// The maximum delay before a new sync time is saved to disk.
 ///
-/// Only the first verification of a peer after a data change triggers a save, so that an idle node does not
-/// write to disk. Later sync times are saved with the node's other state, or at shutdown. A crash only makes
-/// the evidence look older.
+/// After the data changes, only the first verification of each peer triggers a save. An idle node therefore
+/// does not write to disk. Later sync times are saved with the node's other state, or at shutdown. A crash
+/// only makes the evidence look older.
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
 /// The valid evidence about the other members.
@@ -40,17 +40,17 @@ pub(super) struct SyncEvidence {
     /// this node started are not included.
     incarnation_first_seen_ms: BTreeMap<NodeId, u64>,
     /// The peers that were verified in sync since the store last changed.
-    verified_peers: BTreeSet<NodeId>,
+    peers_verified_since_change: BTreeSet<NodeId>,
 }
 
 impl SyncEvidence {
     pub(super) fn handle_store_changed(&mut self) {
-        self.verified_peers.clear();
+        self.peers_verified_since_change.clear();
     }
 }
 
 impl GarbageCollector {
-    /// Records that a session has verified `peer` in sync as of `at_ms`.
+    /// Records in `last_identical_ms` that a session has verified `peer` in sync as of `at_ms`.
     pub(in crate::core) fn record_verified_in_sync(
         &mut self,
         peer: NodeId,
@@ -60,36 +60,37 @@ impl GarbageCollector {
     ) {
         node.meta.last_identical_ms.insert(peer, at_ms);
         node.mark_unsaved();
-        if self.sync_evidence.verified_peers.insert(peer) {
+        if self.sync_evidence.peers_verified_since_change.insert(peer) {
             node.persist_later(now + SAVE_DELAY);
         }
     }
 
-    /// Returns when this node was last verified in sync with each peer, for its next publication. Omits times
-    /// from before the peer's last restart. The result is empty in a large cluster.
+    /// Returns when this node was last verified in sync with each peer, for this node's next publication.
+    /// Omits times from before the peer's last restart. A large cluster does not track sync times per pair of
+    /// members, so the result is then empty.
     pub(super) fn local_sync_times(&self, node: &LocalNode) -> SyncTimes {
         let members = &self.members;
         if members.len() > PAIRWISE_MEMBERS_MAX {
             return SyncTimes::default();
         }
         let incarnation_start_ms = |member: NodeId| {
-            // If this node did not observe the member's start, use the time at which the member's contact
-            // record (its addresses) was last updated.
+            // A member updates its contact record (its addresses) when it starts. If this node did not
+            // observe the start, use the timestamp of that record.
             let contact_stamp_ms =
                 node.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
             self.sync_evidence.incarnation_first_seen_ms.get(&member).copied().unwrap_or(contact_stamp_ms)
         };
-        // Skip former members. `last_identical_ms` retains their times for another purpose: if this node
-        // is removed, it uses them to find the values that it never replicated.
+        // Skip former members. `last_identical_ms` retains their times for another purpose: if this node is
+        // removed from the cluster, it uses those times to find the values that it never replicated.
         let sync_times = node.meta.last_identical_ms.iter().map(|(member, at_ms)| (*member, *at_ms));
         SyncTimes::new(sync_times.filter(|(member, at_ms)| {
             members.binary_search(member).is_ok() && *at_ms >= incarnation_start_ms(*member)
         }))
     }
 
-    /// Builds the convergence report, and updates the time at which all members were last in sync. That time
-    /// stays valid while a member is down. [`Self::invalidate_sync_verifications`] resets it when a member
-    /// joins or restarts.
+    /// Builds the convergence report, and updates `converged_ms`, the time at which all members were last in
+    /// sync. That time stays valid while a member is down. [`Self::discard_evidence_after_membership_change`]
+    /// resets it when a member joins or restarts.
     pub(in crate::core) fn build_convergence_report(
         &mut self,
         node: &mut LocalNode,
@@ -102,9 +103,9 @@ impl GarbageCollector {
             .publications
             .get(local_id)
             .map(|publication| to_local_sync_state(publication, env.now.wall_ms).complete_until_ms);
-        // `complete_until_ms` is the time up to which a member has the data of all members. For a time
-        // before the first member was added, even an empty disk satisfies that. Such times are therefore
-        // ignored.
+        // `complete_until_ms` is the time up to which a member has the data of all members. No data existed
+        // before the first member was added, so even an empty disk is complete up to then. Ignore times that
+        // are so early.
         let first_added_ms = node
             .meta
             .membership
@@ -132,16 +133,16 @@ impl GarbageCollector {
         // An idle member publishes rarely, so its published times become stale. This node can supply newer
         // times: if two peers both have this node's current Merkle root, they are also in sync with each
         // other.
-        let same_root_verified_at_ms =
+        let verified_at_ms_if_same_root =
             |peer| node.meta.last_identical_ms.get(&peer).copied().filter(|_| repair.is_identical(peer));
-        let report = ConvergenceReport::from_states(&states, same_root_verified_at_ms);
+        let report = ConvergenceReport::from_states(&states, verified_at_ms_if_same_root);
         node.meta.converged_ms = node.meta.converged_ms.max(report.converged_ms().unwrap_or(0));
         report
     }
 
     /// Records the evidence in a member's publication. `has_restarted` means that the member has restarted
-    /// since its previous publication. This flag is needed because, in a large cluster, a restart does not
-    /// change the membership.
+    /// since its previous publication. A small cluster also detects a restart as a membership change, but a
+    /// large cluster has only this flag.
     pub(super) fn record_sync_state(
         &mut self,
         member: NodeId,
@@ -159,7 +160,7 @@ impl GarbageCollector {
     /// Discards the evidence about new and restarted members after a membership change. A new member has no
     /// data yet, and a restarted member may have lost some. Convergence is reported again once those members
     /// have published.
-    pub(in crate::core) fn invalidate_sync_verifications(
+    pub(in crate::core) fn discard_evidence_after_membership_change(
         &mut self,
         previous: &Membership,
         node: &mut LocalNode,
@@ -177,7 +178,7 @@ impl GarbageCollector {
             .sync_states
             .retain(|member, _| membership.contains(*member) && !new_or_restarted.contains(member));
         self.sync_evidence.incarnation_first_seen_ms.retain(|member, _| membership.contains(*member));
-        self.sync_evidence.verified_peers.clear();
+        self.sync_evidence.peers_verified_since_change.clear();
         if new_or_restarted.is_empty() {
             return;
         }
@@ -220,6 +221,7 @@ impl GarbageCollector {
 /// it is, but never newer.
 fn to_local_sync_state(publication: &Publication, now_ms: u64) -> MemberSyncState {
     let skew_ms = publication.published_at.millis().saturating_sub(now_ms);
+    // If the clock is clearly fast, allow for the time that the publication took to arrive.
     let skew_ms = if skew_ms > SKEW_MS_MAX { skew_ms + PROPAGATION_DELAY_MS } else { skew_ms };
     MemberSyncState {
         sync_times: publication.sync_times.shifted_back(skew_ms),

@@ -75,12 +75,12 @@ pub(super) struct GarbageCollector {
     publish_timer: PublishTimer,
     /// Whether a publication is waiting for its flush.
     is_publishing: bool,
-    /// When this node last ran `advance_future_clock`, which advances its HLC while that is ahead of the wall
-    /// clock.
+    /// When `advance_clock_if_far_ahead` last ran. That function keeps the hybrid logical clock moving while it is
+    /// ahead of the wall clock.
     clock_advanced_at: Duration,
     /// When this node started (its current incarnation).
     started_at: Duration,
-    /// When this node last discovered a member, or the set of members last changed.
+    /// When `discovered_members` or the set of members last changed.
     last_discovery_at: Duration,
     /// The members that this node has heard from or about since it started.
     discovered_members: BTreeSet<NodeId>,
@@ -88,15 +88,15 @@ pub(super) struct GarbageCollector {
     synced_while_all_behind: BTreeSet<NodeId>,
     /// The peers that completed a session with this node since it started, under the current membership.
     peers_with_completed_session: BTreeSet<NodeId>,
-    /// Whether a session has found that every member was behind, since this node fell behind. In that case no
-    /// complete copy may exist, and recovery can only merge what the members still have.
+    /// Set when a session finds that every member is behind. In that case no complete copy may exist, and
+    /// recovery can only merge what the members still have. The flag is reset when this node catches up.
     saw_all_behind: bool,
-    /// Whether this node has recovered, since it started, from a state in which every member was behind. It
-    /// did so by merging the data of all members.
+    /// Whether every member was behind when this node last caught up. In that case it recovered by merging
+    /// the data of all members. A restart resets the flag.
     recovered_from_all_behind: bool,
-    /// Whether this node has admitted a new member while it was itself unvalidated, since it started. The new
-    /// member then knows the membership and the data only from this node's disk, which may be a restored
-    /// backup.
+    /// Set when this node admits a new member before its own disk is validated. The new member then knows the
+    /// membership and the data only from that disk, which may be a restored backup. A restart resets the
+    /// flag.
     admitted_while_unvalidated: bool,
     /// Whether the last reconfiguration has no timestamp yet, because the clock could not issue one.
     reconfiguration_needs_timestamp: bool,
@@ -105,7 +105,7 @@ pub(super) struct GarbageCollector {
     /// Advances the horizon of a two-member cluster while the other member is down.
     survivor_horizon: SoleSurvivorHorizon,
     clock_jump_filter: ClockJumpFilter,
-    /// If the horizon is ahead of the wall clock, the time at which it must be advanced next.
+    /// When to advance the horizon next. This is set only while the horizon is ahead of the wall clock.
     horizon_advance_deadline: Option<Duration>,
     watermark_blocker: Option<WatermarkBlocker>,
     /// The bounds that the store has fully applied.
@@ -165,7 +165,7 @@ impl GarbageCollector {
         validation::catch_up_if_sole_member(just_founded, node, repair);
         self.publish_timer.request_for_reconfiguration(env.now);
         if node.config.rules.is_enabled(Rule::MarkBehindIfBelowWatermark) {
-            self.mark_behind_if_lagging(node, repair);
+            self.mark_behind_if_below_watermark(node, repair);
         }
         node.persist();
     }
@@ -181,11 +181,11 @@ impl GarbageCollector {
     ) -> bool {
         self.advance_horizon_if_ahead_of_clock(node, peers, repair, env);
         if self.reconfiguration_needs_timestamp {
-            self.timestamp_reconfiguration(node, env);
+            self.try_assign_reconfiguration_timestamp(node, env);
         }
         if self.publish_deadline(node).is_some_and(|deadline| deadline <= env.now.mono) {
             self.publish_if_useful(node, peers, repair, env);
-            self.queue_leftover_purge(env);
+            self.queue_purge_of_late_tombstones(env);
         }
         std::mem::take(&mut self.needs_recompute) && self.recompute_gc_bounds(node, peers, repair, env)
     }
@@ -226,8 +226,8 @@ impl GarbageCollector {
         self.members = members;
         self.publications.retain_members(&node.meta.membership);
         node.meta.stability.vector.prune_collected_members(&node.meta.membership);
-        // Send all publications again. Every member publishes after a reconfiguration. If a member was
-        // restored from a backup, its new publication may have an earlier timestamp than those that were
+        // Send all publications again, because every member publishes after a reconfiguration. The new
+        // publication of a member that was restored from a backup may be dated earlier than the one that was
         // already sent.
         self.sent_publication_seq.clear();
         validation::catch_up_if_sole_member(node.meta.stability.sole_member_since.is_none(), node, repair);
@@ -237,7 +237,7 @@ impl GarbageCollector {
             return;
         }
         self.reconfiguration_needs_timestamp = true;
-        self.timestamp_reconfiguration(node, env);
+        self.try_assign_reconfiguration_timestamp(node, env);
     }
 
     /// Lowers the vector components of members that have restarted, because their clocks may have gone back.
@@ -252,7 +252,8 @@ impl GarbageCollector {
         }
         let others: Vec<NodeId> = node.other_members().collect();
         for member in others {
-            // A later timestamp in the contact record (the addresses) of a member is treated as a restart.
+            // A member renews the timestamp of its contact record (its addresses) at each start, so a later
+            // timestamp counts as a restart.
             let contact_updated_at =
                 |membership: &Membership| membership.contact(member).map(|contact| contact.stamp);
             if let (Some(previous_timestamp), Some(timestamp)) =
@@ -265,7 +266,7 @@ impl GarbageCollector {
         }
     }
 
-    fn timestamp_reconfiguration(&mut self, node: &mut LocalNode, env: Env<'_>) {
+    fn try_assign_reconfiguration_timestamp(&mut self, node: &mut LocalNode, env: Env<'_>) {
         if let Some(timestamp) = env.clock.tick(env.now.wall_ms) {
             node.meta.stability.reconfigured_at = timestamp;
             self.reconfiguration_needs_timestamp = false;
@@ -294,10 +295,11 @@ impl GarbageCollector {
         }
         // This node's disk may be a backup from when it was the only member. Such a disk omits the members
         // that joined later, and bounds that ignore those members would be too high.
-        if self.may_be_single_node_backup(env.now.mono, node) {
+        if self.may_be_sole_member_backup(env.now.mono, node) {
             return false;
         }
-        // Any such members have had enough time to connect, so the disk now counts as validated.
+        // The check above has waited long enough for such members to connect, so the disk now counts as
+        // validated.
         if node.meta.stability.sole_member_since.is_some() {
             node.meta.stability.mark_validated();
         }
@@ -340,12 +342,11 @@ impl GarbageCollector {
         {
             return floor_to_step(node.meta.stability.published_at);
         }
-        let publication_times =
-            self.publications.iter().map(|(_, publication_times)| publication_times.published_at);
-        let majority_time = majority_time(publication_times, member_count);
+        let publication_times = self.publications.iter().map(|(_, publication)| publication.published_at);
+        let time_reached_by_majority = majority_time(publication_times, member_count);
         let stored_horizon = node.meta.stability.horizon;
         let trusted_time = floor_to_step(self.clock_jump_filter.trusted_time(stored_horizon, env.now));
-        let majority_horizon = majority_time.map(|timestamp| {
+        let majority_horizon = time_reached_by_majority.map(|timestamp| {
             if rules.is_enabled(Rule::HorizonIgnoresClockJumps) {
                 timestamp.min(trusted_time)
             } else {
@@ -357,10 +358,10 @@ impl GarbageCollector {
         majority_horizon.max(horizon_by_elapsed_time).unwrap_or_default()
     }
 
-    /// Advances the horizon by the elapsed time if it is ahead of the wall clock
-    /// (`Rule::AdvanceByElapsedTime`). This happens after fast clocks are corrected. Without this step, the
-    /// horizon would stall until the clocks reached it again. Peers are notified immediately, because they
-    /// use the horizon to decide when values expire.
+    /// If the horizon is ahead of the wall clock, advances the horizon by the elapsed time
+    /// (`Rule::AdvanceByElapsedTime`). The horizon can be ahead after fast clocks are corrected, and would
+    /// otherwise stall until the clocks caught up. Peers are notified immediately, because they use the
+    /// horizon to decide when values expire.
     fn advance_horizon_if_ahead_of_clock(
         &mut self,
         node: &mut LocalNode,
@@ -411,7 +412,7 @@ impl GarbageCollector {
         // After a restore from a backup, this node's clock may be below the watermark. New writes must be
         // above the watermark, or the other members would discard them as already replaced.
         advance_clock_past(raised.watermark, node, env);
-        self.mark_behind_if_lagging(node, repair);
+        self.mark_behind_if_below_watermark(node, repair);
         node.persist();
     }
 
@@ -464,7 +465,7 @@ impl GarbageCollector {
 /// discard a write below the watermark as already replaced (`Rule::ClockStartsAboveWatermark`).
 fn advance_clock_past(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
     if node.config.rules.is_enabled(Rule::ClockStartsAboveWatermark) {
-        env.clock.start_above(timestamp);
+        env.clock.advance_past(timestamp);
     }
 }
 
@@ -485,8 +486,9 @@ pub(super) fn handle_removals(previous_membership: &Membership, node: &mut Local
     }
 }
 
-/// Schedules sessions with a few random peers, even if the cluster is idle. A peer keeps collected entries in
-/// its Merkle tree until it learns the new GC bounds. It then passes the bounds on in the same way.
+/// Schedules sessions with a few random peers to tell them the new GC bounds, even if the cluster is idle.
+/// Until a peer learns the bounds, it keeps collected entries in its Merkle tree. Each peer passes the bounds
+/// on in the same way.
 fn spread_gc_bounds(node: &mut LocalNode, peers: &Peers, repair: &mut RepairScheduler, env: Env<'_>) {
     let live: Vec<NodeId> = peers.live_peers(node).to_vec();
     let targets: Vec<NodeId> = live.sample(&mut node.rng, GC_BOUNDS_FANOUT).copied().collect();

@@ -9,8 +9,9 @@
 //! state, and another if the watermark rises. A busy node publishes in every step, but an idle node publishes
 //! rarely. That is always safe, because it only keeps the watermark lower.
 //!
-//! A node does publish after every change to its store or membership, so that the watermark advances past the
-//! time of the change. A restored backup that lacks the change then lags the watermark, and is detected.
+//! However, a node always publishes after a change to its store or membership, so that the watermark advances
+//! past the time of the change. If a node is later restored from a backup that lacks the change, its data is
+//! older than the watermark. That reveals the restore.
 
 use std::time::Duration;
 
@@ -24,9 +25,9 @@ use crate::core::{Action, Env};
 use crate::repair::RepairScheduler;
 use crate::stability::{PAIRWISE_MEMBERS_MAX, STEP_MS};
 
-/// How often an idle node publishes. The expiry horizon advances only with publications, and a restarted node
-/// distrusts its clock if it is more than ten minutes ahead of the horizon. The interval must therefore be
-/// shorter than ten minutes.
+/// How often an idle node publishes. The expiry horizon advances only with publications. A restarted node
+/// distrusts its clock if the clock is more than ten minutes ahead of the horizon. The interval must
+/// therefore be shorter than ten minutes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The times at which a node considers publishing.
@@ -34,8 +35,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 pub(super) struct PublishTimer {
     /// The start of the next time step.
     next_step_at: Duration,
-    /// The time of a requested publication, which happens even if the node is idle.
-    requested_at: Option<Duration>,
+    /// The deadline of a requested publication, which happens even if the node is idle.
+    requested_deadline: Option<Duration>,
     last_published_at: Duration,
     /// The wall-clock step in which the store or the membership last changed. It is `None` once the node has
     /// published in a different step.
@@ -46,12 +47,13 @@ pub(super) struct PublishTimer {
 
 impl PublishTimer {
     pub(super) fn next_deadline(&self) -> Duration {
-        self.requested_at.map_or(self.next_step_at, |deadline| deadline.min(self.next_step_at))
+        self.requested_deadline.map_or(self.next_step_at, |deadline| deadline.min(self.next_step_at))
     }
 
     /// Requests a publication no later than `deadline`.
     pub(super) fn request(&mut self, deadline: Duration) {
-        self.requested_at = Some(self.requested_at.map_or(deadline, |earlier| earlier.min(deadline)));
+        self.requested_deadline =
+            Some(self.requested_deadline.map_or(deadline, |earlier| earlier.min(deadline)));
     }
 
     /// Requests a publication now and another in the next step, so that the watermark can pass a
@@ -67,14 +69,14 @@ impl PublishTimer {
 
     /// Postpones a publication that is not possible now.
     pub(super) fn postpone(&mut self, until: Duration) {
-        (self.next_step_at, self.requested_at) = (until, Some(until));
+        (self.next_step_at, self.requested_deadline) = (until, Some(until));
     }
 
     pub(super) fn record_publication(&mut self, now: Now) {
         // The watermark moves in whole steps. It can advance past a change only after a publication in a
         // later step, so a change in the current step stays recorded.
         self.last_change_step.take_if(|step| *step != now.wall_ms / STEP_MS);
-        self.requested_at = None;
+        self.requested_deadline = None;
         (self.next_step_at, self.last_published_at, self.idle) = (next_step_start(now), now.mono, false);
     }
 
@@ -91,19 +93,22 @@ fn next_step_start(now: Now) -> Duration {
 impl GarbageCollector {
     /// Returns the time of the next publication, or `None` if no publication is needed.
     ///
-    /// Even with GC disabled, a watermark may remain from when GC was enabled. A peer that lacks data then
-    /// needs a publication from this node to catch up to that watermark. So the node publishes once after
-    /// each restart or membership change. It publishes again once it is validated, that is, once a session
-    /// has shown that its disk is not a restored backup.
+    /// If GC is disabled, the node may still have a watermark from when GC was enabled. A peer that lacks
+    /// data needs a publication from this node to catch up to that watermark. The node therefore publishes
+    /// once after each restart or membership change. It publishes again once it is *validated*, which means
+    /// that a session has shown that its disk is not a restored backup.
     pub(super) fn publish_deadline(&self, node: &LocalNode) -> Option<Duration> {
         let stability = &node.meta.stability;
         let has_published = || {
             let publication = self.publications.get_for_version(node.membership_version, node.meta.node);
+            // `unvalidated_limit` is set until the node is validated. A publication from before the
+            // validation no longer counts afterwards.
             publication
                 .is_some_and(|publication| publication.unvalidated == stability.unvalidated_limit.is_some())
         };
-        let needs_single_publication = || stability.watermark > Hlc::ZERO && !has_published();
-        (node.config.gc_enabled || needs_single_publication()).then_some(self.publish_timer.next_deadline())
+        let needs_publication_without_gc = || stability.watermark > Hlc::ZERO && !has_published();
+        (node.config.gc_enabled || needs_publication_without_gc())
+            .then_some(self.publish_timer.next_deadline())
     }
 
     pub(in crate::core) fn handle_store_changed(&mut self, env: Env<'_>) {
@@ -133,11 +138,11 @@ impl GarbageCollector {
         // A large cluster does not track sync times per pair of members. It relies on publications to show
         // that its members are in sync, so its nodes never skip a step.
         let is_large_cluster = self.members.len() > PAIRWISE_MEMBERS_MAX;
-        if timer.requested_at.is_some()
+        if timer.requested_deadline.is_some()
             || !timer.has_published_all_changes()
             || is_idle_publication_due
             || is_large_cluster
-            || is_waiting_for_gc_bounds(node, peers, env)
+            || can_publication_unblock_gc(node, peers, env)
         {
             return self.start_publication(node, peers, repair, env);
         }
@@ -149,16 +154,19 @@ impl GarbageCollector {
     }
 }
 
-/// Returns whether a publication now could advance the watermark or the horizon while something is waiting
-/// for that bound.
-fn is_waiting_for_gc_bounds(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
+/// Returns whether something is waiting for the watermark or the horizon, and a publication now could advance
+/// that bound.
+fn can_publication_unblock_gc(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     let stability = &node.meta.stability;
     let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
     let expiry_now_ms = env.clock.expiry_time(stability.horizon, env.now, node.config.rules).now_ms;
     // A read error can be ignored here. It stops the store, and the node then stops publishing.
     let has_expired_values = env.store.has_expired_values(Hlc::new(expiry_now_ms, 0)).unwrap_or(false);
+    // Tombstones wait for the watermark. So does a node that may lack data, or whose disk is not validated
+    // yet.
     let needs_watermark =
         env.store.counts().tombstones > 0 || !node.meta.caught_up || stability.unvalidated_limit.is_some();
-    let all_live = peers.live_peers(node).len() + 1 >= node.meta.membership.len();
-    is_clock_ahead || has_expired_values || (needs_watermark && all_live)
+    // The watermark advances only if every member publishes.
+    let all_members_live = peers.live_peers(node).len() + 1 >= node.meta.membership.len();
+    is_clock_ahead || has_expired_values || (needs_watermark && all_members_live)
 }

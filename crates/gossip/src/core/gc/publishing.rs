@@ -1,10 +1,12 @@
 //! Publishes this node's summary vector, and relays publications when sessions open.
 //!
 //! The *summary vector* has one timestamp, or *component*, per member. This node has all of that member's
-//! writes on disk, up to that timestamp. A *publication* is a short form of the vector that is gossiped to
-//! all members. The *watermark* is the minimum over all publications, and tombstones up to it can be
-//! garbage-collected. The *horizon* is the corresponding time for expired values. Together they are the *GC
-//! bounds*.
+//! writes on disk, up to that timestamp. A *publication* is a short form of the vector, which is gossiped to
+//! all members.
+//!
+//! The *watermark* is the smallest component that any member has published. Tombstones up to that time can be
+//! garbage-collected (GC). The *horizon* is the corresponding time for expired values. The watermark and the
+//! horizon are the *GC bounds*.
 //!
 //! A node is *unvalidated* after each start, until an anti-entropy session shows that its disk is not a
 //! restored backup.
@@ -28,8 +30,8 @@ use crate::stability::{
     SummaryVector, floor_to_step,
 };
 
-/// The delay before a publication is retried. A publication fails if the clock must first persist a new upper
-/// bound before it can issue a timestamp.
+/// The delay before a failed publication is retried. A publication needs a new timestamp. The clock cannot
+/// issue one if it must first persist a new upper bound for its timestamps.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// In a cluster of up to this many members, a node publishes early if that could raise the watermark. It also
 /// recomputes the watermark whenever it receives a new publication. In a larger cluster, a node does both
@@ -37,8 +39,8 @@ const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);
 const EAGER_PUBLISH_MEMBERS_MAX: usize = 64;
 
 impl GarbageCollector {
-    /// Starts a publication. This node's own component rises to a new timestamp once all earlier writes are
-    /// durable.
+    /// Starts a publication. The node takes a new timestamp and waits until all earlier writes are durable.
+    /// `finish_publication` then publishes that timestamp.
     pub(super) fn start_publication(
         &mut self,
         node: &mut LocalNode,
@@ -47,10 +49,10 @@ impl GarbageCollector {
         env: Env<'_>,
     ) {
         let now = env.now.mono;
-        if self.may_be_single_node_backup(now, node) {
+        if self.may_be_sole_member_backup(now, node) {
             return self.republish_last(node);
         }
-        self.advance_future_clock(node, env);
+        self.advance_clock_if_far_ahead(node, env);
         let Some(timestamp) = env.clock.tick(env.now.wall_ms) else {
             self.publish_timer.postpone(now + PUBLISH_RETRY_DELAY);
             return;
@@ -62,16 +64,17 @@ impl GarbageCollector {
         // Read the sequence number after taking the timestamp. `last_seq` waits for any write in progress, so
         // `seq` then covers every write with an earlier timestamp.
         let seq = env.store.last_seq();
-        let op = node.register_op(PendingOp::Publish(timestamp));
+        let op = node.register_op(PendingOp::PublicationFlush(timestamp));
         self.is_publishing = true;
         node.emit(Action::AwaitDurable { op, seq });
     }
 
     /// Advances the hybrid logical clock (HLC) if it is far ahead of the wall clock
-    /// (`Rule::AdvanceByElapsedTime`). This happens after a fast wall clock is set back. The HLC would then
-    /// stand still until the wall clock caught up, and GC would stall too. The HLC advances by half of the
-    /// elapsed time, so that the wall clock eventually catches up.
-    fn advance_future_clock(&mut self, node: &LocalNode, env: Env<'_>) {
+    /// (`Rule::AdvanceByElapsedTime`). The HLC is that far ahead after someone corrects a wall clock that was
+    /// too fast. Without this function, the HLC would stand still until the wall clock caught up, and GC
+    /// would stall too. The HLC advances by only half of the elapsed time, so the wall clock eventually
+    /// catches up.
+    fn advance_clock_if_far_ahead(&mut self, node: &LocalNode, env: Env<'_>) {
         let previous_call_at = std::mem::replace(&mut self.clock_advanced_at, env.now.mono);
         let last_published_ms = node.meta.stability.published_at.millis();
         if last_published_ms > env.now.wall_ms.saturating_add(SKEW_MS_MAX)
@@ -84,14 +87,14 @@ impl GarbageCollector {
     }
 
     /// Repeats the last publication instead of making a new one. The node does this while its disk may be a
-    /// backup of a single-node cluster that has since grown.
+    /// backup from the time when it was the only member. The cluster may have other members by now.
     ///
     /// Joining nodes need a publication from this node. Repeating the last publication is safe: the disk has
     /// all data that the publication covers, and an old publication cannot raise the watermark.
     fn republish_last(&mut self, node: &LocalNode) {
-        self.publish_timer.postpone(self.single_node_validation_deadline());
+        self.publish_timer.postpone(self.sole_member_validation_deadline());
         let (local_id, membership_version) = (node.meta.node, node.membership_version);
-        let vector = vector_at(node.meta.stability.published_at, node);
+        let vector = summary_vector_at(node.meta.stability.published_at, node);
         let publisher_state =
             PublisherState { membership_version, reconfigured_at: Hlc::ZERO, unvalidated: true };
         let publication = Publication::new(local_id, publisher_state, &vector, &self.publications);
@@ -105,25 +108,26 @@ impl GarbageCollector {
         let publication = Publication::new(
             node.meta.node,
             local_publisher_state(node),
-            &vector_at(timestamp, node),
+            &summary_vector_at(timestamp, node),
             publications,
         );
         Publication { published_at: timestamp, sync_times: self.local_sync_times(node), ..publication }
     }
 
     /// Requests an early publication if the cluster is small and the publication could raise the watermark.
-    pub(in crate::core) fn publish_early(&mut self, node: &LocalNode, env: Env<'_>) {
+    pub(in crate::core) fn request_early_publication(&mut self, node: &LocalNode, env: Env<'_>) {
         if self.members.len() > EAGER_PUBLISH_MEMBERS_MAX || self.is_publishing {
             return;
         }
         let candidate = self.publication_at(node.meta.stability.published_at, node);
-        let last = self.publications.get(node.meta.node);
-        // The watermark advances in fixed steps, so a rise within one step would have no effect.
-        let has_changed = |last: &Publication| {
+        let last_publication = self.publications.get(node.meta.node);
+        // The watermark advances in steps of `STEP_MS`, so a rise within one step would have no effect. It
+        // also depends on the hash of the members' reconfiguration (membership change or restart) times.
+        let could_raise_watermark = |last: &Publication| {
             floor_to_step(candidate.min_component) > floor_to_step(last.min_component)
                 || candidate.reconfiguration_times_hash != last.reconfiguration_times_hash
         };
-        if last.is_none_or(has_changed) {
+        if last_publication.is_none_or(could_raise_watermark) {
             self.publish_timer.request(env.now.mono);
         }
     }
@@ -152,7 +156,8 @@ impl GarbageCollector {
         self.publications.insert(local_id, publication, local_id);
         self.needs_recompute = true;
         node.persist();
-        // Sessions become rare when a node goes idle, so schedule some now to spread its last publication.
+        // This publication may be the last one before the node goes idle. An idle node rarely opens sessions,
+        // so schedule a few now to spread the publication.
         if self.members.len() <= EAGER_PUBLISH_MEMBERS_MAX && self.publish_timer.has_published_all_changes() {
             gc::spread_gc_bounds(node, peers, repair, env);
         }
@@ -174,17 +179,17 @@ impl GarbageCollector {
         let local_publication = self.publications.get_for_version(node.membership_version, node.meta.node);
         let published_at = local_publication.map_or(Hlc::ZERO, |publication| publication.published_at);
         let vector = local_publication.map(|_| {
-            PackedVector::pack(self.member_index(node), published_at, &vector_at(published_at, node))
+            PackedVector::pack(self.member_index(node), published_at, &summary_vector_at(published_at, node))
         });
         let sent_seq = self.sent_publication_seq.get(&peer).copied().unwrap_or_default();
         let sample_start = NodeId(node.rng.random());
-        let (updates, is_complete) =
+        let (updates, includes_all_unsent) =
             self.publications.updates_for_peer(sent_seq, peer, PUBLICATIONS_PER_OPEN_MAX, sample_start);
         let pack = |(member, publication)| {
             PackedPublication::pack(self.member_index(node), published_at, member, publication)
         };
         let packed = updates.into_iter().filter_map(pack).collect();
-        if is_complete {
+        if includes_all_unsent {
             self.sent_publication_seq.insert(peer, self.publications.last_seq());
         }
         let GcBounds { watermark, horizon } = node.meta.stability.gc_bounds();
@@ -192,8 +197,8 @@ impl GarbageCollector {
         StabilityInfo {
             watermark,
             horizon,
-            // Whether every member is behind, which means that it may lack data and answers 503.
-            all_behind: validation::all_behind(node, peers),
+            // A member is *behind* while it may lack data and therefore answers 503.
+            all_behind: validation::are_all_members_behind(node, peers),
             unvalidated,
             published_at,
             vector,
@@ -238,15 +243,15 @@ impl GarbageCollector {
         vector.filter(|vector| vector.get(peer) == peer_published_at || stability.unvalidated)
     }
 
-    /// Makes the next session with `peer` carry all publications again. The earlier ones may have been lost,
-    /// or the peer may have restarted.
+    /// Makes the next session with `peer` carry all publications again. The peer may lack those that were
+    /// already sent, because a message was lost or the peer restarted.
     pub(in crate::core) fn resend_all_publications(&mut self, peer: NodeId) {
         self.sent_publication_seq.remove(&peer);
     }
 }
 
 /// Returns this node's summary vector as of `timestamp`. All earlier writes must be durable.
-fn vector_at(timestamp: Hlc, node: &LocalNode) -> SummaryVector {
+fn summary_vector_at(timestamp: Hlc, node: &LocalNode) -> SummaryVector {
     let stability = &node.meta.stability;
     stability.full_vector(node.meta.node, stability.own_component_at(timestamp), &node.meta.membership)
 }

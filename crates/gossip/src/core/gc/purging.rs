@@ -1,11 +1,12 @@
 //! Removes tombstones in two stages:
 //!
-//! 1. The store applies the *GC bounds*. This *collects* the tombstones at or below the watermark: they leave
-//!    the Merkle tree, but stay on disk.
+//! 1. The store *collects* the tombstones at or below the watermark: they leave the Merkle tree, but stay on
+//!    disk.
 //! 2. After a grace period, the store *purges* the collected tombstones from disk.
 //!
-//! The GC bounds are two timestamps. Every member has every write up to the *watermark*. Values count as
-//! expired up to the *expiry horizon*.
+//! The *watermark* is the time up to which every member has every write. The *expiry horizon* is the time up
+//! to which expired values are removed. These two times are the *GC bounds*. The store applies new bounds in
+//! the first stage, and the code calls that an *advance*.
 
 use std::time::Duration;
 
@@ -31,8 +32,8 @@ impl GarbageCollector {
         self.poll_purge(node, repair, env);
     }
 
-    /// Returns whether the store has applied the current GC bounds. Until then, the local Merkle root cannot
-    /// be compared with a peer's root.
+    /// Returns whether the store has applied the current GC bounds. Until then, the Merkle tree still
+    /// contains entries that the peers may have collected, so the roots cannot be compared.
     pub(in crate::core) fn has_store_applied_gc_bounds(&self, node: &LocalNode) -> bool {
         self.applied_bounds == node.meta.stability.gc_bounds()
     }
@@ -67,7 +68,7 @@ impl GarbageCollector {
                 self.pending_purges
                     .push_back(PendingPurge { watermark: bounds.watermark, queued_at: env.now.mono });
             }
-            self.queue_leftover_purge(env);
+            self.queue_purge_of_late_tombstones(env);
             if self.root_before_advance != Some(env.store.root()) {
                 gc::spread_gc_bounds(node, peers, repair, env);
             }
@@ -75,12 +76,12 @@ impl GarbageCollector {
         }
     }
 
-    /// Queues a purge for tombstones that were collected while the watermark stayed the same. This happens
-    /// when a value expires, or when a node with a slow clock writes a delete. Otherwise only a new watermark
-    /// queues a purge, so these tombstones would stay on disk.
-    pub(super) fn queue_leftover_purge(&mut self, env: Env<'_>) {
+    /// Queues a purge for tombstones that were collected while the watermark stayed the same. Such tombstones
+    /// arise when a value expires, or when a node with a slow clock writes a delete. Normally only a new
+    /// watermark queues a purge, so without this function they would stay on disk.
+    pub(super) fn queue_purge_of_late_tombstones(&mut self, env: Env<'_>) {
         let is_idle = self.pending_purges.is_empty() && self.advance_in_flight.is_none();
-        if is_idle && env.store.tombstone_stats().collected > 0 {
+        if is_idle && env.store.tombstone_stats().awaiting_purge > 0 {
             let watermark = self.applied_bounds.watermark;
             self.pending_purges.push_back(PendingPurge { watermark, queued_at: env.now.mono });
         }

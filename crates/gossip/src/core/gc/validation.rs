@@ -6,7 +6,7 @@
 //!
 //! The *watermark* is the time up to which every member has every write. A node's *summary vector* has one
 //! *component* per member: the time up to which the node has that member's data. Each node periodically
-//! *publishes* (gossips) a summary of its vector. See `docs/internals/forgetting.md`.
+//! gossips a *publication* that summarizes its vector. See `docs/internals/forgetting.md`.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use crate::stability::{BehindReason, CatchUpOutcome, MergeMode};
 /// The disk may be a backup from before other members joined, and this delay gives those members time to
 /// connect. A member that joins during the delay cannot validate the disk, because that member's own state
 /// comes from the same disk.
-const SOLO_VALIDATION_DELAY: Duration = Duration::from_secs(600);
+const SOLE_MEMBER_VALIDATION_DELAY: Duration = Duration::from_secs(600);
 /// How long unvalidated members wait before they validate each other, as after a power failure. The wait
 /// restarts whenever this node hears from a member for the first time since its start.
 ///
@@ -39,13 +39,13 @@ const DISCOVERY_WINDOW: Duration = Duration::from_secs(60);
 
 impl GarbageCollector {
     /// Returns the time at which a node that started as the only member considers its disk validated.
-    pub(super) fn single_node_validation_deadline(&self) -> Duration {
-        self.started_at + SOLO_VALIDATION_DELAY
+    pub(super) fn sole_member_validation_deadline(&self) -> Duration {
+        self.started_at + SOLE_MEMBER_VALIDATION_DELAY
     }
 
     /// Returns whether this node's disk may be a backup from when it was the only member.
-    pub(super) fn may_be_single_node_backup(&self, now: Duration, node: &LocalNode) -> bool {
-        node.meta.stability.sole_member_since.is_some() && now < self.single_node_validation_deadline()
+    pub(super) fn may_be_sole_member_backup(&self, now: Duration, node: &LocalNode) -> bool {
+        node.meta.stability.sole_member_since.is_some() && now < self.sole_member_validation_deadline()
     }
 
     /// Records that this node is about to admit a member.
@@ -55,8 +55,8 @@ impl GarbageCollector {
     }
 
     /// Returns whether this node must delay leaving because it admitted a member while unvalidated. The new
-    /// member's membership comes from this node's disk, which may be a backup. Members that the backup omits
-    /// must first get time to connect.
+    /// member copied its member list from this node's disk, which may be an old backup. If the backup omits
+    /// any members, they must first get time to connect.
     pub(in crate::core) fn must_delay_leave_for_new_member(&self, now: Duration, node: &LocalNode) -> bool {
         node.meta.stability.unvalidated_limit.is_some()
             && self.admitted_while_unvalidated
@@ -69,7 +69,7 @@ impl GarbageCollector {
     }
 
     /// Marks this node as behind if it may lack writes below the watermark. Only a session ends that state.
-    pub(in crate::core) fn mark_behind_if_lagging(
+    pub(in crate::core) fn mark_behind_if_below_watermark(
         &mut self,
         node: &mut LocalNode,
         repair: &mut RepairScheduler,
@@ -114,8 +114,8 @@ impl GarbageCollector {
             return;
         }
         let (local_id, watermark) = (node.meta.node, node.meta.stability.watermark);
-        // If a node was added twice, the earlier addition wins. Learning of an earlier addition can therefore
-        // turn a known member into a late addition.
+        // Two members can both admit the same node, and the earlier addition wins. A known member can
+        // therefore become a late addition when this node learns of the earlier one.
         let has_become_late = |id: &NodeId| {
             let was_late = previous.addition(*id).is_some_and(|add| add.added_at <= watermark);
             let is_late = node.meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
@@ -156,8 +156,8 @@ impl GarbageCollector {
     /// Returns the members that this node must still sync with when the whole cluster may be behind.
     ///
     /// The result is empty unless this node is behind, at least one peer is live, and no member is known to
-    /// be up to date. Every live peer must have reported being behind. Only sessions that completed while all
-    /// members were behind count as a sync.
+    /// be up to date. In addition, every live peer must have reported that it is behind. A session counts
+    /// only if it completed while all members were behind.
     pub(super) fn members_left_to_sync_with(&self, node: &LocalNode, peers: &Peers) -> Vec<NodeId> {
         if node.meta.caught_up {
             return Vec::new();
@@ -187,7 +187,7 @@ impl GarbageCollector {
     }
 
     /// Remembers whether a session has run while every member was behind.
-    pub(in crate::core) fn record_merge_mode(&mut self, mode: MergeMode) {
+    pub(in crate::core) fn record_if_all_behind(&mut self, mode: MergeMode) {
         self.saw_all_behind |= mode == MergeMode::AllBehind;
     }
 
@@ -215,8 +215,8 @@ impl GarbageCollector {
     /// node's writes.
     ///
     /// Each member may have a different part of the lost writes, so the node needs a session with every
-    /// member. If one session sufficed, the node's vector would claim writes that it still lacks, and so
-    /// would a backup taken at that point.
+    /// member. If it stopped after one session, its vector would claim writes that it still lacks. A backup
+    /// taken at that point would preserve the false claim.
     fn check_own_writes_recovered(
         &mut self,
         session: &Session,
@@ -245,8 +245,8 @@ impl GarbageCollector {
         if let Some(peer_vector) = peer_vector {
             node.meta.stability.vector.merge(peer_vector, &node.meta.membership);
         }
-        // In these modes, either the peer was up to date or every member was behind. `MergeMode::Behind`
-        // means that only this node was behind.
+        // Only these modes can validate this node. In `UpToDate` and `Behind` (only this node was behind),
+        // the peer was up to date. In `AllBehind`, no member was.
         if matches!(session.merge_mode(), MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind) {
             let peer_component = peer_vector.map_or(Hlc::ZERO, |peer_vector| peer_vector.get(node.meta.node));
             self.validate_after_session(session, peer_component, env.now.mono, node, repair);
@@ -254,7 +254,7 @@ impl GarbageCollector {
             // With the rule disabled (only in the simulator), any completed session counts as catching up.
             (node.meta.caught_up, node.meta.stability.behind_reason) = (true, None);
         }
-        self.publish_early(node, env);
+        self.request_early_publication(node, env);
     }
 
     /// Updates whether this node is validated and whether it is behind, after a complete session. The peer
@@ -287,7 +287,7 @@ impl GarbageCollector {
         let validates_disk = session.merge_mode() == MergeMode::AllBehind
             || (peer_can_validate
                 && has_recovered_own_writes
-                && !was_admitted_from_solo_disk(session.peer(), node));
+                && !was_admitted_from_sole_member_disk(session.peer(), node));
         let outcome = node.meta.stability.handle_session_completed(
             node.meta.node,
             &node.meta.membership,
@@ -295,7 +295,8 @@ impl GarbageCollector {
             peer_component,
         );
         let is_still_behind = outcome == CatchUpOutcome::StillBehind;
-        // `caught_up` is the opposite of behind, so equal values mean that the state has changed.
+        // `caught_up` is the opposite of behind. If the new `is_still_behind` equals the old `caught_up`, the
+        // state has flipped.
         if is_still_behind == node.meta.caught_up {
             node.meta.caught_up = !is_still_behind;
             repair.set_behind(is_still_behind);
@@ -311,7 +312,8 @@ impl GarbageCollector {
             }
             tracing::info!(peer = %node.meta.membership.display_name(session.peer()), "caught up; serving");
         }
-        // Other changes have no effect yet, so they can wait until `meta` is next persisted.
+        // Persist now only if the validation state changed. Other changes can wait until `meta` is next
+        // persisted.
         if validation_state(&node.meta) != previous_state {
             self.publish_timer.request(Duration::ZERO);
             node.persist();
@@ -322,12 +324,12 @@ impl GarbageCollector {
 /// Returns whether this node admitted `member`, directly or through a chain of admissions, while its disk may
 /// have been a backup of a one-member cluster. Such a member got its state from that disk, so it cannot
 /// validate the disk.
-fn was_admitted_from_solo_disk(member: NodeId, node: &LocalNode) -> bool {
+fn was_admitted_from_sole_member_disk(member: NodeId, node: &LocalNode) -> bool {
     let (local_id, membership) = (node.meta.node, &node.meta.membership);
-    let Some(maybe_solo_since) = node.meta.stability.sole_member_since else { return false };
+    let Some(sole_member_since) = node.meta.stability.sole_member_since else { return false };
     let mut id = member;
     for _ in 0..membership.id_count() {
-        match membership.addition(id).filter(|add| add.added_at > maybe_solo_since) {
+        match membership.addition(id).filter(|add| add.added_at > sole_member_since) {
             Some(add) if add.introducer == local_id => return true,
             Some(add) if add.introducer != id => id = add.introducer,
             _ => return false,
@@ -356,7 +358,7 @@ pub(super) fn catch_up_if_sole_member(
 }
 
 /// Returns whether every member, including this node, is known to be behind (`Rule::MergeWhenAllBehind`).
-pub(super) fn all_behind(node: &LocalNode, peers: &Peers) -> bool {
+pub(super) fn are_all_members_behind(node: &LocalNode, peers: &Peers) -> bool {
     let is_behind = |id| peers.reported_behind(id) == Some(true);
     node.config.rules.is_enabled(Rule::MergeWhenAllBehind)
         && !node.meta.caught_up

@@ -38,7 +38,7 @@ impl Peers {
         if node.config.rules.is_enabled(Rule::ConnectionImpliesAlive) {
             self.liveness.handle_connected(env.now, peer, address.is_none());
         }
-        if !node.are_both_members(peer) {
+        if !node.are_self_and_peer_members(peer) {
             // A member that was removed while it was down must learn of its removal, or it would keep serving
             // alone.
             if let Some(address) = address.filter(|_| self.should_notify_of_removal(peer, node, env)) {
@@ -47,7 +47,7 @@ impl Peers {
             }
             return false;
         }
-        let peer_state = self.table.entry(peer).or_default();
+        let peer_state = self.peer_states.entry(peer).or_default();
         if let Some(address) = address.filter(|_| peer_state.previous_incarnation == Some(incarnation)) {
             // There are two explanations. This connection may be an old one that was processed late. Or two
             // processes share a node ID, and the newer process has stopped. Dialing the address shows whether
@@ -60,7 +60,8 @@ impl Peers {
 
     /// Returns whether to tell a connecting non-member that it was removed. After removal records have been
     /// garbage-collected, any unknown ID may belong to a removed member. This node therefore notifies unknown
-    /// IDs too, but only a limited number at a time.
+    /// IDs too. Each such notification dials an alternate address, so it counts towards
+    /// `ALTERNATE_ADDRESSES_MAX`.
     fn should_notify_of_removal(&mut self, peer: NodeId, node: &LocalNode, env: Env<'_>) -> bool {
         let is_removed = node.meta.membership.removal(peer).is_some();
         let may_have_been_removed = node.meta.membership.may_have_been_removed(peer)
@@ -78,25 +79,25 @@ impl Peers {
         capabilities: Capabilities,
     ) {
         if let Some(peer_state) =
-            self.table.get_mut(&peer).filter(|state| state.incarnation == Some(incarnation))
+            self.peer_states.get_mut(&peer).filter(|state| state.incarnation == Some(incarnation))
         {
             peer_state.capabilities = capabilities;
         }
     }
 
     pub(in crate::core) fn record_disconnect(&mut self, peer: NodeId, dialed: bool, env: Env<'_>) {
-        if let Some(peer_state) = self.table.get_mut(&peer) {
+        if let Some(peer_state) = self.peer_states.get_mut(&peer) {
             peer_state.membership_sent = false;
         }
         self.liveness.handle_disconnected(env.now, peer, dialed);
     }
 
     pub(in crate::core) fn is_current_incarnation(&self, peer: NodeId, incarnation: WriterId) -> bool {
-        self.table.get(&peer).is_some_and(|state| state.incarnation == Some(incarnation))
+        self.peer_states.get(&peer).is_some_and(|state| state.incarnation == Some(incarnation))
     }
 
     pub(in crate::core) fn is_previous_incarnation(&self, peer: NodeId, incarnation: WriterId) -> bool {
-        self.table.get(&peer).is_some_and(|state| state.previous_incarnation == Some(incarnation))
+        self.peer_states.get(&peer).is_some_and(|state| state.previous_incarnation == Some(incarnation))
     }
 
     /// Resets the entry of a peer that has started a new incarnation, and schedules a session with it.
@@ -109,14 +110,14 @@ impl Peers {
         env: Env<'_>,
     ) {
         repair.reset_backoff(peer);
-        let peer_state = self.table.entry(peer).or_default();
+        let peer_state = self.peer_states.entry(peer).or_default();
         let previous_incarnation = peer_state.incarnation;
-        let (up, root) = (peer_state.up, peer_state.root);
+        let (up, root) = (peer_state.up, peer_state.reported_root);
         *peer_state = PeerState {
             incarnation: Some(incarnation),
             previous_incarnation,
             up,
-            root,
+            reported_root: root,
             needs_first_session: true,
             ..PeerState::default()
         };
@@ -125,8 +126,8 @@ impl Peers {
         }
         self.ensure_membership_sent(peer, node);
         repair.reset_session_interval(env.now.mono, &mut node.rng);
-        // Schedule a session if the peer has restarted. In a large cluster, most new connections are only the
-        // first between two members, so just a few random ones get a session.
+        // Always schedule a session if the peer has restarted. Otherwise, this is the first connection with
+        // the peer. A large cluster has many first connections, so only a few random ones get a session.
         if previous_incarnation.is_some() || self.should_connect_now(node) {
             repair.schedule_session(peer, env.now.mono);
         }
@@ -142,7 +143,7 @@ impl Peers {
             self.alternate_address_attempts.iter().filter(|(_, started_at)| has_expired(started_at));
         for peer in expired.map(|(peer, _)| *peer).collect::<Vec<_>>() {
             self.alternate_address_attempts.remove(&peer);
-            set_peer_address(peer, node);
+            use_membership_address(peer, node);
             if node.meta.membership.removal(peer).is_none()
                 && node.meta.membership.may_have_been_removed(peer)
             {
@@ -156,8 +157,8 @@ impl Peers {
     }
 
     /// Announces this node's contact record again if the membership contains a different one. That can happen
-    /// if the member that admitted this node had a fast clock. The outdated record then has a later timestamp
-    /// than the current one, and wins every merge.
+    /// if another member admitted this node while that member's clock was fast. The record from the admission
+    /// then has a later timestamp than the current record, and wins every merge.
     ///
     /// This runs infrequently, so that two nodes with the same ID do not flood the cluster by overwriting
     /// each other's contact record.
@@ -170,7 +171,8 @@ impl Peers {
         // A removed node has no reason to announce its address.
         let stored = node.meta.membership.contact(local_id).filter(|_| node.is_member())?;
         // If the stored record differs, the other members have not learned of this incarnation. That can
-        // happen after a restore from backup, when the clock may have gone back too.
+        // happen after a restore from backup. The clock may then have gone back too, so the new timestamp is
+        // forced above the stored one.
         if *stored == self.local_contact {
             return None;
         }
@@ -210,7 +212,7 @@ impl Peers {
         }
         if !is_large || (has_moved && self.should_connect_now(node)) {
             self.liveness.announce_to(env.now, peer);
-            self.table.entry(peer).or_default().membership_sent = false;
+            self.peer_states.entry(peer).or_default().membership_sent = false;
             self.ensure_membership_sent(peer, node);
         }
     }
@@ -237,7 +239,8 @@ impl Peers {
     }
 }
 
-pub(super) fn set_peer_address(peer: NodeId, node: &mut LocalNode) {
+/// Tells the transport to dial `peer` at the address that the membership lists.
+pub(super) fn use_membership_address(peer: NodeId, node: &mut LocalNode) {
     if let Some(contact) = node.meta.membership.contact(peer) {
         node.emit(Action::SetAddress { peer, address: contact.gossip.clone() });
     }

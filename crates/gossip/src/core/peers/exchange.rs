@@ -15,7 +15,7 @@ use crate::wire::Frame;
 impl Peers {
     /// Sends the membership to `peer` once per connection, because memberships must be exchanged before data.
     pub(in crate::core) fn ensure_membership_sent(&mut self, peer: NodeId, node: &mut LocalNode) {
-        let peer_state = self.table.entry(peer).or_default();
+        let peer_state = self.peer_states.entry(peer).or_default();
         if !peer_state.membership_sent {
             peer_state.membership_sent = true;
             self.send_membership_or_version(peer, node);
@@ -54,7 +54,7 @@ impl Peers {
             (members_version, contacts_version) == (node.membership_version, self.contacts_version(node));
         // Shortly after a change, incremental updates will probably resolve the mismatch, so wait for them.
         // Do not wait if either node is a non-member, because then the two exchange no other frames.
-        if !versions_match && (self.is_membership_settled(env) || !node.are_both_members(from)) {
+        if !versions_match && (self.is_membership_settled(env) || !node.are_self_and_peer_members(from)) {
             node.send_membership(from);
         }
     }
@@ -67,7 +67,7 @@ impl Peers {
         env: Env<'_>,
     ) {
         for peer in &node.other_members().collect::<Vec<_>>() {
-            self.table.entry(*peer).or_default();
+            self.peer_states.entry(*peer).or_default();
             if !previous.contains(*peer) {
                 tracing::info!(member = %node.meta.membership.display_name(*peer), "added to the roster");
                 self.add_peer(*peer, node, env);
@@ -84,11 +84,12 @@ impl Peers {
 
     /// Garbage-collects the records of removed members once there are many of them.
     ///
-    /// The membership records removals so that a removed member cannot return. The *watermark* is the time up
-    /// to which all members have all data, so every member knows all additions before that time. If an ID was
-    /// added before the watermark and is missing from the membership, it must have been removed. A single
-    /// cutoff time can therefore replace the records of all members that were added and removed by then
-    /// (`Rule::CollectRemovedMembers`).
+    /// The membership records removals so that a removed member cannot return. A single cutoff time can
+    /// replace old records (`Rule::CollectRemovedMembers`): if an ID was added before the cutoff and is
+    /// missing from the membership, it must have been removed.
+    ///
+    /// This is safe only if every member knows all additions before the cutoff. The cutoff therefore never
+    /// exceeds the *watermark*, the time up to which all members have all data.
     pub(in crate::core) fn gc_removal_records(&mut self, node: &mut LocalNode) -> Option<MembershipChange> {
         let membership = &node.meta.membership;
         // This node's membership may be outdated if the node lacks data, or if its disk may be a restored
@@ -104,21 +105,22 @@ impl Peers {
             let is_down = self.liveness.state(id) == LivenessState::Down;
             !is_down
                 && self
-                    .table
+                    .peer_states
                     .get(&id)
                     .is_some_and(|peer_state| peer_state.capabilities.contains(Capabilities::MEMBER_GC))
         };
-        // Only tests disable the rule. The cutoff is then unsafe: it is the last time that this node reported
-        // its own progress.
-        let (max_cutoff, can_collect) = match node.config.rules.is_enabled(Rule::CollectRemovedMembers) {
+        // Only tests disable the rule. They replace the watermark with the time of this node's last progress
+        // report, which is not a safe cutoff.
+        let (max_cutoff, is_gc_supported) = match node.config.rules.is_enabled(Rule::CollectRemovedMembers) {
             true => (node.meta.stability.watermark, node.other_members().all(supports_gc)),
             false => (node.meta.stability.published_at, true),
         };
-        // Collect only if that frees enough IDs. If the members alone nearly reach `IDS_MAX`, a smaller
-        // number is enough.
+        // Collect only if that frees a quarter of the threshold. A cluster with nearly `IDS_MAX` members has
+        // no room for that many removed IDs, so half of the remaining room is also enough.
         let headroom = IDS_MAX.saturating_sub(membership.len()) / 2;
         let (collectable_count, cutoff) = membership.collectable_count_and_cutoff(max_cutoff);
-        if collectable_count < (node.config.membership_gc_threshold / 4).min(headroom).max(1) || !can_collect
+        if collectable_count < (node.config.membership_gc_threshold / 4).min(headroom).max(1)
+            || !is_gc_supported
         {
             return None;
         }
@@ -138,8 +140,8 @@ pub(in crate::core) fn merge_remote_membership(
         return None;
     }
     let previous = node.meta.membership.clone();
-    // Only tests disable this rule. They emulate a version counter, with which a node ignores any membership
-    // that has no more changes than its own.
+    // Only tests disable this rule. They emulate a version that counts changes instead of hashing them. The
+    // node then ignores a peer's membership unless that membership has the higher count.
     if !node.config.rules.is_enabled(Rule::MembershipVersionIsHash)
         && membership_change_count(remote) <= membership_change_count(&previous)
     {
@@ -158,8 +160,8 @@ pub(in crate::core) fn merge_remote_membership(
 /// member. An evicted node must learn of its removal, and a node that has left waits for an acknowledgement.
 pub(in crate::core) fn respond_to_membership(from: NodeId, remote: &Membership, node: &mut LocalNode) {
     let local = &node.meta.membership;
-    // A peer without membership GC retains IDs that this node has garbage-collected. A different membership
-    // is then not necessarily outdated.
+    // A peer without membership GC retains IDs that this node has garbage-collected. After a GC, the peer is
+    // therefore outdated only if merging the local membership would change the peer's.
     let is_peer_outdated = if local.gc_cutoff() > Hlc::ZERO {
         remote.preview_merge(local).has_changes()
     } else {

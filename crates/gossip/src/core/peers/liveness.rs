@@ -19,8 +19,8 @@ use crate::wire::Frame;
 /// The maximum random delay before the first session with a member that has come up. It keeps all members
 /// from connecting at the same moment.
 const FIRST_SESSION_JITTER: Duration = Duration::from_millis(50);
-/// How long a newly started node waits for a member's first heartbeat before it trusts that the member is
-/// down.
+/// How long a newly started node waits for a member's first heartbeat. Only then does it conclude that the
+/// member is down.
 const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A peer has gone down, so the session with it must end.
@@ -76,7 +76,7 @@ impl Peers {
         env: Env<'_>,
     ) -> Option<PeerDown> {
         node.status_dirty = true;
-        let peer_state = self.table.entry(peer).or_default();
+        let peer_state = self.peer_states.entry(peer).or_default();
         let was_up = std::mem::replace(&mut peer_state.up, state != LivenessState::Down);
         let was_suspected = std::mem::replace(&mut peer_state.suspected, state == LivenessState::Suspect);
         // This is true if the peer has just gone down or come up.
@@ -86,7 +86,7 @@ impl Peers {
         match state {
             LivenessState::Alive if !was_up => {
                 tracing::info!(member = %node.meta.membership.display_name(peer), "up");
-                let peer_state = self.table.entry(peer).or_default();
+                let peer_state = self.peer_states.entry(peer).or_default();
                 (peer_state.needs_first_session, peer_state.goodbye_received) = (true, false);
                 if self.should_connect_now(node) {
                     self.ensure_membership_sent(peer, node);
@@ -95,7 +95,7 @@ impl Peers {
                 }
             }
             LivenessState::Down if was_up => {
-                let peer_state = self.table.entry(peer).or_default();
+                let peer_state = self.peer_states.entry(peer).or_default();
                 // The peer may come back with a different release.
                 (peer_state.membership_sent, peer_state.capabilities) = (false, Capabilities::NONE);
                 let member = node.meta.membership.display_name(peer);
@@ -116,9 +116,9 @@ impl Peers {
                 if !peer_state.goodbye_received && repair.is_repairing_with(peer) {
                     return None;
                 }
-                // After a goodbye, keep the connection open, because the goodbye datagram may have overtaken
-                // the peer's last writes. The connection is closed when the goodbye frame arrives, which
-                // follows those writes.
+                // After a goodbye datagram, keep the connection open, because the datagram may have overtaken
+                // the peer's last writes. The peer also sends a goodbye frame after those writes, and that
+                // frame closes the connection.
                 return Some(PeerDown { should_disconnect: !peer_state.goodbye_received });
             }
             LivenessState::Suspect => {
@@ -133,11 +133,11 @@ impl Peers {
     /// member yet, the result is `Suspect` instead of `Down` until `FIRST_HEARTBEAT_TIMEOUT` has passed.
     pub(in crate::core) fn conservative_liveness(&self, member: NodeId, env: Env<'_>) -> LivenessState {
         // The epoch is the member's SWIM generation number. It is zero until this node hears from the member.
-        let is_conclusive = self.liveness.members().any(|(id, liveness)| {
+        let is_down_state_trusted = self.liveness.members().any(|(id, liveness)| {
             id == member && (liveness.epoch != 0 || env.now.mono >= liveness.since + FIRST_HEARTBEAT_TIMEOUT)
         });
         match self.liveness.state(member) {
-            LivenessState::Down if !is_conclusive => LivenessState::Suspect,
+            LivenessState::Down if !is_down_state_trusted => LivenessState::Suspect,
             state => state,
         }
     }
@@ -157,7 +157,7 @@ impl Peers {
 
     /// Records a goodbye. It arrives both as a datagram and as a frame, but is logged only once.
     pub(in crate::core) fn record_goodbye(&mut self, from: NodeId, node: &LocalNode) {
-        let peer_state = self.table.entry(from).or_default();
+        let peer_state = self.peer_states.entry(from).or_default();
         if !std::mem::replace(&mut peer_state.goodbye_received, true) {
             tracing::info!(member = %node.meta.membership.display_name(from), "said goodbye");
         }

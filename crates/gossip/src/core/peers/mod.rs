@@ -43,11 +43,10 @@ pub(super) struct PeerState {
     incarnation: Option<WriterId>,
     previous_incarnation: Option<WriterId>,
     /// Whether the peer last reported being *behind*, which means that it may lack data and rejects clients.
-    behind: Option<bool>,
+    reported_behind: Option<bool>,
     /// The Merkle root that the peer last reported.
-    root: Option<merkle::RangeDigest>,
-    /// Whether this node has already warned about far-future timestamps that the peer relayed from an unknown
-    /// writer.
+    reported_root: Option<merkle::RangeDigest>,
+    /// Whether this node has already warned that the peer relayed far-future timestamps of an unknown writer.
     relayed_skew_logged: bool,
     /// Whether this node has sent its membership over the current connection.
     membership_sent: bool,
@@ -67,12 +66,11 @@ pub(super) struct Peers {
     /// The addresses of this node in this incarnation.
     local_contact: ContactRecord,
     liveness: Liveness,
-    table: BTreeMap<NodeId, PeerState>,
-    /// How far ahead of this node's clock each writer's timestamps were. Only writers that were too far ahead
-    /// are listed.
+    peer_states: BTreeMap<NodeId, PeerState>,
+    /// The clock skew of each writer whose timestamps were too far ahead of this node's clock.
     skews_ms: BTreeMap<WriterId, u64>,
     live_peers: OnceLock<Arc<[NodeId]>>,
-    /// The cached version of the members' contact records.
+    /// A cache of the version that identifies the current set of contact records.
     contacts_version: OnceLock<MembershipVersion>,
     updates: MembershipUpdates,
     /// The nodes that this node is temporarily dialing at an address outside the membership, with the start
@@ -94,7 +92,7 @@ impl Peers {
         Self {
             local_contact: founding_contact(meta, contact).unwrap_or_else(|| contact.clone()),
             liveness,
-            table: BTreeMap::new(),
+            peer_states: BTreeMap::new(),
             skews_ms: BTreeMap::new(),
             live_peers: OnceLock::new(),
             contacts_version: OnceLock::new(),
@@ -108,7 +106,7 @@ impl Peers {
     }
 
     pub(super) fn peer_count(&self) -> usize {
-        self.table.len()
+        self.peer_states.len()
     }
 
     pub(super) fn alternate_address_count(&self) -> usize {
@@ -117,7 +115,7 @@ impl Peers {
 
     /// Returns the last root that `peer` reported.
     pub(super) fn root(&self, peer: NodeId) -> Option<merkle::RangeDigest> {
-        self.table.get(&peer)?.root
+        self.peer_states.get(&peer)?.reported_root
     }
 
     /// Registers the members with the failure detector and the transport, and announces this node's contact
@@ -126,7 +124,7 @@ impl Peers {
         let (local_id, contact) = (node.meta.node, self.local_contact.clone());
         let others: Vec<NodeId> = node.other_members().collect();
         for peer in &others {
-            self.table.entry(*peer).or_default();
+            self.peer_states.entry(*peer).or_default();
         }
         // In a large cluster, a node announces its contact record only if its addresses have changed. A
         // removed node never announces it.
@@ -151,7 +149,7 @@ impl Peers {
     }
 
     fn add_peer(&mut self, peer: NodeId, node: &mut LocalNode, env: Env<'_>) {
-        connections::set_peer_address(peer, node);
+        connections::use_membership_address(peer, node);
         self.liveness.add_member(env.now, peer);
     }
 
@@ -164,7 +162,7 @@ impl Peers {
     ) {
         self.liveness.remove_member(env.now, peer);
         repair.remove_peer(peer);
-        self.table.remove(&peer);
+        self.peer_states.remove(&peer);
         self.trim_skews();
         node.meta.last_identical_ms.remove(&peer);
         node.emit(Action::Disconnect { peer, permanent: true });
@@ -186,7 +184,7 @@ impl Peers {
 
     /// Returns whether the cluster is so large that a node should not message every peer.
     pub(super) fn is_large_cluster(&self) -> bool {
-        self.table.len() > LARGE_CLUSTER_THRESHOLD
+        self.peer_states.len() > LARGE_CLUSTER_THRESHOLD
     }
 
     /// Returns all of `peers`, or a random sample in a large cluster, where the recipients relay the message.
@@ -201,13 +199,13 @@ impl Peers {
     /// Returns whether to connect immediately to a peer that has come up. In a large cluster, only a few
     /// random members connect immediately.
     fn should_connect_now(&mut self, node: &mut LocalNode) -> bool {
-        let peer_count = self.table.len();
+        let peer_count = self.peer_states.len();
         !self.is_large_cluster() || node.rng.random_range(0..peer_count) < LARGE_CLUSTER_FANOUT
     }
 
     /// Returns whether a member last reported being behind, or `None` if it has not reported yet.
     pub(super) fn reported_behind(&self, id: NodeId) -> Option<bool> {
-        self.table.get(&id).and_then(|peer| peer.behind)
+        self.peer_states.get(&id).and_then(|peer| peer.reported_behind)
     }
 
     pub(super) fn record_root(
@@ -217,22 +215,21 @@ impl Peers {
         root: merkle::RangeDigest,
         node: &mut LocalNode,
     ) {
-        let peer_state = self.table.entry(peer).or_default();
-        if peer_state.root != Some(root) || peer_state.behind != Some(behind) {
+        let peer_state = self.peer_states.entry(peer).or_default();
+        if peer_state.reported_root != Some(root) || peer_state.reported_behind != Some(behind) {
             node.status_dirty = true;
         }
-        (peer_state.root, peer_state.behind) = (Some(root), Some(behind));
+        (peer_state.reported_root, peer_state.reported_behind) = (Some(root), Some(behind));
     }
 
     /// Records a completed session, and returns whether it was the first since `peer` joined or came back up.
     pub(super) fn take_first_session_flag(&mut self, peer: NodeId) -> bool {
-        std::mem::take(&mut self.table.entry(peer).or_default().needs_first_session)
+        std::mem::take(&mut self.peer_states.entry(peer).or_default().needs_first_session)
     }
 }
 
-/// Returns the contact record that this process stored when it created the cluster. Returns `None` if it did
-/// not create the cluster, or if the addresses have changed. Reusing that record avoids a needless membership
-/// change.
+/// If this node has just created the cluster, returns the contact record that it stored then. Reusing that
+/// record avoids a needless membership change. Returns `None` if the addresses have changed since.
 fn founding_contact(meta: &Meta, contact: &ContactRecord) -> Option<ContactRecord> {
     let stored = meta.membership.contact(meta.node).filter(|_| meta.stability.just_founded);
     stored.filter(|stored| stored.has_same_addresses(contact)).cloned()

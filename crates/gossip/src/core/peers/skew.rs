@@ -15,9 +15,9 @@ use crate::core::local::LocalNode;
 pub(in crate::core) const UNKNOWN_WRITER_SKEWS_MAX: usize = 256;
 
 impl Peers {
-    /// Updates the clock with an entry's newest timestamp, and returns whether that timestamp is too far
-    /// ahead. Such a timestamp does not move the clock. The skew is attributed to the writer and not to the
-    /// peer `from`, which may only have relayed the entry.
+    /// Updates the clock with an entry's newest timestamp. Returns true, and does not advance the clock, if
+    /// that timestamp is too far ahead. The skew is attributed to the writer and not to the peer `from`,
+    /// which may only have relayed the entry.
     pub(in crate::core) fn observe_timestamps(
         &mut self,
         from: NodeId,
@@ -36,10 +36,11 @@ impl Peers {
         if writer.is_some_and(|writer| self.skews_ms.insert(writer, ahead_ms).is_some()) {
             return true;
         }
-        let member = self.table.iter().find(|(_, peer)| writer.is_some() && peer.incarnation == writer);
+        let member = self.peer_states.iter().find(|(_, peer)| writer.is_some() && peer.incarnation == writer);
         if let Some((member, _)) = member {
             log_skew_warning(*member, ahead_ms, node);
-        } else if !std::mem::replace(&mut self.table.entry(from).or_default().relayed_skew_logged, true) {
+        } else if !std::mem::replace(&mut self.peer_states.entry(from).or_default().relayed_skew_logged, true)
+        {
             tracing::warn!(via = %node.meta.membership.display_name(from), ahead_ms,
                 "timestamps from an unknown writer are far ahead of this node's clock; check the clocks");
         }
@@ -49,16 +50,16 @@ impl Peers {
 
     /// If too many skews are tracked, keeps only those of the peers' current incarnations.
     pub(super) fn trim_skews(&mut self) {
-        if self.skews_ms.len() > self.table.len() + UNKNOWN_WRITER_SKEWS_MAX {
+        if self.skews_ms.len() > self.peer_states.len() + UNKNOWN_WRITER_SKEWS_MAX {
             let incarnations: BTreeSet<WriterId> =
-                self.table.values().filter_map(|peer| peer.incarnation).collect();
+                self.peer_states.values().filter_map(|peer| peer.incarnation).collect();
             self.skews_ms.retain(|writer, _| incarnations.contains(writer));
         }
     }
 
     /// Returns how far the timestamps of `peer` were ahead when skew was last detected.
     pub(in crate::core) fn skew_ms(&self, peer: NodeId) -> Option<u64> {
-        self.skews_ms.get(&self.table.get(&peer)?.incarnation?).copied()
+        self.skews_ms.get(&self.peer_states.get(&peer)?.incarnation?).copied()
     }
 
     pub(in crate::core) fn skew_count(&self) -> usize {

@@ -1,5 +1,5 @@
-//! Incremental membership gossip for large clusters. Changes are batched briefly, so that a thousand members
-//! that start together do not send a full membership for each change.
+//! Incremental membership gossip for large clusters. Changes are batched briefly. Otherwise, when a thousand
+//! members start together, each change would cause a full membership to be sent.
 //!
 //! Losing an update is harmless. In each anti-entropy session, the two nodes compare their membership
 //! versions. If the versions differ, the nodes exchange their full memberships.
@@ -42,10 +42,10 @@ impl Peers {
         node: &mut LocalNode,
         env: Env<'_>,
     ) -> bool {
-        // Strip any GC cutoff from the update. A cutoff is a time that replaces old removal records: a member
-        // that joined by then counts as removed if the membership omits it. An update lists only some
-        // members, so a cutoff would wrongly remove the others. An older release that does not know about
-        // cutoffs may send one.
+        // Strip any GC cutoff from the update; an older release may send one by mistake. A cutoff is a time
+        // that stands in for old removal records: if a member joined before the cutoff and is not listed, it
+        // counts as removed. An update lists only the changed members, so its cutoff would wrongly remove the
+        // rest.
         let without_cutoff = (update.gc_cutoff() > Hlc::ZERO)
             .then(|| update.subset(&update.changed_ids(&Membership::default())));
         let update = without_cutoff.as_ref().unwrap_or(update);
@@ -58,7 +58,7 @@ impl Peers {
             return false;
         }
         let delay = if merge_preview.members_changed { Duration::ZERO } else { UPDATE_BATCH_DELAY };
-        self.schedule_membership_update(delay, node, env);
+        self.schedule_batch_flush(delay, node, env);
         merge_preview.members_changed
     }
 
@@ -72,21 +72,21 @@ impl Peers {
         self.updates.changed_ids.extend(node.meta.membership.changed_ids(previous));
         self.updates.membership_changed_at = Some(env.now.mono);
         let members_changed = previous.preview_merge(&node.meta.membership).members_changed;
-        self.schedule_membership_update(
+        self.schedule_batch_flush(
             if members_changed { Duration::ZERO } else { UPDATE_BATCH_DELAY },
             node,
             env,
         );
     }
 
-    fn schedule_membership_update(&mut self, delay: Duration, node: &mut LocalNode, env: Env<'_>) {
+    fn schedule_batch_flush(&mut self, delay: Duration, node: &mut LocalNode, env: Env<'_>) {
         // The jitter keeps members that learn of the same change from forwarding it simultaneously.
         let deadline = env.now.mono + delay.mul_f64(node.rng.random_range(0.5..1.0));
         self.updates.flush_at =
             Some(self.updates.flush_at.map_or(deadline, |flush_at| flush_at.min(deadline)));
     }
 
-    pub(in crate::core) fn batch_deadline(&self) -> Option<Duration> {
+    pub(in crate::core) fn update_batch_deadline(&self) -> Option<Duration> {
         self.updates.flush_at
     }
 

@@ -19,8 +19,8 @@ use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, QuorumError, entry_di
 use crate::rules::Rule;
 use crate::wire::Frame;
 
-/// The delay before a write is first retried with all members that have not responded. It doubles with each
-/// retry.
+/// How long a write waits before its first retry. A retry goes to all members that have not responded. The
+/// delay doubles with each retry.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The initial retry delay of a read. It is shorter because reads are cheap.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -60,8 +60,8 @@ struct QuorumProgress {
     responded: usize,
     /// The number of other members that must respond.
     required: usize,
-    /// The number of responses, 0 or 1, that an error message reports for this node itself. It is 0 only for
-    /// a write while this node is leaving.
+    /// This node's own share, 0 or 1, of the response count in an error message. It is 0 only for a write
+    /// while this node is leaving.
     local_responses: usize,
 }
 
@@ -106,10 +106,10 @@ impl PendingRequest {
         let counts_toward_quorum = |id| is_member(id) && !may_lose_write(id);
         let responded = self.responses.keys().filter(|id| counts_toward_quorum(**id)).count();
         let eligible_count = self.eligible_peers.iter().filter(|id| is_member(**id)).count();
-        let counts_self = usize::from(self.counts_self && !may_lose_write(local_id));
+        let local_contribution = usize::from(self.counts_self && !may_lose_write(local_id));
         QuorumProgress {
             responded,
-            required: self.quorum.of(eligible_count + 1) - counts_self,
+            required: self.quorum.of(eligible_count + 1) - local_contribution,
             local_responses: usize::from(!may_lose_write(local_id)),
         }
     }
@@ -122,7 +122,8 @@ pub(in crate::core) struct QuorumCoordinator {
     pending: BTreeMap<u64, PendingRequest>,
     /// The next poll time and the ID of each pending request.
     timers: BTreeSet<(Duration, u64)>,
-    /// The keys of reads that completed before all contacted replicas had responded.
+    /// The reads that completed before all contacted replicas had responded. Maps each request ID to the key
+    /// that was read.
     late_reads: BTreeMap<u64, Key>,
 }
 
@@ -183,9 +184,9 @@ impl QuorumCoordinator {
     pub(in crate::core) fn handle_write(&mut self, write: QuorumWrite, cx: &mut QuorumContext<'_>) {
         let QuorumWrite { reply, key, entry, quorum, timeout, trace } = write;
         let kind = RequestKind::Write(entry);
-        let (request_id, informed) =
+        let (request_id, contacted_members) =
             self.start_request(NewRequest { reply, key: key.clone(), trace, kind, quorum, timeout }, cx);
-        cx.rumors.enqueue(cx.env.now.mono, key, informed);
+        cx.rumors.enqueue(cx.env.now.mono, key, contacted_members);
         self.try_complete_request(request_id, cx);
     }
 
@@ -284,7 +285,7 @@ impl QuorumCoordinator {
         &mut self,
         from: NodeId,
         request_id: u64,
-        watermark: Hlc,
+        replica_watermark: Hlc,
         response: KeyResponse,
         cx: &mut QuorumContext<'_>,
     ) {
@@ -298,7 +299,7 @@ impl QuorumCoordinator {
         //   that.
         let stability = &cx.node.meta.stability;
         if !cx.node.can_serve_quorum()
-            || (stability.unvalidated_limit.is_some() && stability.watermark < watermark)
+            || (stability.unvalidated_limit.is_some() && stability.watermark < replica_watermark)
         {
             return;
         }
@@ -319,6 +320,7 @@ impl QuorumCoordinator {
                 let includes_write = context.includes(entry.context());
                 self.count_ack_or_request_repair(from, request_id, includes_write, cx);
             }
+            // The replica has no entry, or the same entry as this node, so there is nothing to merge.
             (RequestKind::Read(_), KeyResponse::Value { digest, entry: None }) => {
                 self.record_response(from, request_id, digest, cx);
             }
@@ -385,7 +387,7 @@ impl QuorumCoordinator {
         if !cx.node.config.rules.is_enabled(Rule::MergeBeforeReadQuorum) {
             return self.record_response(from, request_id, digest, cx);
         }
-        // Drop the response if the entry exceeds the store's disk budget for data from peers.
+        // Drop the response if the disk has too little free space for the entry.
         if !cx.env.store.admit_from_peer(&key, &entry) {
             return;
         }
@@ -427,13 +429,13 @@ impl QuorumCoordinator {
     /// Returns how many replicas have responded and how many must. Removed members do not count, and leaving
     /// members do not count for writes (`Rule::IgnoreAcksOfRemovedMembers`).
     fn progress(&self, request_id: u64, node: &LocalNode) -> Option<QuorumProgress> {
-        let (ignore_removed_members, membership) =
+        let (is_rule_enabled, membership) =
             (node.config.rules.is_enabled(Rule::IgnoreAcksOfRemovedMembers), &node.meta.membership);
         let request = self.pending.get(&request_id)?;
         Some(request.progress(
             node.meta.node,
-            |id| !ignore_removed_members || membership.contains(id),
-            |id| ignore_removed_members && membership.is_leaving(id),
+            |id| !is_rule_enabled || membership.contains(id),
+            |id| is_rule_enabled && membership.is_leaving(id),
         ))
     }
 
@@ -506,6 +508,7 @@ impl QuorumCoordinator {
             return;
         };
         let Some(request) = self.remove(request_id) else { return };
+        // If the quorum was reached, the read was still waiting for the writes in the client's context.
         let error = if responded >= required {
             QuorumError::ContextNotReplicated
         } else {
@@ -537,9 +540,9 @@ fn stored_entry_includes(key: &Key, context: &Context, store: &Store) -> bool {
 }
 
 /// Sends the local entry to a replica if the digest that the replica reported differs.
-fn read_repair(to: NodeId, key: &Key, digest: u128, cx: &mut QuorumContext<'_>) {
+fn read_repair(to: NodeId, key: &Key, replica_digest: u128, cx: &mut QuorumContext<'_>) {
     let Ok(Some(entry)) = cx.env.store.get(key) else { return };
-    if entry.digest(key, &cx.node.meta.digest_key) == digest {
+    if entry.digest(key, &cx.node.meta.digest_key) == replica_digest {
         return;
     }
     if entry.estimated_size() > ENTRY_BYTES_MAX {
@@ -550,7 +553,7 @@ fn read_repair(to: NodeId, key: &Key, digest: u128, cx: &mut QuorumContext<'_>) 
     let request = KeyRequest { request_id: 0, key: key.clone(), operation, trace: None };
     // Get the store's sequence number after the read. The frame waits until that number is durable, so the
     // entry is durable before it is sent.
-    cx.node.send_after(to, Frame::KeyRequest(Box::new(request)), cx.env.store.last_seq());
+    cx.node.send_when_durable(to, Frame::KeyRequest(Box::new(request)), cx.env.store.last_seq());
 }
 
 fn respond_with_quorum_error(reply: ReplyId, kind: &RequestKind, error: QuorumError, node: &mut LocalNode) {

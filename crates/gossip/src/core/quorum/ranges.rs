@@ -15,7 +15,8 @@ use crate::ranges::{
 };
 use crate::wire::Frame;
 
-/// The maximum number of pending range requests. Beyond that the oldest is dropped, and its caller times out.
+/// The maximum number of pending range requests. Above this limit, the oldest request is dropped and its
+/// caller times out.
 pub(in crate::core) const PENDING_RANGES_MAX: usize = 64;
 
 /// The range requests that await a peer's response.
@@ -47,7 +48,7 @@ impl RangeRequests {
         peers: &mut Peers,
     ) {
         let RangeQuery { reply, peer, prefix } = query;
-        if !node.can_serve_quorum() || !node.are_both_members(peer) {
+        if !node.can_serve_quorum() || !node.are_self_and_peer_members(peer) {
             return node.emit(Action::Respond { reply, response: CoreResponse::Range(None) });
         }
         self.last_id += 1;
@@ -85,7 +86,7 @@ pub(in crate::core) fn handle_range_request(
     let response = Frame::RangeResponse { request_id: request.request_id, summary: summary.map(Box::new) };
     // The summary must not describe data that a crash could still lose. So read the store's sequence number
     // after the summary, and delay the frame until that number is durable.
-    node.send_after(from, response, env.store.last_seq());
+    node.send_when_durable(from, response, env.store.last_seq());
 }
 
 /// Summarizes a range of tokens (key hashes). Returns `None` if the store has failed or cannot provide a

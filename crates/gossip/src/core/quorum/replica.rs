@@ -36,9 +36,9 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
     if !cx.env.store.admit_from_peer(&key, &entry) {
         return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
     }
-    // The entry's newest dot identifies the client's write. Unless the write was a delete, a sibling has
-    // that dot. `filter_rumor_entry` drops siblings that appear to have been replaced or deleted. If it drops
-    // the new sibling, the write must not be acknowledged.
+    // The entry's newest dot (write ID) identifies the client's write. Unless the write was a delete, the
+    // newest sibling (the `winner`) has that dot. `filter_rumor_entry` drops siblings that appear to have
+    // been replaced or deleted. If the filter drops the new sibling, the write must not be acknowledged.
     let newest_timestamp = entry.context().max_timestamp();
     let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest_timestamp);
     let (key, entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env);
@@ -75,11 +75,12 @@ fn serve_read(
         }
         entry => KeyResponse::Value { digest, entry },
     };
-    // Get the store's sequence number after the read. The frame waits until that number is durable, so the
-    // entry is durable before it is sent.
+    // The entry must be durable before it is sent, so the frame waits until the store has flushed all writes
+    // up to `last_seq`. That number is taken after the read, so it covers the entry.
+    //
     // Each response also carries this node's watermark: the time up to which every member has every write.
     let watermark = node.meta.stability.watermark;
-    node.send_after(to, Frame::KeyResponse { request_id, watermark, response }, env.store.last_seq());
+    node.send_when_durable(to, Frame::KeyResponse { request_id, watermark, response }, env.store.last_seq());
 }
 
 /// Continues a replica write after its merge. The acknowledgement is sent once the write is durable.
@@ -92,6 +93,7 @@ pub(in crate::core) fn handle_write_stored(
     cx: &mut QuorumContext<'_>,
 ) {
     if changed {
+        // Spread the write as a rumor, but skip the members that already have it.
         cx.rumors.enqueue(cx.env.now.mono, key, informed_members.into_iter().chain([from]));
     }
     if !cx.node.config.rules.is_enabled(Rule::AckWriteOnlyDurable) {

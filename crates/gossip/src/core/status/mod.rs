@@ -1,9 +1,9 @@
 //! The status of a member: a snapshot for operators and clients that is rebuilt after each change.
 //!
 //! A node is *behind* if it may lack data that the other members assume it has. The *watermark* is the time
-//! up to which every member has every write, so that tombstones can be garbage-collected. The *quarantine
-//! file* has the values that a node removed from its store, for an operator to inspect. A *session* is one
-//! run of anti-entropy with a peer.
+//! up to which every member has every write. Tombstones up to that time can be garbage-collected. The
+//! *quarantine file* preserves values for an operator to inspect. A *session* is one run of anti-entropy with
+//! a peer.
 
 pub(super) mod report;
 pub(super) mod timer;
@@ -67,8 +67,7 @@ pub struct MemberStatus {
     pub connection_only_since: Option<Duration>,
     /// Whether the member is leaving.
     pub leaving: bool,
-    /// The time at which the member was admitted, in Unix milliseconds on the clock of the member that
-    /// admitted it.
+    /// When the member was admitted, in Unix milliseconds on the admitting member's clock.
     pub joined_ms: Option<u64>,
     /// The start of the member's last known incarnation, in Unix milliseconds on its own clock.
     pub started_ms: Option<u64>,
@@ -79,10 +78,10 @@ pub struct MemberStatus {
     /// The hash of the member's last known root, for display. `None` for this node, whose root is in the
     /// store.
     pub root: Option<[u8; 16]>,
-    /// The start time of the last session that found the member's data identical to this node's, in Unix
-    /// milliseconds.
+    /// When the member was last verified in sync with this node, in Unix milliseconds. This is the start time
+    /// of the verifying session.
     pub last_identical_ms: Option<u64>,
-    /// The time up to which the member is known to have the data of all members, in Unix milliseconds.
+    /// The member is known to have all members' writes up to this time, in Unix milliseconds.
     pub has_all_data_until_ms: Option<u64>,
     /// The running session with the member, if any.
     pub session: Option<SessionStatus>,
@@ -98,9 +97,10 @@ pub struct RemovedStatus {
     pub id: NodeId,
     /// The former member's name, which another member may have now.
     pub name: String,
-    /// The time of the removal, on the clock of the member that removed it.
+    /// The time of the removal, on the clock of `removed_by`.
     pub removed_at: Hlc,
-    /// The name of the member that removed it. If the former member left voluntarily, this is its own name.
+    /// The name of the member that made the removal. After a voluntary leave, this is the former member's own
+    /// name.
     pub removed_by: String,
 }
 
@@ -112,39 +112,37 @@ pub struct LastExchange {
     pub at: Duration,
     /// The longest gap between exchanges in a healthy cluster. `None` if no session is expected, because this
     /// node is the only member, is no longer a member, or does not start sessions.
-    pub expected_within: Option<Duration>,
+    pub max_expected_gap: Option<Duration>,
 }
 
 impl LastExchange {
     /// Returns the time of the last exchange if the next one is overdue.
     #[must_use]
     pub fn isolated_since(&self, now: Duration) -> Option<Duration> {
-        self.expected_within
-            .filter(|expected_within| now > self.at.saturating_add(*expected_within))
-            .map(|_| self.at)
+        self.max_expected_gap.filter(|max_gap| now > self.at.saturating_add(*max_gap)).map(|_| self.at)
     }
 }
 
 /// Shows whether this node regularly completes sessions with a majority of the members, counting itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityRepairStatus {
-    /// Since this [`crate::clock::Now::mono`] time, this node has completed sessions with enough different
-    /// peers to form a majority. It is the latest such time. Before the first majority, it is the time at
-    /// which the node first had a peer.
+    /// When this node last reached a majority, as a [`crate::clock::Now::mono`] value. Each peer in that
+    /// majority has completed a session with this node at or after this time. Before the first majority, this
+    /// is when the node first had a peer.
     pub completed_at: Duration,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
-    /// [`LastExchange::expected_within`].
-    pub expected_within: Option<Duration>,
+    /// [`LastExchange::max_expected_gap`].
+    pub max_expected_age: Option<Duration>,
     /// The most recent session error. Only peers whose last session failed are considered.
     pub last_error: Option<LastSessionError>,
 }
 
 impl MajorityRepairStatus {
-    /// Returns the age of `completed_at` if it exceeds `expected_within`.
+    /// Returns the age of `completed_at` if it exceeds `max_expected_age`.
     #[must_use]
     pub fn stalled_for(&self, now: Duration) -> Option<Duration> {
         let age = now.saturating_sub(self.completed_at);
-        self.expected_within.filter(|expected_within| age > *expected_within).map(|_| age)
+        self.max_expected_age.filter(|max_age| age > *max_age).map(|_| age)
     }
 }
 
@@ -159,8 +157,8 @@ pub struct Status {
     pub name: String,
     /// Whether this node serves client requests.
     pub serving: ServingState,
-    /// Whether this node, as far as it knows, still has all data that it ever acknowledged. It is false while
-    /// the node is behind or is still recovering lost records.
+    /// Whether this node, as far as it knows, still has all data that it ever acknowledged. False while the
+    /// node is behind or is still recovering lost records.
     pub has_complete_data: bool,
     /// The version of the membership.
     pub membership_version: MembershipVersion,
@@ -173,9 +171,9 @@ pub struct Status {
     /// The time at which each pair of members was last verified in sync. Empty if there are more than
     /// [`crate::stability::PAIRWISE_MEMBERS_MAX`] members.
     pub pairs: Vec<MemberPair>,
-    /// The time up to which every member is known to have the data of all members, in Unix milliseconds.
+    /// Every member is known to have all members' writes up to this time, in Unix milliseconds.
     pub converged_ms: Option<u64>,
-    /// The time up to which this node is known to have the data of a majority, including itself, in Unix
+    /// This node is known to have the data of a majority, including itself, up to this time, in Unix
     /// milliseconds. `None` in a cluster of one, and while this node may lack records.
     pub majority_synced_ms: Option<u64>,
     /// The members that were removed or have left, most recent first.
@@ -199,11 +197,11 @@ pub struct Status {
     pub leaving: Option<LeavingStatus>,
     /// The time up to which this node's data is known to exist on at least one other member.
     pub replicated_bound: ReplicatedBound,
-    /// Whether this node was removed and must still move values to the quarantine file. That applies to
-    /// values that may exist only in its store.
+    /// Whether this node was removed and has yet to finish its quarantine file. That file preserves the
+    /// values that may exist only on this node.
     pub quarantine_pending: bool,
-    /// Whether all members were behind at once, and this node has recovered from that state since it started.
-    /// If so, data that this node had lost may still be missing, because no member was sure to have it.
+    /// Whether this node, since its start, has recovered from a state in which all members were behind. If
+    /// so, data that this node lost may still be missing, because no member was sure to have it.
     pub recovered_after_all_members_were_behind: bool,
     /// The reason why the store has failed, if it has. It is set regardless of `serving`.
     pub store_error: Option<String>,
@@ -219,14 +217,16 @@ pub struct GcStatus {
     pub watermark: Hlc,
     /// The expiry horizon. Values that expire at or below it have expired on every member.
     pub horizon: Hlc,
-    /// The member that holds the watermark back, with its last known timestamp. While GC is enabled, there is
-    /// always such a member once the watermark has been computed.
+    /// The member that holds the watermark back, with its last known timestamp. The slowest member determines
+    /// the watermark, so this is set even in a healthy cluster. `None` if GC is disabled or the watermark has
+    /// not been computed yet.
     pub blocker: Option<WatermarkBlocker>,
     /// The reason why that member holds the watermark back.
     pub blocker_reason: Option<WaitsWhy>,
     /// The reason why this node is behind, if it is.
     pub behind_reason: Option<BehindReason>,
-    /// If this node and all live members are behind, the members with which this node must still sync.
+    /// The members with which this node must still sync. Used only if this node and all live members are
+    /// behind.
     pub awaited_members: Vec<NodeId>,
     /// The number of received siblings that were rejected since this node started, because they had already
     /// been replaced or deleted.
@@ -238,7 +238,7 @@ pub struct GcStatus {
 /// The reason why the watermark waits for a member. Three of the variants need an explanation:
 ///
 /// * `Silent`: the member has GC disabled, or has not learned the current membership yet.
-/// * `Started`: the member has restarted, and no session has shown yet that its disk is not an old backup.
+/// * `Started`: the member has restarted, possibly from an old backup, and no session has ruled that out yet.
 /// * `Slow`: the member's clock is slow, or its progress reports rarely arrive.
 ///
 /// The core never reports `Wire` (no common protocol version). The driver sets it.

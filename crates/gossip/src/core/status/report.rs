@@ -1,7 +1,6 @@
 //! Builds the node's status and resource usage from the state of all state machines.
 //!
-//! A member's `complete_until_ms` is the time up to which it has every member's data. Its `last_identical_ms`
-//! is the time at which it was last verified in sync with this node.
+//! A member's `last_identical_ms` is the time at which it was last verified in sync with this node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +40,8 @@ impl DisplayNames {
     fn new(membership: &Membership) -> Self {
         let mut members = membership.display_names();
         members.sort_by(|(a_id, a_name), (b_id, b_name)| (a_name, a_id).cmp(&(b_name, b_id)));
-        // Most members were removed by a current member, whose display name is already in `members`.
+        // A removal record names the member that made the removal. That is usually a current member, whose
+        // display name is already in `members`.
         let name = |id| match members.iter().find(|(member, _)| *member == id) {
             Some((_, name)) => name.clone(),
             None => membership.display_name(id),
@@ -61,14 +61,15 @@ impl DisplayNames {
 impl Core {
     pub(in crate::core) fn build_status(&self, convergence: ConvergenceReport, now: Duration) -> Status {
         let names = self.display_names.get_or_init(|| DisplayNames::new(&self.node.meta.membership));
-        let complete_until = |id: &NodeId| {
+        // `complete_until_ms` lists, for each member, the time up to which it has all members' data.
+        let has_all_data_until = |id: &NodeId| {
             let index = convergence.complete_until_ms.binary_search_by_key(id, |(member, _)| *member).ok();
             index.and_then(|index| convergence.complete_until_ms.get(index)).and_then(|(_, at_ms)| *at_ms)
         };
         let members: Vec<MemberStatus> = names
             .members
             .iter()
-            .map(|(id, name)| self.member_status(*id, name.clone(), complete_until(id)))
+            .map(|(id, name)| self.member_status(*id, name.clone(), has_all_data_until(id)))
             .collect();
         let (has_complete_data, history) = (self.node.has_complete_data(), self.repair.history());
         Status {
@@ -76,7 +77,7 @@ impl Core {
             node: self.node.meta.node,
             name: self.node.meta.name.clone(),
             serving: self.node.serving_state(),
-            membership_version: self.node.meta.membership.version(),
+            membership_version: self.node.meta.membership.member_set_hash(),
             majority_synced_ms: has_complete_data
                 .then(|| majority_synced_ms(&members, self.node.meta.node))
                 .flatten(),
@@ -87,6 +88,7 @@ impl Core {
             pairs: convergence.pairs,
             converged_ms: Some(self.node.meta.converged_ms).filter(|at_ms| *at_ms > 0),
             removed: Arc::clone(&names.removed),
+            // The governor limits the rate of repair.
             governor: self.repair.governor_status(now),
             equal_root_sessions: history.equal_root_sessions,
             session_outcomes: history.outcomes.clone(),
@@ -94,6 +96,7 @@ impl Core {
             totals: history.totals,
             gc: self.gc.status(&self.node, &self.peers),
             leaving: self.leaving_status(),
+            // The time up to which this node's data also exists on another member.
             replicated_bound: unreplicated::replicated_bound(&self.node),
             has_complete_data,
             quarantine_pending: self.unreplicated_scan.is_quarantine_pending(&self.node),
@@ -112,7 +115,7 @@ impl Core {
     }
 
     fn last_exchange(&self) -> LastExchange {
-        LastExchange { at: self.repair.last_exchange(), expected_within: self.max_expected_session_gap() }
+        LastExchange { at: self.repair.last_exchange(), max_expected_gap: self.max_expected_session_gap() }
     }
 
     /// Reports when this node last completed sessions with enough peers to form a majority, and how often
@@ -125,9 +128,7 @@ impl Core {
             * u32::try_from(peers_for_majority).unwrap_or(u32::MAX);
         MajorityRepairStatus {
             completed_at: self.repair.nth_latest_sync_time(peers_for_majority),
-            expected_within: self
-                .max_expected_session_gap()
-                .map(|expected_within| expected_within + rotation_time),
+            max_expected_age: self.max_expected_session_gap().map(|max_gap| max_gap + rotation_time),
             last_error: self.repair.last_error().cloned(),
         }
     }
@@ -149,9 +150,9 @@ impl Core {
         running.into_iter().chain(self.repair.history().reports.iter().cloned()).map(with_peer_name).collect()
     }
 
-    fn member_status(&self, id: NodeId, name: String, complete_until_ms: Option<u64>) -> MemberStatus {
-        // A contact record holds a member's addresses. The member stamps it at each start, so the stamp is
-        // also its start time.
+    fn member_status(&self, id: NodeId, name: String, has_all_data_until_ms: Option<u64>) -> MemberStatus {
+        // A contact record holds a member's addresses. The member gives the record a new timestamp (`stamp`)
+        // at each start, so `stamp` is also the member's start time.
         let contact = self.node.meta.membership.contact(id);
         let running_session: Option<&Session> =
             self.repair.session_with(id).filter(|session| !session.is_opening());
@@ -163,6 +164,7 @@ impl Core {
             } else {
                 self.peers.liveness().state(id)
             },
+            // Set if the member's connection works but its heartbeats do not arrive.
             connection_only_since: self.peers.liveness().connection_only_since(id),
             leaving: self.node.meta.membership.is_leaving(id),
             joined_ms: self.node.meta.membership.addition(id).map(|add| add.added_at.millis()),
@@ -171,7 +173,7 @@ impl Core {
             http: contact.map(|c| c.http.clone()),
             root: self.peers.root(id).map(|root| root.root_hash(&self.node.meta.digest_key.0)),
             last_identical_ms: self.node.meta.last_identical_ms.get(&id).copied(),
-            has_all_data_until_ms: complete_until_ms,
+            has_all_data_until_ms,
             session: running_session.map(|session| SessionStatus {
                 started_ms: session.started_at().wall_ms,
                 counters: session.counters(),
@@ -184,8 +186,8 @@ impl Core {
     /// simulator use this to check the limits.
     pub fn resource_usage(&self) -> [ResourceUsage; 13] {
         let usage = |name, count, limit| ResourceUsage { name, count, limit };
-        // At most one session can be requested per ID. The count includes former members, because a peer may
-        // have been removed after a session with it was requested.
+        // At most one session can be requested per node ID. `id_count` includes former members, because a
+        // peer may be removed while a session with it is still requested.
         let id_count = self.node.meta.membership.id_count();
         let repairs = self.repair.sessions().filter(|session| !session.has_only_compared_roots()).count();
         [
@@ -194,7 +196,7 @@ impl Core {
                 self.repair.sessions().count(),
                 self.node.config.sessions.open_sessions_max,
             ),
-            usage("repairing sessions", repairs, self.node.config.sessions.repairs_max),
+            usage("repairing sessions", repairs, self.node.config.sessions.concurrent_repairs_max),
             usage("ended sessions", self.repair.history().reports.len(), REPORTS_MAX),
             usage("requested sessions", self.repair.requested_peers().len(), id_count),
             usage(
@@ -221,17 +223,17 @@ impl Core {
 /// Returns the time up to which this node has the data of a majority of the members. This is the later of two
 /// times:
 ///
-/// * this node's `complete_until_ms`, up to which it has the data of all members;
-/// * the oldest of its last sync times with the most recently synced peers that complete a majority.
+/// * this node's `has_all_data_until_ms`, which covers all members;
+/// * the latest time since which this node has synced with enough peers to form a majority.
 pub(super) fn majority_synced_ms(members: &[MemberStatus], local_id: NodeId) -> Option<u64> {
-    let complete_until_ms =
+    let has_all_data_until_ms =
         members.iter().find(|member| member.id == local_id).and_then(|local| local.has_all_data_until_ms);
     let others = members.iter().filter(|member| member.id != local_id);
     let mut sync_times_ms: Vec<u64> = others.filter_map(|member| member.last_identical_ms).collect();
     sync_times_ms.sort_unstable_by(|a, b| b.cmp(a));
     // Together with this node, `members.len() / 2` peers form a majority.
     let majority_index = (members.len() / 2).checked_sub(1)?;
-    complete_until_ms.max(sync_times_ms.get(majority_index).copied())
+    has_all_data_until_ms.max(sync_times_ms.get(majority_index).copied())
 }
 
 #[cfg(test)]
@@ -240,7 +242,7 @@ mod tests {
 
     #[test]
     fn majority_synced_time_requires_enough_peers_in_sync() {
-        let member = |id: u64, last_identical_ms, complete_until_ms| MemberStatus {
+        let member = |id: u64, last_identical_ms, has_all_data_until_ms| MemberStatus {
             id: NodeId(id),
             name: id.to_string(),
             state: LivenessState::Alive,
@@ -252,14 +254,14 @@ mod tests {
             http: None,
             root: None,
             last_identical_ms,
-            has_all_data_until_ms: complete_until_ms,
+            has_all_data_until_ms,
             session: None,
             skew_ms: 0,
         };
-        let synced_ms = |sync_times_ms: &[Option<u64>], complete_until_ms| {
+        let synced_ms = |sync_times_ms: &[Option<u64>], has_all_data_until_ms| {
             let others = (2..).zip(sync_times_ms).map(|(id, at_ms)| member(id, *at_ms, Some(900)));
             majority_synced_ms(
-                &others.chain([member(1, Some(800), complete_until_ms)]).collect::<Vec<_>>(),
+                &others.chain([member(1, Some(800), has_all_data_until_ms)]).collect::<Vec<_>>(),
                 NodeId(1),
             )
         };

@@ -1,4 +1,4 @@
-//! Limits the rate of status updates.
+//! Limits how often the node rebuilds and publishes its status report.
 
 use std::time::Duration;
 

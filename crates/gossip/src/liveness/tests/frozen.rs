@@ -1,5 +1,5 @@
-//! Checks the heartbeat encoding against the golden file in `tests/frozen`. The string next to each example
-//! is only the key of that example in the file.
+//! Checks the heartbeat encoding against the golden file in `tests/frozen`. Strings such as "a beat" are only
+//! labels that identify the examples in that file.
 
 use super::*;
 use test_support::golden::{GoldenFile, each};
@@ -15,6 +15,7 @@ fn identity(n: u64) -> Identity {
 #[test]
 fn heartbeat_encoding_is_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../../../tests/frozen/heartbeats.txt"));
+    // A beacon is the minimal heartbeat that replaces SWIM probes in an idle cluster.
     let (beacon, third_party) = ((NodeId(1 << 56), 9), identity(3));
     let bytes = crate::liveness::encode_beacon(CLUSTER, beacon.0, beacon.1);
     golden.check_round_trip("a beat", &Some(beacon), &bytes, |bytes| {

@@ -63,8 +63,8 @@ impl TestNetwork {
         Now { mono: self.now, wall_ms: 0 }
     }
 
-    /// Starts or restarts a node. A node's SWIM identity is its ID plus `epoch`, which increases when it
-    /// rejoins.
+    /// Starts or restarts a node. A node's SWIM identity consists of its ID and `epoch`, which normally
+    /// increases with each restart.
     pub fn start(&mut self, node: u64, epoch: u64) {
         let seed = self.rng.random();
         let cluster = ClusterId([7; 16]);

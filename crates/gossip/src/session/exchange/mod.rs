@@ -6,9 +6,9 @@
 //! requests the data that it lacks itself.
 //!
 //! A session ends with a check: each side subtracts the differing keys from the Merkle root of its snapshot,
-//! and the results must match. Both sides must therefore know all differing keys. If a key was not offered,
-//! the requester sends the full key in a data item, even if there is no data to go with it. Keys are always
-//! compared in full, never by token alone.
+//! and the results must match. Both sides must therefore know all differing keys. So if the requester has a
+//! differing key that was not offered, it sends that key in a data item, even if there is no data to go with
+//! it. Keys are always compared in full, never by token alone.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -63,8 +63,8 @@ pub struct ExchangeEnv<'a> {
     /// Whether this step read an entry that is newer than the snapshot, and so may not be durable yet.
     pub has_read_newer_entry: bool,
     pub merge_filter: MergeFilter,
-    /// The siblings to move to the quarantine file. An *orphan* is an old local sibling that an up-to-date
-    /// peer has no trace of: the peer's entry does not store it, and the entry's context does not cover it.
+    /// The *orphans* to move to the quarantine file. An orphan is an old local sibling (a value) that an
+    /// up-to-date peer neither stores nor has recorded as replaced.
     pub orphans: Vec<(Key, Entry)>,
 }
 
@@ -85,7 +85,8 @@ pub enum DeltaCoverage {
     /// sibling.
     Complete,
     /// Like `Complete`, but sent in reply to data from this node. The peer may have merged that data before
-    /// replying, so the delta's context does not show what the peer had seen before the session.
+    /// replying, so the delta's causal context does not show which writes the peer had seen before the
+    /// session.
     CompleteReply,
 }
 
@@ -132,7 +133,7 @@ impl ExchangeEnv<'_> {
     /// Unwraps an entry that was read from the store, and sets `has_read_newer_entry` if it has changed since
     /// the snapshot. An unchanged entry is durable, because the session waited for the snapshot to be
     /// durable.
-    pub fn track_read_durability(
+    pub fn unwrap_and_track_if_newer(
         &mut self,
         snapshot_digest: Option<u128>,
         current: Option<StoredEntry>,
@@ -253,7 +254,7 @@ pub struct Outbox {
     items: Vec<DataItem>,
     /// The estimated encoded size of `items`.
     buffered_bytes: usize,
-    /// The total key length of the `items` that carry data, for the session's counters.
+    /// The total key length of the `items` that carry data. It counts towards `SessionCounters::ideal_bytes`.
     key_bytes: usize,
     frames: VecDeque<SessionFrame>,
 }
@@ -389,9 +390,9 @@ impl LocalEntries {
     /// Removes and returns the next entry. Call `peek` first, because this does not load pages.
     pub fn pop(&mut self) -> Option<SnapshotRow> {
         match self {
-            Self::Diff { entries, .. } => entries
-                .pop_front()
-                .map(|DiffEntry { token, key, digest }| SnapshotRow { token, key, digest, stored: None }),
+            Self::Diff { entries, .. } => entries.pop_front().map(|DiffEntry { token, key, digest }| {
+                SnapshotRow { token, key, digest, stored_entry: None }
+            }),
             Self::FullScan { page, remaining, .. } => {
                 *remaining = remaining.saturating_sub(1);
                 page.pop_front()
@@ -409,8 +410,8 @@ const RANGE_READ_AMPLIFICATION_MAX: u64 = 3;
 /// Batches with fewer keys always use point reads.
 const RANGE_READ_KEYS_MIN: usize = 16;
 
-/// Reads the entries of the first keys in `positions`, up to a size limit. Unless `positions` is empty, at
-/// least one key is read.
+/// Reads the entries for the keys in `positions`, in order, and stops at a size limit. Unless `positions` is
+/// empty, at least one key is read.
 ///
 /// This is fastest if `positions` is sorted. `entry_count` is the approximate number of entries in the store.
 pub fn read_entries(
@@ -422,6 +423,7 @@ pub fn read_entries(
         return Ok(Vec::new());
     };
     let key_count = positions.len() as u64;
+    // Tokens are uniform over 2^64 values, so the width of the range predicts its number of entries.
     let estimated_rows =
         (u128::from(last_token.saturating_sub(*first_token)) * u128::from(entry_count)) >> 64;
     if positions.len() >= RANGE_READ_KEYS_MIN

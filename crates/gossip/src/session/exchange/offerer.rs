@@ -31,8 +31,8 @@ struct PendingReply {
     digest: Option<u128>,
     key_ref: KeyRef,
     remote_summary: EntrySummary,
-    /// Whether the reply must describe the whole entry, or state that there is none. A peer that is behind
-    /// (may lack data) needs this to learn which of its old siblings to remove.
+    /// Whether the reply must describe the whole entry, or state that the key has no entry. A peer that is
+    /// *behind* (its data may be outdated) needs this to learn which of its old siblings to remove.
     needs_whole_entry: bool,
 }
 
@@ -44,19 +44,20 @@ pub struct Offerer {
     /// Whether `entries` is the whole snapshot. If so, the snapshot is never read and can be released.
     offers_whole_snapshot: bool,
     offered_count: usize,
-    offers_complete: bool,
+    all_offers_sent: bool,
     offer_batch: Vec<Offer>,
     pending_replies: VecDeque<PendingReply>,
     /// The index of the first offer that the peer can still request.
     request_cursor: usize,
     /// The index of the first offer for which the peer can still send data.
     data_cursor: usize,
-    last_received_key: Option<(u64, Key)>,
+    last_received_position: Option<(u64, Key)>,
     /// The number of keys that the peer can still send without an offer. It starts at the peer's entry count.
     unoffered_keys_left: u64,
     outbox: Outbox,
-    /// The snapshot's root minus the digests of the differing keys found so far. At the end, the two sides
-    /// compare their remainders to verify that they missed no key.
+    /// The snapshot's root digest minus the digests of the differing keys found so far. It therefore covers
+    /// the keys that should be equal on both sides. At the end, the sides compare their remainders to verify
+    /// that they missed no key.
     remainder: RootRemainder,
     peer_closed: bool,
     closed: bool,
@@ -77,12 +78,12 @@ impl Offerer {
             has_more_differences,
             offers_whole_snapshot: false,
             offered_count: 0,
-            offers_complete: snapshot_root.is_zero(),
+            all_offers_sent: snapshot_root.is_zero(),
             offer_batch: Vec::new(),
             pending_replies: VecDeque::new(),
             request_cursor: 0,
             data_cursor: 0,
-            last_received_key: None,
+            last_received_position: None,
             unoffered_keys_left: remote_entry_count,
             outbox: Outbox::default(),
             remainder: RootRemainder::new(snapshot_root),
@@ -91,9 +92,9 @@ impl Offerer {
         }
     }
 
-    /// Creates an offerer for a bulk transfer into this nearly empty store. `entries` is the whole snapshot.
-    /// The offerer never reads the snapshot again, because the store is about to receive more changes than a
-    /// snapshot can track.
+    /// Creates an offerer for a node whose store is nearly empty and is about to receive a bulk transfer.
+    /// `entries` is the whole snapshot. The offerer never reads the snapshot again, because the transfer
+    /// makes more changes than a snapshot can track.
     pub fn from_full_snapshot(
         entries: Vec<DiffEntry>,
         snapshot_root: RangeDigest,
@@ -112,12 +113,12 @@ impl Offerer {
     /// Returns the number of entries that are still to be sent, or `None` while the peer can still request
     /// more.
     pub fn remaining_entries(&self) -> Option<u64> {
-        let is_count_final = self.offers_complete && self.peer_closed;
+        let is_count_final = self.all_offers_sent && self.peer_closed;
         is_count_final.then_some(self.pending_replies.len() as u64)
     }
 
     pub fn handle_peer_close(&mut self) -> Result<(), SessionError> {
-        if !self.offers_complete {
+        if !self.all_offers_sent {
             return Err(SessionError::Protocol("close frame before the last offer"));
         }
         self.peer_closed = true;
@@ -152,6 +153,7 @@ impl Offerer {
         let mut received = Vec::with_capacity(items.len());
         for DataItem { key_ref, delta, .. } in items {
             let (key, was_offered) = match key_ref {
+                // `skipped` is the number of offers between the previous referenced offer and this one.
                 KeyRef::Offered(skipped) => {
                     let (index, diff_entry) =
                         offer_at(&self.entries, self.offered_count, self.data_cursor, skipped)
@@ -165,14 +167,14 @@ impl Offerer {
                 }
             };
             let position = (key.token().0, key.clone());
-            if self.last_received_key.as_ref().is_some_and(|last| *last >= position) {
+            if self.last_received_position.as_ref().is_some_and(|last| *last >= position) {
                 return Err(SessionError::Protocol("data out of order"));
             }
             if !was_offered {
                 self.handle_unoffered_key(position.0, &key, &delta, snapshot, merge_filter)?;
                 counters.differing_keys += 1;
             }
-            self.last_received_key = Some(position);
+            self.last_received_position = Some(position);
             received.push(ReceivedDelta { key, delta, coverage: DeltaCoverage::Complete });
         }
         Ok(received)
@@ -207,8 +209,8 @@ impl Offerer {
         };
         self.remainder.exclude(digest);
         if digest.is_some() || needs_whole_entry {
-            // Two cases require a reply. The key may exist locally, and the diff missed it because two
-            // truncated digests collided. Or the peer may need the whole entry.
+            // Two cases require a reply. In the first, the key exists locally, but the diff missed it because
+            // two truncated digests collided. In the second, the peer needs the whole entry.
             let remote_summary = delta.summary(&Entry::default());
             let (key, key_ref) = (key.clone(), KeyRef::Explicit(key.clone()));
             self.pending_replies.push_back(PendingReply {
@@ -238,14 +240,14 @@ impl Offerer {
             self.outbox.finish_frame(env);
             self.outbox.send(env);
         }
-        if self.offers_complete
+        if self.all_offers_sent
             && self.peer_closed
             && self.pending_replies.is_empty()
             && self.outbox.is_empty()
         {
             self.closed = true;
         }
-        let can_offer = !self.offers_complete
+        let can_offer = !self.all_offers_sent
             && env.flow.can_send_offers()
             && self.pending_replies.len() < PENDING_REPLIES_MAX;
         let can_reply =
@@ -254,7 +256,7 @@ impl Offerer {
     }
 
     fn send_offers(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
-        while !self.offers_complete
+        while !self.all_offers_sent
             && env.byte_budget > 0
             && env.entry_budget > 0
             && env.flow.can_send_offers()
@@ -271,7 +273,9 @@ impl Offerer {
             let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
             env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len().max(1));
             for (diff_entry, stored) in batch.zip(stored_entries) {
-                let entry = env.track_read_durability(Some(diff_entry.digest), stored);
+                // If the entry has changed since the snapshot, it may not be durable yet. This call records
+                // that.
+                let entry = env.unwrap_and_track_if_newer(Some(diff_entry.digest), stored);
                 let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
                 self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });
             }
@@ -285,7 +289,7 @@ impl Offerer {
             offered.for_each(|diff_entry| self.remainder.exclude(Some(diff_entry.digest)));
             self.offered_count += offers.len();
             env.counters.differing_keys += offers.len() as u64;
-            self.offers_complete = is_last;
+            self.all_offers_sent = is_last;
             env.flow.record_offers_sent();
             let packed = pack_offers(&offers);
             env.outgoing.push(SessionFrame::Offers(Offers {
@@ -304,8 +308,9 @@ impl Offerer {
         env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len());
         for stored in stored_entries {
             let Some(reply) = self.pending_replies.pop_front() else { break };
-            let entry = env.track_read_durability(reply.digest, stored);
-            // If this node is behind, drop its orphans: old siblings that the up-to-date peer has never seen.
+            let entry = env.unwrap_and_track_if_newer(reply.digest, stored);
+            // If this node is behind, drop the entry's *orphans*: old siblings that the up-to-date peer has
+            // never seen.
             let entry = entry.map(|entry| env.remove_orphans(&reply.key, entry, &reply.remote_summary));
             let delta = match reply.needs_whole_entry {
                 true => Some(entry.unwrap_or_default().to_complete_delta_for(&reply.remote_summary)),

@@ -1,6 +1,6 @@
 //! The requester's side of the exchange phase of an anti-entropy session.
 //!
-//! The peer sends an *offer*, a key with a summary of its entry, for each of its differing keys. The
+//! For each of its differing keys, the peer sends an *offer*: the key and a summary of its entry. The
 //! requester merge-joins the offers with its own differing keys. It sends the data that the peer lacks, and
 //! requests the data that it lacks itself.
 
@@ -46,9 +46,11 @@ pub struct Requester {
     offers_truncated: bool,
     /// The number of offers processed so far.
     next_offer_index: u64,
-    /// The index after the last offer for which data was sent.
+    /// The index after the last offer for which data was sent. The next data item encodes its offer's index
+    /// relative to this one.
     data_cursor: u64,
-    /// The index after the last offer that was requested.
+    /// The index after the last offer that was requested. The next request encodes its offer's index relative
+    /// to this one.
     request_cursor: u64,
     matched_keys: VecDeque<MatchedKey>,
     unsent_requests: Vec<EntryRequest>,
@@ -179,19 +181,20 @@ impl Requester {
             self.process_matched(env)?;
             self.outbox.send(env);
         }
-        let is_idle = nothing_matched && self.matched_keys.is_empty();
-        if is_idle {
+        let is_out_of_keys = nothing_matched && self.matched_keys.is_empty();
+        if is_out_of_keys {
             self.outbox.finish_frame(env);
             self.outbox.send(env);
         }
-        if is_idle || self.unsent_requests.len() >= OFFERS_PER_FRAME {
+        if is_out_of_keys || self.unsent_requests.len() >= OFFERS_PER_FRAME {
             self.send_requests(env);
         }
         let all_keys_matched = self.all_offers_received
             && self.offers.is_empty()
             && self.local_entries.peek(&env.snapshot)?.is_none();
-        self.is_finished |= all_keys_matched && is_idle && self.outbox.is_empty();
-        let has_work = !self.is_finished && (!is_idle || !self.outbox.is_empty()) && env.flow.can_send_data();
+        self.is_finished |= all_keys_matched && is_out_of_keys && self.outbox.is_empty();
+        let has_work =
+            !self.is_finished && (!is_out_of_keys || !self.outbox.is_empty()) && env.flow.can_send_data();
         Ok(if has_work { ExchangePoll::Ready } else { ExchangePoll::Pending })
     }
 
@@ -222,7 +225,7 @@ impl Requester {
                     key: row.key,
                     snapshot_digest: Some(row.digest),
                     // An offered key is read again, so that the offer is compared with the current entry.
-                    stored_entry: row.stored.filter(|_| offer.is_none()),
+                    stored_entry: row.stored_entry.filter(|_| offer.is_none()),
                     offer,
                 });
             } else if let Some((token, offer)) = offer {
@@ -281,10 +284,11 @@ impl Requester {
             env.entry_budget -= 1;
             self.remainder.exclude(digest);
             env.counters.differing_keys += 1;
-            let entry = env.track_read_durability(digest, current_entry).unwrap_or_default();
+            let entry = env.unwrap_and_track_if_newer(digest, current_entry).unwrap_or_default();
             let Some((offer_index, remote_summary)) = offer else {
-                // The key was not offered, so the peer's entry is unknown. Send the whole local entry. A node
-                // that is catching up omits old (stable) values, because the peer would not accept them.
+                // The key was not offered, so the peer's entry is unknown. Send the whole local entry. If
+                // this node is catching up, it omits *stable* values, which every member should already have.
+                // The peer would not accept them.
                 self.unrequested_replies_allowed += 1;
                 let delta = entry
                     .into_delta_for(&EntrySummary::default())
@@ -292,8 +296,8 @@ impl Requester {
                 self.outbox.push(key.as_bytes().len(), KeyRef::Explicit(key), delta, env);
                 continue;
             };
-            // An orphan is an old local sibling that an up-to-date peer does not know. It may have been
-            // deleted, so it is quarantined instead of sent.
+            // An *orphan* is a local sibling so old that an up-to-date peer should have it, but the peer does
+            // not. It may have been deleted, so it is quarantined instead of sent.
             let entry = env.remove_orphans(&key, entry, &remote_summary);
             let local_summary = entry.summary();
             if let Some(delta) = entry.into_delta_for(&remote_summary) {

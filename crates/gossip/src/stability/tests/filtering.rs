@@ -1,11 +1,12 @@
 //! Tests of the filters for rumors and session data.
 //!
 //! The *watermark* is the time up to which every member has seen every write. A sibling is *stable* if it is
-//! at or below the watermark. A node is *behind* if it may lack data, and the up-to-date peer of such a node
-//! is the *authority*.
+//! at or below the watermark. A node is *behind* if it may lack data. In a session with such a node, the side
+//! that is up to date is the *authority*.
 //!
-//! `dot(50, 1)` is a write at second 50 by writer 1. `entry` takes the dots of the siblings, and then the
-//! dots of superseded writes. The number in `Accept` and `Obsolete` counts the rejected siblings.
+//! `dot(50, 1)` is a write at second 50 by writer 1, and `at(100)` is the timestamp of second 100. `entry`
+//! takes the dots of the siblings, and then the dots of superseded writes. The number in `Accept` and
+//! `Obsolete` counts the rejected siblings.
 
 use super::*;
 
@@ -69,8 +70,9 @@ fn authority_rejects_stable_siblings_it_lacks() {
     assert!(!filter.needs_whole_entry_reply(&recent_delta));
 }
 
-/// The local entry expires during the session. The peer then sends a tombstone for the key, which it has
-/// garbage-collected but still keeps on disk for a grace period. That tombstone has nothing left to delete.
+/// The local entry expires during the session. The peer then sends a tombstone for the key. The peer has
+/// garbage-collected that tombstone, but keeps it on disk for a grace period. The tombstone has nothing left
+/// to delete on this node.
 #[test]
 fn collected_tombstone_is_not_accepted_again() {
     let filter = MergeFilter { mode: MergeMode::UpToDate, watermark: at(100) };
@@ -97,7 +99,7 @@ fn collected_tombstone_is_not_accepted_again() {
 /// If both sides are behind, neither can tell whether a missing stable sibling was lost or superseded. The
 /// whole entry is therefore skipped (`Rule::WithholdUndecidableEntries`).
 #[test]
-fn entry_is_withheld_if_both_sides_are_behind_and_a_stable_sibling_is_missing() {
+fn withholds_entry_with_missing_stable_sibling_if_both_sides_are_behind() {
     let filter = MergeFilter { mode: MergeMode::NoAuthority, watermark: at(100) };
     let incoming = full_delta(&entry(&[dot(50, 1), dot(900, 3)], &[]));
     assert_eq!(filter.decide(incoming.clone(), None), MergeDecision::Withhold);

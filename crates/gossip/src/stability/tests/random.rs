@@ -47,7 +47,7 @@ impl Member {
         self.state.published_at = time;
         let vector = self.state.full_vector(self.local_id, time, membership);
         let publisher_state = PublisherState {
-            membership_version: membership.version(),
+            membership_version: membership.member_set_hash(),
             reconfigured_at: self.state.reconfigured_at,
             unvalidated: false,
         };
@@ -104,7 +104,7 @@ fn run_model(seed: u64) -> (u64, u64) {
         now += rng.random_range(0..2_500);
         let (a, b) = (id(rng.random_range(1..=member_count)), id(rng.random_range(1..=member_count)));
         let member = members.get_mut(&a).unwrap();
-        let before = member.state.clone();
+        let state_before = member.state.clone();
         let restores_before = restores;
         match rng.random_range(0..100) {
             0..30 if member.caught_up => {
@@ -132,15 +132,21 @@ fn run_model(seed: u64) -> (u64, u64) {
         let was_restored = restores > restores_before;
         for member in members.values_mut() {
             let local_vector = member.state.vector.clone();
-            let result =
-                compute_watermark(&membership, membership.version(), &member.publications, &local_vector);
+            let result = compute_watermark(
+                &membership,
+                membership.member_set_hash(),
+                &member.publications,
+                &local_vector,
+            );
             let previous_watermark = member.state.watermark;
             member.raise_watermark(result.watermark.unwrap_or_default(), &membership);
             watermark_advances += u64::from(member.state.watermark > previous_watermark);
         }
-        let after = &members[&a].state;
-        assert!(was_restored || after.watermark >= before.watermark);
-        assert!(was_restored || before.vector.iter().all(|(id, time)| after.vector.get(id) >= time));
+        let state_after = &members[&a].state;
+        assert!(was_restored || state_after.watermark >= state_before.watermark);
+        assert!(
+            was_restored || state_before.vector.iter().all(|(id, time)| state_after.vector.get(id) >= time)
+        );
         check_invariants(&members, &membership, seed);
     }
     (watermark_advances, restores)
@@ -192,8 +198,9 @@ fn run_session(
     for side in 0..2 {
         let mode = MergeMode::from_flags(is_behind[side], is_behind[1 - side], all_behind);
         for dot in write_sets[1 - side].difference(&write_sets[side]) {
-            // The *authority* is the side that is caught up while its peer is behind. It ignores the peer's
-            // extra writes below the watermark. If neither side is an authority, such writes are skipped.
+            // The *authority* is the side that is caught up while its peer is behind. The authority ignores
+            // the peer's extra writes below the watermark. In `NoAuthority` mode, neither side can tell
+            // whether such a write is still valid, so the session skips it and remains incomplete.
             match mode {
                 MergeMode::NoAuthority if dot.hlc <= watermark => skipped_any_write = true,
                 MergeMode::Authority if dot.hlc <= watermark => {}
@@ -207,6 +214,7 @@ fn run_session(
         let mode = MergeMode::from_flags(is_behind[side], is_behind[1 - side], all_behind);
         let member = members.get_mut(&local_id).unwrap();
         member.writes.extend(&accepted_writes[side]);
+        // The side that is behind drops its own extra writes below the watermark.
         if mode == MergeMode::Behind {
             let remote_writes = &write_sets[1 - side];
             member.writes.retain(|dot| dot.hlc > watermark || remote_writes.contains(dot));

@@ -34,7 +34,8 @@ use crate::cli::output::{self, Colour, Screen, TableCell, format_bytes, pluraliz
 /// A chunk is sent once it reaches this size or `CHUNK_ENTRIES_MAX` entries.
 const CHUNK_BYTES_TARGET: usize = 1 << 20;
 const CHUNK_ENTRIES_MAX: usize = 1_000;
-/// An entry must be this much smaller than the request size limit, to leave space for the rest of its chunk.
+/// An entry must be this much smaller than the request size limit, to leave space for the other entries in
+/// the chunk.
 const CHUNK_HEADROOM_BYTES: usize = 2 << 20;
 
 /// Options for importing an export file
@@ -317,10 +318,12 @@ async fn restore_pass(
         let added_keys = rows.try_filter(|key| ready(!exported_tokens.contains(&key.token())));
         let mut added_keys = pin!(added_keys.try_chunks(DELETE_BATCH_KEYS));
         while let Some(keys) = added_keys.next().await {
+            // `error.1` is the stream's error, without the partial chunk.
             let keys = keys.map_err(|error| error.1)?;
             report.added_keys_deleted += keys.len() as u64;
             if dry_run {
-                let change = |key: &Key| Changed { key: key.to_percent(), change: CHANGE_DELETED.to_owned() };
+                let change =
+                    |key: &Key| Changed { key: key.to_percent(), change: DELETED_CHANGE_LABEL.to_owned() };
                 report.record_changes(keys.iter().map(change));
             } else {
                 delete_keys(&job.remote.client, &keys).await?;
@@ -341,8 +344,7 @@ async fn delete_keys(client: &Client, keys: &[Key]) -> Result<(), CliError> {
     }
 }
 
-/// The delays between attempts. In total, they are long enough for a node with a typical amount of data to
-/// start.
+/// The delays between attempts. Their sum is long enough for a typical node to restart.
 const RETRY_DELAYS_MS: [u64; 8] = [100, 300, 1_000, 2_000, 4_000, 7_000, 7_000, 7_000];
 
 /// Determines how an import treats keys that have changed since the export.
@@ -540,7 +542,7 @@ impl ImportReport {
             "brought" => "written: missing from the cluster".to_owned(),
             "brought_back" => "brought back: deleted since the export".to_owned(),
             "restored" => "restored: overwrites a newer value".to_owned(),
-            CHANGE_DELETED => "deleted: added since the export".to_owned(),
+            DELETED_CHANGE_LABEL => "deleted: added since the export".to_owned(),
             other => sanitize(other),
         };
         let mut rows: Vec<_> = changes
@@ -561,7 +563,7 @@ impl ImportReport {
 }
 
 /// The change label for a key that `--delete-added` deletes.
-const CHANGE_DELETED: &str = "deleted";
+const DELETED_CHANGE_LABEL: &str = "deleted";
 
 #[cfg(test)]
 mod tests {
@@ -608,7 +610,7 @@ mod tests {
             changes,
             ..Imported::default()
         });
-        report.record_changes([change("app/new", CHANGE_DELETED)]);
+        report.record_changes([change("app/new", DELETED_CHANGE_LABEL)]);
         insta::assert_snapshot!(report.render(true, Screen::PLAIN), @r"
         key      change
         app/a    brought back: deleted since the export

@@ -92,12 +92,13 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
             "; it is reachable, but does not publish which writes it has: remove --forget-deletes off and restart it, or check that \
              {name} knows all members"
         ),
+        // After a restart, the member cannot rule out that its disk is an old backup.
         Some(WaitsWhy::Started) => {
             "; it has restarted and needs a session with a member that stayed up; if there is none, it waits one minute, or ten if it started alone"
                 .to_owned()
         }
-        // The blocker's last update looks old. Its age is computed from the blocker's clock and the
-        // queried node's clock, and either may be wrong.
+        // "Slow" means that the blocker's last update looks old. The age is the difference between the
+        // blocker's clock and the queried node's clock, and either clock may be wrong.
         Some(WaitsWhy::Slow) => {
             let queried_name =
                 members.iter().find(|row| row.is_queried_node).map_or("the queried node", |row| row.name.as_str());

@@ -18,8 +18,8 @@ pub(crate) struct MemberRow {
     pub(crate) name: String,
     pub(crate) liveness: String,
     pub(crate) leaving: bool,
-    /// Whether the member responded. If not, `root` is the member's last root hash that the queried node
-    /// knows.
+    /// Whether the member responded. If not, `root` is the last root hash that the queried node saw for the
+    /// member.
     #[serde(rename = "answered")]
     pub(crate) responded: bool,
     /// Whether the member serves reads and writes.
@@ -75,7 +75,7 @@ impl MemberRow {
         rows
     }
 
-    fn from_member(member: &MemberView, queried: &NodeView) -> Self {
+    fn from_member(member: &MemberView, queried_node: &NodeView) -> Self {
         Self {
             id: member.id.to_string(),
             name: member.name.clone(),
@@ -85,7 +85,7 @@ impl MemberRow {
             ready: None,
             not_ready_reason: None,
             warnings: Vec::new(),
-            is_queried_node: member.id == queried.id,
+            is_queried_node: member.id == queried_node.id,
             keys: None,
             tombstones: None,
             scrub: None,
@@ -106,10 +106,10 @@ impl MemberRow {
 
     /// Returns the row for a queried node that has not joined a cluster yet or has been removed.
     fn from_non_member(view: &ClusterView) -> Self {
-        let queried = &view.node;
+        let queried_node = &view.node;
         Self {
-            id: queried.id.to_string(),
-            name: queried.name.clone(),
+            id: queried_node.id.to_string(),
+            name: queried_node.name.clone(),
             liveness: if view.cluster.is_none() { "not joined" } else { LIVENESS_REMOVED }.to_owned(),
             leaving: false,
             responded: false,
@@ -127,8 +127,8 @@ impl MemberRow {
             clock_ahead_ms: 0,
             repair_state: None,
             repair_progress: None,
-            http: Some(queried.http.clone()),
-            gossip: Some(queried.gossip.clone()),
+            http: Some(queried_node.http.clone()),
+            gossip: Some(queried_node.gossip.clone()),
             gc: None,
             refused_by: Vec::new(),
             version: None,

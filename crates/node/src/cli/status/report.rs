@@ -25,8 +25,7 @@ pub(super) struct StatusReport {
     /// not a member.
     #[serde(rename = "identical")]
     pub(super) all_in_sync: bool,
-    /// All writes up to this time are on every member, according to the queried node. It is in RFC 3339
-    /// format.
+    /// The time, in RFC 3339 format, up to which every member has every write, according to the queried node.
     pub(super) converged_at: Option<String>,
     pub(super) members: Vec<MemberRow>,
 }
@@ -161,7 +160,7 @@ impl StatusReport {
 }
 
 impl MemberRow {
-    /// Returns the table cells of this row. `most_common_root` is the most common root in the cluster.
+    /// Returns the table cells of this row. `common_root` is the most common root in the cluster.
     fn cells(&self, common_root: Option<&str>, format_time: &dyn Fn(&str) -> String) -> Vec<TableCell> {
         let name = sanitize(&self.name);
         let liveness_colour = match self.liveness.as_str() {

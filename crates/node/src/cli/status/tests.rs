@@ -34,11 +34,11 @@ fn blocked_gc(reason: WaitsWhy) -> Forgetting {
     }
 }
 
-/// Returns the garbage collection warning for the queried node n1. `other_liveness_states` lists the states
-/// of the other members, starting with n2.
-fn gc_warning_for(gc: Forgetting, other_liveness_states: &[&str]) -> Option<String> {
+/// Returns the garbage collection warning for the queried node n1. `peer_liveness` lists the states of the
+/// other members, starting with n2.
+fn gc_warning_for(gc: Forgetting, peer_liveness: &[&str]) -> Option<String> {
     let mut rows = vec![MemberRow { gc: Some(gc), ..row("n1", ROOT) }];
-    for (n, liveness) in other_liveness_states.iter().enumerate() {
+    for (n, liveness) in peer_liveness.iter().enumerate() {
         let id = format!("{:016x}", n + 2);
         rows.push(MemberRow { id, liveness: (*liveness).into(), ..row(&format!("n{}", n + 2), ROOT) });
     }
@@ -53,14 +53,14 @@ fn warns_about_long_gc_lag_and_suggests_eviction() {
     assert_eq!(gc_warning_for(short_lag, &["alive", "down"]), None);
     // The suggested command must work, so it needs `--force` if no majority is up. That is the case with two
     // of three members down, or one of two.
-    for other_liveness_states in [&["down", "down"][..], &["down"]] {
-        let text = gc_warning_for(down(), other_liveness_states).unwrap();
+    for peer_liveness in [&["down", "down"][..], &["down"]] {
+        let text = gc_warning_for(down(), peer_liveness).unwrap();
         assert!(text.contains("mangrove evict n3 --force (too few members"), "{text}");
     }
 }
 
 #[test]
-fn explains_why_live_member_blocks_gc() {
+fn warning_explains_why_a_live_member_blocks_gc() {
     // `Wire`: incompatible versions. `Behind`: may lack data. `Silent`: does not report its progress.
     // `Started`: has restarted. `Slow`: its last report is old. `Apart`: not verified in sync with another
     // member.
@@ -239,7 +239,7 @@ n4 is unreachable: its key count is unknown and its root may be stale; 2 of 4 ro
 }
 
 #[test]
-fn removed_node_does_not_report_cluster_as_in_sync() {
+fn status_from_a_removed_node_is_never_in_sync() {
     let removed = MemberRow {
         liveness: LIVENESS_REMOVED.into(),
         ready: Some(false),
@@ -300,8 +300,9 @@ fn reports_damage_and_recovery() {
 
 #[test]
 fn reports_nearly_full_disk() {
-    let full = MemberRow { disk_nearly_full: true, ..row("n2", ROOT) };
-    let text = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), full]).render(Screen::PLAIN, now());
+    let member_with_full_disk = MemberRow { disk_nearly_full: true, ..row("n2", ROOT) };
+    let text = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), member_with_full_disk])
+        .render(Screen::PLAIN, now());
     assert!(
         text.ends_with(
             "\nthe disk of n2 is nearly full: it refuses values, and accepts only deletes and repair\n"

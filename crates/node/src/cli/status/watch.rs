@@ -91,9 +91,9 @@ pub(super) fn render_sync_matrix(
             .pairs
             .iter()
             .find(|pair| pair.names.contains(row_name) && pair.names.contains(column_name));
-        let at =
+        let last_synced_at =
             pair.and_then(|pair| pair.last_identical.as_ref()).and_then(|at| at.parse::<Timestamp>().ok());
-        match at.map(|at| now.as_second().saturating_sub(at.as_second()).max(0)) {
+        match last_synced_at.map(|at| now.as_second().saturating_sub(at.as_second()).max(0)) {
             _ if row_name == column_name => TableCell::coloured(Colour::Dim, "-"),
             None => TableCell::coloured(Colour::Red, "never"),
             Some(seconds @ ..120) => TableCell::coloured(Colour::Green, format!("{seconds} s ago")),

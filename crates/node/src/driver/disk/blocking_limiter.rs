@@ -18,9 +18,9 @@ use tokio::task::block_in_place;
 /// The maximum number of concurrent store operations. Each may need one of the 512 threads in Tokio's
 /// blocking pool.
 const CONCURRENCY_MAX: usize = 256;
-/// How many times an operation yields while it waits for an inline slot. Even on an idle thread, these yields
-/// last long enough for an in-memory write to finish. If no slot is free by then, the running operations may
-/// be blocked on the disk.
+/// How many times an operation yields while it waits for an inline slot. Even on an otherwise idle thread,
+/// this many yields take longer than an in-memory write. If no slot is free after that, the running
+/// operations may be blocked on the disk.
 const YIELDS_MAX: usize = 24;
 
 /// Limits the concurrency of operations that may block on the disk.
@@ -66,7 +66,7 @@ impl BlockingLimiter {
             }
             yield_to_run_queue().await;
         }
-        self.run_now(work)
+        self.run_without_permit(work)
     }
 
     /// Runs a write. Concurrent writes are limited to the number of inline slots, because additional writers
@@ -79,7 +79,7 @@ impl BlockingLimiter {
 
     /// Like [`BlockingLimiter::run`], but does not wait for a permit. This is for the few callers that cannot
     /// wait.
-    pub fn run_now<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub fn run_without_permit<T>(&self, work: impl FnOnce() -> T) -> T {
         let guard = InlineGuard(self);
         if self.inline_count.fetch_add(1, Ordering::Relaxed) < self.inline_max {
             return work();

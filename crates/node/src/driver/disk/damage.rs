@@ -166,9 +166,10 @@ impl DamageTracker {
         report.unrecoverable_count += unrecoverable;
         let status = member.status.borrow();
         let is_single_node = status.members.len() == 1;
-        // The damage stays unresolved if the node cannot know what is missing. There are two such cases.
-        // Either every member may have lacked data (was *behind*), so that none had a complete copy. Or this
-        // node is the only member, and does not know which keys it lost.
+        // The damage stays unresolved if the node cannot know what is missing. There are two such cases:
+        // - All members were *behind* (possibly missing data), so no member was known to have a complete
+        //   copy.
+        // - This node is the only member, and does not know which keys it lost.
         report.resolved =
             !(status.recovered_after_all_members_were_behind || (is_single_node && report.is_bulk_loss));
         let outcome = match (is_single_node, status.recovered_after_all_members_were_behind) {

@@ -28,7 +28,7 @@ use crate::driver::telemetry::metrics;
 use crate::settings::Settings;
 
 /// How often the disk is measured. The next measurement comes early if clients spend half of
-/// `DiskSpace::budget`.
+/// `DiskSpace::client_budget`.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// By default, `min_free` is the disk size divided by this, but at most `DEFAULT_MIN_FREE_CAP_BYTES`.
@@ -60,7 +60,7 @@ pub struct DiskSpace {
     is_low: AtomicBool,
     /// The bytes that clients may write before the next measurement. Without this budget, a fast client could
     /// fill a small disk between two measurements.
-    budget: AtomicU64,
+    client_budget: AtomicU64,
     /// The bytes charged to the budget since the last measurement.
     spent: AtomicU64,
     /// Whether a write exceeded the budget. Compaction then runs as if the disk were low.
@@ -74,7 +74,7 @@ impl Default for DiskSpace {
             free: 0.into(),
             threshold: 0.into(),
             is_low: false.into(),
-            budget: u64::MAX.into(),
+            client_budget: u64::MAX.into(),
             spent: 0.into(),
             was_over_budget: false.into(),
             measurement_request: Notify::new(),
@@ -131,7 +131,7 @@ impl DiskSpace {
     pub fn admit_write(&self, bytes: usize) -> Result<(), ServiceError> {
         self.check_free_space()?;
         let cost = (bytes as u64).saturating_add(RECORD_OVERHEAD_BYTES).saturating_mul(WRITE_AMPLIFICATION);
-        let budget = self.budget.load(Ordering::Relaxed);
+        let budget = self.client_budget.load(Ordering::Relaxed);
         let spend = |spent: u64| spent.checked_add(cost).filter(|spent| *spent <= budget);
         let Ok(spent_before) = self.spent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend) else {
             self.was_over_budget.store(true, Ordering::Relaxed);
@@ -174,7 +174,7 @@ impl DiskSpace {
         let budget = usable.saturating_sub(threshold).saturating_add(min_free / 2).min(free);
         self.free.store(free, Ordering::Relaxed);
         self.threshold.store(threshold, Ordering::Relaxed);
-        self.budget.store(budget, Ordering::Relaxed);
+        self.client_budget.store(budget, Ordering::Relaxed);
         self.spent.store(0, Ordering::Relaxed);
         self.is_low.store(is_low, Ordering::Relaxed);
         is_low != was_low

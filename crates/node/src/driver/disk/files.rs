@@ -32,7 +32,7 @@ pub struct DamagedFileError {
 /// |---|---|
 /// | `node` | the node ID, from the first start on |
 /// | `member` | the member's metadata (`Meta`) |
-/// | `clock` | the clock's reservation, an upper bound on the timestamps issued |
+/// | `clock` | an upper bound on the timestamps that the clock has issued |
 /// | `engine/` | the store |
 /// | `quarantine` | unreplicated values, set aside for an operator after this node was removed or restored from a backup |
 /// | `damaged` | the raw bytes of damaged records |
@@ -98,13 +98,13 @@ impl NodeFiles {
     /// Converts the error for a file that is unreadable or damaged.
     fn convert_read_error(&self, error: SmallFileError) -> FatalError {
         match error {
-            SmallFileError::Damaged { .. } => self.damaged_error(error),
+            SmallFileError::Damaged { .. } => self.corrupt_dir_error(error),
             error => self.unusable_dir_error(error),
         }
     }
 
     /// Returns the error for a data directory whose contents are corrupt.
-    pub fn damaged_error(&self, reason: impl ToString) -> FatalError {
+    pub fn corrupt_dir_error(&self, reason: impl ToString) -> FatalError {
         FatalError::DataDirCorrupt { path: self.path(), reason: reason.to_string() }
     }
 
@@ -115,7 +115,8 @@ impl NodeFiles {
     /// Returns an error if the file cannot be read or written, or is damaged.
     pub fn load_or_create_node_id(&self, member_meta: Option<&Meta>) -> Result<NodeId, FatalError> {
         let path = self.dir.file_path(NODE_FILE);
-        let damaged = || self.damaged_error(format!("{} is damaged", self.path().join(NODE_FILE).display()));
+        let damaged =
+            || self.corrupt_dir_error(format!("{} is damaged", self.path().join(NODE_FILE).display()));
         if let Some(saved) = small_file::load(&path).map_err(|error| self.convert_read_error(error))? {
             let bytes: [u8; 8] = saved.bytes.try_into().map_err(|_| damaged())?;
             return Ok(member_meta.map_or(NodeId(u64::from_be_bytes(bytes)), |meta| meta.node));
@@ -128,8 +129,8 @@ impl NodeFiles {
 
     /// Writes a marker file beside the data directory, so that a later start can detect an unmounted volume.
     ///
-    /// Logs a failure as a warning only at the first start. If the `require_data` setting is on, there is no
-    /// warning, because that setting detects an unmounted volume without the marker.
+    /// A failure is logged as a warning only at the first start, and only if `require_data` is off. That
+    /// setting detects an unmounted volume without the marker.
     pub fn write_volume_marker(&self, require_data: bool) {
         let Err(error) = storage::write_location_markers(self.dir.path(), NODE_FILE) else { return };
         if require_data || self.dir.file_path(MEMBER_FILE).exists() {
@@ -151,7 +152,7 @@ impl NodeFiles {
         let path = self.dir.file_path(MEMBER_FILE);
         let saved = small_file::load(&path).map_err(|error| self.convert_read_error(error))?;
         saved.map(|saved| Meta::decode(&saved.bytes)).transpose().map_err(|error| {
-            self.damaged_error(format!("{} is damaged: {error}", self.path().join(MEMBER_FILE).display()))
+            self.corrupt_dir_error(format!("{} is damaged: {error}", self.path().join(MEMBER_FILE).display()))
         })
     }
 
@@ -216,7 +217,8 @@ impl NodeFiles {
         }
     }
 
-    /// Returns the path of the engine directory, for file operations only. See [`DataDir::engine_path`].
+    /// Returns the path of the engine directory. Use it for file operations, not in messages. See
+    /// [`DataDir::engine_path`].
     pub fn engine_dir(&self) -> PathBuf {
         self.dir.engine_path()
     }
@@ -226,7 +228,8 @@ impl NodeFiles {
         EngineKind::has_data(&self.dir.engine_path())
     }
 
-    /// Returns the path of the data directory, for messages only. See [`DataDir::path`].
+    /// Returns the path of the data directory. Use it in messages, not for file operations. See
+    /// [`DataDir::path`].
     pub fn path(&self) -> PathBuf {
         self.dir.path().to_owned()
     }
@@ -240,7 +243,7 @@ impl NodeFiles {
         };
         ignore_not_found(std::fs::remove_file(self.dir.file_path(MEMBER_FILE)))?;
         // Stop the periodic check that the engine directory has not been moved or replaced.
-        self.dir.unwatch_engine();
+        self.dir.unwatch_engine_dir();
         // The directory itself is not removed, because it may be a symbolic link or a mount point.
         let entries = std::fs::read_dir(self.dir.engine_path());
         ignore_not_found(entries.and_then(|mut entries| {

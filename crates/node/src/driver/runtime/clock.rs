@@ -115,7 +115,7 @@ impl SharedClock {
     ///
     /// # Errors
     /// Returns an error if the reservation is exhausted. Call [`SharedClock::reserve`] and try again.
-    pub fn stamp(&self, observed: Hlc) -> Result<Hlc, ReservationRequired> {
+    pub fn try_tick_after(&self, observed: Hlc) -> Result<Hlc, ReservationRequired> {
         let now = wall_ms();
         self.mark_used();
         let mut clock = self.lock();
@@ -123,23 +123,24 @@ impl SharedClock {
         clock.tick(now)
     }
 
-    /// Saves a reservation that covers `min_reservation`. This blocks until the reservation is durable.
+    /// Saves a reservation of at least `min_reservation`. This blocks until the reservation is durable.
     ///
     /// # Errors
     /// Returns an error if the file cannot be written. The previous reservation then remains the limit.
-    pub fn reserve(&self, at_least: Hlc) -> Result<(), SmallFileError> {
+    pub fn reserve(&self, min_reservation: Hlc) -> Result<(), SmallFileError> {
         let file = self.reservation_path.lock().unwrap_or_else(PoisonError::into_inner);
         let clock = self.lock();
-        if clock.reservation() >= at_least {
+        if clock.reservation() >= min_reservation {
             return Ok(());
         }
-        let limit = clock.next_reservation(wall_ms()).unwrap_or(at_least).max(at_least);
+        let new_reservation =
+            clock.next_reservation(wall_ms()).unwrap_or(min_reservation).max(min_reservation);
         drop(clock);
-        let saved = small_file::save(&file, FILE_VERSION, &limit.as_u64().to_be_bytes());
+        let saved = small_file::save(&file, FILE_VERSION, &new_reservation.as_u64().to_be_bytes());
         let save_error = saved.as_ref().err().map(ToString::to_string);
         *self.last_save_error.lock().unwrap_or_else(PoisonError::into_inner) = save_error;
         saved?;
-        self.lock().confirm_reservation(limit);
+        self.lock().confirm_reservation(new_reservation);
         Ok(())
     }
 
@@ -152,8 +153,8 @@ impl SharedClock {
     /// Returns a new timestamp, saving a new reservation first if necessary. Returns `None` if that fails.
     pub fn tick(&self) -> Option<Hlc> {
         loop {
-            match self.stamp(Hlc::ZERO) {
-                Ok(stamp) => return Some(stamp),
+            match self.try_tick_after(Hlc::ZERO) {
+                Ok(timestamp) => return Some(timestamp),
                 Err(needed) => self.reserve(needed.min_reservation).ok()?,
             }
         }
@@ -161,13 +162,13 @@ impl SharedClock {
 
     /// Makes all future timestamps greater than `timestamp`, which this node may have sent to peers before it
     /// restarted.
-    pub fn start_above(&self, timestamp: Hlc) {
+    pub fn advance_past(&self, timestamp: Hlc) {
         self.lock().advance_past(timestamp);
     }
 
     fn renew(&self) -> Result<(), SmallFileError> {
-        let next_limit = self.lock().next_reservation(wall_ms());
-        next_limit.map_or(Ok(()), |limit| self.reserve(limit))
+        let next_reservation = self.lock().next_reservation(wall_ms());
+        next_reservation.map_or(Ok(()), |reservation| self.reserve(reservation))
     }
 }
 
@@ -200,15 +201,15 @@ impl TimeSource for IncarnationClock {
     }
 
     fn tick_after(&self, observed: Hlc, _wall_ms: u64) -> Result<Hlc, ReservationRequired> {
-        self.clock.stamp(observed)
+        self.clock.try_tick_after(observed)
     }
 
     fn observe(&self, remote: Hlc, wall_ms: u64) -> Skew {
         self.lock().observe(remote, wall_ms)
     }
 
-    fn start_above(&self, timestamp: Hlc) {
-        self.clock.start_above(timestamp);
+    fn advance_past(&self, timestamp: Hlc) {
+        self.clock.advance_past(timestamp);
     }
 
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
@@ -274,7 +275,7 @@ mod tests {
         let start = std::time::Instant::now();
         while clock.lock().reservation() <= initial_reservation {
             assert!(start.elapsed() < Duration::from_secs(30), "never renewed");
-            let _ = clock.stamp(Hlc::ZERO);
+            let _ = clock.try_tick_after(Hlc::ZERO);
             thread::sleep(Duration::from_millis(20));
         }
         drop(clock);

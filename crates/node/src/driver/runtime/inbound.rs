@@ -14,11 +14,11 @@ use model::{NodeId, WriterId};
 use transport::{Inbox, TransportEvent};
 
 /// Frames in this size range are decoded on another thread. Decoding a smaller frame takes less time than
-/// waking a thread. Decoding a larger frame is also cheap, because such a frame is not unpacked until its
-/// session has accepted it.
+/// waking a thread. A larger frame is also cheap to decode, because it stays packed until its repair session
+/// has accepted it.
 const OFFLOADED_FRAME_BYTES: RangeInclusive<usize> = 32 << 10..=wire::EAGER_UNPACK_BYTES_MAX;
-/// The maximum number of messages that have left the inbox but are not handled yet. It is small because the
-/// inbox's memory limit counts only packed bytes, and an unpacked frame is much larger.
+/// The maximum number of messages that were read from the inbox but are not handled yet. It is small because
+/// the inbox's memory limit counts only packed bytes, and an unpacked frame is much larger.
 const READ_AHEAD_MAX: usize = 3;
 
 /// A transport event whose frame, if it has one, has been decoded.
@@ -66,8 +66,8 @@ impl InboundDecoder {
         }
     }
 
-    /// Returns the inbox at the end of an incarnation. Messages that were read ahead are dropped, because
-    /// they were addressed to that incarnation.
+    /// Returns the inbox at the end of an incarnation (one run of this node as a member). Messages that were
+    /// read ahead are dropped, because they were addressed to that incarnation.
     pub fn into_inbox(self) -> Inbox {
         self.inbox
     }

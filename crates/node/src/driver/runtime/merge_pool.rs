@@ -16,8 +16,9 @@ use tokio::sync::mpsc::UnboundedSender;
 
 /// The maximum number of workers. More would only contend for the store's write lock.
 const THREADS_MAX: usize = 2;
-/// The maximum number of merges queued or running per worker. Two keep the worker busy. More would delay
-/// incoming heartbeats, which the protocol handles only after all merges have finished.
+/// The maximum number of merges queued or running per worker. Two merges are enough to keep a worker busy.
+/// More would delay incoming heartbeats, because the protocol thread handles those only after all merges have
+/// finished.
 const MERGES_PER_WORKER_MAX: usize = 2;
 /// The minimum number of entries in a batch that goes to a worker. A smaller batch is merged on the calling
 /// thread, which is faster than waking a worker.
@@ -56,14 +57,14 @@ impl MergePool {
         MergePool { merger, workers }
     }
 
-    /// Merges `entries` into the store. If `concurrent` is true and the batch is large, a worker does the
+    /// Merges `entries` into the store. If `may_offload` is true and the batch is large, a worker does the
     /// merge. Otherwise the calling thread does. `op` identifies the merge in its completion event.
     ///
     /// # Errors
     /// Returns an error if a worker has panicked. The node must then exit.
-    pub fn merge(&mut self, op: u64, entries: Entries, concurrent: bool) -> Result<(), RuntimeError> {
+    pub fn merge(&mut self, op: u64, entries: Entries, may_offload: bool) -> Result<(), RuntimeError> {
         let Some(worker) =
-            self.workers.first_mut().filter(|_| concurrent && entries.len() >= OFFLOAD_ENTRIES_MIN)
+            self.workers.first_mut().filter(|_| may_offload && entries.len() >= OFFLOAD_ENTRIES_MIN)
         else {
             self.merger.merge(op, &entries);
             return Ok(());

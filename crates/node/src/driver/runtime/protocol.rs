@@ -1,6 +1,6 @@
 //! The event loop of the protocol thread. It passes events to the protocol state machine (`Core`) one at a
-//! time and executes the resulting actions in order. The exception is a repair session's merges of received
-//! entries into the store, which run concurrently.
+//! time and executes the resulting actions in order. Only merges run concurrently: they write the entries
+//! that a repair session has received to the store.
 //!
 //! The protocol has a dedicated thread because `Core` reads from and merges into the store, which may block
 //! on the disk. Client requests are served in the meantime.
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, ServingState, Status};
 use gossip::meta::Meta;
-use gossip::policy::merges::event_waits_for_merges;
+use gossip::policy::merges::must_finish_merges_before;
 use gossip::policy::outgoing::QueueFull;
 use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
@@ -43,7 +43,7 @@ pub struct ProtocolDriver {
     pub files: Arc<NodeFiles>,
     /// Publishes the status that operators see.
     pub status: watch::Sender<Status>,
-    /// Tells the local replica whether it may serve watch requests.
+    /// Tells the local replica whether it may serve clients that watch keys for changes.
     pub serving: watch::Sender<bool>,
     /// The reply channels of join requests that are waiting for a response.
     pub join_replies: BTreeMap<ReplyId, JoinReply>,
@@ -116,8 +116,8 @@ impl ProtocolDriver {
                 () = sleep_until(latency_window_end) => {
                     connectivity_logger.poll(&self.node_state);
                     let window = self.node_state.latency.finish_window();
-                    // An idle node, with no requests and no repair, reports client latency to `Core` less
-                    // often.
+                    // `Core` uses the latency of client requests to throttle repair. An idle node, with no
+                    // requests and no repair, reports that latency less often.
                     let is_active = window.requests > 0 || self.core.is_repairing();
                     latency_window_end = Instant::now() + if is_active { LATENCY_WINDOW } else { 4 * LATENCY_WINDOW };
                     Event::ForegroundLoad(window)
@@ -143,7 +143,7 @@ impl ProtocolDriver {
 
     fn handle(&mut self, event: Event, background: &mut BackgroundWork) -> Result<(), String> {
         background.tracker.clone().track(|| {
-            if event_waits_for_merges(&event) {
+            if must_finish_merges_before(&event) {
                 background.merge_pool.wait().map_err(|error| error.to_string())?;
             }
             let env = Env {
@@ -175,12 +175,12 @@ impl ProtocolDriver {
                 self.transport.report_bad_frame(peer, &error.to_string());
                 None
             }
-            InboundMessage::Other(incoming) => self.incoming_to_event(incoming),
+            InboundMessage::Other(transport_event) => self.handle_transport_event(transport_event),
         }
     }
 
-    fn incoming_to_event(&mut self, incoming: TransportEvent) -> Option<Event> {
-        match incoming {
+    fn handle_transport_event(&mut self, transport_event: TransportEvent) -> Option<Event> {
+        match transport_event {
             TransportEvent::Accepted { peer, incarnation, contact, capabilities, .. } => {
                 Some(Event::Connected { peer, incarnation, address: Some(contact.gossip), capabilities })
             }
@@ -198,6 +198,8 @@ impl ProtocolDriver {
             TransportEvent::Refused { peer, refusal } => {
                 tracing::debug!(%peer, ?refusal, "connection refused");
                 self.member.peer_refusals.record_refusal(peer, &refusal);
+                // The peer is connected to another process with this node's ID, so this process may have to
+                // exit.
                 if refusal.code == RefusalCode::DuplicateNode
                     && self.transport.should_yield_to_duplicate(peer)
                 {
@@ -305,8 +307,8 @@ impl Runtime for NodeRuntime<'_> {
     }
 
     fn update_status(&mut self, status: Status) {
-        // `serving` is updated before `status`. Otherwise a watch request could pass the check of `status`
-        // and then be rejected because `serving` is still false.
+        // Update `serving` before `status`. A client's request to watch keys checks both. In the other order,
+        // it could pass the check of `status` and then be rejected because `serving` is still false.
         let is_serving = matches!(status.serving, ServingState::Ready | ServingState::Leaving);
         self.driver.serving.send_if_modified(|serving| std::mem::replace(serving, is_serving) != is_serving);
         self.driver.status.send_replace(status);

@@ -28,7 +28,7 @@ struct CredentialSource {
     /// The advertised gossip address.
     address: String,
     secrets: SecretSource,
-    certificates: Option<TlsFiles>,
+    tls_files: Option<TlsFiles>,
 }
 
 /// The paths of the PEM files for certificates that the operator supplies.
@@ -67,9 +67,9 @@ impl CredentialReloader {
             }
             _ => None,
         };
-        // The address is used only for its host, so it does not matter that the port may still be 0.
+        // The port may still be 0 here. That does not matter, because only the host of this address is used.
         let address = settings.advertised_gossip_address(settings.gossip);
-        let source = CredentialSource { node, address, secrets, certificates };
+        let source = CredentialSource { node, address, secrets, tls_files: certificates };
         let loaded = reload::load(|| source.read(), |credentials| source.build_keys(credentials)).await;
         let (current, keys) = loaded.map_err(FatalError::InvalidSettings)?;
         // A certificate outside its validity period does not prevent startup, because it may become valid or
@@ -109,7 +109,7 @@ impl CredentialReloader {
 
 impl CredentialSource {
     fn can_change(&self) -> bool {
-        self.certificates.is_some() || matches!(self.secrets, SecretSource::File(_))
+        self.tls_files.is_some() || matches!(self.secrets, SecretSource::File(_))
     }
 
     fn read(&self) -> Result<Credentials, String> {
@@ -127,7 +127,7 @@ impl CredentialSource {
                 Secrets::parse(&text).map_err(|error| invalid_file(error.to_string()))?
             }
         };
-        let certificates = match &self.certificates {
+        let certificates = match &self.tls_files {
             Some(TlsFiles { cert, key, ca }) => Some(Certificates {
                 chain: read_setting_file("tls_cert", cert)?,
                 key: read_setting_file("tls_key", key)?,
@@ -163,7 +163,7 @@ impl CredentialSource {
             SecretSource::File(path) => Some(("secret_file", path)),
             SecretSource::Inline(_) => None,
         };
-        let key = self.certificates.as_ref().map(|files| ("tls_key", &files.key));
+        let key = self.tls_files.as_ref().map(|files| ("tls_key", &files.key));
         secret.into_iter().chain(key).for_each(|(setting, path)| warn_if_world_accessible(setting, path));
     }
 }

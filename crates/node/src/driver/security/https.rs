@@ -56,11 +56,11 @@ impl CertificateResolver {
         Ok(())
     }
 
-    /// Warns if the certificate does not cover the advertised host. Clients can use another name from the
-    /// certificate, but other members and `mangrove status` use the advertised host.
+    /// Warns if the certificate is not valid for the advertised host. Other members and `mangrove status`
+    /// connect to that host, even if clients use another name from the certificate.
     fn warn_on_host_mismatch(&self, certified_key: &CertifiedKey) {
         if !certified_key.cert.first().is_some_and(|leaf| certificate::is_valid_for_host(leaf, &self.host)) {
-            // The warning mentions the setting `http_names`, because its first name is the advertised host.
+            // The advertised host is the first name in the setting `http_names`.
             let host = &self.host;
             tracing::warn!(
                 "the certificate of http_cert does not name {host}, the host that this node advertises: see http_names"
@@ -109,8 +109,8 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
         .with_cert_resolver(Arc::clone(&resolver) as Arc<dyn ResolvesServerCert>);
     let reloading_resolver = Arc::clone(&resolver);
     tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-        let fallback_note = "the node keeps serving the previous certificate";
-        reload::poll_for_changes(pem, || paths.read(), |pem| reloading_resolver.replace(pem), fallback_note)
+        let error_suffix = "the node keeps serving the previous certificate";
+        reload::poll_for_changes(pem, || paths.read(), |pem| reloading_resolver.replace(pem), error_suffix)
             .await;
     }));
     Ok(Some(HttpsConfig { config: Arc::new(config), resolver }))

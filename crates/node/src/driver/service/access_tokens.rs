@@ -1,8 +1,8 @@
 //! Creates, lists, checks and revokes access tokens.
 //!
 //! Each token is stored under an internal key that clients cannot access, and is replicated like any other
-//! data. Revocation is a delete, and expiry is a TTL. A separate table would need its own rumors, repair and
-//! tombstones.
+//! data. Revocation is a delete, and expiry is a TTL. A separate table of tokens would need its own gossip,
+//! repair and tombstones.
 //!
 //! If both sides of a partition create a token with the same name, the two become siblings. Both are valid,
 //! and revoking the name revokes both.
@@ -23,7 +23,7 @@ use service::{
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 
 use super::write::to_put_op;
-use super::{NodeService, store_error};
+use super::{NodeService, to_service_error};
 use crate::access_token::{AccessToken, OPERATOR_NAME};
 
 use crate::driver::replica::Replica;
@@ -58,16 +58,16 @@ impl StoredAccessToken {
 
     /// Returns the hash and the rights, or `None` if the value is malformed.
     fn decode(sibling: &Sibling) -> Option<(Hash, Rights)> {
-        let record: Self = serde_json::from_slice(sibling.value()).ok()?;
+        let stored_token: Self = serde_json::from_slice(sibling.value()).ok()?;
         let decode_prefixes = |encoded: &[String]| {
             encoded.iter().map(|text| prefix_from_percent(text).ok()).collect::<Option<Vec<_>>>()
         };
         let rights = Rights {
-            read: decode_prefixes(&record.read)?,
-            write: decode_prefixes(&record.write)?,
-            admin: record.admin,
+            read: decode_prefixes(&stored_token.read)?,
+            write: decode_prefixes(&stored_token.write)?,
+            admin: stored_token.admin,
         };
-        Some((Hash::from_hex(&record.hash).ok()?, rights))
+        Some((Hash::from_hex(&stored_token.hash).ok()?, rights))
     }
 }
 
@@ -110,20 +110,21 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
         };
     }
     // Authenticate even if the node is not ready to serve data, because that is when operators most need
-    // access. The node rejects reads and writes in a later step.
+    // access. Reads and writes check readiness separately.
     let member = service.node_state.member().ok_or_else(|| service.not_ready_error())?;
     let Some(key) = storage_key(&access_token.name) else { return Err(unknown_token_error()) };
     let result = member.replica.blocking_limiter.run(|| member.replica.store.get(&key)).await;
-    let entry = result.map_err(|error| store_error(&error))?.ok_or_else(unknown_token_error)?;
-    let visible = coordinator::visible_siblings(&entry, member.replica.expiry_time().now_ms);
-    let mut records = visible.iter().filter_map(|sibling| StoredAccessToken::decode(sibling));
-    let matching = records.find(|(stored_hash, _)| *stored_hash == hash).ok_or_else(unknown_token_error)?;
+    let entry = result.map_err(|error| to_service_error(&error))?.ok_or_else(unknown_token_error)?;
+    let visible = coordinator::visible_siblings(&entry, member.replica.now_for_expiry().now_ms);
+    let mut stored_tokens = visible.iter().filter_map(|sibling| StoredAccessToken::decode(sibling));
+    let matching =
+        stored_tokens.find(|(stored_hash, _)| *stored_hash == hash).ok_or_else(unknown_token_error)?;
     Ok(Identity { name: access_token.name, rights: matching.1 })
 }
 
 pub(crate) async fn list(service: &NodeService) -> Result<Vec<service::AccessToken>, ServiceError> {
     let replica = service.replica_for_read()?;
-    let result = tokio::task::spawn_blocking(move || read_all(&replica)).await;
+    let result = tokio::task::spawn_blocking(move || read_all_access_tokens(&replica)).await;
     result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
 }
 
@@ -136,12 +137,12 @@ pub(crate) async fn create(
     // The name of the built-in `operator` token always counts as taken.
     let key = storage_key(&name).filter(|_| name != OPERATOR_NAME).ok_or_else(exists_error)?;
     let access_token = AccessToken::random(&name);
-    let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights));
-    let record = record.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
+    let stored_json = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights));
+    let stored_json = stored_json.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
     service.check_disk_space()?;
     let conditions = Preconditions { if_none_match: Some(Tags::Any), ..Preconditions::default() };
     let options = WriteOptions { conditions, ..WriteOptions::default() };
-    let (value, content_type) = (record.into(), Some("application/json".to_owned()));
+    let (value, content_type) = (stored_json.into(), Some("application/json".to_owned()));
     let request = PutRequest {
         key: key.clone(),
         value,
@@ -157,7 +158,7 @@ pub(crate) async fn create(
         error => error,
     })?;
     let view =
-        entry.siblings().last().and_then(|sibling| to_view(&name, sibling, member.replica.expiry_time()));
+        entry.siblings().last().and_then(|sibling| to_view(&name, sibling, member.replica.now_for_expiry()));
     let view = view.ok_or_else(|| ServiceError::Internal {
         reason: "the access token is missing after it was stored".into(),
     })?;
@@ -170,7 +171,7 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
     let key = storage_key(name).ok_or_else(no_such_token_error)?;
     let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
     let single_node_options = WriteOptions { conditions, ..WriteOptions::default() };
-    // The delete uses a quorum if possible, so that the revocation survives the loss of any node.
+    // Use a quorum if enough members are reachable, so that the revocation survives the loss of any node.
     let quorum_options =
         WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..single_node_options.clone() };
     let result = match service.write(&key, None, &quorum_options, &WriteOp::Delete).await {
@@ -190,9 +191,9 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
     Ok(())
 }
 
-fn read_all(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError> {
-    let time = replica.expiry_time();
-    let now = Hlc::new(time.now_ms, u16::MAX);
+fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError> {
+    let expiry_time = replica.now_for_expiry();
+    let now = Hlc::new(expiry_time.now_ms, u16::MAX);
     let mut query = ListingQuery {
         prefix: key_prefix(),
         include_entries: true,
@@ -203,16 +204,18 @@ fn read_all(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError
     };
     let mut access_tokens = Vec::new();
     loop {
-        let page =
-            replica.store.list(&query, PAGE_ROWS, LIST_BYTES_MAX).map_err(|error| store_error(&error))?;
+        let page = replica
+            .store
+            .list(&query, PAGE_ROWS, LIST_BYTES_MAX)
+            .map_err(|error| to_service_error(&error))?;
         for row in &page.rows {
             if let ListingRow::Key(key, Some(entry)) = row {
                 let name = key.as_bytes().strip_prefix(key_prefix().as_slice()).unwrap_or_default();
                 let name = String::from_utf8_lossy(name);
                 access_tokens.extend(
-                    coordinator::visible_siblings(entry, time.now_ms)
+                    coordinator::visible_siblings(entry, expiry_time.now_ms)
                         .iter()
-                        .filter_map(|sibling| to_view(&name, sibling, time)),
+                        .filter_map(|sibling| to_view(&name, sibling, expiry_time)),
                 );
             }
         }
@@ -221,7 +224,7 @@ fn read_all(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError
     }
 }
 
-fn to_view(name: &str, sibling: &Sibling, time: ExpiryTime) -> Option<service::AccessToken> {
+fn to_view(name: &str, sibling: &Sibling, expiry_time: ExpiryTime) -> Option<service::AccessToken> {
     let (_, Rights { read, write, admin }) = StoredAccessToken::decode(sibling)?;
     Some(service::AccessToken {
         name: name.to_owned(),
@@ -230,7 +233,7 @@ fn to_view(name: &str, sibling: &Sibling, time: ExpiryTime) -> Option<service::A
         admin,
         // `made` is the creation time.
         made: Some(UnixMillis(sibling.dot().hlc.millis())),
-        expires: time.to_wall_ms(sibling.expiry()).map(UnixMillis),
+        expires: expiry_time.to_wall_ms(sibling.expiry()).map(UnixMillis),
     })
 }
 

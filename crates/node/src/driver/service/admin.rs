@@ -83,7 +83,7 @@ impl AdminService for NodeService {
     }
 
     fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError> {
-        // A drill is a fault that an operator injects on purpose, such as isolating the node.
+        // A drill is a deliberate fault. This one cuts the node off from its peers, to rehearse a partition.
         self.node_state.drills.isolate(duration)
     }
 }

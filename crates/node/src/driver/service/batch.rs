@@ -88,7 +88,7 @@ async fn run_operations(
         let member = service.member_for_read()?;
         for operation in operations {
             if let BatchOperation::Get(key) = operation {
-                progress.get(&member, &key).await;
+                progress.run_get(&member, &key).await;
                 tokio::task::yield_now().await;
             }
         }
@@ -98,22 +98,22 @@ async fn run_operations(
     let member = &serving_member.0;
     let quorum = member.resolve_quorum(w, timeout, trace)?;
     let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
-    for (operation, count) in operations.into_iter().zip(1..) {
+    for (operation, operation_count) in operations.into_iter().zip(1..) {
         match operation {
-            BatchOperation::Get(key) => progress.get(member, &key).await,
+            BatchOperation::Get(key) => progress.run_get(member, &key).await,
             BatchOperation::Put(request) => {
                 match service
                     .node_state
                     .disk_space
                     .admit_write(request.key.as_bytes().len() + request.value.len())
                 {
-                    Ok(()) => progress.write(&serving_member, BatchOperation::Put(request)).await,
+                    Ok(()) => progress.run_write(&serving_member, BatchOperation::Put(request)).await,
                     Err(error) => progress.outcomes.push(Err(error)),
                 }
             }
-            delete => progress.write(&serving_member, delete).await,
+            delete => progress.run_write(&serving_member, delete).await,
         }
-        if count % WRITES_PER_YIELD == 0 {
+        if operation_count % WRITES_PER_YIELD == 0 {
             tokio::task::yield_now().await;
         }
     }
@@ -122,10 +122,10 @@ async fn run_operations(
 }
 
 impl BatchProgress {
-    async fn get(&mut self, member: &ActiveMember, key: &Key) {
+    async fn run_get(&mut self, member: &ActiveMember, key: &Key) {
         let outcome = member.replica.read_entry(key).await.and_then(|entry| {
             let response =
-                member.replica.batch_get_response(key, entry.as_ref(), member.membership_version());
+                member.replica.build_batch_get_response(key, entry.as_ref(), member.membership_version());
             let bytes = response.winner.as_ref().map_or(0, |winner| winner.value.len());
             if self.response_bytes + bytes > RESPONSE_BYTES_MAX {
                 return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
@@ -136,7 +136,7 @@ impl BatchProgress {
         self.outcomes.push(outcome);
     }
 
-    async fn write(&mut self, serving_member: &ServingMember, operation: BatchOperation) {
+    async fn run_write(&mut self, serving_member: &ServingMember, operation: BatchOperation) {
         let outcome = match operation {
             BatchOperation::Put(request) => {
                 let (key, context) = (request.key.clone(), request.context.clone());
@@ -145,7 +145,7 @@ impl BatchProgress {
                     apply_write(serving_member, &key, context.as_deref(), &conditions, &to_put_op(request))
                         .await;
                 applied.map(|(created, updated)| {
-                    let response = serving_member.0.put_response(&key, created, &updated.entry);
+                    let response = serving_member.0.build_put_response(&key, created, &updated.entry);
                     (key, updated, BatchOutcome::Put(response))
                 })
             }
@@ -159,11 +159,11 @@ impl BatchProgress {
                 )
                 .await;
                 applied.map(|(_, updated)| {
-                    let response = serving_member.0.delete_response(&key, &updated.entry);
+                    let response = serving_member.0.build_delete_response(&key, &updated.entry);
                     (key, updated, BatchOutcome::Delete(response))
                 })
             }
-            BatchOperation::Get(key) => return self.get(&serving_member.0, &key).await,
+            BatchOperation::Get(key) => return self.run_get(&serving_member.0, &key).await,
         };
         let outcome = outcome.map(|(key, updated, outcome)| {
             self.successful_writes.push((self.outcomes.len(), key.clone()));
@@ -199,7 +199,7 @@ impl BatchProgress {
     /// earlier writes to the key.
     async fn replicate(&mut self, service: &NodeService, quorum: Quorum, mut unsent: UnsentWrites) {
         let member = Arc::clone(&unsent.member);
-        // A delete of an absent key leaves a blank entry, which needs no replication.
+        // A delete of a key that was never written leaves an empty entry, which needs no replication.
         let mut entries: Vec<(Key, Entry)> =
             unsent.written_entries.iter().map(|(key, (entry, _))| (key.clone(), entry.clone())).collect();
         entries.retain(|(_, entry)| !entry.is_blank());

@@ -22,19 +22,20 @@ impl DataService for NodeService {
         let options = request.options.clone();
         let (member, created, entry) =
             self.write(&key, context.as_deref(), &options, &to_put_op(request)).await?;
-        Ok(member.put_response(&key, created, &entry))
+        Ok(member.build_put_response(&key, created, &entry))
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
-        // The watermark is the time up to which every member has every write.
+        // The watermark is the time up to which every member has every write. `member` is this node's state
+        // as a cluster member.
         let (member, ServingSnapshot { watermark, .. }) = self.member_for_access(AccessKind::Read)?;
         let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
         let LocalRead { entry: local_entry, client_context, plan } =
             member.replica.read_local(&key, options.context.as_deref(), watermark, quorum.required).await?;
         drop(timer);
-        // A read from other members goes through the thread that runs the gossip protocol. That thread blocks
-        // if the local disk hangs, so reject the read immediately.
+        // A read that involves other members may go through the thread that runs the gossip protocol. That
+        // thread blocks if the local disk hangs, so reject the read immediately.
         if plan != ReadPlan::Local
             && let Some(reason) = self.node_state.watchdog.hang_reason()
         {
@@ -43,17 +44,20 @@ impl DataService for NodeService {
         let entry = match plan {
             ReadPlan::Local => local_entry,
             ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
-            // The client's context token shows writes that the local entry lacks, so fetch them from peers.
+            // The client's context token shows writes that the local entry lacks. Fetch them from peers
+            // through the gossip protocol.
             ReadPlan::CatchUp => member.quorum_read_via_protocol(quorum, key.clone(), client_context).await?,
         };
         let membership_version = member.membership_version();
-        Ok(entry.map(|entry| member.replica.get_response(&key, &entry, options.siblings, membership_version)))
+        Ok(entry.map(|entry| {
+            member.replica.build_get_response(&key, &entry, options.siblings, membership_version)
+        }))
     }
 
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
         let DeleteRequest { key, context, options } = request;
         let (member, _, entry) = self.write(&key, context.as_deref(), &options, &WriteOp::Delete).await?;
-        Ok(member.delete_response(&key, &entry))
+        Ok(member.build_delete_response(&key, &entry))
     }
 
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {

@@ -16,7 +16,7 @@ use service::{ExportStream, ImportRequest, ServiceError};
 use storage::{GcBounds, ListingQuery, ListingRow, Seq, Store, StoreError, UpdateError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::store_error;
+use super::to_service_error;
 use super::tree::entry_hash;
 use super::write::reserve_clock;
 use crate::driver::replica::Replica;
@@ -40,7 +40,7 @@ pub fn export(replica: Arc<Replica>, prefix: Vec<u8>, permit: OwnedSemaphorePerm
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
         if let Err(error) = Exporter::new(&replica, prefix).run(&chunk_tx) {
-            let _ = chunk_tx.blocking_send(Err(store_error(&error)));
+            let _ = chunk_tx.blocking_send(Err(to_service_error(&error)));
         }
     });
     stream::unfold(chunk_rx, |mut chunk_rx| async move { Some((chunk_rx.recv().await?, chunk_rx)) }).boxed()
@@ -121,15 +121,15 @@ impl<'a> Exporter<'a> {
     /// read.
     fn read_in_key_order(&mut self, cursor: &mut Option<Key>) -> Result<bool, StoreError> {
         let start = cursor.as_ref().map(|key| key.as_bytes().to_vec());
-        // The query leaves `now` at zero, so it also lists expired entries that are still stored. The export
-        // needs them because they contribute to the root hash.
-        let listing = ListingQuery {
+        // The query leaves its current time (`now`) at zero, so it also lists expired entries that are still
+        // stored. The export needs them because they contribute to the root hash.
+        let query = ListingQuery {
             prefix: self.prefix.clone(),
             start,
             include_entries: true,
             ..ListingQuery::default()
         };
-        let page = self.store.list(&listing, CHUNK_ROWS, CHUNK_BYTES)?;
+        let page = self.store.list(&query, CHUNK_ROWS, CHUNK_BYTES)?;
         let digest_key = model::DigestKey(*self.digest_key);
         for row in &page.rows {
             if let ListingRow::Key(key, Some(entry)) = row {
@@ -207,7 +207,7 @@ fn write_siblings<'a>(
     for (index, sibling) in siblings.into_iter().enumerate() {
         let hlc = member
             .clock
-            .stamp(entry.context().max_timestamp())
+            .try_tick_after(entry.context().max_timestamp())
             .map_err(ImportWriteError::ReservationNeeded)?;
         let new_value = NewValue {
             value: sibling.value().clone(),
@@ -215,6 +215,7 @@ fn write_siblings<'a>(
             expiry: sibling.expiry(),
         };
         let (dot, empty_context) = (Dot { hlc, writer: member.incarnation }, Context::default());
+        // A write without a context replaces all values. A write with an empty context replaces none.
         let context = if replace && index == 0 { None } else { Some(&empty_context) };
         let result = coordinator::put(entry, context, dot, new_value, watermark, &member.limits);
         entry = result.map_err(ImportWriteError::LimitExceeded)?;
@@ -241,9 +242,9 @@ impl Importer<'_> {
     async fn import_entry(&mut self, exported: &ExportEntry) -> Result<(), ServiceError> {
         let ExportEntry { key, entry, hash } = exported;
         let member = self.member;
-        // If the export comes from this cluster, the import adds the entry's original dots to the key's
-        // context. Forged dots could make other writes count as replaced, so the entry's keyed hash is
-        // verified first.
+        // If the export comes from this cluster, the import adds the entry's original dots (write IDs) to the
+        // key's causal context, which marks those writes as seen. A forged dot could thus make an unrelated
+        // write count as replaced, so the entry's keyed hash is verified first.
         if self.is_same_cluster
             && entry_hash(entry.digest(key, &member.replica.digest_key), &member.replica.digest_key.0)
                 != *hash
@@ -299,11 +300,12 @@ impl Importer<'_> {
     ) -> Result<Option<Entry>, ImportWriteError> {
         let member = self.member;
         let gc_bounds =
+            // The horizon is the time up to which expired values may be garbage-collected.
             GcBounds { watermark: self.watermark, horizon: member.replica.store.gc_bounds().horizon };
         let import_params = ImportParams {
             is_same_cluster: self.is_same_cluster,
             gc_bounds,
-            now_ms: member.replica.expiry_time().now_ms,
+            now_ms: member.replica.now_for_expiry().now_ms,
         };
         *statuses = match self.restore {
             true => import::classify_for_restore(&stored_entry, exported, import_params),

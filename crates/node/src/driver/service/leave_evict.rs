@@ -2,6 +2,9 @@
 //!
 //! The protocol makes the decisions. This module turns its responses into messages that explain which data is
 //! at risk and what to do next.
+//!
+//! A value is *unreplicated* if no other member is known to have it. A removed node moves such values to a
+//! *quarantine file*, from which an operator can recover them.
 
 use std::time::Duration;
 
@@ -63,8 +66,7 @@ impl ActiveMember {
         let finished = status.wait_for(is_finished);
         let _ = tokio::time::timeout(LEAVE_WAIT_TIMEOUT, finished).await;
         let status = self.status.borrow().clone();
-        // A node that has left must move its unreplicated values to the quarantine file, where an operator
-        // can recover them. It cannot do that if the store has failed.
+        // The move to the quarantine file cannot complete if the store has failed.
         if let (true, Some(_)) = (status.quarantine_pending, &status.store_error) {
             return Err(ServiceError::WritesStopped { reason: leave_progress(&status).1 });
         }
@@ -87,7 +89,7 @@ impl ActiveMember {
             }
             LeaveError::NotReady => return ServiceError::NotReady { reason: error.to_string() },
         };
-        let keys = self.replica.blocking_limiter.run_now(|| self.replica.store.counts()).keys;
+        let keys = self.replica.blocking_limiter.run_without_permit(|| self.replica.store.counts()).keys;
         let detail = format!(
             "{error}. Its {keys} keys would remain in its data directory, but no node would serve them. Let another node \
              join first, or run `mangrove leave --force`, which moves them to a quarantine file in that directory."
@@ -263,16 +265,16 @@ fn member_name(status: &Status, id: NodeId) -> String {
 }
 
 fn scan_unreplicated_keys(store: &Store, replicated_bound: ReplicatedBound) -> Result<u64, StoreError> {
-    let (mut keys, mut after) = (0, None);
+    let (mut key_count, mut after) = (0, None);
     loop {
         let page = store.read_range(after.as_ref(), 0, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
         let is_unreplicated = |entry: &model::Entry| {
             entry.siblings().iter().any(|sibling| !replicated_bound.covers(sibling.dot()))
         };
-        keys += page.rows.iter().filter(|(_, stored)| is_unreplicated(&stored.entry)).count() as u64;
+        key_count += page.rows.iter().filter(|(_, stored)| is_unreplicated(&stored.entry)).count() as u64;
         after = page.rows.into_iter().next_back().map(|(key, _)| key);
         if !page.has_more {
-            return Ok(keys);
+            return Ok(key_count);
         }
     }
 }
@@ -315,7 +317,7 @@ pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
                 pending_quarantine_note(status)
             ),
         ),
-        Some(LeavingStatus::ClosingWrites) => {
+        Some(LeavingStatus::DrainingWrites) => {
             (Vec::new(), format!("{prefix}; some writes are still in flight."))
         }
         Some(LeavingStatus::HandingOver) if matches!(status.serving, ServingState::StoreFailed(_)) => (

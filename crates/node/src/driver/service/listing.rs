@@ -12,23 +12,23 @@ use service::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
 
 use super::write::apply_write;
-use super::{NodeService, ServingMember, store_error};
+use super::{NodeService, ServingMember, to_service_error};
 
 use crate::driver::replica::Replica;
 
-/// The number of keys counted per page. A cancelled request stops at the next page.
+/// The number of keys counted per page. If the request is cancelled, counting stops after the current page.
 const COUNT_PAGE_KEYS: usize = 16 * 1024;
 /// The number of keys deleted per flush.
 const DELETE_PAGE_KEYS: usize = 1_024;
-/// After this time, a range delete stops and returns the key at which to continue.
+/// How long a range delete may run. It then stops and returns the key at which to continue.
 const DELETE_TIME_BUDGET: Duration = Duration::from_secs(5);
 /// The number of writes after which a request yields to other tasks.
 pub(crate) const WRITES_PER_YIELD: usize = 32;
 
 pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<ListPage, ServiceError> {
     let ListRequest { range, reverse, delimiter, show, limit } = request;
-    let time = replica.expiry_time();
-    let now = Hlc::new(time.now_ms, u16::MAX);
+    let expiry_time = replica.now_for_expiry();
+    let now = Hlc::new(expiry_time.now_ms, u16::MAX);
     let query = ListingQuery {
         reverse,
         delimiter,
@@ -39,7 +39,9 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
     let to_list_row = move |row| match row {
         ListingRow::CommonPrefix(prefix) => Some(ListRow::CommonPrefix(prefix)),
         ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
-        ListingRow::Key(key, Some(entry)) => Some(ListRow::Key(key, Some(to_list_item(&entry, time, show)?))),
+        ListingRow::Key(key, Some(entry)) => {
+            Some(ListRow::Key(key, Some(to_list_item(&entry, expiry_time, show)?)))
+        }
     };
     read_page(replica, query, limit, move |page| ListPage {
         rows: page.rows.into_iter().filter_map(to_list_row).collect(),
@@ -49,7 +51,7 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
 }
 
 pub(crate) async fn count(service: &NodeService, range: KeyRange) -> Result<u64, ServiceError> {
-    let now = Hlc::new(service.replica_for_read()?.expiry_time().now_ms, u16::MAX);
+    let now = Hlc::new(service.replica_for_read()?.now_for_expiry().now_ms, u16::MAX);
     let mut query = ListingQuery { now, ..to_listing_query(range) };
     let mut count = 0;
     loop {
@@ -124,8 +126,8 @@ async fn delete_page(
         .await
         {
             Ok(applied) => applied,
-            // Fail if nothing was deleted yet. Otherwise end the page here, so that the next one retries this
-            // key.
+            // Fail if nothing was deleted yet. Otherwise end the page here, so that the next page retries
+            // this key.
             Err(error) if last_seq.is_none() => return Err(error),
             Err(_) => {
                 next = Some(key.clone());
@@ -165,12 +167,13 @@ async fn read_page<T: Send + 'static>(
     let result = tokio::task::spawn_blocking(read).await;
     result
         .map_err(|error| ServiceError::Internal { reason: error.to_string() })?
-        .map_err(|error| store_error(&error))
+        .map_err(|error| to_service_error(&error))
 }
 
 /// Converts an entry to a listing item. Returns `None` if all of its values have expired.
-fn to_list_item(entry: &Entry, time: ExpiryTime, show: Show) -> Option<ListItem> {
-    let visible = coordinator::visible_siblings(entry, time.now_ms);
+fn to_list_item(entry: &Entry, expiry_time: ExpiryTime, show: Show) -> Option<ListItem> {
+    let visible = coordinator::visible_siblings(entry, expiry_time.now_ms);
+    // The *winner* is the sibling that a plain get returns.
     let winner = *visible.last()?;
     Some(ListItem {
         size: winner.value().len() as u64,
@@ -179,6 +182,6 @@ fn to_list_item(entry: &Entry, time: ExpiryTime, show: Show) -> Option<ListItem>
         content_type: winner.content_type().map(str::to_owned),
         dot: winner.dot(),
         sibling_count: visible.len(),
-        expires_ms: time.to_wall_ms(winner.expiry()),
+        expires_ms: expiry_time.to_wall_ms(winner.expiry()),
     })
 }

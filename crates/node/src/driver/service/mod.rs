@@ -47,8 +47,8 @@ pub struct NodeService {
     pub(crate) replication_permits: Arc<Semaphore>,
 }
 
-/// This node's state as a cluster member, and a snapshot of its serving state from when the request was
-/// admitted.
+/// This node's state as a cluster member, and a snapshot of its serving state. The snapshot is taken when the
+/// request is admitted.
 pub(crate) type ServingMember = (Arc<ActiveMember>, ServingSnapshot);
 
 impl NodeService {
@@ -125,7 +125,7 @@ impl NodeService {
     }
 }
 
-pub(crate) fn store_error(error: &StoreError) -> ServiceError {
+pub(crate) fn to_service_error(error: &StoreError) -> ServiceError {
     match error {
         StoreError::Stopped(reason) => ServiceError::WritesStopped { reason: reason.to_string() },
         StoreError::Closed => ServiceError::NotReady { reason: error.to_string() },

@@ -1,8 +1,8 @@
 //! Quorum reads and writes: requests that involve other members through the `r` or `w` parameter.
 //!
-//! A quorum read first compares the entry's digest with its peers. Only if a peer differs or is slow does it
-//! run a *full read*, which merges the members' entries. Full reads and quorum writes run in the *protocol*,
-//! the state machine of the `gossip` crate.
+//! A quorum read first compares the digest of the local entry with the peers' digests. If a digest differs or
+//! a peer is slow, it runs a *full read*, which merges the members' entries. Full reads and quorum writes run
+//! in the *protocol*, the state machine of the `gossip` crate.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,7 +36,7 @@ pub struct Quorum {
     /// The number of members, including this node. At least 1.
     pub required: usize,
     /// The client's `r` or `w` parameter (the consistency level).
-    requested: HowMany,
+    consistency_level: HowMany,
     /// The membership version from which `required` was computed.
     membership_version: MembershipVersion,
     started_at: Instant,
@@ -63,14 +63,14 @@ impl ActiveMember {
     /// [`ServiceError::TooFewMembers`] if too few of them are alive.
     pub fn resolve_quorum(
         &self,
-        requested: HowMany,
+        consistency_level: HowMany,
         timeout: Option<Duration>,
         trace: Option<SpanRef>,
     ) -> Result<Quorum, ServiceError> {
         let status = self.status.borrow();
         let membership_version = status.membership_version;
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let required = required_members(&status, requested).map_err(
+        let required = required_members(&status, consistency_level).map_err(
             |TooFewMembers { required: needed, live, members }| {
                 if needed > members {
                     ServiceError::ClusterTooSmall { required: needed, members }
@@ -79,7 +79,14 @@ impl ActiveMember {
                 }
             },
         )?;
-        Ok(Quorum { required, requested, membership_version, started_at: Instant::now(), timeout, trace })
+        Ok(Quorum {
+            required,
+            consistency_level,
+            membership_version,
+            started_at: Instant::now(),
+            timeout,
+            trace,
+        })
     }
 
     /// Replicates an entry and waits until a quorum has stored it. The protocol also spreads the write to the
@@ -88,18 +95,26 @@ impl ActiveMember {
     /// # Errors
     /// Returns [`ServiceError::TooFewCopies`] if too few members confirm the write in time.
     pub async fn replicate_write(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
-        let (requested, timeout, trace) = (quorum.requested, quorum.remaining_time(), quorum.trace);
+        let (consistency_level, timeout, trace) =
+            (quorum.consistency_level, quorum.remaining_time(), quorum.trace);
         let rumor_key = key.clone();
         let request = |reply| {
-            Event::QuorumWrite(Box::new(QuorumWrite { reply, key, entry, quorum: requested, timeout, trace }))
+            Event::QuorumWrite(Box::new(QuorumWrite {
+                reply,
+                key,
+                entry,
+                quorum: consistency_level,
+                timeout,
+                trace,
+            }))
         };
         let response = self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await;
         let stored_copies = match response {
             Ok(CoreResponse::Write(Ok(()))) => return Ok(()),
             Ok(CoreResponse::Write(Err(QuorumError::TooFewResponses(stored_copies)))) => stored_copies,
             _ => {
-                // The protocol may not have received the write, so it is queued as a rumor. Only the local
-                // copy is known to exist.
+                // The protocol may not have received the write, so queue the key to be gossiped as a rumor.
+                // Only the local copy is known to exist.
                 self.written_keys.push(rumor_key);
                 1
             }
@@ -144,13 +159,13 @@ impl ActiveMember {
     }
 
     /// Compares this node's digest for the key with enough peers to form a quorum. Returns true if all their
-    /// digests match, and false if any peer differs or cannot be queried. Notifies `slow_response` if a peer
-    /// is slow.
+    /// digests match, and false if any peer differs or cannot be queried. If a peer is slow, notifies
+    /// `start_full_read` and keeps waiting.
     async fn digests_match(
         &self,
         quorum: Quorum,
         digest_request: DigestCheck,
-        slow_response: &Notify,
+        start_full_read: &Notify,
     ) -> bool {
         let peer_count = quorum.required.saturating_sub(1);
         let peers = {
@@ -175,8 +190,9 @@ impl ActiveMember {
             let Some(response) = response else { return false };
             let response = match response.await {
                 Ok(RpcReply::Response(response)) => Ok(response),
+                // The peer is slow. Start the full read, but keep waiting for this response.
                 Ok(RpcReply::Pending(response)) => {
-                    slow_response.notify_one();
+                    start_full_read.notify_one();
                     response.await
                 }
                 Err(error) => Err(error),
@@ -204,13 +220,14 @@ impl ActiveMember {
         key: Key,
         client_context: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
-        let (requested, timeout, trace) = (quorum.requested, quorum.remaining_time(), quorum.trace);
+        let (consistency_level, timeout, trace) =
+            (quorum.consistency_level, quorum.remaining_time(), quorum.trace);
         let request = |reply| {
             Event::QuorumRead(Box::new(QuorumRead {
                 reply,
                 key,
                 client_context,
-                quorum: requested,
+                quorum: consistency_level,
                 timeout,
                 trace,
             }))
@@ -253,10 +270,9 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
     // A store error counts as a mismatch, which is always safe because it only causes a full read. The store
     // reports its own failure.
     let compare = || {
-        member
-            .replica
-            .blocking_limiter
-            .run_now(|| digest_request.matches_store(&member.replica.store, &member.replica.digest_key).ok())
+        member.replica.blocking_limiter.run_without_permit(|| {
+            digest_request.matches_store(&member.replica.store, &member.replica.digest_key).ok()
+        })
     };
     let comparison = can_answer.then(compare).flatten();
     let (is_match, required_seq) = comparison.unwrap_or((false, Seq::default()));

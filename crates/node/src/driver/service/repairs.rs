@@ -48,7 +48,8 @@ impl ActiveMember {
     pub async fn start_repair(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
         let (peer_id, peer_name) = self.find_live_peer(name_or_id)?;
         let response = RepairBegun { peer: peer_name, peer_id, since_ms: wall_ms() };
-        // The protocol drains its event queue continuously, so the queue is full only briefly and under load.
+        // The event queue is full only briefly and under load, because the protocol thread drains it
+        // continuously.
         let send = self.events.send(Event::RepairRequest { peer: peer_id });
         match tokio::time::timeout(Duration::from_secs(5), send).await {
             Ok(Ok(())) => Ok(response),

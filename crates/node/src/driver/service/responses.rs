@@ -1,8 +1,8 @@
 //! Converts entries to the responses that clients receive.
 //!
-//! A *context token* is a signed string that records which writes a client has seen. A write that carries one
-//! replaces all values that the token covers. A response therefore includes a token only if the client has
-//! seen those values.
+//! A *context token* is a signed string that records which writes a client has seen. A write with a context
+//! token replaces all values that the token covers. A response therefore includes a token only if the client
+//! has seen those values.
 
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
@@ -36,31 +36,34 @@ pub(crate) fn to_sibling_data(sibling: &Sibling, time: ExpiryTime) -> SiblingDat
 
 impl Replica {
     /// Builds the response to a read that resulted in `entry`.
-    pub(crate) fn get_response(
+    pub(crate) fn build_get_response(
         &self,
         key: &Key,
         entry: &Entry,
         selection: SiblingSelection,
-        membership: MembershipVersion,
+        membership_version: MembershipVersion,
     ) -> GetResponse {
-        let time = self.expiry_time();
+        let time = self.now_for_expiry();
         let outcome = self.read_coordinator(time).select(entry, selection);
         GetResponse {
             siblings: outcome.siblings.iter().map(|sibling| to_sibling_data(sibling, time)).collect(),
             sibling_count: outcome.sibling_count,
-            context: outcome.issues_context_token.then(|| self.issue_context_token(key, entry, membership)),
+            context: outcome
+                .issues_context_token
+                .then(|| self.issue_context_token(key, entry, membership_version)),
         }
     }
 
-    /// Builds the response to a get in a batch. `entry` is `None` if the key is absent.
-    pub(crate) fn batch_get_response(
+    /// Builds the response to a get in a batch, which returns only the latest sibling (the *winner*). `entry`
+    /// is `None` if the key is absent.
+    pub(crate) fn build_batch_get_response(
         &self,
         key: &Key,
         entry: Option<&Entry>,
-        membership: MembershipVersion,
+        membership_version: MembershipVersion,
     ) -> BatchGetResponse {
         let Some(entry) = entry else { return BatchGetResponse::default() };
-        let response = self.get_response(key, entry, SiblingSelection::Winner, membership);
+        let response = self.build_get_response(key, entry, SiblingSelection::Winner, membership_version);
         BatchGetResponse {
             winner: response.siblings.into_iter().next(),
             sibling_count: response.sibling_count,
@@ -76,9 +79,10 @@ impl ActiveMember {
     }
 
     /// Builds the response to a PUT that resulted in `entry`.
-    pub(crate) fn put_response(&self, key: &Key, created: bool, entry: &Entry) -> PutResponse {
-        let time = self.replica.expiry_time();
-        // The value that this PUT wrote is the latest sibling from this node's current incarnation.
+    pub(crate) fn build_put_response(&self, key: &Key, created: bool, entry: &Entry) -> PutResponse {
+        let time = self.replica.now_for_expiry();
+        // Each incarnation (run) of a node has its own writer ID. This PUT wrote the latest sibling with the
+        // current ID.
         let written_sibling = entry
             .siblings()
             .iter()
@@ -89,16 +93,16 @@ impl ActiveMember {
             sibling_count: coordinator::visible_siblings(entry, time.now_ms).len(),
             etag: written_sibling.map(Sibling::etag).unwrap_or_default(),
             expires_ms: written_sibling.and_then(|sibling| time.to_wall_ms(sibling.expiry())),
-            context: self.context_token_after_write(key, entry, 1),
+            context: self.context_token_if_all_siblings_known(key, entry, 1),
         }
     }
 
     /// Builds the response to a DELETE that resulted in `entry`.
-    pub(crate) fn delete_response(&self, key: &Key, entry: &Entry) -> DeleteResponse {
-        let visible_count = coordinator::visible_siblings(entry, self.replica.expiry_time().now_ms).len();
+    pub(crate) fn build_delete_response(&self, key: &Key, entry: &Entry) -> DeleteResponse {
+        let visible_count = coordinator::visible_siblings(entry, self.replica.now_for_expiry().now_ms).len();
         DeleteResponse {
             remaining_sibling_count: visible_count,
-            context: self.context_token_after_write(key, entry, 0),
+            context: self.context_token_if_all_siblings_known(key, entry, 0),
         }
     }
 
@@ -107,17 +111,17 @@ impl ActiveMember {
     /// The error includes a context token only if the key has no stored values. Otherwise the token would let
     /// the client replace values that it has not seen.
     pub(crate) fn condition_failed_error(&self, key: &Key, stored_entry: &Entry) -> ServiceError {
-        let visible = coordinator::visible_siblings(stored_entry, self.replica.expiry_time().now_ms);
+        let visible = coordinator::visible_siblings(stored_entry, self.replica.now_for_expiry().now_ms);
         ServiceError::ConditionFailed {
             etag: visible.last().map(|sibling| sibling.etag()),
             siblings: visible.len(),
-            context: self.context_token_after_write(key, stored_entry, 0),
+            context: self.context_token_if_all_siblings_known(key, stored_entry, 0),
         }
     }
 
     /// Issues a context token after a write, but only if the client knows all siblings in `entry`.
     /// `known_sibling_count` is 1 after a PUT, for the client's own value, and 0 otherwise.
-    fn context_token_after_write(
+    fn context_token_if_all_siblings_known(
         &self,
         key: &Key,
         entry: &Entry,

@@ -24,7 +24,7 @@ impl TelemetryService for NodeService {
         std::future::ready(self.node_state.repairs_view())
     }
 
-    fn history(&self) -> Vec<SampleView> {
+    fn status_history(&self) -> Vec<SampleView> {
         self.node_state.history.samples()
     }
 

@@ -1,9 +1,11 @@
 //! Inspects a range of tokens (key hashes) in the Merkle tree, and compares a range with a peer.
 //!
 //! Responses contain counts and keyed hashes, but never raw digests. A client that knew the digests could
-//! construct different data with the same root. Each response is read from one snapshot. It depends only on
-//! the entries and on how far garbage collection has advanced. If a range is smaller than a leaf of this
-//! node's tree, its digests are computed from the entries.
+//! construct different data with the same root.
+//!
+//! Each response is read from one snapshot. A response depends only on the entries and on how far garbage
+//! collection has advanced, not on the depth of this node's tree. The digests of ranges below the leaves are
+//! computed from the entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +20,7 @@ use service::{KeyDifference, RangeComparison, ServiceError, TreeComparison, Tree
 use storage::{SnapshotId, Store};
 use tokio::sync::Semaphore;
 
-use super::store_error;
+use super::to_service_error;
 use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
@@ -128,7 +130,7 @@ async fn read_range(
     let task = tokio::task::spawn_blocking(move || {
         // The closure owns the permit because it keeps running if the client disconnects.
         let _permit = permit;
-        let (id, _) = replica.store.take_snapshot().map_err(|error| store_error(&error))?;
+        let (id, _) = replica.store.take_snapshot().map_err(|error| to_service_error(&error))?;
         let snapshot = SnapshotGuard { store: &replica.store, id };
         let listed_entries_max = ranges::effective_entry_limit(&replica.store, range, entries_max);
         ranges::summarize(&snapshot.store.snapshot(id), range, listed_entries_max)
@@ -152,11 +154,11 @@ type HashedRange = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
 
 /// Replaces the digests in a summary with keyed hashes, which are safe to show to clients.
 fn to_hashed_range(summary: RangeSummary, digest_key: &[u8; 32]) -> HashedRange {
-    let to_range_hash =
+    let to_tree_part =
         |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(digest_key) };
     let to_entry = |(key, digest)| TreeEntry { key, hash: entry_hash(digest, digest_key) };
     let entries = summary.entries.map(|entries| entries.into_iter().map(to_entry).collect());
-    (to_range_hash(summary.total), summary.subranges.into_iter().map(to_range_hash).collect(), entries)
+    (to_tree_part(summary.total), summary.subranges.into_iter().map(to_tree_part).collect(), entries)
 }
 
 /// Returns the keyed hash of an entry, which is safe to show to clients. It equals the hash of a range that

@@ -13,7 +13,7 @@ use model::{Entry, Key, Preconditions};
 use service::{PutRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 
-use super::{NodeService, ServingMember, store_error};
+use super::{NodeService, ServingMember, to_service_error};
 use crate::driver::state::ActiveMember;
 
 impl NodeService {
@@ -53,13 +53,15 @@ impl NodeService {
         };
         result.map_err(|error| member.handle_write_error(&error))?;
         if updated.changed && quorum.is_local_only() {
-            // The gossip protocol spreads these keys as rumors.
+            // The gossip protocol spreads the queued keys as rumors. A quorum write is sent to the replicas
+            // below instead.
             member.written_keys.push(key.clone());
         }
         // The local write is complete. Stop counting it as in flight before waiting for the replicas. Also
         // stop the timer, because a high latency makes the node look busy and throttles its repairs.
         drop((write_permit, latency_timer));
-        // A delete of an absent key leaves a blank entry, which needs no replication.
+        // Deleting an absent key yields a blank entry (no siblings and no context), which needs no
+        // replication.
         if !quorum.is_local_only() && !updated.entry.is_blank() {
             member.replicate_write(quorum, key.clone(), updated.entry.clone()).await?;
         }
@@ -73,7 +75,7 @@ impl ActiveMember {
         if let Some(reason) = self.replica.store.stop_reason() {
             let _ = self.events.try_send(Event::StoreStopped { reason });
         }
-        store_error(error)
+        to_service_error(error)
     }
 }
 

@@ -29,7 +29,7 @@ use crate::driver::MonotonicClock;
 use crate::driver::Node;
 use crate::driver::random_bytes;
 use crate::driver::state::ActiveMember;
-use crate::driver::telemetry::connectivity::join_truncated;
+use crate::driver::telemetry::connectivity::format_truncated_list;
 use crate::exit::FatalError;
 use crate::settings::FoundingPolicy;
 
@@ -50,6 +50,7 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
         seeds: node.settings.join.clone(),
         cluster: identity::cluster_id(random_bytes(), rules),
         digest_key: DigestKey(random_bytes()),
+        // `found` is the `--found` setting, which controls when this node may create a cluster.
         require_all_seeds: node.settings.found == FoundingPolicy::Together,
     };
     let mut bootstrap = Bootstrap::new(monotonic_clock.now(), settings, rand::random());
@@ -97,14 +98,14 @@ fn report_progress(
     let report = bootstrap.report(now);
     node.node_state.set_starting(report.to_string());
     if report.rounds > 0 {
-        take_changed_statuses(report.seeds, now.mono, logged_statuses)
+        record_changed_statuses(report.seeds, now.mono, logged_statuses)
             .for_each(|(seed, seed_status)| tracing::info!(%seed, "{seed_status}"));
     }
 }
 
 /// Returns the seed statuses that differ from those in `logged_statuses`, and records them there. Returns
 /// nothing while `elapsed` is below `SEED_LOG_DELAY`.
-fn take_changed_statuses(
+fn record_changed_statuses(
     seeds: Vec<(String, String)>,
     elapsed: Duration,
     logged_statuses: &mut BTreeMap<String, String>,
@@ -192,24 +193,24 @@ impl ForeignSeeds {
         (!seeds.is_empty()).then(|| Warning {
             kind: WarningType::ForeignSeed.name().to_owned(),
             since: None,
-            detail: format!("A seed belongs to another cluster: {}. Two clusters never merge, so correct --join on one of them.", join_truncated(&seeds)),
+            detail: format!("A seed belongs to another cluster: {}. Two clusters never merge, so correct --join on one of them.", format_truncated_list(&seeds)),
         })
     }
 }
 
 fn local_cluster_summary(member: &ActiveMember) -> ClusterSummary {
     let member_count = member.status.borrow().members.len();
-    member
-        .replica
-        .blocking_limiter
-        .run_now(|| ClusterSummary::from_store(member.replica.cluster, member_count, &member.replica.store))
+    member.replica.blocking_limiter.run_without_permit(|| {
+        ClusterSummary::from_store(member.replica.cluster, member_count, &member.replica.store)
+    })
 }
 
-/// Polls the seeds, and returns only if this node must dissolve its own cluster in order to join the seeds'
-/// cluster. Two clusters never merge, so the node cannot keep both. It dissolves its own cluster only if it
-/// is the only member and has no keys. Client writes are already blocked when this function returns.
+/// Polls the seeds, and returns only if this node must *dissolve* (discard) its own cluster in order to join
+/// the seeds' cluster. Two clusters never merge, so the node cannot keep both. The node dissolves its cluster
+/// only if it is the only member and has no keys. Client writes are already blocked when this function
+/// returns.
 ///
-/// `is_restart` is true if the process started with an existing `member` file.
+/// `is_restart` is true if the node was already a member when the process started.
 ///
 /// # Errors
 /// Returns [`FatalError::ClusterMismatch`] if the first round after a restart finds that the seeds belong to
@@ -321,7 +322,7 @@ mod tests {
         let (mut logged_statuses, unreachable_seeds) =
             (BTreeMap::new(), || vec![("a:1".to_owned(), "the seed is unreachable".to_owned())]);
         let mut count = |elapsed: Duration| {
-            take_changed_statuses(unreachable_seeds(), elapsed, &mut logged_statuses).count()
+            record_changed_statuses(unreachable_seeds(), elapsed, &mut logged_statuses).count()
         };
         assert_eq!([count(Duration::ZERO), count(SEED_LOG_DELAY), count(2 * SEED_LOG_DELAY)], [0, 1, 0]);
     }

@@ -1,7 +1,7 @@
 //! Derives the limits on client connections from the settings and the process's limit on open files.
 //!
-//! The store and peer connections get file descriptors before clients do, because a store that cannot open a
-//! file stops permanently.
+//! The store and the connections to peers have priority over clients for file descriptors, because a store
+//! that cannot open a file stops permanently.
 
 use std::fs;
 
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn reserves_file_descriptors_for_store() {
+    fn connection_cap_leaves_file_descriptors_for_the_store() {
         assert_eq!(cap_connections(1_024, 4_096), 512);
         assert_eq!(cap_connections(300, 4_096), 44);
         assert_eq!(cap_connections(64, 4_096), 8);

@@ -44,7 +44,7 @@ impl Node {
                 stamp: contact.stamp.as_u64(),
             },
         };
-        // The check runs only after a restart. Otherwise the filter leaves no peers to ask.
+        // On a first start, the list of peers is empty, which skips the check.
         let peers = meta.membership.members().filter(|id| is_restart && *id != meta.node);
         let peers: Vec<_> =
             peers.filter_map(|id| Some((id, meta.membership.contact(id)?.gossip.clone()))).collect();

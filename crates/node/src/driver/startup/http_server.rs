@@ -34,9 +34,9 @@ impl Node {
         history::History::spawn_sampler(&self.node_state, draining.clone());
         disk_space::spawn_monitor(&self.node_state, settings, self.files.engine_dir(), draining.clone());
         systemd::spawn_notifier(&self.node_state, draining.clone());
-        let policy =
+        let access_policy =
             if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
-        let service = NodeService::new_handle(Arc::clone(&self.node_state), policy, draining.clone());
+        let service = NodeService::new_handle(Arc::clone(&self.node_state), access_policy, draining.clone());
         let options = RouterOptions {
             allowed_hosts: settings.allowed_hosts(),
 

@@ -101,7 +101,7 @@ impl Node {
 }
 
 impl StoreOpener {
-    /// Reports the data directory as temporarily unusable. The node has already locked the directory, so the
+    /// Returns an error that makes the caller retry. The node has already locked the data directory, so the
     /// cause is probably temporary, such as a full disk.
     fn transient_error(&self, reason: impl ToString) -> FatalError {
         transient_error(&self.files, reason)
@@ -109,7 +109,7 @@ impl StoreOpener {
 
     fn engine_error(&self, error: EngineError) -> FatalError {
         match error {
-            EngineError::Damaged { .. } => self.files.damaged_error(error),
+            EngineError::Damaged { .. } => self.files.corrupt_dir_error(error),
             error => self.transient_error(error),
         }
     }
@@ -125,7 +125,7 @@ impl StoreOpener {
     /// leaves the directory in place, and its store rejects writes.
     fn open(&mut self) -> Result<Store, FatalError> {
         // The directory may be replaced below, so suspend the periodic check that it has not moved.
-        self.files.dir().unwatch_engine();
+        self.files.dir().unwatch_engine_dir();
         let dir = self.files.engine_dir();
         if dir.is_symlink() && !dir.exists() {
             return Err(self.transient_error("engine is a symbolic link whose target is missing"));
@@ -135,8 +135,8 @@ impl StoreOpener {
         // The loss is recorded before the engine recreates its directory, so that a node killed in between
         // still knows that it is behind.
         if !self.files.has_engine_data() {
-            // A node that has just joined (it is not `caught_up` yet) or has just created its cluster
-            // never had an engine directory. Such a node reports no loss to operators.
+            // A node that has just joined or created its cluster has never had an engine directory. The
+            // condition excludes both cases, so that operators see no false report of a loss.
             if self.meta.caught_up && self.meta.should_record_data_loss() {
                 self.node_state.damage.record_bulk_loss("the engine directory was missing");
             }
@@ -161,7 +161,7 @@ impl StoreOpener {
                 .map_err(|error| self.engine_error(error))?;
             store = self.open_directory(kind)?;
         }
-        self.files.dir().watch_engine().map_err(|error| self.transient_error(error))?;
+        self.files.dir().watch_engine_dir().map_err(|error| self.transient_error(error))?;
         Ok(store)
     }
 
@@ -192,15 +192,15 @@ impl StoreOpener {
         // Test that the directory is writable. This runs after the engine has opened, because opening frees
         // the space left by an interrupted compaction.
         self.files.dir().check_writable().map_err(|error| self.transient_error(error))?;
-        let OpenedEngine { engine, loss_description: losses, created } = opened;
-        if let Some(losses) = &losses {
-            self.node_state.damage.record_bulk_loss(losses);
+        let OpenedEngine { engine, loss_description, created } = opened;
+        if let Some(loss_description) = &loss_description {
+            self.node_state.damage.record_bulk_loss(loss_description);
         }
-        if created || losses.is_some() {
+        if created || loss_description.is_some() {
             self.record_data_loss()?;
         }
         // The metadata now records any loss, so the engine's marker file for it can be deleted.
-        storage::clear_losses(&dir).map_err(|error| self.transient_error(error))?;
+        storage::remove_loss_marker(&dir).map_err(|error| self.transient_error(error))?;
         self.open_with_engine(engine)
     }
 
@@ -210,8 +210,8 @@ impl StoreOpener {
         let mut on_progress = |entries: u64| {
             node_state.set_starting(format!("opening the store: {entries} entries read"));
         };
-        let mut on_data_loss = |meta: &mut Meta| record_data_loss(files, meta);
-        let mut on_damage = |loss: DataLoss<'_>| match loss {
+        let mut persist_behind_state = |meta: &mut Meta| record_data_loss(files, meta);
+        let mut report_damage = |loss: DataLoss<'_>| match loss {
             // Records are missing, and their keys are unknown.
             DataLoss::Gap => {
                 node_state.damage.record_bulk_loss(DataLoss::GAP_MESSAGE);
@@ -222,8 +222,13 @@ impl StoreOpener {
                 .save_and_report_records(files, records)
                 .map_err(|error| LossHandlerError::SaveRecords(Arc::new(error))),
         };
-        let result =
-            startup::open_store(engine, &mut self.meta, &mut on_progress, &mut on_data_loss, &mut on_damage);
+        let result = startup::open_store(
+            engine,
+            &mut self.meta,
+            &mut on_progress,
+            &mut persist_behind_state,
+            &mut report_damage,
+        );
         let store = result.map_err(|error| self.transient_error(error))?;
         let report = store.open_report();
         if report.wrong_digest_key {

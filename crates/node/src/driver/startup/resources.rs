@@ -52,8 +52,8 @@ impl NodeResources {
         let node = files.load_or_create_node_id(meta.as_ref())?;
         let (reloader, keys) = CredentialReloader::load(settings, node).await?.unzip();
         let runtime = TransportRuntime::new()?;
-        // Both ports are bound or neither is. Otherwise clients would hang on an open HTTP port that nothing
-        // serves yet.
+        // If the gossip port is unavailable, the HTTP port is released until the next attempt. Otherwise
+        // clients would hang on an open HTTP port that nothing serves yet.
         let bind_ports = async || {
             let http = TcpListener::bind(settings.http).await;
             let http =
@@ -72,9 +72,9 @@ impl NodeResources {
 /// How often the node checks that the configured path still leads to the data directory that it locked.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Calls `run_node` with a cancellation token. The token fires on `shutdown`, and also if the configured path
-/// no longer leads to the locked data directory, for example after a move. The node must stop then. Otherwise
-/// it would keep writing to a directory that it would not find after a restart.
+/// Calls `run_node` with a cancellation token that fires on `shutdown`. The token also fires if the
+/// configured path no longer leads to the locked data directory, for example after a move. Otherwise the node
+/// would keep writing to a directory that it would not find after a restart.
 ///
 /// # Errors
 /// Returns an error if the path no longer leads to the locked directory, or if `run_node` failed.

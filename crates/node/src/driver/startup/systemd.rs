@@ -27,7 +27,8 @@ const TIMEOUT_EXTENSIONS_MAX: u32 = 60;
 /// Spawns a task that reports the node's status until `draining` is cancelled, and then reports the shutdown.
 ///
 /// The node reports `READY=1` as soon as its ports are open, without waiting for its peers. Otherwise the
-/// service manager could kill it at the start timeout, and peers that wait for this node would never start.
+/// service manager could kill the node at the start timeout. Peers that wait for this node would then never
+/// become ready either.
 pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) {
     if std::env::var_os(SOCKET_ENV_VAR).is_none() {
         return;

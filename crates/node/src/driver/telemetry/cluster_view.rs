@@ -95,8 +95,8 @@ impl NodeState {
 }
 
 /// Returns two values. The first is the time at which all members were last verified in sync. The second is
-/// the maximum age of any difference between them, and is `None` if they are in sync now. A single node is
-/// always in sync.
+/// an upper bound on how long their data has differed, and is `None` if they are in sync now. A single node
+/// is always in sync.
 fn convergence_time_and_difference_age(
     status: &Status,
     members: &[MemberView],
@@ -153,11 +153,10 @@ fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusa
     let waits_for = gc.blocker.map(|blocker| GcBlockerView {
         id: blocker.member,
         name: name(blocker.member).unwrap_or_else(|| blocker.member.to_string()),
-        since: to_time(blocker.since),
-        // The reason that the blocker holds the watermark back. `Wire` means that the blocker has no protocol
-        // version in common with this node. `Apart` means that the blocker is not known to have another
-        // member's recent writes.
-        why: Some(match refusals.reason_for(blocker.member) {
+        since: to_time(blocker.stuck_at),
+        // Why the blocker holds the watermark back. `Wire` means that it has no protocol version in common
+        // with this node. `Apart` means that it is not known to have another member's recent writes.
+        why: Some(match refusals.version_refusal_reason(blocker.member) {
             Some(_) => WaitsWhy::Wire,
             None => gc.blocker_reason.unwrap_or(WaitsWhy::Apart),
         }),
@@ -179,8 +178,8 @@ fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusa
             tombstone_bytes: tombstone_stats.tombstone_bytes,
             // The public field `purged` counts garbage-collected tombstones, which have left the Merkle tree
             // but are still on disk.
-            purged: tombstone_stats.collected,
-            purged_bytes: tombstone_stats.collected_bytes,
+            purged: tombstone_stats.awaiting_purge,
+            purged_bytes: tombstone_stats.awaiting_purge_bytes,
         },
     }
 }
@@ -206,7 +205,7 @@ fn member_view(
         clock_ahead_ms: member.skew_ms,
         repair: member.session.map(|_| "running".to_owned()),
         // The reason why the member refuses this node's connections, if it does.
-        refused: refusals.reason_for(member.id),
+        refused: refusals.version_refusal_reason(member.id),
         http: member.http.clone(),
         gossip: member.gossip.clone(),
     }
@@ -300,7 +299,7 @@ mod tests {
             (Some(UnixMillis(4_000)), None)
         );
         status.gc.enabled = true;
-        status.gc.blocker = Some(WatermarkBlocker { member: NodeId(2), since: Hlc::ZERO });
+        status.gc.blocker = Some(WatermarkBlocker { member: NodeId(2), stuck_at: Hlc::ZERO });
         // `Silent` is an arbitrary reason here. The view must pass it on unchanged.
         status.gc.blocker_reason = Some(WaitsWhy::Silent);
         let enabled_view = view(&status);

@@ -33,7 +33,8 @@ const LISTED_NAMES_MAX: usize = 3;
 pub struct Isolation {
     /// The start of the isolation, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// The cause as far as this node knows it, as a clause without a full stop.
+    /// The cause, as far as this node knows it. The text has no final full stop, so that messages can embed
+    /// it.
     pub reason: String,
 }
 
@@ -70,7 +71,7 @@ impl NodeState {
         let local_member = self.member()?;
         let names = members_without_heartbeats(&local_member);
         (!names.is_empty()).then(|| {
-            let names = join_truncated(&names);
+            let names = format_truncated_list(&names);
             format!("no heartbeat gets through between this node and {names}: allow UDP as well as TCP on the gossip port, in both directions")
         })
     }
@@ -219,11 +220,11 @@ fn describe_isolation(status: &Status, connection_to: &dyn Fn(NodeId) -> PeerCon
             }
         }
     };
-    join_truncated(&peers.map(describe_peer).collect::<Vec<_>>())
+    format_truncated_list(&peers.map(describe_peer).collect::<Vec<_>>())
 }
 
 /// Joins the first `LISTED_NAMES_MAX` items and appends the number of omitted items.
-pub(crate) fn join_truncated(items: &[String]) -> String {
+pub(crate) fn format_truncated_list(items: &[String]) -> String {
     let listed: Vec<&str> = items.iter().take(LISTED_NAMES_MAX).map(String::as_str).collect();
     match items.len().saturating_sub(LISTED_NAMES_MAX) {
         0 => listed.join(", "),
@@ -276,7 +277,7 @@ impl PeerRefusals {
     }
 
     /// Returns the reason that a peer gave, if it is refusing connections.
-    pub fn reason_for(&self, peer: NodeId) -> Option<String> {
+    pub fn version_refusal_reason(&self, peer: NodeId) -> Option<String> {
         self.version_refusals.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).cloned()
     }
 }
@@ -346,10 +347,10 @@ mod tests {
             (NodeId(7), "wire versions 2 to 2 were offered, this node speaks 3 to 4".to_owned());
         let refusal = |code| Refusal { code, reason: reason.clone() };
         refusals.record_refusal(peer, &refusal(RefusalCode::NotReady));
-        assert_eq!(refusals.reason_for(peer), None);
+        assert_eq!(refusals.version_refusal_reason(peer), None);
         refusals.record_refusal(peer, &refusal(RefusalCode::NoCommonVersion));
-        assert_eq!(refusals.reason_for(peer), Some(reason.clone()));
+        assert_eq!(refusals.version_refusal_reason(peer), Some(reason.clone()));
         refusals.clear_refusal(peer);
-        assert_eq!(refusals.reason_for(peer), None);
+        assert_eq!(refusals.version_refusal_reason(peer), None);
     }
 }

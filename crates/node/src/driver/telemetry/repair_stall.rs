@@ -7,12 +7,12 @@ use std::time::Duration;
 use gossip::core::{MemberStatus, Status};
 use gossip::liveness::LivenessState;
 
-use super::connectivity::join_truncated;
+use super::connectivity::format_truncated_list;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::NodeState;
 
 /// The value of the metric's error label if no session has failed.
-pub const NO_ERROR: &str = "none";
+pub const NO_ERROR_LABEL: &str = "none";
 
 /// An unusually long period in which this node has not completed repairs with a majority of the members.
 pub struct RepairStall {
@@ -20,7 +20,7 @@ pub struct RepairStall {
     pub duration: Duration,
     /// The start of the stall, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// The metric label for the last error, or [`NO_ERROR`].
+    /// The metric label for the last error, or [`NO_ERROR_LABEL`].
     pub error_kind: String,
     /// A sentence for operators, without a full stop.
     pub description: String,
@@ -36,7 +36,7 @@ impl NodeState {
         Some(RepairStall {
             duration,
             since_ms: wall_ms().saturating_sub(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
-            error_kind: error.map_or_else(|| NO_ERROR.to_owned(), |error| error.kind.clone()),
+            error_kind: error.map_or_else(|| NO_ERROR_LABEL.to_owned(), |error| error.kind.clone()),
             description: describe_stall(&status),
         })
     }
@@ -46,7 +46,7 @@ fn describe_stall(status: &Status) -> String {
     let member_names_matching = |predicate: &dyn Fn(&MemberStatus) -> bool| {
         let matching = status.members.iter().filter(|member| predicate(member));
         let names: Vec<String> = matching.map(|member| member.name.clone()).collect();
-        (!names.is_empty()).then(|| join_truncated(&names))
+        (!names.is_empty()).then(|| format_truncated_list(&names))
     };
     let down_note = member_names_matching(&|member| member.state == LivenessState::Down)
         .map(|names| format!(". Down: {names}"));

@@ -32,7 +32,7 @@ async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {
         let Some(strong_replica) = replica.upgrade() else { return };
         let log_expired_keys = move || {
             // The maximum logical counter makes the timestamp cover the whole current millisecond.
-            strong_replica.store.log_expired_keys(Hlc::new(strong_replica.expiry_time().now_ms, u16::MAX))
+            strong_replica.store.log_expired_keys(Hlc::new(strong_replica.now_for_expiry().now_ms, u16::MAX))
         };
         // An error means that the store has stopped, so there is nothing more to report.
         let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(log_expired_keys).await else { return };
@@ -41,7 +41,7 @@ async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {
             match next_expiry {
                 Some(expires_at) => {
                     let Some(now_ms) =
-                        replica.upgrade().map(|strong_replica| strong_replica.expiry_time().now_ms)
+                        replica.upgrade().map(|strong_replica| strong_replica.now_for_expiry().now_ms)
                     else {
                         return;
                     };

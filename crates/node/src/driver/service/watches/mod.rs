@@ -213,9 +213,9 @@ impl Watches {
             registry.delivered_seq = registry.scanned_seq;
             let reset =
                 WatchEvent::Reset { id: self.event_id(registry.delivered_seq), reason: ResetReason::TooMany };
-            // The sequence number `Seq(1)` matters only if a queue is too full for the event. The
-            // subscriber's stream then tries to read the log from just before that number. The log no longer
-            // reaches back that far, so the client is disconnected.
+            // The sequence number `Seq(1)` matters only if the event overflows a queue. The subscriber's
+            // stream then tries to read the log from the very beginning. That part of the log has been
+            // dropped, so the client is disconnected.
             registry
                 .subscribers
                 .iter()
@@ -228,15 +228,15 @@ impl Watches {
         for (seq, key_bytes) in
             changes.iter().rev().filter(|(_, key_bytes)| !key_bytes.starts_with(RESERVED_PREFIX))
         {
-            let (mut formats, mut needs_signal) = (Vec::new(), false);
+            let (mut formats, mut needs_wakeup) = (Vec::new(), false);
             for subscriber in registry.subscribers.matching(key_bytes) {
                 match subscriber.interest {
                     Interest::Events(format) if formats.contains(&format) => {}
                     Interest::Events(format) => formats.push(format),
-                    Interest::KeyChange { key_len } => needs_signal |= key_len == key_bytes.len(),
+                    Interest::KeyChange { key_len } => needs_wakeup |= key_len == key_bytes.len(),
                 }
             }
-            if (needs_signal || !formats.is_empty())
+            if (needs_wakeup || !formats.is_empty())
                 && seen_keys.insert(key_bytes)
                 && let Ok(key) = Key::new(key_bytes.to_vec())
             {
@@ -256,9 +256,7 @@ impl Watches {
                 registry.subscribers.matching(key).filter(|subscriber| subscriber.start_seq < change.seq)
             {
                 match subscriber.interest {
-                    Interest::KeyChange { key_len } if key_len == key.len() => {
-                        subscriber.queue.signal_change()
-                    }
+                    Interest::KeyChange { key_len } if key_len == key.len() => subscriber.queue.wake_reader(),
                     Interest::KeyChange { .. } => {}
                     Interest::Events(format) => {
                         if let Some((_, event)) =
@@ -346,9 +344,9 @@ impl<T> PrefixIndex<T> {
     /// Returns the items whose prefix matches `key`, longest prefix first.
     ///
     /// Each step looks up the greatest stored prefix that sorts at or before the key. If that prefix matches,
-    /// the search continues with shorter prefixes. Otherwise no match can be longer than the part that this
-    /// prefix shares with the key, so the search continues with that part. The search usually takes one or
-    /// two steps, and at most one per byte of the key.
+    /// the search continues with shorter prefixes. Otherwise the search continues with the leading bytes that
+    /// this prefix and the key have in common, because no match can be longer. The search usually takes one
+    /// or two steps, and at most one per byte of the key.
     pub fn matching<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a T> {
         let mut search_key = Some(key);
         let groups = std::iter::from_fn(move || {

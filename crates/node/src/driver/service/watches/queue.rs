@@ -80,7 +80,7 @@ impl EventQueue {
     }
 
     /// Wakes the reader with an empty event, unless an item is already pending.
-    pub fn signal_change(&self) {
+    pub fn wake_reader(&self) {
         if self.is_empty() {
             self.push(Seq(0), &Bytes::new());
         }
@@ -177,8 +177,8 @@ mod tests {
         assert_eq!(queue.recv().await, QueueItem::Events("d".into()));
         assert!(queue.is_empty() && total_bytes.load(Ordering::Relaxed) == 0);
         let receive = queue.recv();
-        queue.signal_change();
-        queue.signal_change();
+        queue.wake_reader();
+        queue.wake_reader();
         assert_eq!(receive.await, QueueItem::Events(Bytes::new()));
         assert!(queue.is_empty());
     }

@@ -47,8 +47,8 @@ struct WatchReader {
     /// Changed keys that were read from the log but have not been sent yet.
     backlog: VecDeque<(Seq, Key)>,
     subscription: Option<Subscription>,
-    /// True if this reader has ever subscribed to the dispatcher. It distinguishes a slow client from one
-    /// that is still resuming.
+    /// Whether this reader has ever subscribed to the dispatcher. If so, a reader that replays the log has a
+    /// slow client. If not, its client is still resuming after a reconnect.
     was_subscribed: bool,
     finished: bool,
     _permit: OwnedSemaphorePermit,
@@ -186,7 +186,7 @@ impl WatchReader {
             return self.handle_log_overflow(replica);
         };
         // Read no further than the dispatcher has scanned, because the dispatcher delivers all later changes.
-        // A full batch may end earlier.
+        // If the batch is full, it may end before the dispatcher's position.
         let full_batch_end = changes.last_seq().filter(|_| changes.len() == REPLAY_BATCH_MAX);
         let end_seq =
             full_batch_end.map_or(registry.scanned_seq, |batch_end| batch_end.min(registry.scanned_seq));
@@ -256,8 +256,9 @@ impl WatchReader {
 
 /// The minimum time between two batches. An isolated change is dispatched immediately.
 const DISPATCH_DELAY_MIN: Duration = Duration::from_millis(2);
-/// Each watched change in a batch delays the next batch by this much, so that batches grow under load. Waking
-/// a reader costs about half as much as a write, so under load one wakeup should deliver several events.
+/// The next batch is delayed by this much for each watched change in the current batch, so that batches grow
+/// under load. Waking a reader costs about half as much as a write, so under load one wakeup should deliver
+/// several events.
 const DISPATCH_DELAY_PER_CHANGE: Duration = Duration::from_micros(200);
 const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(400);
 /// The number of keys after which the dispatcher yields to other tasks.
@@ -265,8 +266,8 @@ const READS_PER_YIELD: usize = 32;
 /// With `--durability interval`, how long changes accumulate before the dispatcher requests a flush. Events
 /// are delivered only once their values are durable.
 const FLUSH_DELAY: Duration = Duration::from_millis(50);
-/// Once the encoded events with values exceed this size, the dispatcher delivers them without waiting for the
-/// rest of the batch.
+/// Once the events that include values exceed this total size, the dispatcher delivers them without waiting
+/// for the rest of the batch.
 const DISPATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The message for clients whose watches are disconnected. It omits the cause, which may contain keys that
@@ -344,11 +345,12 @@ async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> 
         if index % READS_PER_YIELD == READS_PER_YIELD - 1 {
             tokio::task::yield_now().await;
         }
-        let versions = if formats.is_empty() { Vec::new() } else { read_versions(replica, &key).await? };
+        let siblings =
+            if formats.is_empty() { Vec::new() } else { read_visible_siblings(replica, &key).await? };
         let id = replica.watches.event_id(seq);
         let mut rendered = Vec::with_capacity(formats.len());
         for format in formats {
-            let event = format.encode(&WatchEvent::from_change(id, &key, &versions, format.with_values));
+            let event = format.encode(&WatchEvent::from_change(id, &key, &siblings, format.with_values));
             bytes += if format.with_values { event.len() } else { 0 };
             rendered.push((format, event));
         }
@@ -376,9 +378,9 @@ async fn deliver_when_durable(
 }
 
 /// Returns the visible siblings of a key, newest first.
-async fn read_versions(replica: &Replica, key: &Key) -> Result<Vec<SiblingData>, StoreError> {
+async fn read_visible_siblings(replica: &Replica, key: &Key) -> Result<Vec<SiblingData>, StoreError> {
     let stored_entry = replica.blocking_limiter.run(|| replica.store.get(key)).await?;
-    Ok(stored_entry.map(|entry| visible_sibling_data(&entry, replica.expiry_time())).unwrap_or_default())
+    Ok(stored_entry.map(|entry| visible_sibling_data(&entry, replica.now_for_expiry())).unwrap_or_default())
 }
 
 /// Renders events for the first keys of `changed`, up to about `bytes_max`, and waits until their values are
@@ -391,11 +393,11 @@ async fn render_backlog(
 ) -> Result<(Vec<u8>, usize), StoreError> {
     let (mut chunk, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
-        let (id, versions) = (replica.watches.event_id(*seq), read_versions(replica, key).await?);
+        let (id, siblings) = (replica.watches.event_id(*seq), read_visible_siblings(replica, key).await?);
         chunk.extend_from_slice(&format.encode(&WatchEvent::from_change(
             id,
             key,
-            &versions,
+            &siblings,
             format.with_values,
         )));
         count += 1;

@@ -1,5 +1,5 @@
 //! Collects the node's own measurements for `/metrics`. The HTTP crate adds the metrics that it derives from
-//! the cluster and repair views.
+//! the status of the cluster and of repairs.
 
 mod process;
 
@@ -15,7 +15,7 @@ use transport::{CounterSnapshot, Transport};
 use walkdir::WalkDir;
 
 use self::process::ProcessStats;
-use super::repair_stall::NO_ERROR;
+use super::repair_stall::NO_ERROR_LABEL;
 use crate::driver::disk::watchdog::OperationTracker;
 use crate::driver::security::https::CertificateResolver;
 use crate::driver::state::NodeState;
@@ -57,7 +57,7 @@ impl FlushMetrics {
     }
 
     /// Returns how long the flush in progress has been running.
-    fn current_duration(&self) -> Option<Duration> {
+    fn in_progress_duration(&self) -> Option<Duration> {
         self.started_at.lock().unwrap_or_else(PoisonError::into_inner).map(|started_at| started_at.elapsed())
     }
 }
@@ -127,12 +127,13 @@ impl NodeState {
         encoder.write_histogram(&metric::FLUSH_DURATION, [([], &collector.flushes.durations)]);
         encoder.write_value(
             &metric::FLUSH_AGE,
-            collector.flushes.current_duration().unwrap_or_default().as_secs_f64(),
+            collector.flushes.in_progress_duration().unwrap_or_default().as_secs_f64(),
         );
         encoder.write_value(&metric::DISK_HUNG, self.watchdog.hang_reason().is_some());
         let stall = self.repair_stall();
-        let (error_label, stall_duration) =
-            stall.as_ref().map_or((NO_ERROR, Duration::ZERO), |stall| (&stall.error_kind, stall.duration));
+        let (error_label, stall_duration) = stall
+            .as_ref()
+            .map_or((NO_ERROR_LABEL, Duration::ZERO), |stall| (&stall.error_kind, stall.duration));
         encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
         encoder.write_optional(&metric::DISK_FREE, disk.map(|disk| disk.free));
         encoder.write_optional(&metric::DISK_SIZE, disk.map(|disk| disk.size));
@@ -161,7 +162,8 @@ fn encode_transport_metrics(encoder: &mut MetricsEncoder, counters: &CounterSnap
     encoder.write_value(&metric::PEER_DIAL_FAILURES, counters.dial_failures);
     let dropped = [(["queue_full"], counters.queue_full), (["connection"], counters.frames_dropped)];
     encoder.write_series(&metric::PEER_FRAMES_DROPPED, dropped);
-    // The counters of rejected peer traffic are named `bad_<reason>`.
+    // The transport names its counters of rejected peer traffic `bad_<reason>`. Each becomes a series with
+    // that reason as its label.
     let to_rejection_series =
         |(name, count): (&'static str, u64)| Some(([name.strip_prefix("bad_")?], count));
     encoder.write_series(&metric::PEER_REFUSED, counters.named().into_iter().filter_map(to_rejection_series));
@@ -229,11 +231,11 @@ mod tests {
     #[test]
     fn reports_duration_of_flush_in_progress() {
         let flushes = FlushMetrics::default();
-        assert_eq!(flushes.current_duration(), None);
+        assert_eq!(flushes.in_progress_duration(), None);
         flushes.record_event(FlushEvent::Started);
-        assert!(flushes.current_duration().is_some());
+        assert!(flushes.in_progress_duration().is_some());
         flushes.record_event(FlushEvent::Finished);
-        assert_eq!(flushes.current_duration(), None);
+        assert_eq!(flushes.in_progress_duration(), None);
     }
 
     #[test]

@@ -326,7 +326,8 @@ impl OtlpEncoder {
     }
 }
 
-/// The OTLP `SpanFlags` that every span has: "sampled" (0x1), and "the remote-parent flag is valid" (0x100).
+/// The OTLP `SpanFlags` that every span has: `SAMPLED` (0x1) and `CONTEXT_HAS_IS_REMOTE` (0x100), which tells
+/// the collector that `FLAG_REMOTE_PARENT` is meaningful.
 const BASE_SPAN_FLAGS: u32 = 0x101;
 const FLAG_REMOTE_PARENT: u32 = 0x200;
 const STATUS_CODE_ERROR: u64 = 2;
@@ -341,14 +342,14 @@ fn encode_span(span: &Span) -> ProtoMessage {
     };
     let message = message
         .bytes(5, span.name.as_bytes())
-        .number(6, span.kind as u64)
+        .uint64(6, span.kind as u64)
         .fixed64(7, unix_nanos(span.start_time))
         .fixed64(8, unix_nanos(span.start_time + span.duration));
     let message =
         span.attributes.iter().fold(message, |encoded, item| encoded.message(9, encode_attribute(item)));
     let message = match &span.error {
         Some(reason) => message
-            .message(15, ProtoMessage::default().bytes(2, reason.as_bytes()).number(3, STATUS_CODE_ERROR)),
+            .message(15, ProtoMessage::default().bytes(2, reason.as_bytes()).uint64(3, STATUS_CODE_ERROR)),
         None => message,
     };
     message.fixed32(
@@ -361,7 +362,7 @@ fn encode_attribute(attribute: &Attribute) -> ProtoMessage {
     let value = match &attribute.value {
         AttributeValue::Text(text) => ProtoMessage::default().bytes(1, text.as_bytes()),
         // OTLP integers are signed.
-        AttributeValue::Number(number) => ProtoMessage::default().number(3, (*number).min(i64::MAX as u64)),
+        AttributeValue::Number(number) => ProtoMessage::default().uint64(3, (*number).min(i64::MAX as u64)),
     };
     ProtoMessage::default().bytes(1, attribute.name.as_bytes()).message(2, value)
 }
@@ -384,9 +385,9 @@ impl ProtoMessage {
         self.0.push(number as u8);
     }
 
-    fn number(mut self, field: u64, number: u64) -> Self {
+    fn uint64(mut self, field: u64, uint64: u64) -> Self {
         self.varint(field << 3);
-        self.varint(number);
+        self.varint(uint64);
         self
     }
 

@@ -266,6 +266,7 @@ fn repair_span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
     let mut attributes = vec![
         text_attribute("mangrove.peer", report.peer.clone()),
         text_attribute("mangrove.repair.outcome", outcome.name()),
+        // `found` is the number of differing keys.
         number_attribute("mangrove.repair.keys", report.found),
         number_attribute("mangrove.repair.entries_sent", report.sent),
         number_attribute("mangrove.repair.entries_received", report.received),
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn records_one_span_per_answered_traced_request() {
+    fn records_one_replica_span_per_traced_request() {
         let (tracer, _spans) = test_tracer(0, 9);
         let mut replica_spans = ReplicaSpans::default();
         let parent = SpanRef { trace: rand::random(), span: rand::random() };
