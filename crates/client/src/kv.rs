@@ -108,8 +108,8 @@ impl Client {
     /// write on disk.
     ///
     /// # Errors
-    /// The write may have been stored despite these errors: an [`Error::Unreachable`] with `sent` set, an
-    /// [`Error::Decode`], and a [`crate::Problem`] whose `stored_nothing` returns `false`.
+    /// The write may have been stored despite an [`Error::Decode`], or an [`Error::Unreachable`] with `sent`
+    /// set. After a [`crate::Problem`], it may have been stored unless `stored_nothing` returns `true`.
     pub async fn put(&self, key: &Key, value: impl Into<Bytes>) -> Result<Written, Error> {
         self.put_with(key, value, &PutOptions::default()).await
     }

@@ -1,7 +1,7 @@
 //! Pure functions that apply a client's put or delete to the coordinator's entry.
 //!
 //! Only the coordinator enforces limits. Other members merge an accepted write unconditionally, because
-//! replicas would otherwise never converge (`Rule::NoLimitsOnMerge`).
+//! replicas would otherwise never converge (`Rule::MergeAcceptsAnySize`).
 //!
 //! A *context* records which writes to a key a client has seen. A write with a context replaces exactly the
 //! siblings that the context covers. A write without a context replaces all of the coordinator's siblings. A

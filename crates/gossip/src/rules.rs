@@ -73,7 +73,7 @@ rules! {
     ContextCoversOnlyReturnedSiblings(H4) = "a read that does not return every sibling returns no context token",
     /// Writes on both sides of a partition can together exceed the sibling limit. If merges enforced the
     /// limit, the replicas would never converge.
-    NoLimitsOnMerge(H5) = "limits apply to client writes, never to merges between members",
+    MergeAcceptsAnySize(H5) = "limits apply to client writes, never to merges between members",
     /// Under continuous writes, the live roots of two nodes are never equal. Comparing them would keep
     /// sessions from completing and stall the watermark.
     SessionUsesSnapshotRoots(H6) = "a session compares the roots of the snapshots taken when it started",

@@ -12,7 +12,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::NoDotReuse, 6, "dots"),
     (Rule::ExactContexts, 0, "covered"),
     (Rule::ContextCoversOnlyReturnedSiblings, 0, "covered"),
-    (Rule::NoLimitsOnMerge, 34, "vector"),
+    (Rule::MergeAcceptsAnySize, 34, "vector"),
     (Rule::PublishOnlyDurable, 0, "vector"),
     (Rule::ClockStartsAboveWatermark, 6, "watermark"),
     (Rule::MembershipVersionIsHash, 0, "roster"),

@@ -75,7 +75,7 @@ fn record_handover_if_leaving(from: NodeId, node: &mut LocalNode, env: Env<'_>) 
 fn should_drop_entry(entry: &Entry, too_far_ahead: bool, node: &LocalNode) -> bool {
     let rules = node.config.rules;
     let exceeds_sibling_limit = entry.siblings().len() > WriteLimits::default().siblings_max;
-    (exceeds_sibling_limit && !rules.is_enabled(Rule::NoLimitsOnMerge))
+    (exceeds_sibling_limit && !rules.is_enabled(Rule::MergeAcceptsAnySize))
         || (too_far_ahead && !rules.is_enabled(Rule::SkewNeverRejectsData))
 }
 

@@ -204,7 +204,7 @@ impl Joins {
 
     /// Returns the owner of the requested name if its process appears to have exited. That is the case if the
     /// failure detector suspects the owner and the requester has its address.
-    pub(super) fn exited_name_owner(
+    pub(super) fn exited_member_with_same_name(
         &self,
         request: &JoinRequest,
         node: &LocalNode,

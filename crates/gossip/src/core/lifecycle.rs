@@ -30,7 +30,9 @@ impl Core {
     }
 
     fn admit_or_reject(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinResponse {
-        if let Some(exited_member) = self.joins.exited_name_owner(request, &self.node, &self.peers, env) {
+        if let Some(exited_member) =
+            self.joins.exited_member_with_same_name(request, &self.node, &self.peers, env)
+        {
             // The member that has the requested name has exited, so declare it down immediately. The
             // suspicion timeout exists only to give a paused process time to resume.
             self.peers.declare_down(exited_member, env);
@@ -98,7 +100,7 @@ impl Core {
             eviction::finish_eviction(approved_eviction, &mut self.node);
         }
         // As in Paxos, a promise is a member's persisted vote, here for an eviction. Release this node's
-        // votes for its own evictions that have ended.
+        // votes for finished evictions that it proposed itself.
         self.evictions.release_own_promises(&mut self.node);
     }
 

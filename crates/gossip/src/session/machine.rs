@@ -9,8 +9,8 @@
 //! * A node is *unvalidated* from its start until a session shows that its disk is not a restored backup.
 //! * A node's *summary vector* records, for each member, the time up to which the node has all of that
 //!   member's data.
-//! * The *GC bounds* are the times up to which tombstones (the *watermark*) and expired values (the
-//!   *horizon*) have been garbage-collected.
+//! * The *GC bounds* are two times. Every member has every write up to the *watermark*, so older tombstones
+//!   are garbage-collected. Values that expired before the *horizon* are garbage-collected too.
 //! * The *governor* is the rate limiter that keeps repair from slowing down client requests.
 //! * After the diff, the *offerer* lists its differing keys in *offers*. The other side is the *requester*:
 //!   it requests the data that it lacks, and sends the data that the offerer lacks.

@@ -62,8 +62,8 @@ pub struct ActiveMember {
     pub peer_refusals: PeerRefusals,
     /// Seeds that belong to another cluster.
     pub foreign_seeds: ForeignSeeds,
-    /// Tracks the disk writes in which the clock persists an upper bound on its timestamps. Client writes
-    /// wait for them, so the watchdog must detect if they hang.
+    /// The clock saves an upper bound on its timestamps to disk. Client writes wait for that save, so the
+    /// watchdog times it with this tracker.
     pub clock_save_tracker: OperationTracker,
     pub files: Arc<NodeFiles>,
 }
@@ -223,7 +223,7 @@ impl NodeState {
         self.transport.keys().map(|keys| keys.operator_token_hashes().to_vec()).unwrap_or_default()
     }
 
-    /// Returns the current incarnation, or `None` while the node is starting.
+    /// Returns the active member's state, or `None` while the node is starting.
     pub fn member(&self) -> Option<Arc<ActiveMember>> {
         match &*self.phase.read().unwrap_or_else(PoisonError::into_inner) {
             Phase::Starting(_) => None,

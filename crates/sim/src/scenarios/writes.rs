@@ -39,7 +39,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: overwrite_after_partial_read,
     },
     Scenario {
-        rule: Rule::NoLimitsOnMerge,
+        rule: Rule::MergeAcceptsAnySize,
         description: "Each side of a partition creates 40 siblings, which together exceed the limit for \
                 client writes. If members applied that limit to merges, they would never converge.",
         configure: default_config,

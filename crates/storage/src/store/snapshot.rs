@@ -35,7 +35,7 @@ pub struct StoreSnapshot<'a> {
     id: SnapshotId,
 }
 
-/// An entry in a snapshot.
+/// A `SnapshotEntry` together with its stored value, if that is available.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotRow {
     /// The key's token.
@@ -215,7 +215,7 @@ impl StoreSnapshot<'_> {
         ReadLimits { part, rows_max, bytes_max }: ReadLimits,
         visit: &mut dyn FnMut(CurrentRow<'_>),
     ) -> Result<u64, SnapshotError> {
-        let (mut row_count, mut bytes, mut current_token, mut last_scanned_token, mut found_truncated_record) =
+        let (mut row_count, mut bytes, mut current_token, mut last_scanned_token, mut found_corrupt_record) =
             (0, 0, None, last_token, false);
         let after_key = after.map(|(token, key)| record::engine_key(token, key));
         let first_key = record::token_lower_bound(first_token);
@@ -226,7 +226,7 @@ impl StoreSnapshot<'_> {
             let (Some((token, key)), Some(header)) =
                 (record::split_engine_key(engine_key), record::decode_header(value))
             else {
-                found_truncated_record = true;
+                found_corrupt_record = true;
                 return ControlFlow::Break(());
             };
             // A page never ends between two keys that have the same token.
@@ -245,7 +245,7 @@ impl StoreSnapshot<'_> {
         };
         let result = self.store.engine.range(Space::Entries, from, to, part, &mut visit);
         match result {
-            Ok(()) if !found_truncated_record => Ok(last_scanned_token),
+            Ok(()) if !found_corrupt_record => Ok(last_scanned_token),
             Ok(()) => Err(self.stop_on_truncated_record()),
             Err(error) => Err(self.stop_on_read_error(&error)),
         }
@@ -490,10 +490,10 @@ impl StoreSnapshot<'_> {
         // longest gap that is worth reading through.
         let token_gap_max =
             (u64::MAX / state.tree.root().count.max(1)).saturating_mul(self.store.engine.seek_cost_in_rows());
-        let spans_end = span_scan.spans.len().min(span_scan.cursor.span_index + SPANS_PER_LOCK);
-        while span_scan.cursor.span_index < spans_end && span_scan.visits_left > 0 && span_scan.rows_left > 0
+        let batch_end = span_scan.spans.len().min(span_scan.cursor.span_index + SPANS_PER_LOCK);
+        while span_scan.cursor.span_index < batch_end && span_scan.visits_left > 0 && span_scan.rows_left > 0
         {
-            let end = span_scan.adjacent_spans_end(spans_end, token_gap_max, snapshot);
+            let end = span_scan.adjacent_spans_end(batch_end, token_gap_max, snapshot);
             if end == span_scan.cursor.span_index {
                 return Ok(true);
             }
@@ -519,12 +519,12 @@ impl StoreSnapshot<'_> {
         let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);
         let mut buf = [0; 8];
         let to = record::token_upper_bound(*last, &mut buf);
-        let (mut found_truncated_record, mut limit_reached) = (false, false);
+        let (mut found_corrupt_record, mut limit_reached) = (false, false);
         let mut visit = |engine_key: &[u8], value: &[u8]| {
             let (Some((token, key)), Some(header)) =
                 (record::split_engine_key(engine_key), record::decode_header(value))
             else {
-                found_truncated_record = true;
+                found_corrupt_record = true;
                 return ControlFlow::Break(());
             };
             let digest = (!header.is_collected(engine_key, gc_cursor)).then_some(header.digest);
@@ -537,7 +537,7 @@ impl StoreSnapshot<'_> {
         let part = ValuePart::Prefix(record::HEADER_BYTES);
         let result = self.store.engine.range(Space::Entries, from, to, part, &mut visit);
         match result {
-            Ok(()) if found_truncated_record => return Err(self.stop_on_truncated_record()),
+            Ok(()) if found_corrupt_record => return Err(self.stop_on_truncated_record()),
             Ok(()) => {}
             Err(error) => return Err(self.stop_on_read_error(&error)),
         }
@@ -551,10 +551,10 @@ impl StoreSnapshot<'_> {
 impl SpanScan<'_> {
     /// Finds the spans that one engine scan can read, starting at the cursor, and returns their exclusive end
     /// index. These spans are unchanged since the snapshot, and are at most `token_gap_max` tokens apart.
-    fn adjacent_spans_end(&self, spans_end: usize, token_gap_max: u64, snapshot: &TreeSnapshot) -> usize {
+    fn adjacent_spans_end(&self, batch_end: usize, token_gap_max: u64, snapshot: &TreeSnapshot) -> usize {
         let mut end = self.cursor.span_index;
         let mut previous_last: Option<u64> = None;
-        for (first, last) in self.spans.get(end..spans_end).unwrap_or(&[]) {
+        for (first, last) in self.spans.get(end..batch_end).unwrap_or(&[]) {
             let is_near =
                 previous_last.is_none_or(|previous| first.saturating_sub(previous) <= token_gap_max);
             if !is_near

@@ -213,9 +213,8 @@ impl Watches {
             registry.delivered_seq = registry.scanned_seq;
             let reset =
                 WatchEvent::Reset { id: self.event_id(registry.delivered_seq), reason: ResetReason::TooMany };
-            // The sequence number `Seq(1)` matters only if the event overflows a queue. The subscriber's
-            // stream then tries to read the log from the very beginning. That part of the log has been
-            // dropped, so the client is disconnected.
+            // `Seq(1)` disconnects a subscriber whose queue is full. Its stream then resumes at the start of
+            // the log, which has already been dropped.
             registry
                 .subscribers
                 .iter()
