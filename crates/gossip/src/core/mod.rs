@@ -202,7 +202,7 @@ pub struct Env<'a> {
 ///     for action in core.handle(event, env) {
 ///         match action {
 ///             Action::Persist(meta) => { /* Write `meta` to disk before the next action. */ }
-///             Action::Send { to, frame, after } => { /* Send `frame` once `after` is durable. */ }
+///             Action::Send { to, frame, required_seq } => { /* Send once `required_seq` is durable. */ }
 ///             Action::Merge { op, entries, .. } => { /* Merge, then queue `Event::Stored`. */ }
 ///             _ => { /* A real driver executes every action. */ }
 ///         }
