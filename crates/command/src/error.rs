@@ -71,10 +71,7 @@ pub const EXIT_INTERRUPTED: u8 = 130;
 pub const EXIT_CODES: [(u8, &str); 5] = [
     (0, "success"),
     (EXIT_FAILED, "failed, or the result is negative (key not found, node not ready)"),
-    (
-        EXIT_REFUSED,
-        "not attempted: an argument, setting, port or directory is invalid or unavailable; for diff and verify, also an inconclusive result",
-    ),
+    (EXIT_REFUSED, "not attempted (bad argument, setting, port or directory), or an inconclusive comparison"),
     (EXIT_PARTIAL, "partial success: files or keys were skipped; the output lists them with reasons"),
     (EXIT_INTERRUPTED, "stopped immediately by a second signal"),
 ];
