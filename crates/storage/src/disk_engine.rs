@@ -62,7 +62,7 @@ pub struct OpenedEngine<E> {
     /// The engine. It is empty if the previous contents were unreadable.
     pub engine: E,
     /// A description of any data loss that was detected now or on an earlier open. Every open reports the
-    /// loss until [`crate::clear_losses`] is called. A node with such a loss must reject clients until it has
+    /// loss until [`crate::remove_loss_marker`] is called. A node with such a loss must reject clients until it has
     /// caught up with its peers.
     pub loss_description: Option<String>,
     /// Whether the directory had to be created. If the node has run before, a new directory means that the
