@@ -13,7 +13,7 @@ pub const LISTED_ENTRIES_MAX: u64 = 256;
 /// removes a tombstone from the tree, and *purges* it from disk later. Until then, a scan must read and skip
 /// it.
 const UNPURGED_TOMBSTONES_MAX: u64 = 65_536;
-const DIGIT_BITS: u8 = 4;
+const HEX_DIGIT_BITS: u8 = 4;
 /// The number of subranges of a range, one for each value of the next hexadecimal digit.
 const SUBRANGES: usize = 16;
 
@@ -37,7 +37,7 @@ pub fn summarize(
     range: TokenPrefix,
     entries_max: u64,
 ) -> Result<RangeSummary, SnapshotError> {
-    let prefixes: Vec<TokenPrefix> = range.children(range.bits() + DIGIT_BITS).collect();
+    let prefixes: Vec<TokenPrefix> = range.children(range.bits() + HEX_DIGIT_BITS).collect();
     let subranges = match snapshot.ranges(&prefixes) {
         // `OutOfRange` means that the subranges are narrower than the tree's leaves.
         Err(SnapshotError::OutOfRange) => scan_digests(snapshot, &prefixes)?,

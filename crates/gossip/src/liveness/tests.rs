@@ -401,13 +401,20 @@ fn corrupted_packets_never_panic() {
     assert!(net.node(0).timers.len() < 1_000, "{}", net.node(0).timers.len());
 }
 
-/// Tells node 0 that its outbound or inbound connection with node 1 has opened or closed.
-fn set_connection(net: &mut TestNetwork, outbound: bool, is_open: bool) {
+const OUTBOUND: bool = true;
+const INBOUND: bool = false;
+
+/// Tells node 0 that a connection with node 1 has opened.
+fn connect(net: &mut TestNetwork, is_outbound: bool) {
     let now = net.now();
-    match is_open {
-        true => net.node(0).handle_connected(now, NodeId(1), outbound),
-        false => net.node(0).handle_disconnected(now, NodeId(1), outbound),
-    }
+    net.node(0).handle_connected(now, NodeId(1), is_outbound);
+    net.collect_output(0);
+}
+
+/// Tells node 0 that a connection with node 1 has closed.
+fn disconnect(net: &mut TestNetwork, is_outbound: bool) {
+    let now = net.now();
+    net.node(0).handle_disconnected(now, NodeId(1), is_outbound);
     net.collect_output(0);
 }
 
@@ -417,17 +424,17 @@ fn member_without_heartbeats_is_alive_while_connected_both_ways() {
     net.partition(1);
     net.run(SECOND);
     net.state_changes.clear();
-    set_connection(&mut net, true, true);
+    connect(&mut net, OUTBOUND);
     assert_eq!(
         (net.state(0, 1), net.state_changes.len()),
         (LivenessState::Down, 0),
         "one direction is not enough"
     );
-    set_connection(&mut net, false, true);
+    connect(&mut net, INBOUND);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
     assert_eq!(net.node(0).connection_only_since(NodeId(1)), Some(net.now));
     net.run(60 * SECOND);
-    set_connection(&mut net, false, false);
+    disconnect(&mut net, INBOUND);
     let states: Vec<LivenessState> = net.state_changes.iter().map(|(_, _, state)| *state).collect();
     assert_eq!(states, [LivenessState::Alive, LivenessState::Down]);
     assert_eq!(net.node(0).connection_only_since(NodeId(1)), None);
@@ -436,8 +443,8 @@ fn member_without_heartbeats_is_alive_while_connected_both_ways() {
 #[test]
 fn connections_keep_member_alive_only_if_opened_after_heartbeats_stop() {
     let mut net = converged_net(2, 1);
-    set_connection(&mut net, true, true);
-    set_connection(&mut net, false, true);
+    connect(&mut net, OUTBOUND);
+    connect(&mut net, INBOUND);
     assert_eq!(
         (net.state_changes.len(), net.node(0).connection_only_since(NodeId(1))),
         (0, None),
@@ -447,10 +454,10 @@ fn connections_keep_member_alive_only_if_opened_after_heartbeats_stop() {
     net.run(10 * SECOND);
     assert_eq!(net.state(0, 1), LivenessState::Down);
     // The old connections are reported as closed only now, as new ones replace them.
-    set_connection(&mut net, true, false);
-    set_connection(&mut net, true, true);
-    set_connection(&mut net, false, false);
-    set_connection(&mut net, false, true);
+    disconnect(&mut net, OUTBOUND);
+    connect(&mut net, OUTBOUND);
+    disconnect(&mut net, INBOUND);
+    connect(&mut net, INBOUND);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
     net.heal();
     net.state_changes.clear();
@@ -470,8 +477,8 @@ fn connections_opened_before_member_was_added_make_it_alive() {
     let now = net.now();
     net.node(0).remove_member(now, NodeId(1));
     net.partition(1);
-    set_connection(&mut net, false, true);
-    set_connection(&mut net, true, true);
+    connect(&mut net, INBOUND);
+    connect(&mut net, OUTBOUND);
     assert_eq!(net.state(0, 1), LivenessState::Down);
     net.node(0).add_member(now, NodeId(1));
     net.state_changes.clear();

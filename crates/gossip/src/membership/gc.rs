@@ -93,9 +93,9 @@ impl Membership {
         if cutoff == Hlc::ZERO {
             return;
         }
-        let is_collectable =
+        let should_drop =
             |(id, removal): &(NodeId, Removal)| *id != local_id && self.is_collectable(*id, *removal, cutoff);
-        let collected: Vec<NodeId> = self.removals().filter(is_collectable).map(|(id, _)| id).collect();
+        let collected: Vec<NodeId> = self.removals().filter(should_drop).map(|(id, _)| id).collect();
         for id in collected {
             self.adds.remove(&id);
             self.removes.remove(&id);

@@ -361,9 +361,9 @@ fn promise_mask(local_id: u64, membership: &Membership, requests: &[PromiseReque
 
 #[test]
 fn two_members_never_evict_each_other_in_any_order() {
-    for members in 2..=6 {
-        for (first, second) in [(10, 20), (20, 10), (10, 10)] {
-            for_each_outcome(members, &[(0, 1, first), (1, 0, second)], |succeeded| {
+    for member_count in 2..=6 {
+        for (first_stamp, second_stamp) in [(10, 20), (20, 10), (10, 10)] {
+            for_each_outcome(member_count, &[(0, 1, first_stamp), (1, 0, second_stamp)], |succeeded| {
                 assert!(!(succeeded[0] && succeeded[1]))
             });
         }
@@ -373,8 +373,8 @@ fn two_members_never_evict_each_other_in_any_order() {
 #[test]
 fn two_members_never_evict_each_other_with_retries() {
     let requests = [(0, 1, 10), (1, 0, 11), (0, 1, 12), (1, 0, 13)];
-    for members in 2..=5 {
-        for_each_outcome(members, &requests, |succeeded| {
+    for member_count in 2..=5 {
+        for_each_outcome(member_count, &requests, |succeeded| {
             assert!(!((succeeded[0] || succeeded[2]) && (succeeded[1] || succeeded[3])))
         });
     }
@@ -382,10 +382,10 @@ fn two_members_never_evict_each_other_with_retries() {
 
 #[test]
 fn three_member_eviction_cycle_never_completes() {
-    for members in 3..=5 {
+    for member_count in 3..=5 {
         for stamps in [[10, 20, 30], [30, 20, 10], [20, 10, 30], [10, 10, 10]] {
             let [a, b, c] = stamps;
-            for_each_outcome(members, &[(0, 1, a), (1, 2, b), (2, 0, c)], |succeeded| {
+            for_each_outcome(member_count, &[(0, 1, a), (1, 2, b), (2, 0, c)], |succeeded| {
                 assert!(succeeded.contains(&false))
             });
         }

@@ -229,7 +229,7 @@ impl RepairScheduler {
         let delay = match self.peers.record_retry(peer) {
             0 => FIRST_RETRY_DELAY,
             _ if behind => BUSY_RETRY_DELAY,
-            attempts => BUSY_RETRY_DELAY * (1 << (attempts - 1).min(4)),
+            retries => BUSY_RETRY_DELAY * (1 << (retries - 1).min(4)),
         };
         let at = now + delay.mul_f64(rng.random_range(0.75..1.5));
         if self.requested_peers.contains(&peer) {
@@ -314,7 +314,9 @@ impl RepairScheduler {
         };
         let available: BTreeSet<NodeId> = live.iter().copied().filter(is_available).collect();
         let live: BTreeSet<NodeId> = live.iter().copied().collect();
-        let is_saturated = !self.can_start_repair(true) || self.has_unanswered_open_request(now);
+        let can_run_concurrently = true;
+        let is_saturated =
+            !self.can_start_repair(can_run_concurrently) || self.has_unanswered_open_request(now);
         // `usize::MAX` exceeds the limit on open sessions, so the schedule postpones all due sessions.
         let open_count = if is_saturated { usize::MAX } else { self.slots.len() };
         self.schedule.pick_peer(now, &live, &available, open_count, rng)
@@ -425,8 +427,8 @@ impl RepairScheduler {
             return Vec::new();
         }
         self.throttled_keepalive_deadline = now + THROTTLED_KEEPALIVE_INTERVAL;
-        let is_accepted = |id: &SessionId| self.session(*id).is_some_and(|session| !session.is_opening());
-        self.runnable.iter().copied().filter(is_accepted).collect()
+        let has_opened = |id: &SessionId| self.session(*id).is_some_and(|session| !session.is_opening());
+        self.runnable.iter().copied().filter(has_opened).collect()
     }
 }
 
@@ -446,8 +448,8 @@ impl RepairScheduler {
     /// tell the peer that its data is arriving.
     pub fn session_due_for_keepalive(&self, peer: NodeId, now: Duration) -> Option<SessionId> {
         let slot = self.slots.values().find(|slot| slot.session.peer() == peer)?;
-        let is_peer_waiting = slot.session.is_opening() || !slot.session.has_only_compared_roots();
-        (is_peer_waiting && now >= slot.last_sent_at + RECEIVING_KEEPALIVE_INTERVAL)
+        let peer_expects_keepalives = slot.session.is_opening() || !slot.session.has_only_compared_roots();
+        (peer_expects_keepalives && now >= slot.last_sent_at + RECEIVING_KEEPALIVE_INTERVAL)
             .then(|| slot.session.id())
     }
 

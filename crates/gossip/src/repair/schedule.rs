@@ -9,6 +9,9 @@ use rand::{Rng, RngExt};
 
 use super::config::{IDLE_INTERVAL_FACTOR_MAX, SessionConfig};
 
+/// How long a due session is postponed if it cannot start yet.
+const POSTPONE_DELAY: Duration = Duration::from_millis(50);
+
 /// The schedule of the sessions that this node initiates.
 ///
 /// A peer is *identical* if a session found that it has exactly this node's data. After a local change, the
@@ -122,7 +125,7 @@ impl Schedule {
         open_count: usize,
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
-        let retry_at = now + Duration::from_millis(50);
+        let retry_at = now + POSTPONE_DELAY;
         if open_count >= self.config.open_sessions_max {
             self.next_periodic_at = self.next_periodic_at.max(retry_at);
             self.urgent
@@ -230,11 +233,14 @@ mod tests {
         let sessions = run_schedule(&mut schedule, 0, 100, &members, |_| true);
         let checked: BTreeSet<NodeId> = sessions.iter().take(2).map(|(_, peer)| *peer).collect();
         assert_eq!(checked, members, "every peer is checked once before any is checked again");
-        let gaps: Vec<u64> = sessions.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
-        for (gap, factor) in gaps.iter().zip([1, 1, 2, 4, 8, 8, 8]) {
-            assert!((875 * factor..=1_125 * factor).contains(gap), "{gaps:?}");
+        let intervals_ms: Vec<u64> = sessions.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
+        for (interval_ms, factor) in intervals_ms.iter().zip([1, 1, 2, 4, 8, 8, 8]) {
+            assert!((875 * factor..=1_125 * factor).contains(interval_ms), "{intervals_ms:?}");
         }
-        assert!(gaps[6..].iter().all(|gap| (7_000..=9_000).contains(gap)), "{gaps:?}");
+        assert!(
+            intervals_ms[6..].iter().all(|interval_ms| (7_000..=9_000).contains(interval_ms)),
+            "{intervals_ms:?}"
+        );
         schedule.reset_interval(Duration::from_secs(100), &mut rng);
         let after_change = run_schedule(&mut schedule, 100, 5, &members, |_| true);
         assert!(

@@ -98,7 +98,7 @@ pub struct Session {
     snapshot_id: SnapshotId,
     /// Outgoing frames wait until the store is durable up to this sequence number. It covers the snapshot,
     /// and any entries that the session read after they had changed.
-    send_after_durable: Seq,
+    required_durable_seq: Seq,
     local_tree: TreeSummary,
     remote_tree: TreeSummary,
     diff_entries: Vec<DiffEntry>,
@@ -227,7 +227,7 @@ impl Session {
             rules: params.rules,
             phase: Phase::Opening,
             snapshot_id,
-            send_after_durable: snapshot_seq,
+            required_durable_seq: snapshot_seq,
             local_tree,
             remote_tree: TreeSummary::default(),
             diff_entries: Vec::new(),
@@ -433,7 +433,7 @@ impl Session {
     fn build_send_actions(&self, frames: Vec<SessionFrame>) -> Vec<SessionAction> {
         frames
             .into_iter()
-            .map(|frame| SessionAction::Send { frame, required_seq: self.send_after_durable })
+            .map(|frame| SessionAction::Send { frame, required_seq: self.required_durable_seq })
             .collect()
     }
 }
@@ -874,7 +874,7 @@ impl Session {
         if exchange_env.has_read_newer_entry {
             // The exchange read an entry that changed after the snapshot, and may send it only once it is
             // durable. `last_seq` is called after the reads, so it covers every write that they saw.
-            self.send_after_durable = env.store.last_seq();
+            self.required_durable_seq = env.store.last_seq();
         }
         let close = exchange.close_frame().filter(|_| self.local_close_frame.is_none());
         frames.extend(self.flow.grant_credit(env.budget));

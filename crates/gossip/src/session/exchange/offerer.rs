@@ -126,9 +126,9 @@ impl Offerer {
     }
 
     pub fn handle_requests(&mut self, requests: Vec<EntryRequest>) -> Result<(), SessionError> {
-        for EntryRequest { skipped_offers: skipped, summary: remote_summary } in requests {
+        for EntryRequest { skipped_offers, summary: remote_summary } in requests {
             let (index, diff_entry) =
-                offer_at(&self.entries, self.offered_count, self.request_cursor, skipped)
+                offer_at(&self.entries, self.offered_count, self.request_cursor, skipped_offers)
                     .ok_or(SessionError::Protocol("request for an unknown offer"))?;
             self.request_cursor = index + 1;
             self.pending_replies.push_back(PendingReply {
@@ -189,10 +189,10 @@ impl Offerer {
         snapshot: &StoreSnapshot<'_>,
         merge_filter: MergeFilter,
     ) -> Result<(), SessionError> {
-        let offer_position = self
+        let offer_index = self
             .entries
             .binary_search_by(|diff_entry| (diff_entry.token, &diff_entry.key).cmp(&(token, key)));
-        if offer_position.is_ok() {
+        if offer_index.is_ok() {
             return Err(SessionError::Protocol("explicit key for an offered entry"));
         }
         self.unoffered_keys_left = self

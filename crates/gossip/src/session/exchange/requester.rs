@@ -21,7 +21,7 @@ use super::{
 
 /// A result row of the merge join: a key that the local diff reported, that the peer offered, or both.
 #[derive(Debug)]
-struct MatchedKey {
+struct JoinedKey {
     /// The key's hash position.
     token: u64,
     key: Key,
@@ -38,7 +38,7 @@ struct MatchedKey {
 pub struct Requester {
     local_entries: LocalEntries,
     offers: VecDeque<(u64, Offer)>,
-    last_offered_key: Option<(u64, Key)>,
+    last_offered_position: Option<(u64, Key)>,
     /// The number of unprocessed offers in each received frame.
     unprocessed_offers_per_frame: VecDeque<usize>,
     all_offers_received: bool,
@@ -52,7 +52,7 @@ pub struct Requester {
     /// The index after the last offer that was requested. The next request encodes its offer's index relative
     /// to this one.
     request_cursor: u64,
-    matched_keys: VecDeque<MatchedKey>,
+    joined_keys: VecDeque<JoinedKey>,
     unsent_requests: Vec<EntryRequest>,
     /// The requested keys that are still waiting for a reply.
     pending_requests: VecDeque<Key>,
@@ -73,14 +73,14 @@ impl Requester {
         Self {
             local_entries,
             offers: VecDeque::new(),
-            last_offered_key: None,
+            last_offered_position: None,
             unprocessed_offers_per_frame: VecDeque::new(),
             all_offers_received: !expects_offers,
             offers_truncated: false,
             next_offer_index: 0,
             data_cursor: 0,
             request_cursor: 0,
-            matched_keys: VecDeque::new(),
+            joined_keys: VecDeque::new(),
             unsent_requests: Vec::new(),
             pending_requests: VecDeque::new(),
             unrequested_replies_allowed: 0,
@@ -97,7 +97,7 @@ impl Requester {
 
     pub fn remaining_entries(&self) -> Option<u64> {
         let remaining = self.local_entries.remaining()
-            + self.matched_keys.len() as u64
+            + self.joined_keys.len() as u64
             + self.pending_requests.len() as u64;
         self.all_offers_received.then_some(remaining)
     }
@@ -123,10 +123,10 @@ impl Requester {
         self.unprocessed_offers_per_frame.push_back(items.len());
         for offer in items {
             let position = (offer.key.token().0, offer.key.clone());
-            if self.last_offered_key.as_ref().is_some_and(|last| *last >= position) {
+            if self.last_offered_position.as_ref().is_some_and(|last| *last >= position) {
                 return Err(SessionError::Protocol("offers out of order"));
             }
-            self.last_offered_key = Some(position.clone());
+            self.last_offered_position = Some(position.clone());
             self.offers.push_back((position.0, offer));
         }
         self.all_offers_received = offers.is_last;
@@ -170,18 +170,18 @@ impl Requester {
 
     pub fn poll(&mut self, env: &mut ExchangeEnv<'_>) -> Result<ExchangePoll, SessionError> {
         self.outbox.send(env);
-        let mut nothing_matched = false;
+        let mut join_yielded_no_keys = false;
         while env.byte_budget > 0
             && !self.outbox.has_unsent_frames()
             && env.entry_budget > 0
-            && !nothing_matched
+            && !join_yielded_no_keys
         {
-            self.match_keys(env)?;
-            nothing_matched = self.matched_keys.is_empty();
-            self.process_matched(env)?;
+            self.join_keys(env)?;
+            join_yielded_no_keys = self.joined_keys.is_empty();
+            self.process_joined_keys(env)?;
             self.outbox.send(env);
         }
-        let is_out_of_keys = nothing_matched && self.matched_keys.is_empty();
+        let is_out_of_keys = join_yielded_no_keys && self.joined_keys.is_empty();
         if is_out_of_keys {
             self.outbox.finish_frame(env);
             self.outbox.send(env);
@@ -189,21 +189,21 @@ impl Requester {
         if is_out_of_keys || self.unsent_requests.len() >= OFFERS_PER_FRAME {
             self.send_requests(env);
         }
-        let all_keys_matched = self.all_offers_received
+        let all_keys_joined = self.all_offers_received
             && self.offers.is_empty()
             && self.local_entries.peek(&env.snapshot)?.is_none();
-        self.is_finished |= all_keys_matched && is_out_of_keys && self.outbox.is_empty();
+        self.is_finished |= all_keys_joined && is_out_of_keys && self.outbox.is_empty();
         let has_work =
             !self.is_finished && (!is_out_of_keys || !self.outbox.is_empty()) && env.flow.can_send_data();
         Ok(if has_work { ExchangePoll::Ready } else { ExchangePoll::Pending })
     }
 
     /// Merge-joins the local entries with the offers received so far.
-    fn match_keys(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
-        while self.matched_keys.len() < ENTRIES_PER_READ {
-            // Finish the matched keys before loading more local entries, so that only one page is in memory
+    fn join_keys(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+        while self.joined_keys.len() < ENTRIES_PER_READ {
+            // Finish the joined keys before loading more local entries, so that only one page is in memory
             // at a time.
-            if self.local_entries.needs_next_page() && !self.matched_keys.is_empty() {
+            if self.local_entries.needs_next_page() && !self.joined_keys.is_empty() {
                 break;
             }
             let local_entry = self.local_entries.peek(&env.snapshot)?;
@@ -220,7 +220,7 @@ impl Requester {
             let offer = if order.is_ge() { self.offers.pop_front() } else { None };
             if let Some(row) = local_entry {
                 let offer = offer.map(|(_, offer)| (self.consume_offer(env.flow), offer.summary));
-                self.matched_keys.push_back(MatchedKey {
+                self.joined_keys.push_back(JoinedKey {
                     token: row.token,
                     key: row.key,
                     snapshot_digest: Some(row.digest),
@@ -236,7 +236,7 @@ impl Requester {
                     .entry_digest(token, offer.key.as_bytes())
                     .map_err(|_| SessionError::SnapshotLost)?;
                 let offer_index = self.consume_offer(env.flow);
-                self.matched_keys.push_back(MatchedKey {
+                self.joined_keys.push_back(JoinedKey {
                     token,
                     key: offer.key,
                     snapshot_digest: digest,
@@ -262,21 +262,21 @@ impl Requester {
         self.next_offer_index - 1
     }
 
-    /// Reads the entries of the matched keys, and queues the data and requests that each key needs.
-    fn process_matched(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+    /// Reads the entries of the joined keys, and queues the data and requests that each key needs.
+    fn process_joined_keys(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         let unread = self
-            .matched_keys
+            .joined_keys
             .iter()
             .take(env.entry_budget)
-            .filter(|matched_key| matched_key.stored_entry.is_none());
+            .filter(|joined_key| joined_key.stored_entry.is_none());
         let positions: Vec<(u64, Key)> =
-            unread.map(|matched_key| (matched_key.token, matched_key.key.clone())).collect();
+            unread.map(|joined_key| (joined_key.token, joined_key.key.clone())).collect();
         let mut entries = read_entries(env.store, &positions, env.store_entry_count)?.into_iter();
         while env.entry_budget > 0
-            && self.matched_keys.front().is_some_and(|next| next.stored_entry.is_some() || entries.len() > 0)
+            && self.joined_keys.front().is_some_and(|next| next.stored_entry.is_some() || entries.len() > 0)
         {
-            let Some(MatchedKey { key, snapshot_digest: digest, offer, stored_entry: stored, .. }) =
-                self.matched_keys.pop_front()
+            let Some(JoinedKey { key, snapshot_digest: digest, offer, stored_entry: stored, .. }) =
+                self.joined_keys.pop_front()
             else {
                 break;
             };
