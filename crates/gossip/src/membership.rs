@@ -4,14 +4,14 @@
 //! [`Membership::merge`] is commutative, associative and idempotent, so members converge regardless of the
 //! order in which they exchange memberships. A removed ID can never be added again. The membership keeps the
 //! ID's addition and removal records until [`Membership::collect_removed`] garbage-collects them. Members
-//! compare memberships by [`Membership::member_set_hash`]. The version is a hash, because a counter would not
-//! distinguish two concurrent admissions (`Rule::MembershipVersionIsHash`). The member that admits a node is
-//! called the node's *introducer*.
+//! compare memberships by their *version*, [`Membership::member_set_hash`]. It is a hash because a counter
+//! would not distinguish two concurrent admissions (`Rule::MembershipVersionIsHash`).
 //!
-//! An introducer enforces unique names only within its own membership, so two partitioned introducers can add
-//! different IDs under one name. Both nodes remain members, because dropping one could lose acknowledged
-//! writes. Until an operator removes one, [`Membership::by_name`] returns the older addition (by time, then
-//! ID), and [`Membership::display_name`] appends an ID prefix to both names.
+//! The member that admits a node is called the node's *introducer*. An introducer enforces unique names only
+//! within its own membership, so two partitioned introducers can add different IDs under one name. Both nodes
+//! remain members, because dropping one could lose acknowledged writes. Until an operator removes one,
+//! [`Membership::by_name`] returns the older addition (by time, then ID), and [`Membership::display_name`]
+//! appends an ID prefix to both names.
 //!
 //! Membership is independent of liveness: a node that is down or leaving is still a member. A leaving member
 //! has a marker that stays until its removal. The marker is part of the version, so two members agree on
@@ -87,13 +87,13 @@ pub struct Removal {
 }
 
 /// A member's *contact record*, or *contact* for short: its addresses and the time of their last update. The
-/// introducer creates the first record. After that, the member updates the record itself and stamps it with
-/// its own clock.
+/// introducer creates the first record. After that, only the member updates it, with a timestamp from its own
+/// clock.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ContactRecord {
     /// The time of the update. The contact with the greater stamp wins a merge.
     pub stamp: Hlc,
-    /// The `host:port` for frames (TCP) and heartbeats (UDP).
+    /// The `host:port` for messages between members (TCP) and heartbeats (UDP).
     pub gossip: String,
     /// The `host:port` of the HTTP API.
     pub http: String,
@@ -109,7 +109,8 @@ impl ContactRecord {
 /// The parts of a membership that a merge or an update changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange {
-    /// Whether the additions, removals or leaving markers changed. If so, `Membership::member_set_hash` changed too.
+    /// Whether the additions, removals or leaving markers changed. If so, `Membership::member_set_hash`
+    /// changed too.
     pub members_changed: bool,
     /// Whether the contact records changed. If so, `Membership::contacts_version` changed too.
     pub contacts_changed: bool,
@@ -154,6 +155,7 @@ impl Membership {
     /// IDs.
     pub fn add(&mut self, id: NodeId, addition: Addition) -> Result<MembershipChange, MembershipError> {
         check_name(&addition.name)?;
+        // `GC_SENTINEL` is a reserved ID that no node may have.
         if self.removes.contains_key(&id) || id == GC_SENTINEL {
             return Err(MembershipError::Removed(id));
         }
@@ -220,8 +222,7 @@ impl Membership {
     /// # Errors
     /// Returns [`MembershipError::Full`] if the result would have more than [`IDS_HARD_MAX`] IDs.
     pub fn merge(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
-        // `GC_SENTINEL` is a reserved ID that no node has. Passing it as the local ID therefore exempts no
-        // removal record from garbage collection.
+        // No node has the ID `GC_SENTINEL`, so every removal record can be garbage-collected.
         self.merge_keeping_own_removal(GC_SENTINEL, other)
     }
 
@@ -423,8 +424,8 @@ fn merge_leaving_marker(leaving: &mut BTreeMap<NodeId, Hlc>, id: NodeId, since: 
     }
 }
 
-/// Keeps the newer contact and returns whether the map changed. A member never reuses a stamp, but a tie
-/// would be broken by comparing the addresses.
+/// Keeps the newer contact and returns whether the map changed. Equal stamps should not occur; if they do,
+/// the addresses break the tie.
 fn merge_contact(
     contacts: &mut BTreeMap<NodeId, ContactRecord>,
     id: NodeId,

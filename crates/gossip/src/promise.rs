@@ -23,8 +23,8 @@
 //! 1. The voter has the same membership as the evictor, the evictor is a member, and the voter considers the
 //!    target down.
 //! 2. The voter has not promised to evict the evictor.
-//! 3. If the target has itself started evictions and the voter promised to support them, the new request has
-//!    a later timestamp (*stamp*) than all of them.
+//! 3. The request has a later timestamp (*stamp*) than every eviction that the target itself started and that
+//!    the voter promised to support.
 //!
 //! These conditions rule out cycles of evictions under one membership. Suppose that A evicts B and B evicts
 //! C. The two majorities share a voter. That voter must have accepted B's request before A's: after promising
@@ -159,7 +159,7 @@ impl Promises {
         Ok(promises)
     }
 
-    /// Returns whether this node has promised any evictor to remove `member`.
+    /// Returns whether this node has promised to support any eviction of `member`.
     pub fn has_promised_to_remove(&self, member: NodeId) -> bool {
         self.by_target.contains_key(&member)
     }
@@ -231,8 +231,8 @@ impl PromiseCounts {
         self.promised >= self.needed && self.established_promised >= self.established_needed
     }
 
-    /// Returns `(promised, needed)` for the majority that is still missing. If both majorities are missing,
-    /// or neither, returns the counts for the whole membership.
+    /// Returns `(promised, needed)` for the established members if only their majority is missing. Otherwise
+    /// returns the counts for the whole membership.
     pub fn promised_and_needed(self) -> (usize, usize) {
         if self.promised >= self.needed && !self.is_sufficient() {
             return (self.established_promised, self.established_needed);
@@ -255,8 +255,8 @@ impl Eviction {
     /// Starts an attempt and makes the evictor's own promise. The caller must **persist the returned promises
     /// before sending the request**.
     ///
-    /// `stamp` comes from the evictor's clock and must exceed the [`Eviction::next_stamp_lower_bound`] of the previous
-    /// attempt. Members added at or below `watermark` count as established.
+    /// `stamp` comes from the evictor's clock and must exceed the [`Eviction::next_stamp_lower_bound`] of the
+    /// previous attempt. Members added at or below `watermark` count as established.
     ///
     /// # Errors
     /// Returns a [`PromiseRejection`] if the evictor cannot make its own promise.

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use storage::{Seq, Store, StoreError};
 use thiserror::Error;
 
-/// The first byte of an encoded [`DigestCheck`], which also indicates whether a trace context follows.
+/// The first byte of an encoded [`DigestCheck`] without a trace context.
 const DIGEST_CHECK_VERSION: u8 = 1;
+/// The first byte of an encoded [`DigestCheck`] with a trace context.
 const DIGEST_CHECK_TRACED_VERSION: u8 = 2;
 
 /// Returns the digest that members use to compare their entries for a key. An absent entry has the digest 0.
@@ -25,7 +26,7 @@ pub struct DigestCheck {
     pub key: Key,
     /// The digest of the coordinator's entry, from [`entry_digest`].
     pub digest: u128,
-    /// The span of the client's request, if it is traced.
+    /// The tracing span of the client's request, if it is traced.
     pub trace: Option<SpanRef>,
 }
 
@@ -61,15 +62,15 @@ impl DigestCheck {
         Some(Self { key, digest: u128::from_be_bytes(*digest), trace })
     }
 
-    /// Returns whether the stored entry matches the digest, and the sequence number that must be durable
-    /// before the response is sent.
+    /// Returns whether the stored entry matches the digest, and the sequence number up to which the store
+    /// must be durable before the response is sent.
     ///
     /// # Errors
     /// Returns an error if the store has stopped.
     pub fn matches_store(&self, store: &Store, digest_key: &DigestKey) -> Result<(bool, Seq), StoreError> {
         let stored_entry = store.get(&self.key)?;
         let is_match = entry_digest(&self.key, stored_entry.as_ref(), digest_key) == self.digest;
-        // The sequence number is read after the entry, so that it covers the entry's last write.
+        // Read the sequence number after the entry, so that it covers the entry's last write.
         Ok((is_match, store.last_seq()))
     }
 
@@ -93,7 +94,7 @@ pub struct KeyRequest {
     pub request_id: u64,
     pub key: Key,
     pub operation: KeyOperation,
-    /// The span of the client's request, if it is traced.
+    /// The tracing span of the client's request, if it is traced.
     pub trace: Option<SpanRef>,
 }
 

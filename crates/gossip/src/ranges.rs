@@ -10,8 +10,8 @@ use storage::Store;
 /// are sent.
 pub const LISTED_ENTRIES_MAX: u64 = 256;
 /// If a range has more unpurged tombstones than this, its entries are not listed. Garbage collection first
-/// removes a tombstone from the tree, and *purges* it from disk later. Until then, a scan must read and skip
-/// it.
+/// removes a tombstone from the tree, and *purges* it from disk later. A scan must read and skip every
+/// unpurged tombstone.
 const UNPURGED_TOMBSTONES_MAX: u64 = 65_536;
 const HEX_DIGIT_BITS: u8 = 4;
 /// The number of subranges of a range, one for each value of the next hexadecimal digit.
@@ -101,6 +101,7 @@ pub struct RangeRequest {
 /// An operator's request to compare a range on this member with the same range on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeQuery {
+    /// Identifies the caller that is waiting for the result.
     pub reply: crate::core::ReplyId,
     pub peer: NodeId,
     pub prefix: TokenPrefix,

@@ -2,8 +2,9 @@
 //!
 //! Each rule prevents a hazard, such as a lost write or a resurrected value, and has that hazard's ID (`H1`,
 //! `H2`, ...). A real node always enforces every rule; no setting or message can disable one. The simulator
-//! disables a rule to confirm that its checkers detect the resulting failure. This shows that a run without
-//! violations is meaningful. Each rule has such a scenario in `crates/sim/src/scenarios/`.
+//! disables a rule to confirm that its checkers detect the resulting failure. This shows that the checkers
+//! would also notice that failure in a normal run. Each rule has such a scenario in
+//! `crates/sim/src/scenarios/`.
 //!
 //! Rules are disabled at run time rather than by a build feature, so the simulator runs the same code that
 //! ships.
@@ -17,10 +18,13 @@
 //!   member's data. Nodes *publish* it periodically, and the watermark is computed from these publications.
 //! - A *context* is the set of writes that an entry or a client has seen. It includes all writes up to a time
 //!   called its *floor*. Clients receive contexts as signed *context tokens*.
-//! - A *writer ID* identifies one incarnation of a node in the dots of its writes.
+//! - An *incarnation* is one run of a node, identified by a *writer ID*. A *dot* is the ID of one write: its
+//!   timestamp and the writer ID.
 //! - A node is *behind* if it may lack data that other members assume it has.
 //! - A restarted node is *unvalidated* until a session shows that its disk is not an old backup.
-//! - A node *claims* data if its summary vector covers that data.
+//! - A *reconfiguration* is a membership change.
+//! - A node *claims* data if its summary vector covers that data. Its *own component* is the vector's time
+//!   for the node itself.
 //! - A *rumor* is a write that is spread by gossip. A *session* is an anti-entropy exchange between two
 //!   nodes.
 
@@ -92,8 +96,9 @@ rules! {
     /// A node with a slow clock would otherwise write below the watermark, and the other members would
     /// discard its writes as already replaced.
     ClockStartsAboveWatermark(H11) = "a member's timestamps are above the time of its addition and above the watermark",
-    /// Suppose that the version were a counter, and two partitioned members each admitted a node. They would
-    /// have the same version for different memberships, and would trust publications that omit a member.
+    /// Suppose that the membership's version were a counter, and two partitioned members each admitted a
+    /// node. They would have the same version for different memberships, and would trust publications that
+    /// omit a member.
     MembershipVersionIsHash(H12) = "a membership's version is a hash of its contents",
     /// A removed member may have accepted a delete that only some members have seen. The watermark could
     /// otherwise jump past that delete, and the remaining members would resurrect the value.
@@ -101,13 +106,13 @@ rules! {
     /// A node that left immediately would take its unreplicated writes with it.
     HandOverBeforeLeaving(H14) = "a node leaves only after completing a session that started after its last write",
     /// Two partitioned members could otherwise evict each other, and the merged membership would contain
-    /// neither.
+    /// neither. A *promise* is a persisted vote for an eviction.
     EvictionNeedsMajority(H15) = "an eviction requires promises from a majority of the members",
     /// Two independently founded clusters would otherwise mix their data when they meet.
     RandomClusterId(H16) = "cluster IDs are random, and clusters with different IDs never merge",
-    /// A node that lost a tombstone would otherwise still claim to have the delete. A member that still
-    /// stores the value would inherit this claim in a session, without receiving the tombstone. The other
-    /// members would then collect the tombstone, and the value would be resurrected.
+    /// A node that lost a tombstone would otherwise still claim to have the delete. In a session, a member
+    /// that still stores the value would copy this claim into its own summary vector, without receiving the
+    /// tombstone. The other members would then collect the tombstone, and the value would be resurrected.
     DataLossResetsVector(H17) = "a node that has lost records resets its summary vector",
     /// Writes accepted by a node with a fast clock would otherwise never reach the other members.
     SkewNeverRejectsData(H19) = "a skewed timestamp does not advance other clocks, but its data is always accepted",
@@ -119,7 +124,8 @@ rules! {
     BehindNodeRejectsClients(H22) = "a node that is behind does not serve clients",
     /// When a wiped node rejoins with a new ID, its old ID would otherwise stay in the membership forever.
     JoinReplacesDownMember(H23) = "a node that joins under the name of a down member replaces that member",
-    /// Under the same writer ID, the node's next write to the key would claim to have seen the lost write.
+    /// If a node lost a key's record and kept its writer ID, its next write to that key would claim to have
+    /// seen the lost write.
     DataLossStartsIncarnation(H24) = "a node that detects a lost record starts a new incarnation",
     /// A node restored from a backup would otherwise claim to have all of its own writes. It would not notice
     /// that it is behind, and its next write to a key would replace a value that it has never seen.
@@ -128,11 +134,12 @@ rules! {
     /// vectors could otherwise look complete although a third member has never received that write.
     RestartIsReconfiguration(H26) = "every member that learns of a new incarnation treats it like a membership change",
     /// A joining node knows the watermark before it has the data. If a rumor brought a value below the
-    /// watermark, the node would conclude that the value had been replaced, and would spread that conclusion.
+    /// watermark, the node would treat the value as already replaced, and would cause other members to drop
+    /// it too.
     BehindNodeIgnoresRumors(H27) = "a node that is behind does not accept, send or forward rumors",
-    /// Two nodes that are both behind cannot distinguish a lost value from a replaced one. If their session
-    /// counted as catching up, they would serve clients again. A write could then replace a value that its
-    /// coordinator has not seen.
+    /// Two nodes that are both behind cannot distinguish a lost value from a replaced one, so such an entry
+    /// is *undecidable*. If their session counted as catching up, they would serve clients again. A write
+    /// could then replace a value that its coordinator has not seen.
     WithholdUndecidableEntries(H28) = "a session omits entries that neither side can decide, and then does not count as catching up",
     /// If every member is behind, the members would otherwise wait forever for an up-to-date peer.
     MergeWhenAllBehind(H29) = "if every member is behind, sessions merge all entries as usual",
@@ -143,7 +150,8 @@ rules! {
     /// survive an acknowledged delete.
     ContextDeleteMakesDot(H31) = "a delete with a context token creates a dot even if the key has no local value",
     /// A partitioned member can admit a node and then be evicted. By the time the new node meets the other
-    /// members, its writes may be below their watermark. They would mistake those writes for replaced ones.
+    /// members, its writes may be below their watermark. The other members would mistake these writes for
+    /// replaced ones.
     RemoveLateAdditions(H32) = "a node removes any unknown member that was added at or below its watermark",
     /// A partitioned member could otherwise admit enough new nodes to form a majority. The two sides of the
     /// partition could then evict each other.

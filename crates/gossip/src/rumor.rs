@@ -17,8 +17,8 @@ use rand::seq::IndexedRandom;
 
 /// The default number of members that receive a rumor in each round.
 pub const FANOUT: u8 = 3;
-/// The maximum number of keys that a node is still spreading ("hot" rumors in Demers et al.). Further keys
-/// are left to anti-entropy.
+/// The maximum number of keys that a node spreads at a time ("hot" rumors in Demers et al.). Further keys are
+/// left to anti-entropy.
 pub const PENDING_KEYS_MAX: usize = 65_536;
 /// The maximum number of rumors that are waiting for a response.
 pub const AWAITED_RESPONSES_MAX: usize = 256;
@@ -31,8 +31,8 @@ pub const KEYS_PER_RUMOR_MAX: usize = 1_024;
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// The interval between rounds for keys that have not been sent to all members.
 pub const RESEND_INTERVAL: Duration = Duration::from_millis(100);
-/// If `live > RATIO * (informed + fanout)`, targets are chosen by rejection sampling. A round in a large
-/// cluster then does not scan all members.
+/// Targets are chosen by rejection sampling if the number of live members exceeds this multiple of the
+/// informed members plus the fanout. A round in a large cluster then avoids scanning all members.
 const REJECTION_SAMPLING_RATIO: usize = 4;
 
 #[derive(Clone, Debug, Default)]

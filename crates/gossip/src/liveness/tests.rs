@@ -61,7 +61,7 @@ fn detects_killed_member_within_five_seconds() {
         let mut times: Vec<Duration> = (0..seed_count).map(|seed| detection_time(node_count, seed)).collect();
         times.sort_unstable();
         let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
-        println!("{node_count} nodes: detected in {median:?}, at worst {worst:?} of {seed_count}");
+        println!("{node_count} nodes: median detection {median:?}, max {worst:?} ({seed_count} runs)");
         assert!(worst <= 5 * SECOND, "{node_count} nodes: {worst:?}");
     }
 }
@@ -236,6 +236,7 @@ fn packets_stay_within_size_limit_in_large_cluster() {
     println!("longest packet of 64 nodes: {} bytes", net.max_packet_bytes);
 }
 
+/// Earlier versions send packets of up to `PACKET_BYTES_MAX`, which is more than this version sends.
 #[test]
 fn accepts_full_size_packet_from_earlier_versions() {
     let (cluster, now) = (ClusterId([7; 16]), Now { mono: Duration::ZERO, wall_ms: 0 });
@@ -249,7 +250,7 @@ fn accepts_full_size_packet_from_earlier_versions() {
     for other in &others {
         PostcardCodec.encode_member(&Member::alive(*other), &mut updates).unwrap();
         update_count += 1;
-        // Stop when the packet is nearly full. The 2 bytes hold the update count.
+        // Stop when the packet is nearly full. It has a 9-byte prefix and a 2-byte update count.
         if 9 + body.len() + 2 + updates.len() > PACKET_BYTES_MAX - 20 {
             break;
         }
@@ -276,6 +277,7 @@ fn idle_cluster_traffic_is_bounded() {
             "{node_count} nodes: {per_second} packets per second per node, {mean_packet_bytes} bytes each"
         );
         assert!(per_second <= 8 && mean_packet_bytes < 100);
+        // A three-node cluster sends at most 600 bytes per second in total.
         assert!(node_count > 3 || bytes <= 60 * 600, "{} bytes per second", bytes / 60);
     }
 }
@@ -418,6 +420,7 @@ fn disconnect(net: &mut TestNetwork, is_outbound: bool) {
     net.collect_output(0);
 }
 
+/// `connection_only_since` returns the time since which only its connections have kept a member alive.
 #[test]
 fn member_without_heartbeats_is_alive_while_connected_both_ways() {
     let mut net = TestNetwork::new(2, 1);
@@ -448,7 +451,7 @@ fn connections_keep_member_alive_only_if_opened_after_heartbeats_stop() {
     assert_eq!(
         (net.state_changes.len(), net.node(0).connection_only_since(NodeId(1))),
         (0, None),
-        "the member was already alive"
+        "the member was already alive through its heartbeats"
     );
     net.partition(1);
     net.run(10 * SECOND);
@@ -462,7 +465,7 @@ fn connections_keep_member_alive_only_if_opened_after_heartbeats_stop() {
     net.heal();
     net.state_changes.clear();
     net.run(10 * SECOND);
-    assert_eq!(net.node(0).connection_only_since(NodeId(1)), None, "heartbeats are back");
+    assert_eq!(net.node(0).connection_only_since(NodeId(1)), None, "heartbeats have resumed");
     assert!(
         net.state_changes.iter().all(|(_, node, _)| *node == 0),
         "member 1 must not change state: {:?}",

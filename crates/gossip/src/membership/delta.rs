@@ -10,8 +10,9 @@ impl Membership {
     /// Returns a partial membership with all records of the given IDs.
     ///
     /// The result omits the *GC cutoff*, which is stored under the ID `GC_SENTINEL`. The cutoff is a
-    /// timestamp that replaces old removal records: a member that joined before it and has no record counts
-    /// as removed. If the subset had a cutoff, the receiver would treat the omitted members as removed.
+    /// timestamp that replaces old removal records. If a node joined before the cutoff and the membership has
+    /// no record of it, the node counts as removed. If the subset had a cutoff, the receiver would treat the
+    /// omitted members as removed.
     pub fn subset(&self, ids: &BTreeSet<NodeId>) -> Self {
         fn select<T: Clone>(map: &BTreeMap<NodeId, T>, ids: &BTreeSet<NodeId>) -> BTreeMap<NodeId, T> {
             let ids = ids.iter().filter(|id| **id != GC_SENTINEL);
@@ -39,15 +40,15 @@ impl Membership {
     pub fn preview_merge(&self, other: &Self) -> MembershipChange {
         // With a GC cutoff, a merge can also drop records, so try the merge on a copy.
         if self.gc_cutoff().max(other.gc_cutoff()) > Hlc::ZERO {
-            // If the merge fails, this reports a change so that the caller attempts the merge and sees the
-            // error.
+            // If the merge fails, report a change, so that the caller attempts the merge and sees the error.
             return self
                 .clone()
                 .merge(other)
                 .unwrap_or(MembershipChange { members_changed: true, contacts_changed: false });
         }
         let is_not_removed = |id: &NodeId| !self.removes.contains_key(id);
-        // The argument is `None` if this membership has no record for the ID. The merge would then add one.
+        // `incoming_wins` is `None` if this membership has no record for the ID. The merge would then add
+        // one.
         let would_change = |incoming_wins: Option<bool>| incoming_wins.unwrap_or(true);
         // If two additions, removals or leave times conflict, the smaller one wins. If two contact records (a
         // member's addresses) conflict, the greater one wins.

@@ -6,8 +6,8 @@
 //! ID, the ID cannot be new and must have been removed. This has two consequences:
 //!
 //! * A node ignores an unknown ID that was added at or before the node's own cutoff.
-//! * When a node receives a membership, it removes every member that is missing from that membership and was
-//!   added at or before that membership's cutoff.
+//! * If a peer's membership lacks a member that was added at or before the peer's cutoff, a node that
+//!   receives the peer's membership removes that member.
 //!
 //! The cutoff is stored as the addition and removal of `GC_SENTINEL`, so the encoding needs no extra field.
 //!
@@ -21,8 +21,8 @@ use super::{Addition, Membership, MembershipChange, Removal};
 /// The reserved ID under which the garbage collection cutoff is stored. No node has this ID.
 pub const GC_SENTINEL: NodeId = NodeId(u64::MAX);
 
-/// The name of `GC_SENTINEL`. Once a node's real removal record has been collected, operators see this name
-/// as the member that removed the node.
+/// The name of `GC_SENTINEL`. Once a node's removal record has been collected, it is no longer known who
+/// removed the node. Operators then see this name in place of the remover's.
 const GC_SENTINEL_NAME: &str = "others";
 
 impl Membership {
@@ -52,10 +52,10 @@ impl Membership {
     /// Returns the membership to send to node `id`, which may have been removed. `remote` is that node's own
     /// membership.
     ///
-    /// If `id` has been collected, this restores its addition and removal records in the result. A removed
-    /// node never drops these two records, so without them the two memberships would never be equal. Also, an
-    /// older Mangrove release does not understand the cutoff, and needs the records to learn that it was
-    /// removed.
+    /// If `id` has been collected, the result includes its addition and removal records again. A removed node
+    /// never drops these two records, so without them the two memberships would never be equal. Also, a node
+    /// that runs an older release does not understand the cutoff, and needs the records to learn of its
+    /// removal.
     pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
         let mut membership = self.clone();
         if let Some(addition) = remote.adds.get(&id).filter(|addition| self.has_collected(id, addition)) {

@@ -1,7 +1,7 @@
 //! Tests of the membership, including the algebraic properties of its merge.
 //!
 //! A *contact* is the record of a member's addresses. A member gives that record a new timestamp whenever it
-//! starts a new incarnation. An *introducer* is the member that admitted a node.
+//! starts a new *incarnation* (one run of the node). An *introducer* is the member that admitted a node.
 //!
 //! Garbage collection drops the records of removed IDs and keeps only a *cutoff* time. If an ID was added by
 //! that time but has no record, it counts as removed.
@@ -150,6 +150,7 @@ fn validates_names_and_addresses() {
     );
 }
 
+/// The soft limit is `IDS_MAX`, and the hard limit is `IDS_HARD_MAX`.
 #[test]
 fn add_enforces_soft_limit_and_merge_enforces_hard_limit() {
     let full_membership = |first_id: u64| {
@@ -282,8 +283,8 @@ fn gc_replaces_removed_ids_with_a_cutoff_time() {
         node_3_membership.display_name(node_3_membership.removal(NodeId(3)).unwrap().removed_by),
         "others"
     );
-    // `for_removed_node` returns the membership that is sent to a removed node. It restores that node's own
-    // records.
+    // `for_removed_node` returns the membership that is sent to a removed node. That membership includes the
+    // node's own records again.
     assert_eq!(
         membership.for_removed_node(NodeId(3), &node_3_membership),
         node_3_membership,

@@ -13,7 +13,7 @@ pub const NAME_BYTES_MAX: usize = 63;
 /// The maximum length of a `host:port` address.
 pub const ADDRESS_BYTES_MAX: usize = 255;
 
-/// A serde helper that validates a membership on deserialization.
+/// A deserialized membership that has not been validated yet.
 #[derive(Deserialize)]
 pub(crate) struct MembershipRepr {
     adds: BTreeMap<NodeId, Addition>,
@@ -48,8 +48,8 @@ impl Membership {
         if let Some(id) = self.removes.keys().find(|id| !self.adds.contains_key(id)) {
             return Err(MembershipError::Unknown(*id));
         }
-        // The membership uses this reserved ID to store the time up to which it has dropped the records of
-        // removed members. The ID must never be a member.
+        // `GC_SENTINEL` is a reserved ID and must never be a member. Its records store the time up to which
+        // removed members have been garbage-collected.
         if self.contains(GC_SENTINEL) {
             return Err(MembershipError::Removed(GC_SENTINEL));
         }

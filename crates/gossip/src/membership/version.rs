@@ -34,14 +34,14 @@ impl fmt::Debug for MembershipVersion {
 }
 
 impl Membership {
-    /// Returns a hash of all additions, removals and leaving markers.
+    /// Returns a hash of the records of added, removed and leaving members.
     pub fn member_set_hash(&self) -> MembershipVersion {
         hash_members(&self.adds, &self.removes, &self.leaving)
     }
 
     /// Returns a hash of the member set and of the timestamps of all contact records. A member updates its
-    /// record's timestamp whenever it starts a new incarnation. Equal hashes therefore imply the same members
-    /// in the same incarnations.
+    /// record's timestamp whenever it starts a new *incarnation* (one run of the node). Equal hashes
+    /// therefore imply the same members in the same incarnations.
     pub fn incarnations_version(&self) -> MembershipVersion {
         hash_incarnations(self.member_set_hash(), &self.contacts)
     }

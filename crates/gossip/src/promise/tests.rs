@@ -279,8 +279,8 @@ fn new_members_cannot_outvote_established_members() {
     assert!(!eviction.can_remove(&membership));
 }
 
-/// Two members lose their disks in quick succession. Node 0 is the replacement for the first of them. The
-/// second is node 1. It is still down, so the watermark cannot advance.
+/// Two members lose their disks in quick succession. Node 0 has replaced the first. The second, node 1, is
+/// still down, so the watermark cannot advance.
 #[test]
 fn member_known_to_all_is_established_without_the_watermark() {
     let membership = new_membership(3);
@@ -290,7 +290,7 @@ fn member_known_to_all_is_established_without_the_watermark() {
         NodeId(0),
         &PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised },
     );
-    // These are the counts of the established members, because only their majority is missing.
+    // Only the majority of the established members is missing, so `promised_and_needed` returns their counts.
     assert_eq!((eviction.counts().promised_and_needed(), eviction.can_remove(&membership)), ((1, 2), false));
     eviction.add_established(&[NodeId(0), NodeId(1), NodeId(2), NodeId(77)]);
     assert_eq!((eviction.counts().promised_and_needed(), eviction.can_remove(&membership)), ((2, 2), true));
@@ -411,6 +411,7 @@ proptest! {
         let initial = new_membership(member_count as u64);
         let initial_member = Member { membership: initial, promises: Promises::default(), eviction: None };
         let mut members = vec![initial_member; member_count];
+        // The evictor and the target of each completed eviction.
         let mut evicted: BTreeSet<(usize, usize)> = BTreeSet::new();
         for (now, (kind, a, b)) in steps.into_iter().enumerate() {
             let (a, b) = (a % member_count, b % member_count);
@@ -423,6 +424,7 @@ proptest! {
                     members[a].eviction = None;
                     members[a].promises.release_abandoned(NodeId(a as u64), |_| false);
                 }
+                // Otherwise, member `a` merges the membership of member `b`.
                 _ => {
                     let other = members[b].membership.clone();
                     members[a].membership.merge(&other).unwrap();

@@ -1,4 +1,4 @@
-//! The intervals, timeouts and limits of repair.
+//! The intervals, timeouts and limits of anti-entropy sessions.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ pub const IDLE_INTERVAL_FACTOR_MAX: u32 = 8;
 /// The configuration of anti-entropy sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionConfig {
-    /// Whether this node starts sessions automatically. If false, the node still responds to sessions, and it
-    /// still starts them while it is catching up on data that it may lack. Only tests and benchmarks disable
-    /// this.
+    /// Whether this node starts sessions automatically. If false, the node only starts sessions on request or
+    /// to catch up on data that it may lack. It always responds to sessions. Only tests and benchmarks set
+    /// this to false.
     pub enabled: bool,
     /// How often this node starts a session, from 10 ms to 1 h, with a jitter of ±12.5%. A shorter interval
     /// repairs missed writes sooner, but each session costs a round trip. While nothing changes and all live
@@ -30,8 +30,8 @@ pub struct SessionConfig {
     /// How long a whole session may take. The limit grows with the bytes transferred, so that a large repair
     /// on a slow link can finish.
     pub total_timeout: Duration,
-    /// The preferred method for finding differences. It applies when this node is the responder, because the
-    /// responder chooses.
+    /// The preferred method for finding differences. It applies only to sessions that a peer opens, because
+    /// the responder chooses the method.
     pub diff_preference: MethodPreference,
     /// The maximum number of open sessions, as initiator and responder combined.
     pub open_sessions_max: usize,

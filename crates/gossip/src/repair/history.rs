@@ -12,7 +12,7 @@ pub const REPORTS_MAX: usize = 64;
 pub struct SessionHistory {
     /// The latest reports, most recent first.
     pub reports: VecDeque<RepairSession>,
-    /// The number of sessions that found equal roots.
+    /// The number of sessions that found equal Merkle roots, and so had nothing to repair.
     pub equal_root_sessions: u64,
     /// The number of sessions by [`RepairOutcome::name`].
     pub outcomes: BTreeMap<&'static str, u64>,
@@ -23,7 +23,7 @@ pub struct SessionHistory {
 }
 
 impl SessionHistory {
-    /// Counts a finished session. A session that found equal roots repaired nothing.
+    /// Adds a finished session to the counters.
     pub(super) fn record_outcome(
         &mut self,
         report: &RepairSession,

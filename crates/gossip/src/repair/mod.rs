@@ -4,17 +4,17 @@
 //! caller opens the sessions, passes them frames and executes their actions.
 //!
 //! A session is a *check* as long as it has found no difference, and a *repair* afterwards. A node repairs
-//! with up to [`SessionConfig::concurrent_repairs_max`] peers concurrently, so that a slow peer does not delay the
-//! others. Each repair takes one of these *permits*. A session uses bounded memory, so the permits also bound
-//! the memory used for repair.
+//! with up to [`SessionConfig::concurrent_repairs_max`] peers concurrently, so that a slow peer does not
+//! delay the others. The limit acts as a pool of *permits*, one per repair. A session uses bounded memory, so
+//! the permits also bound the memory used for repair.
 //!
 //! A repair that mostly receives data is a *download*, and one that mostly sends data is an *upload*.
 //! Concurrent downloads may fetch the same entries. Three rules limit that waste and keep the permits
 //! available:
 //!
 //! * No other repair starts while a repair is new, or while it fetches as fast as this node can store.
-//! * Of two concurrent downloads, the newer one ends after a time slice. It may continue only if it is fast
-//!   and the older one is slow.
+//! * Of two concurrent downloads, the newer one ends after a time slice, unless it is fast and the older one
+//!   is slow.
 //! * A slow repair that holds the last permit ends after a time slice, so that short repairs always get a
 //!   turn.
 //!
@@ -66,9 +66,10 @@ const THROTTLED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between keepalives while the peer's data is arriving. It is shorter than the failure
 /// detector's suspicion timeout.
 const RECEIVING_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// The lowest throughput that counts as progress, in bytes per second. It is a quarter of 64 kbit/s.
+/// The lowest throughput that counts as progress: a quarter of the capacity of a 64 kbit/s link.
 const BYTES_PER_SEC_MIN: u64 = 2_000;
-/// The maximum number of bytes that a receiver accepts before it returns flow-control credit.
+/// The maximum number of sent bytes that the timeouts assume to be in transit. A receiver returns
+/// flow-control credit before it has accepted more than this.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 1 << 20;
 /// How long a session runs before it can be preempted.
 const TIME_SLICE: Duration = Duration::from_secs(10);
@@ -239,8 +240,8 @@ impl RepairScheduler {
         }
     }
 
-    /// Counts a retry with `peer`. Returns a short delay if it is the first retry in a row, and otherwise
-    /// `None`.
+    /// Counts a retry with `peer`. Returns a short delay for the first of consecutive retries, and `None` for
+    /// the later ones.
     pub fn delay_if_first_retry(&mut self, peer: NodeId, rng: &mut impl Rng) -> Option<Duration> {
         (self.peers.record_retry(peer) == 0).then(|| FIRST_RETRY_DELAY.mul_f64(rng.random_range(0.75..1.5)))
     }
@@ -276,7 +277,7 @@ impl RepairScheduler {
         self.schedule.reset_interval(now, rng);
     }
 
-    /// Records that the root of `peer` equals this node's current root.
+    /// Records that the Merkle root of `peer` equals this node's current root.
     pub fn record_identical(&mut self, peer: NodeId) {
         self.schedule.record_identical(peer);
     }
@@ -322,8 +323,8 @@ impl RepairScheduler {
         self.schedule.pick_peer(now, &live, &available, open_count, rng)
     }
 
-    /// Returns whether another repair may start. If `can_run_concurrently` is false, no other repair may be
-    /// running.
+    /// Returns whether another repair may start. If `can_run_concurrently` is false, it may start only while
+    /// no repair is running.
     pub fn can_start_repair(&self, can_run_concurrently: bool) -> bool {
         // In these two merge modes, both sides of the session are behind. Each side relies on the state of
         // its store at the end of the session, so no other repair may change the store in the meantime.
@@ -614,9 +615,9 @@ impl RepairScheduler {
         self.peers.restart_progress_tracking(now);
     }
 
-    /// Returns when this node last exchanged data with any peer. Progress in a running session counts too,
-    /// unless the last two sessions with that peer failed. Otherwise a series of failing sessions would look
-    /// like progress.
+    /// Returns when this node last exchanged data with any peer. Progress in a running session counts too.
+    /// The exception is a peer whose last two sessions failed, because a series of failing sessions must not
+    /// look like progress.
     pub fn last_exchange(&self) -> Duration {
         let is_progressing =
             |slot: &&SessionSlot| !slot.session.is_opening() && !self.peers.is_failing(slot.session.peer());
@@ -635,7 +636,8 @@ impl RepairScheduler {
             .fold(self.peers.last_exchange_at(), Duration::max)
     }
 
-    /// Returns the latest time since which this node has synced with `peer_count` distinct peers.
+    /// Returns the latest time T such that this node has synced with `peer_count` distinct peers at or after
+    /// T.
     pub fn nth_latest_sync_time(&self, peer_count: usize) -> Duration {
         self.peers.nth_latest_sync_time(peer_count)
     }

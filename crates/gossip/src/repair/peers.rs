@@ -80,8 +80,8 @@ impl PeerRepairStates {
         self.last_exchange_at = now;
     }
 
-    /// Records that `peer` declined a session because it is busy. A busy peer still accepts rumors (gossiped
-    /// writes), so this counts as a data exchange, unless sessions with the peer keep failing.
+    /// Records that `peer` declined a session because it is busy. A busy peer still accepts gossiped writes,
+    /// so its response counts as a data exchange. It does not count if sessions with the peer keep failing.
     pub fn record_busy_response(&mut self, peer: NodeId, now: Duration) {
         if !self.is_failing(peer) {
             self.last_exchange_at = now;
@@ -101,6 +101,7 @@ impl PeerRepairStates {
         }
     }
 
+    /// Backs off exponentially if the peer is at fault, and for `BACKOFF_MIN` otherwise.
     pub fn back_off(&mut self, peer: NodeId, now: Duration, is_peer_at_fault: bool) {
         let peer = self.peers.entry(peer).or_default();
         let delay = BACKOFF_MIN.saturating_mul(1 << peer.peer_caused_failures.min(16)).min(BACKOFF_MAX);
@@ -146,8 +147,8 @@ impl PeerRepairStates {
         self.last_exchange_at
     }
 
-    /// Takes each peer's last sync time, and returns the `n`th most recent of these times. Returns
-    /// `tracking_since` if that is later, or if fewer than `n` peers have synced.
+    /// Returns the `n`th most recent of the peers' last sync times. Returns `tracking_since` if that is
+    /// later, or if fewer than `n` peers have synced.
     pub fn nth_latest_sync_time(&self, n: usize) -> Duration {
         let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.last_synced_at).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));

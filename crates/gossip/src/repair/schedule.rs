@@ -16,8 +16,8 @@ const POSTPONE_DELAY: Duration = Duration::from_millis(50);
 ///
 /// A peer is *identical* if a session found that it has exactly this node's data. After a local change, the
 /// node starts one session per interval until all live members are identical. The change therefore spreads
-/// even if the peers start few sessions of their own. Then the node lengthens the interval and checks its
-/// peers round-robin, which bounds the time between two checks of the same peer.
+/// even if the peers start few sessions of their own. Once all live members are identical, the node lengthens
+/// the interval and checks them round-robin. This order bounds the time between two checks of the same peer.
 #[derive(Debug)]
 pub struct Schedule {
     config: SessionConfig,
@@ -192,7 +192,7 @@ mod tests {
                 schedule.pick_peer(Duration::from_millis(ms), &available, &available, 0, &mut rng).is_some(),
             );
         }
-        assert!((9..=11).contains(&started), "{started} in ten seconds");
+        assert!((9..=11).contains(&started), "{started} sessions in ten seconds");
         let now = Duration::from_millis(10_000);
         schedule.schedule_urgent(NodeId(3), now);
         assert!(schedule.next_deadline().is_some_and(|at| at <= now));

@@ -1,4 +1,4 @@
-//! Measures the speed and the direction of a session's transfer.
+//! Measures the speed and the direction of an anti-entropy session's transfer.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use crate::session::Direction;
 const WINDOW: Duration = Duration::from_secs(2);
 /// A session counts as fast if it reaches this throughput.
 const FAST_BYTES_PER_SEC: f64 = (4 << 20) as f64;
-/// A session also counts as fast if it spends this fraction of its time waiting for this node. This node is
-/// then the bottleneck, so a better link or another peer would not help.
+/// A session also counts as fast if it spends at least this fraction of its time waiting for the local node.
+/// The local node is then the bottleneck, so a better link or another peer would not help.
 const LOCAL_WAIT_FRACTION: f64 = 0.25;
 /// A session counts as a download or an upload only after it has transferred more than this much data.
 const TRANSFER_BYTES_MIN: u64 = 16 << 10;
@@ -113,7 +113,7 @@ impl Throughput {
 
     /// Returns whether this node should avoid starting another session while this one runs. That applies to a
     /// new session, and to a fast session that is not an upload. A second session would probably fetch the
-    /// same entries, and no faster.
+    /// same entries without speeding up the repair.
     pub fn should_run_alone(&self) -> bool {
         self.was_fast_in_last_window.is_none_or(|fast| fast && !self.is_upload())
     }

@@ -20,9 +20,10 @@ const INITIAL_DATA_WINDOW: u64 = 512 << 10;
 /// The maximum size of a data frame. A frame can be sent while any credit remains, so the window can be
 /// exceeded by up to one frame.
 pub const DATA_FRAME_MAX: u64 = 1 << 20;
-/// Credit is granted in batches, so that a small session needs no credit frames. A throttled receiver uses
-/// the slice size instead of `DATA_CREDIT_BATCH` if that is smaller.
+/// The minimum number of offer frames per grant. Credit is granted in batches, so that a small session needs
+/// no credit frames.
 const OFFER_CREDIT_BATCH: u32 = 2;
+/// The minimum number of data bytes per grant. A throttled receiver uses its slice size if that is smaller.
 const DATA_CREDIT_BATCH: u64 = DATA_WINDOW / 32;
 
 /// How much repair traffic the rate limiter (the *governor*) allows at a time.
@@ -30,7 +31,8 @@ const DATA_CREDIT_BATCH: u64 = DATA_WINDOW / 32;
 pub struct RepairBudget {
     /// Whether repair can proceed now. If false, the session neither sends data nor grants data credit.
     pub is_ready: bool,
-    /// The maximum number of bytes to send, or of credit to grant, at a time. The last frame may exceed it.
+    /// The maximum number of bytes to send, or of credit to grant, at a time. The last frame may exceed this
+    /// limit.
     pub slice_bytes: u64,
     /// The maximum data credit that the peer can have outstanding.
     pub window_bytes: u64,

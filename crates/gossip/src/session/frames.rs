@@ -1,11 +1,12 @@
 //! The protocol messages of an anti-entropy session.
 //!
-//! The *diff* is the search for the keys that differ. It compares truncated digests. If that misses a key,
-//! the diff runs again with full-width digests. One side then *offers* its differing keys, and the peer
+//! The *diff* is the search for the keys that differ. It compares truncated digests. If a collision hides a
+//! key, the diff runs again with full-width digests. One side then *offers* its differing keys, and the peer
 //! *requests* those that it needs. The data is sent as *deltas*: the parts of an entry that the receiver
 //! lacks.
 //!
-//! A node is *behind* if it may lack data that the other members assume it has.
+//! A node is *behind* if it may lack data that the other members assume it has. Its *root* is the digest at
+//! the top of its Merkle tree.
 
 use std::fmt;
 
@@ -144,12 +145,12 @@ pub struct OpenRequest {
 /// safely.
 ///
 /// A node's *summary vector* records, for each member, the time up to which the node has all of that member's
-/// data. Each node periodically gossips an extract of its vector, called a *publication*. The watermark is
+/// data. Each node periodically gossips an extract of its vector, called a *publication*. The `watermark` is
 /// computed from the publications of all members.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StabilityInfo {
-    /// The time up to which every member has every write. Both sides must agree on it before data flows. It
-    /// is encoded as a number of 10-second steps, as is `horizon`.
+    /// The time up to which every member has every write. Both sides must agree on it before data flows. This
+    /// field and `horizon` are encoded as numbers of 10-second steps.
     #[serde(with = "as_step_number")]
     pub watermark: Hlc,
     /// The time up to which expired values can be removed. Both sides must agree on it before data flows.
@@ -163,9 +164,9 @@ pub struct StabilityInfo {
     /// The time of the sender's latest publication. The times in `vector` and `publications` are encoded
     /// relative to it.
     pub published_at: Hlc,
-    /// The sender's summary vector, which it read before taking the snapshot for this session. The receiver
-    /// merges the vector into its own if the session completes. `None` if the sender has made no publication
-    /// since the membership last changed.
+    /// The sender's summary vector, as of just before the sender took its snapshot for this session. The
+    /// receiver merges the vector into its own if the session completes. `None` if the sender has made no
+    /// publication since the membership last changed.
     pub vector: Option<PackedVector>,
     /// The publications that the receiver may not have seen yet, from any member.
     pub publications: Vec<PackedPublication>,

@@ -1,5 +1,6 @@
-//! Converts the deltas that a session receives into entries that can be merged into the store. A *delta* is
-//! the part of the peer's entry that this node lacks. It may refer to siblings that this node already stores.
+//! Converts the deltas that an anti-entropy session receives into entries that can be merged into the store.
+//! A *delta* is the part of the peer's entry that this node lacks. It may refer to siblings that this node
+//! already stores.
 
 use bytes::Bytes;
 use model::{Entry, Key, stored};
@@ -73,11 +74,11 @@ impl DeltaReceiver {
     }
 
     /// Returns the *orphans* among the local siblings of the received keys. The caller moves them to the
-    /// quarantine file.
+    /// quarantine file, where they are kept but not served.
     ///
     /// An orphan is an old sibling that an up-to-date peer has never seen: the peer's entry neither stores it
-    /// nor covers it in its context. A node has orphans only while it is *behind* (it may lack data that the
-    /// other members have).
+    /// nor covers it in its causal context. A node has orphans only while it is *behind* (it may lack data
+    /// that the other members have).
     pub fn find_orphans(
         &self,
         deltas: &[ReceivedDelta],

@@ -12,8 +12,9 @@
 //! * The *GC bounds* are two times. Every member has every write up to the *watermark*, so older tombstones
 //!   are garbage-collected. Values that expired before the *horizon* are garbage-collected too.
 //! * The *governor* is the rate limiter that keeps repair from slowing down client requests.
-//! * After the diff, the *offerer* lists its differing keys in *offers*. The other side is the *requester*:
-//!   it requests the data that it lacks, and sends the data that the offerer lacks.
+//! * The *diff* is the search for the keys that differ. After the diff, the *offerer* lists its differing
+//!   keys in *offers*. The other side is the *requester*: it requests the data that it lacks, and sends the
+//!   data that the offerer lacks.
 //! * A *credit* is a flow control grant that allows the peer to send more data or offers.
 
 use std::collections::VecDeque;
@@ -97,7 +98,7 @@ pub struct Session {
     phase: Phase,
     snapshot_id: SnapshotId,
     /// Outgoing frames wait until the store is durable up to this sequence number. It covers the snapshot,
-    /// and any entries that the session read after they had changed.
+    /// and any entries newer than the snapshot that the session has read.
     required_durable_seq: Seq,
     local_tree: TreeSummary,
     remote_tree: TreeSummary,
@@ -112,8 +113,8 @@ pub struct Session {
     delta_receiver: DeltaReceiver,
     local_close_frame: Option<CloseFrame>,
     peer_close_frame: Option<CloseFrame>,
-    /// The size in bytes of each merge in progress. Merges may complete out of order, but each completion
-    /// simply pops the oldest size. That is enough because flow control only needs the sum.
+    /// The size in bytes of each merge in progress. Each completion pops the oldest size, although merges may
+    /// complete out of order. The order does not matter, because flow control only needs the sum.
     pending_merge_sizes: VecDeque<u64>,
     /// The sequence number of the final flush, once that flush has been requested.
     flush_seq: Option<Seq>,
@@ -300,7 +301,8 @@ impl Session {
         &self.span
     }
 
-    /// Records the diff method, and the reason for choosing it, in the report and the span.
+    /// Records the diff method, the reason for choosing it, and the estimated number of differences in the
+    /// report and the tracing span.
     fn record_method(&mut self, method: RepairMethod, reason: String, estimate: u64) {
         let report = self.reporter.report_mut();
         if report.method == Some(method) && report.reason == reason {
@@ -449,8 +451,8 @@ const DIFF_STEPS_PER_POLL: u32 = 8;
 /// The maximum number of frames deferred during a diff. It exceeds what the flow control windows allow a peer
 /// to send.
 const DEFERRED_FRAMES_MAX: usize = 64;
-/// A bulk transfer requires the larger side to have at least this many times as many entries as the smaller
-/// side. The smaller side offers all of its entries and receives everything else.
+/// A bulk transfer requires at least this ratio between the entry counts of the two sides. The smaller side
+/// offers all of its entries and receives everything else.
 const BULK_RATIO_MIN: u64 = 64;
 /// The maximum number of entries on the smaller side of a bulk transfer.
 const BULK_SMALL_SIDE_MAX: u64 = 4_096;
@@ -603,7 +605,8 @@ impl Session {
             )))
         } else {
             let local_entries = LocalEntries::Diff { entries: diff_entries.into(), truncated };
-            Exchange::Requester(Box::new(Requester::new(local_entries, self.local_tree.root, true)))
+            let expects_offers = true;
+            Exchange::Requester(Box::new(Requester::new(local_entries, self.local_tree.root, expects_offers)))
         });
         actions.extend(self.poll_exchange(env)?);
         Ok(actions)
@@ -670,8 +673,7 @@ impl Session {
 
     /// Continues the work that was deferred with [`SessionAction::ScheduleResume`].
     pub fn resume(&mut self, env: SessionEnv<'_>) -> Vec<SessionAction> {
-        // The session was waiting for the local node, so this time must not count toward the peer's idle
-        // timeout.
+        // The session was waiting for the local node, so the wait must not count towards the idle timeout.
         self.last_activity = env.now.mono;
         let mut actions = Vec::new();
         let diff_had_yielded = std::mem::take(&mut self.diff_yielded);
@@ -823,8 +825,8 @@ impl Session {
         let items = data.into_items().map_err(SessionError::Unpack)?;
         let received: Vec<ReceivedDelta> =
             exchange.handle_data(items, &snapshot, self.merge_filter, &mut self.counters)?;
-        // A node that started empty, such as a new member, has no old siblings to quarantine. It skips the
-        // search for them (see `build_quarantine_actions`).
+        // *Orphans* are old local siblings that an up-to-date peer has never seen. A node that started empty,
+        // such as a new member, has none and skips the search.
         let orphans = match self.local_tree.root.is_zero() {
             true => Vec::new(),
             false => self.delta_receiver.find_orphans(&received, self.merge_filter, env.store)?,
@@ -842,9 +844,8 @@ impl Session {
         Ok(actions)
     }
 
-    /// Returns the action that moves orphans to the quarantine file. An *orphan* is an old local sibling that
-    /// an up-to-date peer does not know: the peer does not store it, and the peer's context does not cover
-    /// it. The action counts as a pending merge, so it completes before the final flush.
+    /// Returns the action that moves orphans (old local siblings that an up-to-date peer has never seen) to
+    /// the quarantine file. The action counts as a pending merge, so it completes before the final flush.
     fn build_quarantine_actions(&mut self, orphans: Vec<(Key, Entry)>) -> Vec<SessionAction> {
         if orphans.is_empty() {
             return Vec::new();
@@ -919,6 +920,8 @@ impl Session {
             if self.counters.diff_attempts >= 2 || !self.rules.is_enabled(Rule::RetryDiffAtFullWidth) {
                 return Err(SessionError::RemainderMismatch);
             }
+            // The diff missed a key because two truncated digests collided. `docs/operations.md` quotes this
+            // message.
             tracing::info!(peer = %self.peer, "what differs was not all named; searching again at full width");
             self.counters.differing_keys = 0;
             return self.start_diff(DigestWidth::Full, env);

@@ -1,8 +1,9 @@
 //! Anti-entropy sessions, in which two members compare snapshots of their Merkle trees and exchange the
 //! entries that differ.
 //!
-//! A session consists of these frames. `I` is the initiator, `R` the responder, and `*` both sides. After the
-//! diff, one side becomes the offerer (`O`) and the other the requester (`Q`).
+//! A session consists of these frames. `I` is the initiator, `R` the responder, and `*` both sides. The
+//! *diff* is the search for the keys that differ. After it, one side becomes the offerer (`O`) and the other
+//! the requester (`Q`).
 //! ```text
 //! I  Open      The membership version and the root of the initiator's snapshot.
 //! R  Opened    If the roots are equal, the session ends after this round trip. Otherwise the diff starts.
@@ -12,7 +13,7 @@
 //! Q  Requests  The offered keys for which the requester lacks data.
 //! *  Data      The data that the other side lacks, in both directions concurrently.
 //! *  Close     The remainder: the snapshot's root minus the digests of all exchanged keys. Equal remainders
-//!              prove that the diff missed nothing. Otherwise it is repeated with full-width digests.
+//!              prove that the diff missed nothing. Otherwise the diff repeats with full-width digests.
 //! *  Done      All received data is durable. Both sides then record that they were in sync as of the start
 //!              of the session.
 //! ```
@@ -36,14 +37,15 @@
 //! Sessions have these limits:
 //!
 //! * The receiver grants credit for at most 8 frames of offers and 512 KiB of data. The data credit grows to
-//!   4 MiB once data flows (`flow`). The rate limiter, [`crate::governor`], reduces it while repair slows
-//!   down client requests.
+//!   4 MiB once data flows (`flow`). The rate limiter, [`crate::governor`], reduces the credit whenever
+//!   repair slows down client requests.
 //! * Each side handles at most 125,000 differing keys. If there are more, the session exchanges those 125,000
 //!   without verifying that the sides are in sync, and the next session starts immediately.
 //! * A session fails after 15 s without a byte from the peer, or if it transfers less than 2 kB per second
 //!   (see [`crate::repair`]). Data that was already merged is kept.
 //! * After a failure, the peer is retried with exponential backoff, from 1 s up to 5 minutes.
-//! * If two nodes open sessions with each other concurrently, the session of the smaller node ID wins.
+//! * If two nodes open sessions with each other concurrently, only the session opened by the node with the
+//!   smaller ID continues.
 //!
 //! A session sends only durable data. It waits once for its snapshot to be durable. After that, a frame waits
 //! for a flush only if it contains an entry that has changed since the snapshot.
@@ -146,7 +148,7 @@ pub enum SessionError {
     /// The peer's diff messages are inconsistent.
     #[error("the diff failed: {0}")]
     Diff(#[from] merkle::DiffError),
-    /// The store changed too much to maintain the snapshot.
+    /// The store dropped the snapshot, because too much data changed after it was taken.
     #[error("the snapshot was lost")]
     SnapshotLost,
     #[error("the store failed: {0}")]
@@ -156,7 +158,7 @@ pub enum SessionError {
     /// The throughput was too low to count as progress. The next session continues the repair.
     #[error("the transfer was too slow")]
     TooSlow,
-    /// The remainders differ even after a diff with full-width digests.
+    /// The remainders in the two `Close` frames differ even after a diff with full-width digests.
     #[error("the roots differ, but a full-width diff did not find all differences")]
     RemainderMismatch,
     /// This node is stopping or was removed, or its store failed.

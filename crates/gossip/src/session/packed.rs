@@ -7,10 +7,12 @@
 //!
 //! The format uses these terms:
 //!
-//! - An entry's context covers every write up to its *floor*, which is a timestamp.
+//! - A *dot* identifies one write by its writer and time. An entry's *context* is a version vector, and also
+//!   covers every write up to a time called its *floor*.
 //! - A *component* of a context is the latest dot of one writer. An *extra* component is one that cannot be
 //!   derived from the siblings' dots.
-//! - A *full* sibling is sent with its value. Any other sibling is sent only as a dot.
+//! - A *full* sibling is sent with its value. Any other sibling is sent only as a dot, because the receiver
+//!   does not need its value.
 //! - A *blank* entry is the entry of a key that was never written.
 //!
 //! In the format below, numbers in parentheses are sizes in bytes.
@@ -87,7 +89,7 @@ pub struct DataItem {
     pub sibling_bytes: usize,
 }
 
-/// Encodes a data frame. Also returns how many of its bytes are full siblings.
+/// Encodes a data frame. Also returns the total encoded size of its full siblings.
 pub fn pack_data(items: &[DataItem]) -> (Bytes, usize) {
     let mut packer = Packer::new(items.iter().map(|item| &item.delta.context));
     let mut sibling_bytes = 0;
@@ -529,7 +531,7 @@ impl ItemHeader<'_> {
         (u8::from(is_implicit) * IMPLICIT_CONTEXT) | (u8::from(expires) * HAS_EXPIRY)
     }
 
-    /// Writes the context and the maximum expiry, unless `flags` omits them.
+    /// Writes the context and the maximum expiry, each only if `flags` requires it.
     pub fn pack(&self, flags: u8, dots: &[Dot], packer: &mut Packer) {
         if flags & IMPLICIT_CONTEXT == 0 {
             let floor = self.context.floor();
@@ -641,7 +643,8 @@ mod tests {
         )
     }
 
-    /// Generates entries of all shapes, with a bias toward plain ones.
+    /// Generates entries of all shapes, with a bias towards those without a floor, an expiry or extra
+    /// components.
     fn entries() -> impl Strategy<Value = Entry> {
         let floors = prop_oneof![4 => Just(Hlc::ZERO), 1 => times()];
         let max_expiries = prop_oneof![4 => Just(Expiry::NEVER), 1 => times().prop_map(Expiry::at)];
@@ -674,6 +677,7 @@ mod tests {
             Just(KeyRef::NextRequested)
         ];
         (key_refs, entries(), summaries(), 0..5u8).prop_map(|(key_ref, entry, remote_summary, case)| {
+            // Case 0 produces a blank delta, case 1 has only dots, and the other cases are ordinary deltas.
             let delta = if case == 0 {
                 entry.clone().into_delta_for(&entry.summary())
             } else {
@@ -738,8 +742,8 @@ mod tests {
 
     #[test]
     fn rejects_malformed_frames() {
-        // In turn, these frames claim a writer count, a sibling count, a component count and a key length
-        // that is too large for the frame.
+        // Each frame has one field that is too large for it. In order, they are the writer count, the sibling
+        // count, the component count and the key length.
         let huge_varint = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
         let frame = |parts: &[&[u8]]| Bytes::from(parts.concat());
         assert_eq!(unpack_offers(frame(&[&[0], &huge_varint])), Err(UnpackError::Truncated));
@@ -793,6 +797,7 @@ mod tests {
         };
         let items: Vec<DataItem> = (0..1_000).map(plain_item).collect();
         let (packed, _) = pack_data(&items);
+        // Each item takes 20 + 64 + 40 bytes, and the frame header takes less than 100.
         assert!(packed.len() <= 124_100, "{} bytes", packed.len());
     }
 }

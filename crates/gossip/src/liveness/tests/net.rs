@@ -16,9 +16,10 @@ pub struct TestNetwork {
     pub rejection_counts: BTreeMap<String, usize>,
     pub max_packet_bytes: usize,
     pub sent_packets: usize,
+    /// How often the timers of any node were polled.
     pub wakeups: usize,
     pub sent_bytes: usize,
-    /// A hash of all packets sent, in order.
+    /// An FNV-style hash of all packets sent, in order.
     pub trace_hash: u64,
     pub capture_packets: bool,
     pub captured_packets: Vec<Vec<u8>>,

@@ -1,9 +1,9 @@
 //! The exchange phase of an anti-entropy session, in which each side sends the data that the other lacks.
 //!
-//! The *offerer* sends its differing keys, each with a summary of its entry. They are sorted by *position*:
-//! by token (the key's hash) and then by key. The *requester* merge-joins these offers with its own differing
-//! keys, so it knows both versions of each key. It immediately sends the data that the offerer lacks, and
-//! requests the data that it lacks itself.
+//! The *offerer* sends its differing keys, each with a summary of its entry. These *offers* are sorted by
+//! *position*: by token (the key's hash) and then by key. The *requester* merge-joins these offers with its
+//! own differing keys, so it knows both versions of each key. It immediately sends the data that the offerer
+//! lacks, and requests the data that it lacks itself.
 //!
 //! A session ends with a check: each side subtracts the differing keys from the Merkle root of its snapshot,
 //! and the results must match. Both sides must therefore know all differing keys. So if the requester has a
@@ -50,7 +50,7 @@ pub struct ExchangeEnv<'a> {
     pub snapshot: StoreSnapshot<'a>,
     pub flow: &'a mut FlowControl,
     pub counters: &'a mut SessionCounters,
-    /// The number of data bytes that can still be sent in this step. The last frame may exceed it.
+    /// The number of data bytes that can still be sent in this step. The last frame may exceed this budget.
     pub byte_budget: u64,
     /// The initial `byte_budget` of this step, which also limits the frame size.
     pub initial_byte_budget: u64,
@@ -62,13 +62,14 @@ pub struct ExchangeEnv<'a> {
     pub store_entry_count: u64,
     /// Whether this step read an entry that is newer than the snapshot, and so may not be durable yet.
     pub has_read_newer_entry: bool,
+    /// Decides which siblings are merged, and which are orphans.
     pub merge_filter: MergeFilter,
     /// The *orphans* to move to the quarantine file. An orphan is an old local sibling (a value) that an
-    /// up-to-date peer neither stores nor has recorded as replaced.
+    /// up-to-date peer has never seen. The quarantine file keeps such values for an operator to inspect.
     pub orphans: Vec<(Key, Entry)>,
 }
 
-/// The data received for one key.
+/// The data received for one key. A *delta* is the part of the peer's entry that the local node lacks.
 #[derive(Debug)]
 pub struct ReceivedDelta {
     pub key: Key,
@@ -130,9 +131,9 @@ impl<'a> ExchangeEnv<'a> {
 }
 
 impl ExchangeEnv<'_> {
-    /// Unwraps an entry that was read from the store, and sets `has_read_newer_entry` if it has changed since
-    /// the snapshot. An unchanged entry is durable, because the session waited for the snapshot to be
-    /// durable.
+    /// Extracts the `Entry` from `current`, which was read from the store. Sets `has_read_newer_entry` if the
+    /// entry has changed since the snapshot. An unchanged entry is durable, because the session waited for
+    /// the snapshot to be durable.
     pub fn unwrap_and_track_if_newer(
         &mut self,
         snapshot_digest: Option<u128>,

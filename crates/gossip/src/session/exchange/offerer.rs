@@ -29,10 +29,11 @@ struct PendingReply {
     key: Key,
     /// The entry's digest in the snapshot, or `None` if the snapshot lacks the key.
     digest: Option<u128>,
+    /// How the reply identifies the key on the wire.
     key_ref: KeyRef,
     remote_summary: EntrySummary,
     /// Whether the reply must describe the whole entry, or state that the key has no entry. A peer that is
-    /// *behind* (its data may be outdated) needs this to learn which of its old siblings to remove.
+    /// *behind* (its data may be outdated) needs such a reply to learn which of its old siblings to remove.
     needs_whole_entry: bool,
 }
 
@@ -41,7 +42,7 @@ struct PendingReply {
 pub struct Offerer {
     entries: Vec<DiffEntry>,
     has_more_differences: bool,
-    /// Whether `entries` is the whole snapshot. If so, the snapshot is never read and can be released.
+    /// Whether `entries` is the whole snapshot. If so, the snapshot is not read again and can be released.
     offers_whole_snapshot: bool,
     offered_count: usize,
     all_offers_sent: bool,
@@ -55,7 +56,7 @@ pub struct Offerer {
     /// The number of keys that the peer can still send without an offer. It starts at the peer's entry count.
     unoffered_keys_left: u64,
     outbox: Outbox,
-    /// The snapshot's root digest minus the digests of the differing keys found so far. It therefore covers
+    /// The snapshot's root digest minus the digests of the differing keys found so far. This remainder covers
     /// the keys that should be equal on both sides. At the end, the sides compare their remainders to verify
     /// that they missed no key.
     remainder: RootRemainder,
@@ -209,8 +210,8 @@ impl Offerer {
         };
         self.remainder.exclude(digest);
         if digest.is_some() || needs_whole_entry {
-            // Two cases require a reply. In the first, the key exists locally, but the diff missed it because
-            // two truncated digests collided. In the second, the peer needs the whole entry.
+            // Reply if the peer needs the whole entry, or if the key exists locally. The search for
+            // differences can miss a local key, because it compares truncated digests, which can collide.
             let remote_summary = delta.summary(&Entry::default());
             let (key, key_ref) = (key.clone(), KeyRef::Explicit(key.clone()));
             self.pending_replies.push_back(PendingReply {
@@ -273,8 +274,8 @@ impl Offerer {
             let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
             env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len().max(1));
             for (diff_entry, stored) in batch.zip(stored_entries) {
-                // If the entry has changed since the snapshot, it may not be durable yet. This call records
-                // that.
+                // Track whether the entry has changed since the snapshot, because it may then not be durable
+                // yet.
                 let entry = env.unwrap_and_track_if_newer(Some(diff_entry.digest), stored);
                 let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
                 self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });

@@ -1,8 +1,8 @@
 //! The requester's side of the exchange phase of an anti-entropy session.
 //!
-//! For each of its differing keys, the peer sends an *offer*: the key and a summary of its entry. The
-//! requester merge-joins the offers with its own differing keys. It sends the data that the peer lacks, and
-//! requests the data that it lacks itself.
+//! The *diff*, an earlier phase, has found the keys that differ. For each of its differing keys, the peer
+//! sends an *offer*: the key and a summary of its entry. The requester merge-joins the offers with its own
+//! differing keys. It sends the data that the peer lacks, and requests the data that it lacks itself.
 
 use std::collections::VecDeque;
 
@@ -287,8 +287,8 @@ impl Requester {
             let entry = env.unwrap_and_track_if_newer(digest, current_entry).unwrap_or_default();
             let Some((offer_index, remote_summary)) = offer else {
                 // The key was not offered, so the peer's entry is unknown. Send the whole local entry. If
-                // this node is catching up, it omits *stable* values, which every member should already have.
-                // The peer would not accept them.
+                // this node is catching up, it omits *stable* values: those old enough that every member
+                // should have them. The peer would not accept such values from this node.
                 self.unrequested_replies_allowed += 1;
                 let delta = entry
                     .into_delta_for(&EntrySummary::default())
@@ -296,8 +296,8 @@ impl Requester {
                 self.outbox.push(key.as_bytes().len(), KeyRef::Explicit(key), delta, env);
                 continue;
             };
-            // An *orphan* is a local sibling so old that an up-to-date peer should have it, but the peer does
-            // not. It may have been deleted, so it is quarantined instead of sent.
+            // An *orphan* is a stable local sibling that an up-to-date peer has never seen. It may have been
+            // deleted, so it is moved to the quarantine file instead of being sent.
             let entry = env.remove_orphans(&key, entry, &remote_summary);
             let local_summary = entry.summary();
             if let Some(delta) = entry.into_delta_for(&remote_summary) {
