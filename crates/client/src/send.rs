@@ -292,7 +292,7 @@ impl Client {
                     self.set_preferred(index);
                     return Ok(response);
                 }
-                Err(error) if can_fail_over(&error, false) => {
+                Err(error) if can_fail_over(&error, RequestKind::Write) => {
                     best_error = more_informative_error(best_error, error)
                 }
                 Err(error) => return Err(error),
@@ -463,9 +463,17 @@ fn error_from_response(
     Error::Problem(Box::new(problem))
 }
 
+/// Whether a request only reads data, which makes it safe to repeat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestKind {
+    Read,
+    Write,
+}
+
 /// Returns whether the request may be sent to the next endpoint after this error. A write fails over only if
 /// it was definitely not stored. A read also fails over after server errors and broken connections.
-pub(crate) fn can_fail_over(error: &Error, is_read: bool) -> bool {
+pub(crate) fn can_fail_over(error: &Error, kind: RequestKind) -> bool {
+    let is_read = kind == RequestKind::Read;
     match error {
         Error::Unreachable { sent, .. } => is_read || !sent,
         Error::Problem(problem) => {
@@ -641,7 +649,7 @@ impl Client {
                     self.set_preferred(index);
                     return Ok(response);
                 }
-                Err(error) if can_fail_over(&error, true) => {
+                Err(error) if can_fail_over(&error, RequestKind::Read) => {
                     best_error = more_informative_error(best_error, error)
                 }
                 Err(error) => return Err(error),

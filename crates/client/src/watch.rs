@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::Listed;
 use crate::endpoint::url_encode;
 use crate::http::Response;
-use crate::send::{PreparedRequest, can_fail_over, next_chunk};
+use crate::send::{PreparedRequest, RequestKind, can_fail_over, next_chunk};
 use crate::{Client, Error};
 
 /// The connection is considered dead if no data arrives for this long. A node sends a heartbeat every 15 s.
@@ -163,8 +163,7 @@ impl Watcher {
                 self.backoff = (self.backoff * 2).min(RECONNECT_BACKOFF_MAX);
                 match self.connect().await {
                     Ok(()) => {}
-                    // `true` marks the request as a read, which is safe to repeat.
-                    Err(error) if can_fail_over(&error, true) => continue,
+                    Err(error) if can_fail_over(&error, RequestKind::Read) => continue,
                     Err(error) => {
                         self.is_terminated = true;
                         return Some(Err(error));

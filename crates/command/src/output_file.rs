@@ -167,13 +167,13 @@ mod tests {
     fn check_writable_has_no_side_effects() {
         let dir = tempfile::tempdir().unwrap();
         let path_to = |name: &str| dir.path().join(name);
-        std::fs::write(path_to("there"), "x").unwrap();
+        std::fs::write(path_to("existing"), "x").unwrap();
         std::os::unix::fs::symlink("new", path_to("link")).unwrap();
-        for name in ["there", "link", "other"] {
+        for name in ["existing", "link", "other"] {
             check_writable(&path_to(name)).unwrap();
         }
         assert!(check_writable(dir.path()).is_err() && check_writable(Path::new("-")).is_err());
-        assert_eq!(std::fs::read_to_string(path_to("there")).unwrap(), "x");
+        assert_eq!(std::fs::read_to_string(path_to("existing")).unwrap(), "x");
         assert!(path_to("link").is_symlink() && !path_to("new").exists() && !path_to("other").exists());
     }
 

@@ -15,6 +15,9 @@ use super::output;
 /// The minimum interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The clock is read only when the step count is a multiple of this number, which keeps updates cheap.
+const STEPS_PER_CLOCK_CHECK: u64 = 64;
+
 /// A progress indicator for a known number of steps. Threads can share the indicator.
 #[derive(Debug)]
 pub struct Progress {
@@ -44,7 +47,7 @@ impl Progress {
         if let Some(bar) = &self.bar {
             // The bar limits its own redraw rate.
             bar.set_position(done);
-        } else if done.is_multiple_of(64)
+        } else if done.is_multiple_of(STEPS_PER_CLOCK_CHECK)
             && let Ok(mut last_printed) = self.last_printed.try_lock()
             && last_printed.elapsed() >= PROGRESS_LINE_INTERVAL
         {

@@ -58,6 +58,10 @@ pub const RIVAL_TTL: Duration = Duration::from_secs(6);
 /// A round is abandoned if the driver has not reported all of its results within this time. An abandoned
 /// round never founds a cluster.
 pub const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum number of rivals to remember. The limit is needed because any node can send join requests.
+const RIVALS_MAX: usize = 64;
+/// The reason for a failed attempt is truncated to this many characters.
+const REASON_CHARS_MAX: usize = 200;
 
 /// The configuration and the generated identity of a bootstrapping node.
 #[derive(Clone, Debug)]
@@ -252,8 +256,12 @@ impl Bootstrap {
                 }
             }
             SeedResult::Response(JoinResponse::Rejected(rejection)) => SeedState::Rejected(rejection),
-            SeedResult::Declined(reason) => SeedState::Declined(reason.chars().take(200).collect()),
-            SeedResult::Unreachable(reason) => SeedState::Unreachable(reason.chars().take(200).collect()),
+            SeedResult::Declined(reason) => {
+                SeedState::Declined(reason.chars().take(REASON_CHARS_MAX).collect())
+            }
+            SeedResult::Unreachable(reason) => {
+                SeedState::Unreachable(reason.chars().take(REASON_CHARS_MAX).collect())
+            }
         };
         let Some(index) = self.in_flight.remove(&attempt) else { return Vec::new() };
         if let Some((_, seed_state)) = self.seeds.get_mut(index) {
@@ -345,9 +353,8 @@ impl Bootstrap {
 
     fn record_rival(&mut self, now: Now, node: NodeId, can_found: bool) {
         self.rivals.retain(|_, last_seen| now.mono.saturating_sub(*last_seen) <= RIVAL_TTL);
-        // Only rivals with smaller IDs matter. The size of the map is limited, because any node can send join
-        // requests.
-        let has_capacity = self.rivals.len() < 64 || self.rivals.contains_key(&node);
+        // Only rivals with smaller IDs matter.
+        let has_capacity = self.rivals.len() < RIVALS_MAX || self.rivals.contains_key(&node);
         if can_found && has_capacity && node < self.settings.request.node {
             self.rivals.insert(node, now.mono);
         }

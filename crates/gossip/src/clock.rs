@@ -124,14 +124,14 @@ impl Clock {
         if self.reserved_until >= renew_threshold {
             return None;
         }
-        let limit = end_of_millisecond(wall_ms, RESERVATION_AHEAD_MS)
+        let reservation = end_of_millisecond(wall_ms, RESERVATION_AHEAD_MS)
             .max(end_of_millisecond(self.last.millis(), RESERVATION_STEP_MS));
-        Some(limit)
+        Some(reservation)
     }
 
-    /// Records that a reservation up to `limit` has been persisted. The reservation never decreases.
-    pub fn confirm_reservation(&mut self, limit: Hlc) {
-        self.reserved_until = self.reserved_until.max(limit);
+    /// Records that `reservation` has been persisted. The reservation never decreases.
+    pub fn confirm_reservation(&mut self, reservation: Hlc) {
+        self.reserved_until = self.reserved_until.max(reservation);
     }
 
     /// Returns the greatest timestamp issued or observed. Initially this is the reservation read from disk.
@@ -290,8 +290,8 @@ mod tests {
 
     /// Issues a timestamp, confirming any required reservation immediately.
     fn tick(clock: &mut Clock, wall_ms: u64) -> Hlc {
-        if let Some(limit) = clock.next_reservation(wall_ms) {
-            clock.confirm_reservation(limit);
+        if let Some(reservation) = clock.next_reservation(wall_ms) {
+            clock.confirm_reservation(reservation);
         }
         clock.tick(wall_ms).unwrap()
     }
@@ -301,9 +301,9 @@ mod tests {
         let mut clock = Clock::new(Hlc::ZERO);
         let error = clock.tick(NOW_MS).unwrap_err();
         assert_eq!(error.min_reservation, Hlc::new(NOW_MS, 0));
-        let limit = clock.next_reservation(NOW_MS).unwrap();
-        assert!(limit >= error.min_reservation);
-        clock.confirm_reservation(limit);
+        let reservation = clock.next_reservation(NOW_MS).unwrap();
+        assert!(reservation >= error.min_reservation);
+        clock.confirm_reservation(reservation);
         assert_eq!(clock.tick(NOW_MS), Ok(Hlc::new(NOW_MS, 0)));
         assert_eq!(clock.next_reservation(NOW_MS), None);
     }
@@ -432,7 +432,7 @@ mod tests {
                         }
                         Err(error) => {
                             let reservation = clock.next_reservation(wall_ms);
-                            prop_assert!(reservation.is_some_and(|limit| limit >= error.min_reservation));
+                            prop_assert!(reservation.is_some_and(|next| next >= error.min_reservation));
                         }
                     },
                     Step::Observe(ahead_ms) => {
@@ -442,10 +442,10 @@ mod tests {
                     }
                     Step::ShiftWallClock(delta_ms) => wall_ms = wall_ms.saturating_add_signed(delta_ms),
                     Step::Reserve => {
-                        if let Some(limit) = clock.next_reservation(wall_ms) {
-                            prop_assert!(limit > persisted);
-                            persisted = limit;
-                            clock.confirm_reservation(limit);
+                        if let Some(reservation) = clock.next_reservation(wall_ms) {
+                            prop_assert!(reservation > persisted);
+                            persisted = reservation;
+                            clock.confirm_reservation(reservation);
                         }
                     }
                     Step::Crash => clock = Clock::new(persisted),

@@ -344,10 +344,11 @@ mod tests {
         for n in 1..=2 {
             entry = put(entry, Some(&empty_context), dot(n, n), value("v"), Hlc::ZERO, &limits).unwrap();
         }
-        let third = put(entry.clone(), Some(&empty_context), dot(3, 1), value("v"), Hlc::ZERO, &limits);
-        assert_eq!(third, Err(WriteLimitError::TooManySiblings { siblings: 3, max: 2 }));
-        let third = put(entry.clone(), None, dot(3, 3), value("v"), Hlc::ZERO, &limits);
-        assert_eq!(third, Err(WriteLimitError::ContextTooLarge { writers: 3, max: 2 }));
+        let third_sibling =
+            put(entry.clone(), Some(&empty_context), dot(3, 1), value("v"), Hlc::ZERO, &limits);
+        assert_eq!(third_sibling, Err(WriteLimitError::TooManySiblings { siblings: 3, max: 2 }));
+        let third_writer = put(entry.clone(), None, dot(3, 3), value("v"), Hlc::ZERO, &limits);
+        assert_eq!(third_writer, Err(WriteLimitError::ContextTooLarge { writers: 3, max: 2 }));
         let compacted = put(entry, None, dot(3, 3), value("v"), Hlc::new(2, 0), &limits).unwrap();
         assert_eq!(compacted.context().writer_count(), 1, "components at or below the watermark are dropped");
     }

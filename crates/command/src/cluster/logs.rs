@@ -60,11 +60,8 @@ fn shorten(line: &str) -> String {
     let formatted = match line.split_once(' ') {
         Some((timestamp, rest)) if is_timestamp(timestamp) => {
             let (level, rest) = rest.trim_start().split_once(' ').unwrap_or((rest, ""));
-            format!(
-                "{} {level:>5} {}",
-                timestamp.get(11..19).unwrap_or_default(),
-                strip_spans_and_target(rest.trim_start())
-            )
+            let time_of_day = timestamp.get(11..19).unwrap_or_default();
+            format!("{time_of_day} {level:>5} {}", strip_spans_and_target(rest.trim_start()))
         }
         _ => line,
     };

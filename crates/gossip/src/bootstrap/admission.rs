@@ -52,8 +52,8 @@ pub fn decide_join(
     // Both sides of a partition may have admitted a node with this name. The requester can take the name only
     // if all of these members are down.
     let name_owners = membership.all_by_name(&request.name);
-    let is_reachable = |id: &&NodeId| **id == local_id || liveness(**id) != LivenessState::Down;
-    if let Some(owner) = name_owners.iter().find(is_reachable) {
+    let may_be_running = |id: &&NodeId| **id == local_id || liveness(**id) != LivenessState::Down;
+    if let Some(owner) = name_owners.iter().find(may_be_running) {
         return reject(JoinRejection::NameInUse { owner: *owner });
     }
     // Removed IDs still count towards the limit. Evicting the name's owner would therefore not make room in a

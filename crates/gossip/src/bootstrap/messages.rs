@@ -204,8 +204,8 @@ pub struct ClusterSummary {
 
 impl ClusterSummary {
     /// Creates a summary with the entry count of the local store.
-    pub fn from_store(cluster: ClusterId, members: usize, store: &Store) -> Self {
+    pub fn from_store(cluster: ClusterId, member_count: usize, store: &Store) -> Self {
         let counts = store.counts();
-        Self { cluster, member_count: members, entry_count: counts.keys + counts.tombstones }
+        Self { cluster, member_count, entry_count: counts.keys + counts.tombstones }
     }
 }

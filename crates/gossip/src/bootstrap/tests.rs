@@ -168,20 +168,20 @@ fn does_not_create_cluster_until_every_dial_has_a_result() {
 
 #[test]
 fn defers_to_recently_seen_rival_with_smaller_id() {
-    let rival = |node| {
+    let respond_as_rival = |node| {
         move |_: &str| {
             SeedResult::Response(JoinResponse::NotJoinedYet { node: NodeId(node), can_found: true })
         }
     };
     let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
-    assert_eq!(run(&mut bootstrap, 60_000, rival(3)).1, None);
+    assert_eq!(run(&mut bootstrap, 60_000, respond_as_rival(3)).1, None);
     assert_eq!(bootstrap.report(at(60_000)).preferred_founder, Some(NodeId(3)));
     let (finished_ms, step) = run(&mut bootstrap, 120_000, |_| unreachable_result());
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && finished_ms >= 63_000, "{finished_ms}");
     // Node 5 does not defer to a seed that turns out to be node 5 itself, nor to a rival with a greater ID.
     for node in [5, 7] {
         let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
-        let (finished_ms, step) = run(&mut bootstrap, 60_000, rival(node));
+        let (finished_ms, step) = run(&mut bootstrap, 60_000, respond_as_rival(node));
         assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && finished_ms < 6_000, "{finished_ms}");
     }
 }

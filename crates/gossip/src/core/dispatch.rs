@@ -90,9 +90,9 @@ impl Core {
     pub(super) fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
         match self.node.take_op(op) {
             Some(PendingOp::Session(id)) => self.handle_session_entries_stored(id, env),
-            Some(PendingOp::Rumor { from, batch, wants_response, informed_members: informed, keys }) => {
+            Some(PendingOp::Rumor { from, batch, wants_response, informed_members, keys }) => {
                 self.rumors.handle_stored_rumor(
-                    StoredRumor { from, batch, wants_response, informed_members: informed, keys },
+                    StoredRumor { from, batch, wants_response, informed_members, keys },
                     changed,
                     &mut self.node,
                     env,
@@ -111,9 +111,16 @@ impl Core {
                     )
                 });
             }
-            Some(PendingOp::ReplicaWrite { from, request_id, informed_members: informed, key }) => {
+            Some(PendingOp::ReplicaWrite { from, request_id, informed_members, key }) => {
                 self.with_quorum_coordinator(env, |_, cx| {
-                    replica::handle_write_stored(from, request_id, informed, key, changed.contains(&true), cx)
+                    replica::handle_write_stored(
+                        from,
+                        request_id,
+                        informed_members,
+                        key,
+                        changed.contains(&true),
+                        cx,
+                    )
                 });
             }
             Some(

@@ -338,8 +338,8 @@ impl Evictions {
         env: Env<'_>,
     ) {
         let can_retry = env.now.mono < previous.deadline && node.meta.membership.contains(target);
-        let restarted = can_retry && self.start(target, node, peers, gc, env).is_ok();
-        match self.pending.get_mut(&target).filter(|_| restarted) {
+        let has_retried = can_retry && self.start(target, node, peers, gc, env).is_ok();
+        match self.pending.get_mut(&target).filter(|_| has_retried) {
             Some(pending) => (pending.replies, pending.deadline) = (previous.replies, previous.deadline),
             None => fail_eviction(&previous, target, node),
         }

@@ -63,8 +63,8 @@ impl TestNetwork {
     fn handle(&mut self, now: Now, event: Event) {
         match event {
             Event::Start(node) => {
-                let names: Vec<String> = (0..self.node_count).map(|node| node.to_string()).collect();
-                let seeds: Vec<&str> = names.iter().map(String::as_str).collect();
+                let addresses: Vec<String> = (0..self.node_count).map(|node| node.to_string()).collect();
+                let seeds: Vec<&str> = addresses.iter().map(String::as_str).collect();
                 // Node 1 is always allowed to create a cluster. For the other nodes, a coin flip decides.
                 let can_create_cluster = node == 1 || self.rng.random();
                 let settings = settings(node, &seeds, can_create_cluster);
@@ -72,7 +72,7 @@ impl TestNetwork {
                 self.nodes.insert(node, Node::Bootstrapping(Box::new(bootstrap)));
                 self.schedule(now.mono, Event::Wake(node));
             }
-            Event::Wake(node) => self.step(now, node, |bootstrap| bootstrap.poll(now)),
+            Event::Wake(node) => self.drive_node(now, node, |bootstrap| bootstrap.poll(now)),
             Event::JoinRequest { from, to, attempt, request } => {
                 let result = match self.nodes.get_mut(&to) {
                     // The target has not started yet.
@@ -91,7 +91,7 @@ impl TestNetwork {
                 self.schedule(now.mono + delay, Event::JoinResult { to: from, attempt, result });
             }
             Event::JoinResult { to, attempt, result } => {
-                self.step(now, to, |bootstrap| bootstrap.handle_result(now, attempt, result));
+                self.drive_node(now, to, |bootstrap| bootstrap.handle_result(now, attempt, result));
             }
             Event::Persisted(node, cluster, membership) => {
                 self.nodes.insert(node, Node::Member(cluster, membership));
@@ -99,7 +99,7 @@ impl TestNetwork {
         }
     }
 
-    fn step(&mut self, now: Now, node: u64, action: impl FnOnce(&mut Bootstrap) -> Vec<BootstrapStep>) {
+    fn drive_node(&mut self, now: Now, node: u64, action: impl FnOnce(&mut Bootstrap) -> Vec<BootstrapStep>) {
         let Some(Node::Bootstrapping(bootstrap)) = self.nodes.get_mut(&node) else { return };
         let steps = action(bootstrap);
         let deadline = bootstrap.next_deadline();

@@ -117,7 +117,8 @@ impl Core {
         if self.repair.is_repairing_with(peer) {
             self.status_timer.record_session_progress();
         }
-        self.record_transfer(peer, true, env);
+        let may_send_keepalive = true;
+        self.record_transfer(peer, may_send_keepalive, env);
     }
 
     /// Records that session data has arrived from `peer`. The data shows that the peer is alive, even if the

@@ -25,8 +25,10 @@ const LOG_KEYS_THRESHOLD: u64 = 16;
 /// The delay before a session is retried after a mismatch of GC bounds. It gives the store time to apply the
 /// new bounds.
 const GC_BOUNDS_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The delay before a session is retried after repeated membership mismatches in a small cluster.
+const SMALL_CLUSTER_MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The delay before a session is retried after a membership mismatch in a large cluster.
-const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
+const LARGE_CLUSTER_MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Core {
     pub(super) fn end_session(&mut self, id: SessionId, outcome: &SessionOutcome, env: Env<'_>) {
@@ -96,7 +98,8 @@ impl Core {
                 // A few differing keys are normally just writes that were in flight when the snapshots were
                 // taken. They are worth logging only if the peer has just come back.
                 let is_first_session = self.peers.take_first_session_flag(peer);
-                if counters.differing_keys > if is_first_session { 0 } else { LOG_KEYS_THRESHOLD } {
+                let log_threshold = if is_first_session { 0 } else { LOG_KEYS_THRESHOLD };
+                if counters.differing_keys > log_threshold {
                     // In these log lines, `named` is the number of differing keys.
                     tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired");
                 }
@@ -149,7 +152,8 @@ impl Core {
     /// Schedules a retry because the peer or this node is busy with another repair.
     fn schedule_retry_after_busy(&mut self, peer: NodeId, env: Env<'_>) {
         // A node that is behind retries without a growing backoff.
-        self.repair.retry_after_busy(peer, !self.node.meta.caught_up, env.now.mono, &mut self.node.rng);
+        let is_behind = !self.node.meta.caught_up;
+        self.repair.retry_after_busy(peer, is_behind, env.now.mono, &mut self.node.rng);
     }
 
     fn handle_peer_abort(&mut self, peer: NodeId, reason: AbortReason, env: Env<'_>) {
@@ -185,10 +189,10 @@ impl Core {
             (false, false) => self
                 .repair
                 .delay_if_first_retry(peer, &mut self.node.rng)
-                .unwrap_or(Duration::from_millis(250)),
+                .unwrap_or(SMALL_CLUSTER_MEMBERSHIP_RETRY_DELAY),
             // In a large cluster, the membership changes continuously while many members start. An immediate
             // retry would fail again.
-            (_, true) => MEMBERSHIP_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0)),
+            (_, true) => LARGE_CLUSTER_MEMBERSHIP_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0)),
         };
         self.repair.retry(peer, env.now.mono + delay);
     }

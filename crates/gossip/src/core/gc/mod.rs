@@ -139,7 +139,7 @@ impl GarbageCollector {
     /// Initializes the GC state for a new incarnation, which counts as a reconfiguration.
     pub(super) fn init(
         &mut self,
-        incarnation: Hlc,
+        start_timestamp: Hlc,
         node: &mut LocalNode,
         repair: &mut RepairScheduler,
         env: Env<'_>,
@@ -148,10 +148,10 @@ impl GarbageCollector {
         let just_founded = std::mem::take(&mut node.meta.stability.just_founded);
         let started_alone = !just_founded && node.meta.membership.len() == 1;
         let stability = &mut node.meta.stability;
-        stability.start_incarnation(incarnation);
+        stability.start_incarnation(start_timestamp);
         if started_alone {
             // The disk may be a backup from when this node was the only member.
-            stability.sole_member_since.get_or_insert(incarnation);
+            stability.sole_member_since.get_or_insert(start_timestamp);
         }
         if !rules.is_enabled(Rule::CapOwnComponentUntilValidated) || just_founded {
             stability.mark_validated();
@@ -230,7 +230,8 @@ impl GarbageCollector {
         // publication of a member that was restored from a backup may be dated earlier than the one that was
         // already sent.
         self.sent_publication_seq.clear();
-        validation::catch_up_if_sole_member(node.meta.stability.sole_member_since.is_none(), node, repair);
+        let knows_all_members = node.meta.stability.sole_member_since.is_none();
+        validation::catch_up_if_sole_member(knows_all_members, node, repair);
         if !node.config.rules.is_enabled(Rule::ResyncAfterReconfiguration) {
             self.publish_timer.request_for_reconfiguration(env.now);
             self.needs_recompute = true;
