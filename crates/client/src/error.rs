@@ -23,7 +23,7 @@ pub enum Error {
         reason: String,
     },
     /// The node returned an error response with a problem document (RFC 9457). Use
-    /// [`Problem::stored_nothing`] to check whether a write may have been stored anyway.
+    /// [`Problem::stored_nothing`] to check that a write had no effect; otherwise it may have been stored.
     #[error("{0}")]
     Problem(Box<Problem>),
     /// The connection could not be established or was interrupted, or the request timed out.

@@ -67,8 +67,8 @@ pub struct Response {
 #[derive(Debug)]
 enum BodyTimeout {
     Deadline(Instant),
-    /// An idle timeout. Waiting for data uses up `remaining`. Each received chunk adds time back in
-    /// proportion to its size, up to `idle_timeout`.
+    /// An idle timeout that also enforces `BYTES_PER_SECOND_MIN`. Waiting for data uses up `remaining`. Each
+    /// received chunk adds time back in proportion to its size, up to `idle_timeout`.
     Idle {
         idle_timeout: Duration,
         remaining: Duration,
@@ -214,8 +214,8 @@ fn check_proxy_scheme(proxy: &Uri) -> Result<(), Error> {
         None | Some("http") => Ok(()),
         Some(scheme) => Err(Error::BadRequest {
             reason: format!(
-                "HTTPS_PROXY or ALL_PROXY specifies a {scheme}:// proxy, but only http:// proxies are supported; use one of those, \
-                 or add the server to NO_PROXY"
+                "HTTPS_PROXY or ALL_PROXY specifies a {scheme}:// proxy, but only http:// proxies are supported; \
+                 use an http:// proxy, or add the server to NO_PROXY"
             ),
         }),
     }

@@ -1,7 +1,10 @@
 //! Reads, writes and deletes of a single key.
 //!
-//! A key can have several concurrent values, called siblings. A response includes a context token only if the
-//! client has now seen all siblings. A write that sends the token back replaces exactly those siblings.
+//! A key can have several concurrent values, called siblings. A *context token* is an opaque version vector
+//! that records which siblings the client has seen. A write that sends the token back replaces exactly those
+//! siblings. A response includes a token only if the client has then seen all siblings.
+//!
+//! `HowMany` is a consistency level: the number of members that a read or write must reach.
 
 use std::time::Duration;
 
@@ -108,8 +111,11 @@ impl Client {
     /// write on disk.
     ///
     /// # Errors
-    /// The write may have been stored despite an [`Error::Decode`], or an [`Error::Unreachable`] with `sent`
-    /// set. After a [`crate::Problem`], it may have been stored unless `stored_nothing` returns `true`.
+    /// The write may have been stored despite any of these errors:
+    ///
+    /// - [`Error::Decode`].
+    /// - [`Error::Unreachable`], if its `sent` field is true.
+    /// - [`Error::Problem`], if [`crate::Problem::stored_nothing`] returns `false`.
     pub async fn put(&self, key: &Key, value: impl Into<Bytes>) -> Result<Written, Error> {
         self.put_with(key, value, &PutOptions::default()).await
     }
@@ -260,7 +266,7 @@ fn parse_read(response: &BufferedResponse) -> Result<Read, Error> {
 /// if any. All other errors are passed through.
 fn context_if_not_found(error: Error) -> Result<Option<String>, Error> {
     match error {
-        // A HEAD response has no body, so its problem type is empty.
+        // A HEAD response has no body, so its `slug` (problem type) is empty.
         Error::Problem(problem)
             if problem.status == 404 && matches!(problem.slug(), "key-not-found" | "") =>
         {

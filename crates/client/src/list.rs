@@ -163,7 +163,7 @@ impl Client {
     }
 
     /// Deletes the keys in a range, each like [`Client::delete`] without a context token. The node stops
-    /// after a few seconds, so the result may contain a key from which to continue.
+    /// after a few seconds. If keys remain, the result's `next` field is the key from which to continue.
     ///
     /// # Errors
     /// Returns [`Error::BadRequest`] without sending anything if the prefix is empty and `everything` is
@@ -215,7 +215,7 @@ fn page_into_rows<Item>(page: PageView<Item>, to_row: impl Fn(Item) -> Row) -> (
 
 impl Listing {
     /// Returns the remainder of the listing after a page of `row_count` rows. Returns `None` if the limit is
-    /// reached or the server's cursor did not advance.
+    /// reached or the server's cursor, `next`, did not advance.
     fn advance(mut self, row_count: u64, next: &Key) -> Option<Self> {
         self.limit = self.limit.map(|limit| limit.saturating_sub(row_count));
         let next = next.as_bytes().to_vec();

@@ -38,8 +38,10 @@ const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 pub struct ClientOptions {
     /// The timeout for connecting to one endpoint.
     pub connect_time_max: Duration,
-    /// The timeout for a request to one endpoint. With the default value, the timeout is extended while a
-    /// slow transfer makes progress. Any other value bounds the whole request and response, unless
+    /// The timeout for a request to one endpoint.
+    ///
+    /// If left at its default, this is an idle timeout, so a slow transfer continues while it makes progress.
+    /// Any other value is a deadline for the whole request and response, unless
     /// [`Client::allow_slow_transfers`] is called.
     pub request_time_max: Duration,
     /// How long a read is retried if all endpoints fail, measured from the start of the read. Zero disables
@@ -243,8 +245,7 @@ impl Client {
             preferred: Arc::default(),
             hedge_delay: DEFAULT_HEDGE_DELAY,
             request_timeout: options.request_time_max,
-            // If the user set a request timeout, it bounds the whole request. The default timeout acts as an
-            // idle timeout instead, so a slow transfer can continue while it makes progress.
+            // The default timeout is an idle timeout, whereas one that the user chose is a deadline.
             allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,
@@ -353,7 +354,7 @@ impl Client {
         } else {
             self.http.send(http_request, request_timeout).await
         };
-        // A failure is reported differently if this endpoint has worked before. See `interrupted_error`.
+        // If this endpoint has succeeded before, a failure is reported as an interruption.
         let endpoint_and_flag = self
             .endpoints
             .iter()
@@ -502,8 +503,8 @@ fn retry_after_delay(error: &Error) -> Duration {
     }
 }
 
-/// Returns the more informative of two errors. A node's problem document ranks above an interrupted request,
-/// which ranks above a failure to connect.
+/// Returns the more informative of two errors. A node's problem document ranks above a request that was sent
+/// but not answered, which ranks above a failure to connect.
 fn more_informative_error(earlier: Error, later: Error) -> Error {
     match (&earlier, &later) {
         (Error::Problem(_), Error::Unreachable { .. })
@@ -532,7 +533,7 @@ impl Client {
 
     /// Sends a hedged read, and returns the first endpoint that responds together with its unread response.
     /// An endpoint fails if it does not start to respond within `idle_timeout`. `request_timeout` replaces
-    /// the client's request timeout.
+    /// the client's request timeout, which would be too short for a stream.
     pub(crate) async fn open_stream(
         &self,
         request: &PreparedRequest,

@@ -39,8 +39,8 @@ impl Client {
     /// Imports a complete export of at most 72 MiB, in the format that [`model::ExportWriter`] writes. An
     /// import never replaces existing values; use [`Client::restore`] for that.
     ///
-    /// An import is idempotent, so it can be retried after any failure. Retry it on the same node, because
-    /// other nodes may not have received the imported values yet.
+    /// An import is idempotent, so it can be retried after any failure. Retry it on the same node: another
+    /// node may not have received the imported values yet, and would write them again.
     ///
     /// # Errors
     /// After an error, some of the values may have been written.

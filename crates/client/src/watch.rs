@@ -67,8 +67,9 @@ pub enum Change {
     Reset {
         /// The cause of the reset:
         ///
-        /// - `other-life`: the last event came from another node, or from before the node restarted.
-        /// - `too-old`: the last event is no longer in the node's change log.
+        /// - `other-life`: the last received event came from another node, or from before this node
+        ///   restarted.
+        /// - `too-old`: the last received event is no longer in the node's change log.
         /// - `too-many`: a burst of changes overflowed the change log.
         reason: String,
     },

@@ -31,13 +31,13 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A failure to start, stop or reach a node of a local cluster.
 #[derive(Debug, Error)]
 pub enum ClusterError {
-    #[error("no free ports on 127.0.0.1: too few between {} and {}", PORTS.start, PORTS.end)]
+    #[error("not enough free ports on 127.0.0.1 between {} and {}", PORTS.start, PORTS.end)]
     NoFreePorts,
     #[error("there is no node number {0}")]
     UnknownNode(usize),
     #[error("cannot start {name}: {error}")]
     Start { name: String, error: io::Error },
-    /// A node exited although it was not asked to.
+    /// A node exited unexpectedly. `status` is a phrase such as "exited with code 1".
     #[error("{name} has {status}: {reason}")]
     Exited { name: String, status: String, reason: String, log_path: PathBuf },
     #[error("{name} did not stop within {limit:?}")]

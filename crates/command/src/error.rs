@@ -13,7 +13,7 @@ pub enum CliError {
     Partial(String),
     /// A check or comparison had a negative result, which the command has already printed. Exit code 1.
     CheckFailed,
-    /// The reader closed our output, as in `mangrove list | head`. Exit code 0.
+    /// The process that reads the output has closed the pipe, as in `mangrove list | head`. Exit code 0.
     BrokenPipe,
 }
 

@@ -47,8 +47,10 @@ pub fn explain_client_setup(error: Error) -> CliError {
     }
 }
 
-/// Returns whether the request stored nothing and might succeed on a retry. A request that was sent but got
-/// no response is not retryable: the node may still store it, and a retry would then create a second sibling.
+/// Returns whether the request stored nothing and might succeed on a retry.
+///
+/// A write that was sent but got no response is not retryable. The node may still store it, and a retry would
+/// then store the value twice, as two siblings.
 pub fn is_retryable(error: &Error) -> bool {
     match error {
         Error::Problem(problem) => problem.status == 503 && problem.stored_nothing(),
@@ -177,7 +179,7 @@ const TLS_ERRORS: &[(&str, &str, &str)] = &[
     (
         "certificate not valid yet",
         "is not trusted: its certificate is not valid yet",
-        "wait until it is, or correct this machine's clock if it is behind",
+        "wait until it becomes valid, or correct this machine's clock if it is behind",
     ),
     (
         "EkuError",
@@ -209,10 +211,10 @@ const TLS_ERRORS: &[(&str, &str, &str)] = &[
 
 const TLS_VERSION_DIAGNOSIS: &str = "has no compatible TLS 1.2 or 1.3 configuration";
 const TLS_VERSION_HINT: &str =
-    "enable either version on the server, or use the node's own address as --endpoint";
+    "enable TLS 1.2 or 1.3 on the server, or use the node's own address as --endpoint";
 
-/// The only TLS alert that can arrive after the client has sent its request. The server sends it without
-/// reading the request, so a write was not applied.
+/// The only TLS alert that can arrive after the client has sent its request. The server sends this alert
+/// without reading the request, so the request had no effect.
 const CERTIFICATE_REQUIRED_ALERT: &str = "CertificateRequired";
 
 /// Returns a diagnosis and a suggested fix, or `None` if the error is not a TLS error.
@@ -270,6 +272,7 @@ fn unexpected_response_hint(endpoint: &str, reason: &str, is_write: bool) -> Str
             "a proxy did not reach the node, or the node took too long: try again, or use the node's own address as \
              --endpoint"
         }
+        // There is no error status, so the response reported success but was malformed.
         None if is_write => return format!("{WRONG_PORT_HINT} If it is, {MAYBE_APPLIED_HINT}"),
         _ => WRONG_PORT_HINT,
     };

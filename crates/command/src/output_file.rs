@@ -28,7 +28,7 @@ pub enum OpenError {
 /// message mentions a chart, because the check is used only for the chart files of benchmarks.
 #[derive(Debug, Error)]
 pub enum NotWritableError {
-    #[error("cannot write the chart to stdout: specify a file (use ./- for that name)")]
+    #[error("cannot write the chart to stdout: specify a file (for a file named -, use ./-)")]
     Stdout,
     #[error("it cannot be written: {0}; choose another file")]
     Io(io::Error),
@@ -40,7 +40,7 @@ pub enum OutputFile {
     Stdout,
     /// A device, a pipe or an unlinked file, which is written directly.
     InPlace(File),
-    /// A temporary file that is synced and renamed to the given path on commit.
+    /// A temporary file and its destination. [`Self::commit`] syncs the file and renames it.
     Atomic(NamedTempFile, PathBuf),
 }
 
@@ -110,10 +110,10 @@ pub fn check_writable(path: &Path) -> Result<(), NotWritableError> {
     if path == Path::new("-") {
         return Err(NotWritableError::Stdout);
     }
-    // A symlink may point to a file that does not exist yet. Pipes are not opened, because closing one would
-    // signal end of file to its reader.
+    // Resolve symlinks first, so that the cleanup below removes a newly created target instead of the link.
     let path = resolve_symlinks(path);
     let metadata = path.metadata().ok();
+    // Pipes and devices are not opened. Closing a pipe would signal end of file to its reader.
     if metadata.as_ref().is_some_and(|metadata| !metadata.is_file() && !metadata.is_dir()) {
         return Ok(());
     }

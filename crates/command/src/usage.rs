@@ -56,6 +56,7 @@ impl CpuSample {
 /// process name may itself contain spaces and parentheses.
 fn parse_ticks(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
+    // `rest` starts at field 3 of proc(5). The user and system times are fields 14 and 15.
     let mut fields = rest.split_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;

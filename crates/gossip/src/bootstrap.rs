@@ -6,8 +6,10 @@
 //! |---|---|---|
 //! | no | any | founds a cluster immediately |
 //! | yes | off | retries the seeds until a member admits the node |
-//! | yes | `on` | like off, but founds a cluster if no seed appears to be a member |
-//! | yes | `together` | like off, but founds a cluster if every seed reports that it has no cluster |
+//! | yes | `on` | retries the seeds, but founds a cluster if no seed appears to be a member |
+//! | yes | `together` | retries the seeds, but founds a cluster if every seed reports that it has no cluster |
+//!
+//! `on` sets `can_found`, and `together` also sets `require_all_seeds`.
 //!
 //! A node that has data is already a member and skips bootstrapping.
 //!
@@ -17,8 +19,8 @@
 //!
 //! Cluster IDs are random, so two founders would create two clusters that never merge
 //! (`Rule::RandomClusterId`). To avoid this, join requests and responses state whether the sender may found a
-//! cluster. Such a sender is a *rival*. A node does not found a cluster if it has recently seen a rival with
-//! a smaller node ID.
+//! cluster. Another node that may do so is a *rival*. A node does not found a cluster if it has recently seen
+//! a rival with a smaller node ID.
 //!
 //! After a node has decided to found a cluster, it needs time to persist that decision. Meanwhile it rejects
 //! join requests with `NotReady`. The requester takes any rejection as a sign that a cluster exists, so it
@@ -391,6 +393,7 @@ impl fmt::Display for BootstrapReport {
             write!(f, "; {seed}: {state}")?;
         }
         match self.preferred_founder {
+            // The runbook quotes this text. It means that this node waits for `node` to create the cluster.
             Some(node) => write!(f, "; node {node} may found too and goes first"),
             None => Ok(()),
         }

@@ -105,9 +105,9 @@ impl Clock {
 
     /// Advances the clock to `timestamp`, ignoring the skew limit.
     ///
-    /// A node moves its clock past its join time, and past any time that it has reported to its peers. The
-    /// peers assume that they already have all of this node's writes up to those times. They would treat a
-    /// new write with an earlier timestamp as already replaced, and discard it
+    /// A node calls this with its join time, and with any time that it has reported to its peers. The peers
+    /// assume that they already have all of this node's writes up to those times. They would treat a new
+    /// write with an earlier timestamp as already replaced, and discard it
     /// (`Rule::ClockStartsAboveWatermark`).
     pub fn advance_past(&mut self, timestamp: Hlc) {
         self.last = self.last.max(timestamp.min(forced_advance_max()));
@@ -176,8 +176,8 @@ const EXPIRY_OFFSET_STEP_MS: u64 = 1_000;
 /// (`Rule::AdvanceByElapsedTime`). Expiry times are converted back to wall-clock time for display.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExpiryClock {
-    /// The horizon minus the node's uptime, at the reading where this difference was greatest. Adding the
-    /// current uptime gives that reading's horizon plus the time that has elapsed since then.
+    /// The greatest value of `horizon - uptime` seen so far. Adding the current uptime gives a time that
+    /// advances with the monotonic clock and is never below the horizon.
     horizon_minus_uptime_ms: u64,
     /// How far this clock is currently ahead of the wall clock.
     ahead_ms: u64,
@@ -271,7 +271,7 @@ mod expiry_tests {
     }
 }
 
-/// The current time, as passed in by the driver. This crate never reads a system clock itself.
+/// The current time, as passed in by the caller. This crate never reads a system clock itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
     /// The monotonic time since the node started. All timers use it.

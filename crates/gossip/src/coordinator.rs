@@ -1,4 +1,5 @@
-//! Pure functions that apply a client's put or delete to the coordinator's entry.
+//! Pure functions that apply a client's put or delete to a key's entry. They run on the *coordinator*, the
+//! node that received the request.
 //!
 //! Only the coordinator enforces limits. Other members merge an accepted write unconditionally, because
 //! replicas would otherwise never converge (`Rule::MergeAcceptsAnySize`).
@@ -11,8 +12,9 @@
 //! has seen the delete (`Rule::DeleteMakesDot`). A delete with a context creates a dot even if the key has no
 //! local value, because the value may still be on its way to this node (`Rule::ContextDeleteMakesDot`).
 //!
-//! The *watermark* is the time up to which every member has every write. A context covers the writes of all
-//! writers up to a time called its *floor*. Above the floor, a context has one timestamp per writer.
+//! The *watermark* is the time up to which every member has every write. A context is a version vector with
+//! a *floor*: it covers all writes up to the floor, and has one timestamp per *writer* for later writes. A
+//! writer is one run of a node, from start to stop.
 //!
 //! Each node hides expired values according to its own clock. An expired value is removed only when the
 //! *expiry horizon* passes its expiry time. The horizon is a time that the clocks of a majority have reached,
@@ -350,6 +352,6 @@ mod tests {
         let third_writer = put(entry.clone(), None, dot(3, 3), value("v"), Hlc::ZERO, &limits);
         assert_eq!(third_writer, Err(WriteLimitError::ContextTooLarge { writers: 3, max: 2 }));
         let compacted = put(entry, None, dot(3, 3), value("v"), Hlc::new(2, 0), &limits).unwrap();
-        assert_eq!(compacted.context().writer_count(), 1, "components at or below the watermark are dropped");
+        assert_eq!(compacted.context().writer_count(), 1, "writers at or below the watermark are dropped");
     }
 }

@@ -29,8 +29,8 @@ enum StopMethod {
 }
 
 impl NodeCommand {
-    /// Runs `mangrove serve`, which stops gracefully when its stdin closes. The pipe also closes if the
-    /// parent is killed.
+    /// Runs `mangrove serve`, which stops gracefully when its stdin closes. Stdin is a pipe from the parent,
+    /// so the node also stops if the parent is killed.
     pub fn mangrove(program: &Path, arguments: &[OsString]) -> Self {
         let mut command = Command::new(program);
         command.args(arguments).arg("--stop-with-stdin").stdin(Stdio::piped());
@@ -41,8 +41,8 @@ impl NodeCommand {
     }
 
     /// Runs a server other than Mangrove, using the program and arguments of `server`. The server must stop
-    /// gracefully on SIGTERM. The `setpriv` wrapper kills the server when the spawning thread exits, even
-    /// after a crash.
+    /// gracefully on SIGTERM. The `setpriv` wrapper makes the kernel kill the server when the spawning
+    /// thread exits, even if the parent crashes.
     pub fn server(server: &std::process::Command) -> Self {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]).arg(server.get_program()).args(server.get_args());

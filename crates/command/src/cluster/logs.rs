@@ -72,7 +72,7 @@ fn shorten(line: &str) -> String {
     format!("{truncated}…")
 }
 
-/// Removes the span names and the log target (the module path) that precede the message.
+/// Removes the tracing span names and the log target (the module path) that precede the message.
 fn strip_spans_and_target(line: &str) -> &str {
     let mut rest = line;
     while let Some((word, after)) = rest.split_once(": ").filter(|(word, _)| !word.contains(' ')) {
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn returns_only_new_complete_lines() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        writeln!(file, "of an earlier start").unwrap();
+        writeln!(file, "a line from an earlier run").unwrap();
         let mut tail = LogTail::open_at_end(file.path()).unwrap();
         write!(file, "one\ntwo\nthr").unwrap();
         assert_eq!(tail.read_new_lines(), ["one", "two"]);

@@ -19,8 +19,8 @@ pub enum JoinDecision {
     /// address. Update its addresses and respond with the membership.
     AlreadyMember,
     /// The requested name belongs to `owner`, a member that is down. The requester replaces that member
-    /// (`Rule::JoinReplacesDownMember`). Evict the owner with the usual majority
-    /// (`Rule::ReplacementIsEviction`), and then decide again.
+    /// (`Rule::JoinReplacesDownMember`). Evict the owner and then decide again. Like any eviction, this
+    /// requires a majority of the members (`Rule::ReplacementIsEviction`).
     EvictFirst {
         owner: NodeId,
     },
@@ -49,8 +49,8 @@ pub fn decide_join(
     if membership.contains(request.node) {
         return JoinDecision::AlreadyMember;
     }
-    // Both sides of a partition may have admitted a node with this name. The requester can take the name only
-    // if all of these members are down.
+    // Several members can have the same name if each side of a partition admitted one. The requester can take
+    // the name only if all of them are down.
     let name_owners = membership.all_by_name(&request.name);
     let may_be_running = |id: &&NodeId| **id == local_id || liveness(**id) != LivenessState::Down;
     if let Some(owner) = name_owners.iter().find(may_be_running) {
@@ -75,8 +75,8 @@ pub fn decide_join(
 /// (`Rule::ClockStartsAboveWatermark`). The caller must persist the membership before responding.
 ///
 /// # Errors
-/// Returns the errors of [`Membership::add`] and [`Membership::set_contact`]. Invalid addresses cause an
-/// error only after the node has been added, so [`decide_join`] rejects them beforehand.
+/// Returns the errors of [`Membership::add`] and [`Membership::set_contact`]. If an address is invalid, the
+/// node stays added despite the error. Call [`decide_join`] first, which rejects invalid addresses.
 pub fn admit(
     membership: &mut Membership,
     local_id: NodeId,

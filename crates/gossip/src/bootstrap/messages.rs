@@ -36,7 +36,7 @@ impl WireVersions {
 pub struct JoinRequest {
     pub node: NodeId,
     pub name: String,
-    /// The node's address for frames and heartbeats, as `host:port`.
+    /// The node's address for traffic from other members, as `host:port`.
     pub gossip: String,
     /// The node's address for clients, as `host:port`.
     pub http: String,
@@ -70,14 +70,14 @@ pub enum JoinResponse {
     },
 }
 
-/// The reason why a member rejects a join request.
+/// The reason why a seed rejects a join request. The messages call the seed "the member".
 #[derive(Clone, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinRejection {
     /// The requester and the seed belong to different clusters. The summary describes the seed's cluster.
     #[error("the member belongs to cluster {}, and clusters never merge", .0.cluster)]
     OtherCluster(ClusterSummary),
-    /// The member is starting up, or is still evicting a down member that has the requested name. The
-    /// requester should retry.
+    /// The seed is starting up, or is still evicting a down member that has the requested name. The requester
+    /// should retry.
     #[error("the member is not ready to admit nodes yet")]
     NotReady,
     /// A member with the requested name is alive, or stopped too recently to be considered down.

@@ -115,9 +115,9 @@ fn does_not_create_cluster_while_a_seed_may_be_a_member() {
     assert_eq!(run(&mut bootstrap, 60_000, b_is_member).1, None);
     let (_, step) = run(&mut bootstrap, 120_000, |_| unreachable_result());
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
-    // A seed that declines the connection may be a member too. For example, this node may have lost its disk
-    // and have an outdated cluster secret. If it created a second cluster, writes to that cluster would never
-    // reach the original one.
+    // A seed that declines the connection may be a member too. For example, the seed declines a node that
+    // has lost its disk and restarted with an outdated cluster secret. If that node created a second cluster,
+    // its writes would never reach the original one.
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
     let untrusted = |seed: &str| match seed {
         "b:7711" => SeedResult::Declined("b:7711 is not trusted".to_owned()),
@@ -317,6 +317,7 @@ fn admit_records_the_addition_and_updates_addresses() {
 /// must never both dissolve.
 #[test]
 fn cluster_dissolves_only_if_it_has_one_member_and_no_data() {
+    // Each case is a member count and an entry count.
     let cases = [(1, 0), (1, 5), (2, 0), (3, 9)];
     for (members, entries) in cases {
         for (remote_members, remote_entries) in cases {

@@ -11,8 +11,9 @@ use crate::session::{AbortReason, SessionFrame};
 use crate::wire::Frame;
 
 impl Core {
-    /// Dispatches a frame. Drops frames that the sender sent before its last restart (in its previous
-    /// incarnation). Except for membership exchanges, both the sender and this node must be members.
+    /// Dispatches a frame. `incarnation` identifies the run of the sender, and changes when it restarts.
+    /// Frames from the previous run are dropped. Except for membership exchanges, both the sender and this
+    /// node must be members.
     pub(super) fn handle_frame(&mut self, from: NodeId, incarnation: WriterId, frame: Frame, env: Env<'_>) {
         if self.node.stopping || from == self.node.meta.node {
             return;
@@ -25,9 +26,9 @@ impl Core {
         // until a peer responds (the startup wait). If anti-entropy sessions are enabled, a session ends that
         // wait. Otherwise any frame ends the wait, except for a `NotMember` abort.
         //
-        // A peer sends that abort if it knows that this node was removed. The peer sends its membership next,
-        // and this node must learn of the removal from it before serving clients. The membership frame itself
-        // may end the wait, because this node merges the membership before it updates its serving state.
+        // That abort means that this node may have been removed, so the wait must last until the peer's
+        // membership arrives, which it does next. The membership frame can safely end the wait, because this
+        // node merges the membership before it decides whether to serve clients.
         let is_not_member_abort =
             matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
         if !is_not_member_abort && !self.node.config.sessions.enabled {

@@ -164,7 +164,7 @@ pub enum Event {
     },
     /// An [`Action::CloseWrites`] has completed: no client write is in flight, and none will start.
     WritesClosed,
-    /// The node is shutting down. The core sends goodbyes and does no further work.
+    /// The node is shutting down. The core notifies its peers and does no further work.
     Stop,
 }
 
@@ -196,8 +196,8 @@ pub struct QuorumWrite {
     pub key: Key,
     /// The key's entry after the write.
     pub entry: Entry,
-    /// The number of members that must store the write, including this node. A level such as "quorum" is
-    /// converted to a number using the membership at the start of the request.
+    /// The consistency level: the number of members that must store the write, including this node. A level
+    /// such as "quorum" is converted to a number using the membership at the start of the request.
     pub quorum: HowMany,
     /// The longest time to wait for the quorum.
     pub timeout: Duration,
@@ -277,7 +277,7 @@ pub enum Action {
     },
     /// Moves siblings from the store to the quarantine file, from which an operator can recover them. Then
     /// reports [`Event::Stored`]. The file is synced before the siblings are removed. Each stored entry keeps
-    /// the dots of the removed siblings in its context.
+    /// the dots (write IDs) of the removed siblings in its context (version vector).
     Quarantine {
         /// The ID to return in the event.
         op: u64,
@@ -357,7 +357,7 @@ pub enum CoreResponse {
 /// The purpose of a store action that is in flight.
 #[derive(Debug)]
 pub enum PendingOp {
-    /// Merging or quarantining entries for a session.
+    /// Merging or quarantining entries for an anti-entropy session.
     Session(SessionId),
     /// A flush that a session waits for.
     SessionFlush(SessionId, Seq),
@@ -399,7 +399,7 @@ pub enum PendingOp {
         /// The coordinator's request ID.
         request_id: u64,
     },
-    /// Merging the entries of a rumor.
+    /// Merging the entries of a rumor, which is a push of recent writes.
     Rumor {
         /// The sender.
         from: NodeId,

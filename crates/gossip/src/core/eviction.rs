@@ -2,8 +2,10 @@
 //!
 //! The evicting node asks the other members for *promises*, which are persisted votes as in Paxos. It needs
 //! promises from a majority of all members, and also from a majority of the *established* members. A member
-//! is established once every other member is known to have learned that it joined. An operator can force an
-//! eviction without promises.
+//! is established once this node knows that all members have learned of it. The second majority keeps one
+//! side of a partition from gaining a majority by adding members.
+//!
+//! An operator can force an eviction without promises.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -258,9 +260,11 @@ impl Evictions {
         }))
     }
 
-    /// Resends promise requests, and retries or fails the attempts that have ended. Returns the evictions
-    /// that have enough promises. `is_replacement_requested` returns whether a joining node wants to replace
-    /// the member with the given name.
+    /// Resends promise requests, and retries or fails the attempts that have timed out or were invalidated by
+    /// a membership change. Returns the evictions that have enough promises.
+    ///
+    /// `is_replacement_requested` returns whether a joining node wants to replace the member with the given
+    /// name.
     pub(super) fn poll(
         &mut self,
         is_replacement_requested: impl Fn(&str) -> bool,
@@ -275,6 +279,7 @@ impl Evictions {
         let membership = &node.meta.membership;
         let (highest_known_stamp, established_members) =
             (&mut self.highest_known_stamp, &self.established_members);
+        // Only the simulator disables this rule.
         let skip_promises = !node.config.rules.is_enabled(Rule::EvictionNeedsMajority);
         // Remove the target only if an operator or a joining node is still waiting for the removal. The
         // joining node that triggered the eviction may be gone, and the target may come back.
@@ -345,8 +350,8 @@ impl Evictions {
         }
     }
 
-    /// Releases the promises for evictions that this node coordinated and has since abandoned. A node always
-    /// promises to support an eviction that it coordinates.
+    /// Releases the promises that this node made for its own evictions, if it has since abandoned those
+    /// evictions. (A node always votes for an eviction that it coordinates.)
     pub(super) fn release_own_promises(&mut self, node: &mut LocalNode) {
         let pending = &self.pending;
         if node.meta.promises.release_abandoned(node.meta.node, |target| pending.contains_key(&target)) {
@@ -367,10 +372,7 @@ fn is_down(member: NodeId, node: &LocalNode, peers: &Peers, env: Env<'_>) -> boo
 
 /// Returns the cutoff for established members: a member is established if it was added at or before this
 /// time. The cutoff is the GC watermark. Every member has every write up to the watermark, and therefore
-/// knows every addition up to it.
-///
-/// If new members counted immediately, one side of a partition could create a majority by adding members
-/// (`Rule::EvictionNeedsEstablishedMajority`).
+/// knows of every member that was added by then.
 fn established_cutoff_time(node: &LocalNode) -> Hlc {
     if node.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority) {
         node.meta.stability.watermark
@@ -403,8 +405,8 @@ pub(super) fn evict_by_force(
     let timestamp = env.clock.tick(env.now.wall_ms).ok_or(EvictError::NotReady)?;
     let last_identical_ms = node.meta.last_identical_ms.get(&target).copied();
     tracing::warn!(member = %node.meta.membership.display_name(target), last_identical_ms = last_identical_ms,
-        "evicted by force, without promises from the other members; writes that it accepted since it was last \
-         verified in sync and did not replicate are lost to the cluster");
+        "evicted by force, without promises from the other members; the evicted member's unreplicated \
+         writes since it was last verified in sync are lost to the cluster");
     let previous = node.meta.membership.clone();
     let result =
         node.meta.membership.remove(target, Removal { removed_at: timestamp, removed_by: node.meta.node });

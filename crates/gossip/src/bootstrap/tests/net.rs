@@ -20,11 +20,23 @@ enum Node {
     Member(ClusterId, Box<Membership>),
 }
 
+/// A scheduled event. Nodes are identified by their number.
 enum Event {
     Start(u64),
+    /// The node's timer has fired.
     Wake(u64),
-    JoinRequest { from: u64, to: u64, attempt: u64, request: JoinRequest },
-    JoinResult { to: u64, attempt: u64, result: SeedResult },
+    JoinRequest {
+        from: u64,
+        to: u64,
+        attempt: u64,
+        request: JoinRequest,
+    },
+    JoinResult {
+        to: u64,
+        attempt: u64,
+        result: SeedResult,
+    },
+    /// The node has written its cluster to disk, and becomes a member.
     Persisted(u64, ClusterId, Box<Membership>),
 }
 

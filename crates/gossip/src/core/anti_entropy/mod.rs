@@ -112,6 +112,7 @@ impl Core {
         );
     }
 
+    /// Records progress on a large frame from `peer` that has not arrived completely yet.
     pub(super) fn handle_partial_frame(&mut self, peer: NodeId, bytes: u64, env: Env<'_>) {
         self.repair.record_partial_frame(peer, bytes, env.now.mono);
         if self.repair.is_repairing_with(peer) {
@@ -273,20 +274,20 @@ impl Core {
 
     /// Aborts the sessions that started before this node fell behind or caught up.
     ///
-    /// A session checks whether this node is behind only once, at its start. The answer determines which
-    /// entries the session accepts. An outdated session could, for example, still trust a peer that was
-    /// restored from a backup. It could then resurrect a deleted value that another repair has just removed.
+    /// At its start, a session records whether this node is behind, which determines the entries that it
+    /// accepts. If that state is outdated, the session could accept old entries from a peer that was restored
+    /// from a backup, and so resurrect a deleted value that another repair has just removed.
     fn abort_outdated_sessions(&mut self, env: Env<'_>) {
-        // "Behind" and "caught up" are opposites, so equal values mean that this node has changed state since
-        // the session started.
-        let is_outdated = |session: &&Session| session.started_behind() == self.node.meta.caught_up;
+        let is_behind = !self.node.meta.caught_up;
+        let is_outdated = |session: &&Session| session.started_behind() != is_behind;
         for id in self.repair.sessions().filter(is_outdated).map(Session::id).collect::<Vec<_>>() {
             self.abort_as_busy(id, env);
         }
     }
 
     /// Aborts all sessions when this node starts to leave the cluster. A peer that is also leaving may be
-    /// using one of them to hand its data over to this node. Both nodes could then exit with the only copies.
+    /// using one of them to hand its data over to this node. If that session completed, both nodes could
+    /// exit, and no remaining member would have that data.
     pub(super) fn abort_all_sessions_as_busy(&mut self, env: Env<'_>) {
         for id in self.repair.sessions().map(Session::id).collect::<Vec<_>>() {
             self.abort_as_busy(id, env);

@@ -26,8 +26,8 @@ impl Core {
     /// Returns whether there is capacity for another repair. If this node and the peer are both behind, their
     /// repair must be the only one, so that no other repair changes their stores meanwhile.
     pub(super) fn can_start_repair(&self, peer_behind: bool) -> bool {
-        // The repair may run concurrently with others unless both nodes are behind.
-        self.repair.can_start_repair(self.node.meta.caught_up || !peer_behind)
+        let may_run_concurrently = self.node.meta.caught_up || !peer_behind;
+        self.repair.can_start_repair(may_run_concurrently)
     }
 
     fn session_params(&mut self, peer: NodeId) -> SessionParams {
@@ -56,6 +56,7 @@ impl Core {
             }
             Err(failure) => {
                 tracing::warn!(%failure, "failed to start a session");
+                // `session_params` marked the publications as sent, but they never left this node.
                 self.gc.resend_all_publications(peer);
             }
         }
@@ -165,8 +166,7 @@ impl Core {
     /// Returns whether to decline a repair that `peer` requests.
     ///
     /// While this node waits for a response to its own open request, it accepts repairs only from peers with
-    /// a smaller ID. If several nodes send requests in a cycle, the request from the smallest ID therefore
-    /// wins.
+    /// a smaller ID. This breaks the tie if several nodes send requests in a cycle (A to B, B to C, C to A).
     fn should_decline_repair(&self, peer: NodeId, peer_behind: bool, env: Env<'_>) -> bool {
         let now = env.now.mono;
         !self.can_start_repair(peer_behind)

@@ -2,8 +2,8 @@
 //!
 //! Sessions also carry the inputs of tombstone garbage collection (GC):
 //!
-//! * A member's *summary vector* has one time per member. The owner has all of that member's writes up to
-//!   that time.
+//! * A node's *summary vector* lists, for each member, the time up to which the vector's owner has all of
+//!   that member's writes.
 //! * A *publication* is a gossiped extract of a summary vector.
 //! * The *GC bounds* are the times up to which tombstones and expired values are collected.
 //!
@@ -38,8 +38,7 @@ impl Core {
         self.node.status_dirty = true;
         let (peer, counters) = (session.peer(), session.counters());
         self.node.counters.resurrections_blocked += counters.obsolete_siblings;
-        // Only the four outcomes below show that the peer received the publications that this session
-        // carried. Otherwise, send them again.
+        // Resend this session's publications, unless the outcome shows that the peer received them.
         if !matches!(
             outcome,
             SessionOutcome::Identical
@@ -71,8 +70,8 @@ impl Core {
             self.handle_optional_membership_change(change, env);
         }
         self.peers.finish_transfer(peer);
-        // A session that timed out may have been the only reason to keep the connection. Close it if the
-        // peer's heartbeats have stopped too.
+        // If the session timed out and the peer's heartbeats have stopped too, close the connection. The peer
+        // may still count as alive, but only because that connection is open (`connection_only_since`).
         let timed_out =
             matches!(outcome, SessionOutcome::Failed(SessionError::TimedOut | SessionError::TooSlow));
         let is_down = self.peers.liveness().state(peer) == LivenessState::Down;
@@ -105,6 +104,7 @@ impl Core {
                 }
                 self.handle_verified_in_sync(session, env);
             }
+            // More keys differ than one session can handle, so another session follows immediately.
             SessionOutcome::Partial => {
                 tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired in part, going on");
                 self.repair.schedule_session(peer, env.now.mono);
@@ -161,6 +161,7 @@ impl Core {
             AbortReason::NotMember => self.node.send_membership(peer),
             AbortReason::Busy => self.schedule_retry_after_busy(peer, env),
             AbortReason::TooSlow => self.repair.schedule_session(peer, env.now.mono),
+            // A lost snapshot does not count as the peer's fault, so its backoff does not grow.
             AbortReason::SnapshotLost => self.repair.back_off(peer, env.now.mono, false),
             // These aborts count as the peer's fault, so its backoff grows. A restart of the peer resets the
             // backoff.

@@ -50,7 +50,8 @@ impl SyncEvidence {
 }
 
 impl GarbageCollector {
-    /// Records in `last_identical_ms` that a session has verified `peer` in sync as of `at_ms`.
+    /// Records that a session has verified `peer` in sync as of `at_ms`. `last_identical_ms` holds this time
+    /// for each peer.
     pub(in crate::core) fn record_verified_in_sync(
         &mut self,
         peer: NodeId,
@@ -104,8 +105,8 @@ impl GarbageCollector {
             .get(local_id)
             .map(|publication| to_local_sync_state(publication, env.now.wall_ms).complete_until_ms);
         // `complete_until_ms` is the time up to which a member has the data of all members. No data existed
-        // before the first member was added, so even an empty disk is complete up to then. Ignore times that
-        // are so early.
+        // before the first member was added, so even an empty disk is complete up to then. Such an early time
+        // proves nothing, and is replaced by 0 (no evidence).
         let first_added_ms = node
             .meta
             .membership
@@ -141,8 +142,8 @@ impl GarbageCollector {
     }
 
     /// Records the evidence in a member's publication. `has_restarted` means that the member has restarted
-    /// since its previous publication. A small cluster also detects a restart as a membership change, but a
-    /// large cluster has only this flag.
+    /// since its previous publication. In a small cluster, a restart also changes the membership. In a large
+    /// cluster, this flag is the only sign of a restart.
     pub(super) fn record_sync_state(
         &mut self,
         member: NodeId,

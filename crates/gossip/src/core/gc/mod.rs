@@ -73,10 +73,10 @@ pub(super) struct GarbageCollector {
     /// For each peer, the sequence number of the last entry of `publications` that was sent to it.
     sent_publication_seq: BTreeMap<NodeId, u64>,
     publish_timer: PublishTimer,
-    /// Whether a publication is waiting for its flush.
+    /// Whether a publication is waiting for the writes that it covers to be flushed to disk.
     is_publishing: bool,
-    /// When `advance_clock_if_far_ahead` last ran. That function keeps the hybrid logical clock moving while it is
-    /// ahead of the wall clock.
+    /// When `advance_clock_if_far_ahead` last ran. That function keeps the hybrid logical clock moving while
+    /// it is ahead of the wall clock.
     clock_advanced_at: Duration,
     /// When this node started (its current incarnation).
     started_at: Duration,
@@ -94,9 +94,8 @@ pub(super) struct GarbageCollector {
     /// Whether every member was behind when this node last caught up. In that case it recovered by merging
     /// the data of all members. A restart resets the flag.
     recovered_from_all_behind: bool,
-    /// Set when this node admits a new member before its own disk is validated. The new member then knows the
-    /// membership and the data only from that disk, which may be a restored backup. A restart resets the
-    /// flag.
+    /// Set when this node admits a new member while its own disk is unvalidated. That disk may be a restored
+    /// backup, and the new member copies its membership and data from it. A restart resets the flag.
     admitted_while_unvalidated: bool,
     /// Whether the last reconfiguration has no timestamp yet, because the clock could not issue one.
     reconfiguration_needs_timestamp: bool,
@@ -104,9 +103,11 @@ pub(super) struct GarbageCollector {
     needs_recompute: bool,
     /// Advances the horizon of a two-member cluster while the other member is down.
     survivor_horizon: SoleSurvivorHorizon,
+    /// Keeps a sudden jump of the wall clock from advancing the horizon.
     clock_jump_filter: ClockJumpFilter,
     /// When to advance the horizon next. This is set only while the horizon is ahead of the wall clock.
     horizon_advance_deadline: Option<Duration>,
+    /// The member that currently keeps the watermark from advancing, if any.
     watermark_blocker: Option<WatermarkBlocker>,
     /// The bounds that the store has fully applied.
     applied_bounds: GcBounds,
@@ -136,7 +137,7 @@ impl GarbageCollector {
         (!self.reconfiguration_needs_timestamp).then_some(self.members.as_slice())
     }
 
-    /// Initializes the GC state for a new incarnation, which counts as a reconfiguration.
+    /// Initializes the GC state when this node starts, which counts as a reconfiguration.
     pub(super) fn init(
         &mut self,
         start_timestamp: Hlc,
@@ -145,6 +146,7 @@ impl GarbageCollector {
         env: Env<'_>,
     ) {
         let rules = node.config.rules;
+        // `just_founded` means that this process created the cluster, so its disk cannot be a backup.
         let just_founded = std::mem::take(&mut node.meta.stability.just_founded);
         let started_alone = !just_founded && node.meta.membership.len() == 1;
         let stability = &mut node.meta.stability;
@@ -299,8 +301,8 @@ impl GarbageCollector {
         if self.may_be_sole_member_backup(env.now.mono, node) {
             return false;
         }
-        // The check above has waited long enough for such members to connect, so the disk now counts as
-        // validated.
+        // If this node started alone, any later members have had enough time to connect by now, so the disk
+        // counts as validated.
         if node.meta.stability.sole_member_since.is_some() {
             node.meta.stability.mark_validated();
         }
@@ -473,8 +475,8 @@ fn advance_clock_past(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
 /// Limits the data that an unvalidated node claims to have, after members were removed.
 ///
 /// The watermark no longer waits for a removed member. It can therefore advance past that member's writes,
-/// even if this node's restored disk lacks them. To detect that gap, the node lowers its own vector component
-/// to at most the component of each removed member.
+/// even if this node's restored disk lacks them. The node therefore caps its own vector component at the
+/// component of each removed member. If the watermark passes that cap, the node marks itself as behind.
 pub(super) fn handle_removals(previous_membership: &Membership, node: &mut LocalNode) {
     let (local_id, stability) = (node.meta.node, &mut node.meta.stability);
     if stability.unvalidated_limit.is_none() {
