@@ -154,7 +154,7 @@ fn render_rows(screen: Screen, rows: Vec<Row>, arguments: &ListArgs) -> Result<S
     if arguments.long && screen.is_terminal {
         let mut header = vec!["key", "bytes", "written", "values", "content type", "expires"];
         header.extend(arguments.values.then_some("value"));
-        let table_row = |table_row: &Row| cells(table_row).into_iter().map(TableCell::plain).collect();
+        let table_row = |row: &Row| cells(row).into_iter().map(TableCell::plain).collect();
         return Ok(screen.table(&header, rows.iter().map(table_row).collect()));
     }
     Ok(rows.iter().map(|row| cells(row).join("\t") + "\n").collect())

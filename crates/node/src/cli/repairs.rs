@@ -38,28 +38,24 @@ pub(crate) struct RepairsArgs {
 }
 
 pub(crate) async fn run(arguments: RepairsArgs) -> Result<(), CliError> {
-    let node_client = arguments.endpoints.connect()?;
+    let remote = arguments.endpoints.connect()?;
     let screen = Screen::stdout();
-    let view = node_client.client.repairs().await?;
+    let view = remote.client.repairs().await?;
     match (arguments.watch, arguments.json) {
         (false, true) => output::print_json(&view),
         (false, false) => output::print(render(screen, &view)),
-        (true, false) if screen.is_terminal => watch_terminal(&node_client, screen, view).await,
-        (true, json) => watch_lines(&node_client, view, json).await,
+        (true, false) if screen.is_terminal => watch_terminal(&remote, screen, view).await,
+        (true, json) => watch_lines(&remote, view, json).await,
     }
 }
 
 /// Redraws the screen on every poll. If a request fails, displays the error and keeps polling.
-async fn watch_terminal(
-    node_client: &RemoteClient,
-    screen: Screen,
-    initial: Repairs,
-) -> Result<(), CliError> {
+async fn watch_terminal(remote: &RemoteClient, screen: Screen, initial: Repairs) -> Result<(), CliError> {
     let mut text = render(screen, &initial);
     loop {
         output::print(format!("{CLEAR_SCREEN}{text}"))?;
         tokio::time::sleep(POLL_INTERVAL).await;
-        text = match node_client.client.repairs().await {
+        text = match remote.client.repairs().await {
             Ok(view) => render(screen, &view),
             Err(error) => screen.paint(Colour::Red, &explain::error_message(error, false)) + "\n",
         };
@@ -67,7 +63,7 @@ async fn watch_terminal(
 }
 
 /// Prints a line for each change, until the reader closes the output.
-async fn watch_lines(node_client: &RemoteClient, initial: Repairs, json: bool) -> Result<(), CliError> {
+async fn watch_lines(remote: &RemoteClient, initial: Repairs, json: bool) -> Result<(), CliError> {
     let mut tracker = ChangeTracker::new(&initial);
     if json {
         output::print(output::json_line(&initial)?)?;
@@ -76,7 +72,7 @@ async fn watch_lines(node_client: &RemoteClient, initial: Repairs, json: bool) -
     }
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let view = match node_client.client.repairs().await {
+        let view = match remote.client.repairs().await {
             Ok(view) => view,
             Err(error) => {
                 output::print_stderr(&explain::error_message(error, false));

@@ -148,14 +148,14 @@ async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
         return output::print_json(&access_tokens);
     }
     let row = |access_token: &client::AccessToken| {
-        let time =
+        let time_or =
             |time: &Option<String>, fallback: &str| time.clone().unwrap_or_else(|| fallback.to_owned());
         let cells = [
             access_token.name.clone(),
             describe_permissions(access_token),
             // `made` is the creation time.
-            time(&access_token.made, "?"),
-            time(&access_token.expires, "never"),
+            time_or(&access_token.made, "?"),
+            time_or(&access_token.expires, "never"),
         ];
         cells.iter().map(|text| TableCell::plain(sanitize(text))).collect()
     };

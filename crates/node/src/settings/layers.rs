@@ -345,13 +345,13 @@ fn file_layer(path: &Path) -> Result<Layer, SettingsError> {
         ))
     })?;
     let locate = |offset: usize| format_location(&display_path, &text, offset);
-    let table = DeTable::parse(&text).map_err(|error| {
+    let document = DeTable::parse(&text).map_err(|error| {
         let location = locate(error.span().map_or(0, |span| span.start));
         let message: Vec<&str> = error.message().split_whitespace().collect();
         SettingsError(format!("{location} is not valid TOML: {}", message.join(" ")))
     })?;
     // Entries are processed in file order, so that the first error in the file is the one reported.
-    let mut entries: Vec<_> = table.get_ref().iter().collect();
+    let mut entries: Vec<_> = document.get_ref().iter().collect();
     entries.sort_by_key(|(key, _)| key.span().start);
     let mut layer = Layer::new();
     for (key, value) in entries {

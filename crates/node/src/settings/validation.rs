@@ -12,12 +12,12 @@ pub(super) fn validate(
     let gossip_hint = "set a cluster secret with --secret-file (mangrove secret new FILE creates one), ";
     let http_hint =
         "require access tokens with --require-token and encrypt with --http-cert and --http-key, ";
-    let http_protected = settings.require_token && settings.http_cert.is_some();
-    for (key, address, protected, risk, hint) in [
-        ("http", settings.http, http_protected, "anyone could read and write data", http_hint),
+    let is_http_protected = settings.require_token && settings.http_cert.is_some();
+    for (key, address, is_protected, risk, hint) in [
+        ("http", settings.http, is_http_protected, "anyone could read and write data", http_hint),
         ("gossip", settings.gossip, settings.has_secret(), "anyone could join the cluster", gossip_hint),
     ] {
-        if !protected && !settings.insecure && !address.ip().is_loopback() {
+        if !is_protected && !settings.insecure && !address.ip().is_loopback() {
             return Err(SettingsError(format!(
                 "{} is {address}, which other machines can reach, and {risk}: {hint}choose a loopback address like \
                  127.0.0.1:{}, or add --insecure if the network is private",

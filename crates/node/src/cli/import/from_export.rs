@@ -469,8 +469,8 @@ impl ImportReport {
 
     /// Records the keys that a dry run would write or delete, up to `DRY_RUN_CHANGES_MAX` in total.
     fn record_changes(&mut self, changes: impl IntoIterator<Item = Changed>) {
-        let capacity = DRY_RUN_CHANGES_MAX.saturating_sub(self.outcomes.changes.len());
-        self.outcomes.changes.extend(changes.into_iter().take(capacity));
+        let free_slots = DRY_RUN_CHANGES_MAX.saturating_sub(self.outcomes.changes.len());
+        self.outcomes.changes.extend(changes.into_iter().take(free_slots));
     }
 
     fn record_refusal(&mut self, refused: Refused) {

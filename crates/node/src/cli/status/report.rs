@@ -98,7 +98,7 @@ impl StatusReport {
         for (row, peer, reason) in self
             .members
             .iter()
-            .flat_map(|row| row.refused_by.iter().map(move |(name, message)| (row, name, message)))
+            .flat_map(|row| row.refused_by.iter().map(move |(peer, reason)| (row, peer, reason)))
         {
             let line = format!(
                 "{} cannot connect to {}, which blocks tombstone collection: {}; run the same version on both",

@@ -24,7 +24,7 @@ const LEAVE_ALTERNATE_SCREEN: &str = "\u{1b}[?25h\u{1b}[?1049l";
 /// A redraw moves the cursor to the top, overwrites the old text and erases what is left of it. Clearing the
 /// screen first would flicker.
 const CURSOR_HOME: &str = "\u{1b}[H";
-const CLEAR_TO_LINE_END: &str = "\u{1b}[K\n";
+const CLEAR_AND_END_LINE: &str = "\u{1b}[K\n";
 const CLEAR_TO_SCREEN_END: &str = "\u{1b}[J";
 
 /// Runs `status --watch`. Redraws the screen on a terminal, and otherwise prints one line of text or JSON per
@@ -54,7 +54,7 @@ async fn redraw_continuously(remote: &RemoteClient, screen: Screen) -> Result<()
         let now = Timestamp::now();
         let footer =
             screen.paint(Colour::Dim, &format!("{now:.0}, updated every second; press Ctrl-C to stop"));
-        let text = format!("{text}\n{footer}").replace('\n', CLEAR_TO_LINE_END);
+        let text = format!("{text}\n{footer}").replace('\n', CLEAR_AND_END_LINE);
         output::print(format!("{CURSOR_HOME}{text}{CLEAR_TO_SCREEN_END}"))?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
