@@ -38,17 +38,17 @@ pub(crate) enum KeyAction {
     Delete,
 }
 
-/// Performs `write_count` writes with `clients` concurrent clients. `write_spec_at(n)` describes write number
+/// Performs `write_count` writes with `clients` concurrent clients. `nth_write(n)` describes write number
 /// `n`. Returns when all writes are acknowledged.
 pub(crate) async fn put_keys(
     hosts: &[Arc<Host>],
     dataset: Dataset,
     write_count: u64,
-    write_spec_at: &(dyn Fn(u64) -> WriteSpec + Sync),
+    nth_write: &(dyn Fn(u64) -> WriteSpec + Sync),
     clients: usize,
     progress: &Progress,
 ) -> Result<(), CliError> {
-    apply_to_keys(hosts, dataset, write_count, KeyAction::Put, write_spec_at, clients, progress).await
+    apply_to_keys(hosts, dataset, write_count, KeyAction::Put, nth_write, clients, progress).await
 }
 
 /// Like `put_keys`, but applies `action` to each key.
@@ -57,7 +57,7 @@ pub(crate) async fn apply_to_keys(
     dataset: Dataset,
     write_count: u64,
     action: KeyAction,
-    write_spec_at: &(dyn Fn(u64) -> WriteSpec + Sync),
+    nth_write: &(dyn Fn(u64) -> WriteSpec + Sync),
     clients: usize,
     progress: &Progress,
 ) -> Result<(), CliError> {
@@ -70,7 +70,7 @@ pub(crate) async fn apply_to_keys(
             if write_number >= write_count {
                 return Ok(());
             }
-            let spec = write_spec_at(write_number);
+            let spec = nth_write(write_number);
             dataset.write_value(spec.key_number, spec.value_version, &mut value);
             let Some(connection) = connections.get_mut(spec.node_index) else {
                 return Err(CliError::Failed(format!("there is no node number {}", spec.node_index)));

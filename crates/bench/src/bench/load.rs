@@ -29,10 +29,9 @@ pub(crate) async fn run(arguments: LoadArgs, stop_signal: impl Future<Output = (
     if !arguments.endpoints.is_empty() {
         return run_until_interrupted(stop_signal, run_on_endpoints(&arguments)).await;
     }
-    let requests_scenario_node_count =
-        if arguments.with_repair { WITH_REPAIR_NODE_COUNT } else { usize::from(arguments.nodes) };
     let node_count = match arguments.scenario {
-        Scenario::Requests => requests_scenario_node_count,
+        Scenario::Requests if arguments.with_repair => WITH_REPAIR_NODE_COUNT,
+        Scenario::Requests => usize::from(arguments.nodes),
         Scenario::Watch | Scenario::Bulk => 1,
         _ => scenario::NODE_COUNT,
     };

@@ -129,7 +129,7 @@ pub(super) fn run(
     gc_enabled: bool,
     json: bool,
 ) -> Result<(), CliError> {
-    let sizes = validated_sizes(arguments)?;
+    let sizes = validate_cluster_sizes(arguments)?;
     // Check the path first, because the experiments can take hours.
     if let Some(path) = &arguments.plot {
         let reject = |reason| CliError::Refused(format!("--plot is {}: {reason}", path.display()));
@@ -168,7 +168,7 @@ fn chart_write_error(path: &std::path::Path, error: &std::io::Error) -> CliError
     CliError::Refused(format!("{} cannot be written: {error}", path.display()))
 }
 
-fn validated_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
+fn validate_cluster_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
     let sizes = arguments.nodes.as_ref().map(NodeCounts::sizes).unwrap_or_default();
     let nodes_max = if arguments.rumors_only { RUMOR_NODES_MAX } else { FULL_NODES_MAX };
     // Name the largest size in the error, because the user typed that number. `--nodes N` generates the

@@ -112,15 +112,15 @@ pub(super) fn search_report(result: &SearchResult, as_json: bool) -> Result<Stri
 }
 
 pub(super) fn seed_report(seed: u64, outcome: &RunOutcome, as_json: bool) -> Result<String, CliError> {
-    let trace = hex(&outcome.trace_hash);
+    let trace_hash = hex(&outcome.trace_hash);
     if as_json {
         let violation = outcome.violation.as_ref().map(ToString::to_string);
         return json_line(&json!({
-            "seed": seed, "violation": violation, "trace": trace, "count": stats_json(outcome.stats),
+            "seed": seed, "violation": violation, "trace": trace_hash, "count": stats_json(outcome.stats),
         }));
     }
     let verdict = outcome.violation.as_ref().map_or_else(|| "no violation".to_owned(), ToString::to_string);
-    Ok(format!("seed {seed}: {verdict}\n{}\ntrace {trace}\n", format_stats(outcome.stats)))
+    Ok(format!("seed {seed}: {verdict}\n{}\ntrace {trace_hash}\n", format_stats(outcome.stats)))
 }
 
 pub(super) fn scenario_report(

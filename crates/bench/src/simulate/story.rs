@@ -53,9 +53,10 @@ fn describe_round(round: &Round) -> String {
         let _ = writeln!(text, "server {from} sends the file to server {to}, {effect}.");
     }
     let holder_count = round.holders.len();
-    let _ = match round.holders.iter().max() {
-        _ if holder_count == usize::from(SERVERS) => writeln!(text, "All four have it."),
-        _ => writeln!(text, "{holder_count} of {SERVERS} have it."),
+    let _ = if holder_count == usize::from(SERVERS) {
+        writeln!(text, "All four have it.")
+    } else {
+        writeln!(text, "{holder_count} of {SERVERS} have it.")
     };
     text
 }
@@ -124,15 +125,14 @@ fn draw_arrow(canvas: &mut [[char; 15]; 5], from: (usize, usize), to: (usize, us
         let (column, arrowhead) = if to.0 > from.0 { (10, '▶') } else { (4, '◀') };
         return set_cell(canvas, column, from.1, arrowhead);
     }
-    // The row and the symbol of the arrowhead.
-    let arrowhead = if to.1 > from.1 { (3, '▼') } else { (1, '▲') };
+    let (arrowhead_row, arrowhead) = if to.1 > from.1 { (3, '▼') } else { (1, '▲') };
     if from.0 == to.0 {
         (1..=3).for_each(|row| set_cell(canvas, from.0, row, '│'));
-        return set_cell(canvas, from.0, arrowhead.0, arrowhead.1);
+        return set_cell(canvas, from.0, arrowhead_row, arrowhead);
     }
     // The main diagonal runs from the upper left to the lower right.
     let is_main_diagonal = (from.0 < to.0) == (from.1 < to.1);
     let column_at = |row: usize| if is_main_diagonal { 1 + row * 3 } else { 13 - row * 3 };
     (1..=3).for_each(|row| set_cell(canvas, column_at(row), row, if is_main_diagonal { '╲' } else { '╱' }));
-    set_cell(canvas, column_at(arrowhead.0), arrowhead.0, arrowhead.1);
+    set_cell(canvas, column_at(arrowhead_row), arrowhead_row, arrowhead);
 }

@@ -133,7 +133,7 @@ async fn measure_fill_under_load(
 ) -> Result<(Measurement, RepairStats), CliError> {
     nodes.start(index, &node_flags(governor, arguments.durability))?;
     let (control_client, peer_name) = (nodes.host(0)?.control_client()?, nodes.name(index)?);
-    let totals_before =
+    let (entries_before, bytes_before) =
         sum_entries_and_bytes(&wait_for_transfer_sessions(&control_client, &peer_name).await?);
     let spec = arguments.load_spec(vec![nodes.host(0)?], Some(request_rate));
     let stop_condition = spec.stop_condition.clone();
@@ -154,19 +154,17 @@ async fn measure_fill_under_load(
         }
     };
     let (measurement, repair_result) = tokio::join!(measure(spec), monitor_repair);
-    let (totals_after, elapsed, finished_before_load) = repair_result?;
-    let entries = totals_after.0.saturating_sub(totals_before.0);
+    let ((entries_after, bytes_after), elapsed, finished_during_load) = repair_result?;
+    let entries = entries_after.saturating_sub(entries_before);
+    let bytes = bytes_after.saturating_sub(bytes_before);
     let repair_stats = RepairStats {
         governor,
         entries,
         entries_per_second: round_to_hundredths(per_second(entries, elapsed)),
-        bytes_per_second: round_to_hundredths(per_second(
-            totals_after.1.saturating_sub(totals_before.1),
-            elapsed,
-        )),
+        bytes_per_second: round_to_hundredths(per_second(bytes, elapsed)),
         // The caller sets this field, because it knows the baseline rate.
         fraction_of_baseline_rate: 0.0,
-        finished_during_load: finished_before_load,
+        finished_during_load,
     };
     Ok((measurement?, repair_stats))
 }

@@ -168,7 +168,7 @@ fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
 fn draw_captions(svg: &mut Svg, rows: &[&CaseResult], plan: &BenchPlan) {
     // These are the values of `--shape`. "cluster" means that the differing keys are close together in the
     // tree.
-    let shape = match rows.first().map(|row| row.case.divergence_pattern) {
+    let pattern_description = match rows.first().map(|row| row.case.divergence_pattern) {
         Some("random") => "half updated, a quarter missing on each side",
         Some("cluster") => "adjacent in the tree",
         Some("missing") => "missing on one side",
@@ -176,7 +176,7 @@ fn draw_captions(svg: &mut Svg, rows: &[&CaseResult], plan: &BenchPlan) {
         _ => "nothing measured",
     };
     let subtitle = format!(
-        "{} nodes, {} keys of {} bytes, values of {} bytes; differences: {shape}",
+        "{} nodes, {} keys of {} bytes, values of {} bytes; differences: {pattern_description}",
         rows.first().map_or(plan.node_count, |row| row.case.node_count),
         format_count(plan.key_count),
         plan.dataset.key_bytes,

@@ -89,9 +89,9 @@ impl KeySet {
             .key_numbers
             .iter()
             .take(update_count)
-            .map(|key_number| (*key_number, version))
+            .copied()
             .enumerate()
-            .map(|(write_number, (key_number, version))| WriteSpec {
+            .map(|(write_number, key_number)| WriteSpec {
                 node_index: write_number % node_count.max(1),
                 key_number,
                 value_version: version,

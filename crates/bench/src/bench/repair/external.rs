@@ -33,7 +33,7 @@ const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The minimum isolation time if `--isolate` is not given. The other members need this long to detect the
 /// partition.
-const DEFAULT_ISOLATION_MIN: Duration = Duration::from_secs(8);
+const BASE_ISOLATION_TIME: Duration = Duration::from_secs(8);
 
 /// Runs all cases on an existing cluster.
 pub(super) async fn run_on_external_cluster(
@@ -91,7 +91,7 @@ pub(super) async fn run_on_external_cluster(
 fn estimate_isolation_time(differing_count: u64, writes_per_second: f64) -> Duration {
     let write_time =
         Duration::from_secs_f64((differing_count as f64 * 4.0 / writes_per_second.max(1.0)).min(600.0));
-    (DEFAULT_ISOLATION_MIN + write_time).min(ISOLATION_TIME_MAX)
+    (BASE_ISOLATION_TIME + write_time).min(ISOLATION_TIME_MAX)
 }
 
 fn external_case(

@@ -114,7 +114,7 @@ impl<'a> GcCluster<'a> {
     async fn report_footprint(&self, stage: &str, emit: RowSink<'_>) -> Result<(), CliError> {
         let views = self.fetch_cluster_views().await?;
         let sum = |field: fn(&ClusterView) -> u64| views.iter().map(field).sum::<u64>() as f64;
-        let note = |label: &str| format!("{stage}; {label}, all nodes");
+        let note = |detail: &str| format!("{stage}; {detail}, all nodes");
         let node_count = views.len() as f64;
         emit(
             ResultRow::new("rows a node has on disk", sum(records_on_disk) / node_count, "").with_note(stage),

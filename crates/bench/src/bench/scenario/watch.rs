@@ -83,7 +83,7 @@ impl PutStats {
         config: &ScenarioConfig,
     ) -> Result<(), CliError> {
         let cpu_before = nodes.sample_cpu();
-        let measurement_future = measure(LoadSpec {
+        let measurement = measure(LoadSpec {
             hosts: vec![host.clone()],
             dataset: config.dataset,
             key_count: config.key_count,
@@ -93,8 +93,8 @@ impl PutStats {
             threads: config.threads,
             rate: None,
             stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
-        });
-        let measurement = measurement_future.await?;
+        })
+        .await?;
         self.cpu_time += nodes.cpu_time_since(&cpu_before);
         self.successful_writes += measurement.stats.success_count();
         self.elapsed += measurement.elapsed;
