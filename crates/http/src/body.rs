@@ -318,7 +318,7 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for JsonBody {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App<S>>) -> Result<Self, Problem> {
         require_json_content_type(parts)?;
         let limits = BodyLimits { bytes_max: JSON_BYTES_MAX, ..app.body_limits };
-        BodyGuard::from_parts(parts)?.read(&limits).await.map(JsonBody).map_err(map_to_body_too_large)
+        BodyGuard::from_parts(parts)?.read(&limits).await.map(JsonBody).map_err(reword_too_large_error)
     }
 }
 
@@ -452,7 +452,7 @@ pub(crate) fn bad_field(detail: String) -> Problem {
 }
 
 /// Rewords a "value too large" error for a JSON body.
-fn map_to_body_too_large(problem: Problem) -> Problem {
+fn reword_too_large_error(problem: Problem) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;
     }

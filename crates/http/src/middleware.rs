@@ -123,7 +123,7 @@ async fn admit<S: Service>(
     handler: InnerHandler<'_>,
 ) -> Result<Response, Problem> {
     ClientInfo::check_connection_limit(&parts)?;
-    check_size_limits(&parts)?;
+    check_head_size(&parts)?;
     check_single_host_header(&parts)?;
     if route.auth != AuthRequirement::Probe {
         app.options.allowed_hosts.check(&parts)?;
@@ -212,7 +212,7 @@ impl AuthFailureLog {
     }
 }
 
-fn check_size_limits(parts: &Parts) -> Result<(), Problem> {
+fn check_head_size(parts: &Parts) -> Result<(), Problem> {
     let target_len = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
     if target_len > TARGET_BYTES_MAX {
         let detail = format!(

@@ -133,10 +133,10 @@ impl ConvergenceReport {
         states: &[(NodeId, MemberSyncState)],
         root_matched_at_ms: impl Fn(NodeId) -> Option<u64>,
     ) -> Self {
-        let non_zero = |time_ms: u64| (time_ms > 0).then_some(time_ms);
+        let known_time = |time_ms: u64| (time_ms > 0).then_some(time_ms);
         if states.len() > PAIRWISE_MEMBERS_MAX {
             let complete_until_ms =
-                states.iter().map(|(member, state)| (*member, non_zero(state.complete_until_ms))).collect();
+                states.iter().map(|(member, state)| (*member, known_time(state.complete_until_ms))).collect();
             return Self { pairs: Vec::new(), complete_until_ms };
         }
         // Both members record the sync, but one of their rows may be outdated, so take the later time.
@@ -153,7 +153,7 @@ impl ConvergenceReport {
             let oldest_sync_ms = others
                 .map(|other| last_synced(member, other).unwrap_or(0).max(member.1.complete_until_ms))
                 .min();
-            (member.0, oldest_sync_ms.and_then(non_zero))
+            (member.0, oldest_sync_ms.and_then(known_time))
         };
         let pairs_with_later_members = |(index, first): (usize, &(NodeId, MemberSyncState))| {
             let others = states.iter().skip(index + 1);

@@ -128,8 +128,8 @@ mod tests {
         let ids: Vec<NodeId> = membership.members().collect();
         let member_index = MemberIndex { members: &ids, version: membership.member_set_hash() };
         // Each member's time is a few milliseconds away from a multiple of 10 seconds.
-        let member_time_age_ms = |id: u64| if id == member_count { 0 } else { id % 6 * 10_000 + id * 7 % 40 };
-        let vector = ids.iter().map(|id| (*id, Hlc::new(now - member_time_age_ms(id.0), 0))).collect();
+        let component_age_ms = |id: u64| if id == member_count { 0 } else { id % 6 * 10_000 + id * 7 % 40 };
+        let vector = ids.iter().map(|id| (*id, Hlc::new(now - component_age_ms(id.0), 0))).collect();
         let publisher = NodeId(member_count);
         let state = PublisherState {
             membership_version: member_index.version,

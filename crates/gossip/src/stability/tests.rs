@@ -25,6 +25,11 @@ use crate::membership::{Addition, Membership, MembershipVersion, Removal};
 mod filtering;
 mod random;
 
+// Values for the `validates_disk` argument of `handle_session_completed`. Only a session with a validated
+// peer validates this node's disk.
+const VALIDATED_PEER: bool = true;
+const UNVALIDATED_PEER: bool = false;
+
 fn id(n: u64) -> NodeId {
     NodeId(n)
 }
@@ -469,10 +474,9 @@ fn restored_node_is_behind_once_watermark_passes_its_last_publication() {
     // The node restarts again before any session completes. Its `unvalidated_limit` stays at 355.
     restored.start_incarnation(at(600));
     assert!(restored.lags_watermark(id(2), &membership));
-    // The last two arguments are whether the peer validates this node's disk, and the time up to which the
-    // peer had this node's writes.
+    // The last argument is the time up to which the peer had this node's writes.
     assert_eq!(
-        restored.handle_session_completed(id(2), &membership, true, Hlc::ZERO),
+        restored.handle_session_completed(id(2), &membership, VALIDATED_PEER, Hlc::ZERO),
         CatchUpOutcome::CaughtUp
     );
     assert_eq!((restored.unvalidated_limit, restored.behind_reason), (None, None));
@@ -488,12 +492,15 @@ fn node_lags_watermark_after_losing_records() {
     state.handle_lost_records(Rules::default());
     assert!(state.lost_own_writes && state.lags_watermark(id(2), &membership));
     assert_eq!(
-        state.handle_session_completed(id(2), &membership, true, Hlc::ZERO),
+        state.handle_session_completed(id(2), &membership, VALIDATED_PEER, Hlc::ZERO),
         CatchUpOutcome::StillBehind,
         "a session without a merged vector is not enough"
     );
     state.vector.merge(&vector(&[(1, 480), (3, 490)]), &membership);
-    assert_eq!(state.handle_session_completed(id(2), &membership, true, Hlc::ZERO), CatchUpOutcome::CaughtUp);
+    assert_eq!(
+        state.handle_session_completed(id(2), &membership, VALIDATED_PEER, Hlc::ZERO),
+        CatchUpOutcome::CaughtUp
+    );
 }
 
 #[test]
@@ -545,7 +552,7 @@ fn unvalidated_peer_does_not_validate_disk() {
     restored.watermark = at(450);
     assert!(restored.lags_watermark(id(2), &membership));
     assert_eq!(
-        restored.handle_session_completed(id(2), &membership, false, at(400)),
+        restored.handle_session_completed(id(2), &membership, UNVALIDATED_PEER, at(400)),
         CatchUpOutcome::StillBehind
     );
     assert_eq!(
@@ -553,7 +560,7 @@ fn unvalidated_peer_does_not_validate_disk() {
         (Some(at(400)), Some(BehindReason::Restored))
     );
     assert_eq!(
-        restored.handle_session_completed(id(2), &membership, false, at(450)),
+        restored.handle_session_completed(id(2), &membership, UNVALIDATED_PEER, at(450)),
         CatchUpOutcome::CaughtUp,
         "the peer had everything up to the watermark"
     );
@@ -564,7 +571,7 @@ fn unvalidated_peer_does_not_validate_disk() {
     restored.watermark = at(460);
     assert!(restored.lags_watermark(id(2), &membership), "a higher watermark is checked again");
     assert_eq!(
-        restored.handle_session_completed(id(2), &membership, true, at(465)),
+        restored.handle_session_completed(id(2), &membership, VALIDATED_PEER, at(465)),
         CatchUpOutcome::CaughtUp
     );
     assert_eq!(
@@ -582,7 +589,7 @@ fn unvalidated_node_claims_only_writes_on_its_disk() {
     restored.published_at = at(600);
     assert_eq!((restored.own_component_at(at(600)), restored.own_component_at(at(350))), (at(355), at(350)));
     assert_eq!(
-        restored.handle_session_completed(id(2), &membership(3), false, at(420)),
+        restored.handle_session_completed(id(2), &membership(3), UNVALIDATED_PEER, at(420)),
         CatchUpOutcome::CaughtUp
     );
     assert_eq!(
@@ -602,7 +609,7 @@ fn session_raises_published_at_no_higher_than_watermark() {
     let mut restored = stability_state(300, 200, &[(1, 470), (3, 521)]);
     restored.start_incarnation(at(500));
     assert_eq!(
-        restored.handle_session_completed(id(2), &membership(3), false, at(320)),
+        restored.handle_session_completed(id(2), &membership(3), UNVALIDATED_PEER, at(320)),
         CatchUpOutcome::CaughtUp
     );
     assert_eq!((restored.published_at, restored.own_component_at(restored.published_at)), (at(300), at(300)));

@@ -26,13 +26,13 @@ struct Member {
     state: StabilityState,
     writes: BTreeSet<Dot>,
     /// False while the member is *behind*, which means that it may lack writes below the watermark.
-    caught_up: bool,
+    is_caught_up: bool,
     publications: PublicationTable,
     /// Increases at each start, and serves as the writer ID.
     incarnation: u64,
     clock_ms: u64,
     clock_skew_ms: u64,
-    /// A saved copy of `state`, `writes` and `caught_up`.
+    /// A saved copy of `state`, `writes` and `is_caught_up`.
     backup: Option<(StabilityState, BTreeSet<Dot>, bool)>,
 }
 
@@ -59,7 +59,7 @@ impl Member {
         self.state.watermark = self.state.watermark.max(watermark);
         self.clock_ms = self.clock_ms.max(self.state.watermark.millis());
         if self.state.lags_watermark(self.local_id, membership) {
-            self.caught_up = false;
+            self.is_caught_up = false;
         }
     }
 
@@ -89,7 +89,7 @@ fn run_model(seed: u64) -> (u64, u64) {
             local_id: id(n),
             state,
             writes,
-            caught_up: true,
+            is_caught_up: true,
             publications,
             incarnation: n * 1_000,
             clock_ms: 0,
@@ -107,7 +107,7 @@ fn run_model(seed: u64) -> (u64, u64) {
         let state_before = member.state.clone();
         let restores_before = restores;
         match rng.random_range(0..100) {
-            0..30 if member.caught_up => {
+            0..30 if member.is_caught_up => {
                 let hlc = member.tick(now);
                 assert!(
                     hlc > member.state.watermark,
@@ -117,11 +117,13 @@ fn run_model(seed: u64) -> (u64, u64) {
                 member.writes.insert(dot);
             }
             30..45 => member.publish(&membership, now),
-            45..50 => member.backup = Some((member.state.clone(), member.writes.clone(), member.caught_up)),
+            45..50 => {
+                member.backup = Some((member.state.clone(), member.writes.clone(), member.is_caught_up));
+            }
             50..53 => member.start_incarnation(now),
             53 => {
-                if let Some((state, writes, caught_up)) = member.backup.clone() {
-                    (member.state, member.writes, member.caught_up) = (state, writes, caught_up);
+                if let Some((state, writes, is_caught_up)) = member.backup.clone() {
+                    (member.state, member.writes, member.is_caught_up) = (state, writes, is_caught_up);
                     (member.clock_ms, restores) = (0, restores + 1);
                     member.start_incarnation(now);
                 }
@@ -156,7 +158,7 @@ fn run_model(seed: u64) -> (u64, u64) {
 /// from every member do not count.
 fn check_invariants(members: &BTreeMap<NodeId, Member>, membership: &Membership, seed: u64) {
     let all_writes: BTreeSet<Dot> = members.values().flat_map(|m| m.writes.iter().copied()).collect();
-    for member in members.values().filter(|member| member.caught_up) {
+    for member in members.values().filter(|member| member.is_caught_up) {
         let stable_writes = all_writes.iter().filter(|dot| dot.hlc <= member.state.watermark);
         let missing: Vec<&Dot> = stable_writes.filter(|dot| !member.writes.contains(dot)).collect();
         assert!(missing.is_empty(), "seed {seed}: {:?} lacks {missing:?}", member.local_id);
@@ -186,13 +188,13 @@ fn run_session(
         }
         member.raise_watermark(watermark, membership);
     }
-    let all_behind = members.values().all(|member| !member.caught_up);
+    let all_behind = members.values().all(|member| !member.is_caught_up);
     let vectors = [a, b].map(|id| {
         let publication = members[&id].publications.get(id)?;
         Some(members[&id].state.full_vector(id, publication.published_at, membership))
     });
     let write_sets = [a, b].map(|id| members[&id].writes.clone());
-    let is_behind = [a, b].map(|id| !members[&id].caught_up);
+    let is_behind = [a, b].map(|id| !members[&id].is_caught_up);
     let mut skipped_any_write = false;
     let mut accepted_writes = [BTreeSet::new(), BTreeSet::new()];
     for side in 0..2 {
@@ -228,8 +230,8 @@ fn run_session(
             member.state.vector.merge(vector, membership);
         }
         if matches!(mode, MergeMode::UpToDate | MergeMode::Behind) {
-            member.caught_up = member.state.handle_session_completed(local_id, membership, true, Hlc::ZERO)
-                == CatchUpOutcome::CaughtUp;
+            let outcome = member.state.handle_session_completed(local_id, membership, true, Hlc::ZERO);
+            member.is_caught_up = outcome == CatchUpOutcome::CaughtUp;
         }
     }
 }
