@@ -40,7 +40,7 @@ const METRICS_HEADER: &str = "\
 
 Every node serves these metrics at `GET /metrics`, in the Prometheus text format. They are grouped by the questions that come up during troubleshooting.
 
-- Each node reports only its own view, so monitor the worst one: `max(mangrove_difference_age_seconds)`.
+- Each node reports only its own view, so monitor the worst value of all nodes: `max(mangrove_difference_age_seconds)`.
 - Times are in seconds, and sizes are in bytes. A histogram has the series `_bucket`, `_sum` and `_count`.
 - Counters (`_total`) start at 0 when the process starts. The counters for repair sessions and for tombstone garbage collection also reset when the
   node recovers from a damaged record.
@@ -136,7 +136,7 @@ fn errors_page_is_up_to_date() {
 }
 
 /// `Problem::stored_nothing` tells the client that a failed write had no effect, so the client may resend it.
-/// That method must never return `true` if the errors page says that the write may have been stored.
+/// The method may return `true` only for errors that the errors page marks as not stored.
 #[test]
 fn client_treats_only_unstored_writes_as_safe_to_resend() {
     for kind in ProblemKind::ALL {
@@ -172,9 +172,10 @@ $ mangrove serve --config mangrove.toml --print-config  # print the effective se
 - **Durations** need a unit: `500ms`, `10s`, `2m` (minutes), `1h`, `7d`.
 - **Sizes** may have a unit: `65536`, `64KiB`, `1MiB`. The units `kB`, `MB` and `GB` are powers of 1,000.
 - **Switches** are `on` or `off`. `true`, `yes`, `1` and `false`, `no`, `0` also work. If a switch is off by default, its flag needs no
-  value: `--found` means `--found=on`.
+  value: `--insecure` means `--insecure=on`.
 - **Paths** may start with `~/` and may be quoted, even where no shell expands them: in an environment file, in TOML, or in
-  `--data-dir=`. `~NAME`, an unmatched quote and, except in flags, `$NAME` are rejected. If a file exists with exactly the name that you wrote, it is used.
+  `--data-dir=`. `~NAME` and unmatched quotes are rejected. `$NAME` is rejected everywhere except in flags. If a file exists with exactly
+  the name that you wrote, it is used.
 - **Errors.** An unknown flag, an unknown key in the file or an invalid value makes the node exit with code 2. The message gives the location of the error and the
   expected value. An unknown variable that starts with `MANGROVE_` causes only a warning, because container platforms set such variables.
 
@@ -433,18 +434,22 @@ const EXTRA_NOTES: &[(&str, &str)] = &[
         "ClusterView.root",
         "Members with equal roots have the same data. Roots of different clusters cannot be compared.",
     ),
+    // "Forgetting" is the garbage collection of tombstones. It proceeds up to the watermark, the time up to
+    // which every member has every write. `waits_for` is the member that holds the watermark back.
     (
         "ForgettingView.waits_for",
-        "While a member is down, this is that member. It is set in a healthy cluster as well, with the reason \
-         `apart` and a lag of a few seconds.",
+        "If a member is down, the field names that member. The field is also set in a healthy cluster, with \
+         the reason `apart` and a lag of a few seconds.",
     ),
     ("ForgettingView.watermark_lag_ms", "Typically 20 to 40 seconds if all members are reachable."),
+    // The governor throttles repair, and `brake` is the cause of the throttling.
     (
         "GovernorView.brake",
         "`none`: repair is not throttled; `cap`: the setting `repair_max_bytes_per_second`; `foreground`: \
          client latency has risen; `recovering`: client latency has recovered, and the limit is being raised \
          gradually; `floor`: client latency is still high, but repair is at its minimum rate.",
     ),
+    // `keys_alone` counts the keys that may exist only on this node.
     ("LeaveView.keys_alone", "It is also null after the node has left without `force`."),
     (
         "LeaveView.state",
@@ -467,8 +472,8 @@ const EXTRA_NOTES: &[(&str, &str)] = &[
     ("SessionView.bytes_ideal", "The total bytes divided by this value is the overhead factor."),
     (
         "SessionView.method",
-        "`sketch`: decode them from a rateless IBLT; `tree`: descend the Merkle tree; `bulk`: skip the search \
-         and send whole ranges.",
+        "`sketch`: decode the differences from a rateless IBLT (invertible Bloom lookup table); `tree`: \
+         descend the Merkle tree; `bulk`: skip the search and send whole ranges.",
     ),
     (
         "SessionView.outcome",

@@ -52,8 +52,9 @@ pub enum FatalError {
     /// The cluster already has another process with this node's identity, so one of the two data directories
     /// is a copy of the other.
     #[error(
-        "the data directory {} and that of another process are copies of each other: {reason}. Stop that process first, or start \
-         this one as a new node, with an empty --data-dir and a different --name",
+        "the data directory {} and another process's data directory are copies of each other: {reason}. Stop \
+         the other process first, or start this one as a new node, with an empty --data-dir and a different \
+         --name",
         path.display()
     )]
     DuplicateNode {
@@ -68,14 +69,15 @@ pub enum FatalError {
         path: PathBuf,
         /// The error from the operating system.
         reason: String,
-        /// Whether the cause may resolve itself, as a full disk can.
+        /// Whether the cause may be temporary, such as a full disk.
         is_transient: bool,
     },
 
     /// A file in the data directory is corrupt. Nothing was changed.
     #[error(
-        "the data directory {} cannot be used: {reason}. Do not remove individual files: move it aside as a whole, keep \
-         it, and start with an empty directory and --join; the other members will refill it (in a single-node cluster, restore a backup)",
+        "the data directory {} cannot be used: {reason}. Do not remove individual files: move the whole \
+         directory aside, keep it, and start with an empty directory and --join; the other members will \
+         refill it (in a single-node cluster, restore a backup)",
         path.display()
     )]
     DataDirCorrupt {
@@ -96,7 +98,7 @@ pub enum FatalError {
     /// The node was started as root on data that belongs to another user. Nothing was changed.
     #[error(
         "the data in {} belongs to the user with id {uid}, who could not use files that root writes there: run the node as that \
-         user, or give the directory to root with chown -R",
+         user, or make root the owner with chown -R",
         path.display()
     )]
     OwnerMismatch {
@@ -189,8 +191,8 @@ impl FatalError {
         }
     }
 
-    /// Returns the process's exit code: [`EXIT_FAILED`] for [`FatalError::Failed`], and otherwise
-    /// [`EXIT_REFUSED`].
+    /// Returns the process's exit code: [`EXIT_FAILED`] (1) for [`FatalError::Failed`], and otherwise
+    /// [`EXIT_REFUSED`] (2).
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -245,7 +247,7 @@ mod tests {
                 path: path.clone(),
                 reason: "the file `member` is missing".into(),
             },
-            FatalError::DuplicateNode { path, reason: "n2 runs already".into() },
+            FatalError::DuplicateNode { path, reason: "n2 is already running".into() },
         ];
         for fatal in errors {
             assert_eq!(fatal.exit_code(), EXIT_REFUSED);

@@ -37,8 +37,8 @@ pub fn init(settings: &Settings) -> Result<(), FatalError> {
         |error: &dyn std::fmt::Display| FatalError::Failed(format!("cannot start logging: {error}"));
     let queue = LogQueue::spawn(std::io::stderr(), on_dropped).map_err(|error| init_error(&error))?;
     let writer = queue.clone();
-    // Internal errors are not logged. By default the subscriber reports a failed write on stderr, which
-    // panics if stderr is closed.
+    // Disable the subscriber's own error reports. It prints them directly to stderr, and would panic if
+    // stderr were closed.
     let builder = tracing_subscriber::fmt()
         .with_writer(move || writer.clone())
         .with_env_filter(filter)

@@ -43,8 +43,8 @@ pub const VALUE_BYTES_LIMIT: u64 = 16 * 1024 * 1024;
 pub enum FoundingPolicy {
     /// The node never creates a cluster, and waits until a member admits it. This is the default.
     Off,
-    /// The node creates a cluster unless a seed appears to belong to an existing one. It creates the cluster
-    /// even if no seed is reachable.
+    /// The node joins if a seed appears to belong to a cluster. Otherwise it creates one, even if no seed is
+    /// reachable.
     On,
     /// The node creates a cluster once all seeds have responded that they have no cluster either.
     Together,
@@ -84,7 +84,7 @@ impl Settings {
         self.advertise.clone().unwrap_or_else(|| bound.to_string())
     }
 
-    /// Returns the host names that clients may use, which the `http_names` setting lists. If that list is
+    /// Returns the host names that clients may use, as listed in the `http_names` setting. If the list is
     /// empty and HTTP listens on a non-loopback address, any name is allowed, because other machines
     /// typically connect by name.
     #[must_use]

@@ -35,7 +35,7 @@ pub(crate) fn parse_prefix(argument: &OsStr) -> Result<Vec<u8>, CliError> {
     percent_decode(argument)
 }
 
-/// Percent-encodes a byte string for display. It need not be a valid `Key`, so it can have any length.
+/// Percent-encodes a byte string for display. Unlike a `Key`, the input can have any length.
 pub(crate) fn percent_encode(bytes: &[u8]) -> String {
     let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
     let mut text = String::with_capacity(bytes.len());
@@ -135,7 +135,7 @@ pub(crate) fn redact_parse_error(mut error: Error, subcommand_name: Option<&OsSt
         }
     }
     if may_be_value {
-        let tip = "a VALUE with spaces goes in quotes; a VALUE that looks like an option goes after --, as in: put -- KEY VALUE";
+        let tip = "quote a VALUE that contains spaces; if it looks like an option, use: put -- KEY VALUE";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
@@ -227,7 +227,7 @@ mod tests {
         for arguments in [&["k", "my", "pass-word"][..], &["k", "--pass-word"], &["k", "v", "--pass-word"]] {
             let error =
                 redact_parse_error(parse_put(arguments).unwrap_err(), Some(OsStr::new("put"))).to_string();
-            assert!(!error.contains("pass-word") && error.contains("goes in quotes"), "{error}");
+            assert!(!error.contains("pass-word") && error.contains("quote a VALUE"), "{error}");
         }
         let command = super::super::serve::ServeArgs::augment_args(Command::new("serve"));
         let access_token = "mangrove-token-web.AAAA";

@@ -1,4 +1,7 @@
 //! `mangrove leave`: makes a node hand over its data and leave the cluster.
+//!
+//! A forced leave skips the handover. The node then moves the values that no other member has to a
+//! *quarantine file*, from which an operator can recover them.
 
 use std::time::Duration;
 
@@ -61,7 +64,7 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         // Repeating the request returns the progress of the leave.
-        status = match remote.client.leave(false).await.map_err(explain_write) {
+        status = match remote.client.leave(/* force */ false).await.map_err(explain_write) {
             Ok(status) => status,
             // The node may have exited before its final response arrived, or it may have been stopped.
             Err(error) => return explain_poll_failure(&remote, &name, error).await,
@@ -73,8 +76,8 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     output::print(format!("{}\n", status_message(&status)))
 }
 
-/// Returns the end of the `--force` prompt, which describes the data that the cluster may lose. A failure to
-/// count that data does not prevent the leave.
+/// Describes the data that the cluster may lose, as the end of the `--force` prompt. If the node cannot count
+/// the affected keys, the text says so instead of failing the command.
 async fn describe_data_loss(remote: &RemoteClient) -> String {
     // `keys_alone` is an upper bound on the number of keys that exist only on this node.
     let unreplicated_keys = remote.client.leaving().await.ok().and_then(|status| status.keys_alone);
@@ -84,7 +87,7 @@ async fn describe_data_loss(remote: &RemoteClient) -> String {
             "up to {keys} of its keys have values that may exist on no other member, and these will be moved to a quarantine \
              file in its data directory"
         ),
-        None => "the number of keys that only this node has is unknown".to_owned(),
+        None => "it is unknown how many keys exist only on this node".to_owned(),
     };
     format!(" without handing over its data; {detail}")
 }

@@ -39,7 +39,7 @@ pub(crate) struct ListArgs {
     #[arg(long)]
     reverse: bool,
 
-    /// Group keys that contain this text after the prefix into one row. With /, this lists one directory
+    /// Group keys by their common prefix up to this delimiter, one row per group. Use / to list one directory
     /// level
     #[arg(long, value_name = "TEXT")]
     delimiter: Option<OsString>,
@@ -136,7 +136,7 @@ impl ListArgs {
 }
 
 /// Renders one page of rows. On a terminal, `--long` prints a table. When piped, it prints one tab-separated
-/// line per key, so that the output has no page boundaries.
+/// line per key, because a table would repeat its header on every page.
 fn render_rows(screen: Screen, rows: Vec<Row>, arguments: &ListArgs) -> Result<String, CliError> {
     if arguments.json {
         return rows.into_iter().map(json_row).collect();

@@ -27,8 +27,8 @@ pub(crate) struct MembersArgs {
 /// The output of `members --json`.
 #[derive(Debug, Serialize)]
 struct MembersReport {
-    /// The queried node's progress in garbage-collecting ("forgetting") tombstones, and the member that
-    /// blocks it, if any.
+    /// The state of tombstone garbage collection ("forgetting" in the API) on the node that the command
+    /// connected to. It names the member that blocks the collection, if any.
     #[serde(rename = "forgetting")]
     gc: Forgetting,
     members: Vec<MemberReport>,

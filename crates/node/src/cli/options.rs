@@ -1,4 +1,6 @@
 //! Quorum and precondition flags shared by the commands that read or write keys.
+//!
+//! `HowMany` is a consistency level: a number of members, `quorum` or `all`. `Tags` is a set of ETags.
 
 use std::time::Duration;
 
@@ -44,7 +46,7 @@ pub(crate) struct ReadArgs {
     #[arg(long, value_name = "DURATION", value_parser = http_api::parse_duration)]
     timeout: Option<Duration>,
 
-    /// A context token for this key. The result is at least as recent as the response that returned the token
+    /// Context token from an earlier response for this key. The result is at least as recent as that response
     #[arg(long, value_name = "TOKEN")]
     context: Option<String>,
 }
@@ -64,9 +66,7 @@ fn parse_etags(text: &str) -> Result<Tags, String> {
     }
     let tags: Vec<String> = text.split(',').map(|tag| tag.trim().trim_matches('"').to_owned()).collect();
     if tags.iter().any(String::is_empty) {
-        return Err(
-            "expected comma-separated ETags without quotes, as printed by `mangrove get --json`".into()
-        );
+        return Err("expected comma-separated ETags, as printed by `mangrove get --json`".into());
     }
     Ok(Tags::These(tags))
 }

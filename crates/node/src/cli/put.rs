@@ -40,8 +40,8 @@ pub(crate) struct PutArgs {
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
 
-    /// Context token from an earlier get. Replaces exactly the values that the get returned, and no newer
-    /// ones
+    /// Context token from an earlier get. The write replaces only the values that the get returned, and keeps
+    /// newer ones
     #[arg(long, value_name = "TOKEN")]
     context: Option<String>,
 
@@ -60,6 +60,7 @@ pub(crate) struct PutArgs {
     endpoints: EndpointArgs,
 }
 
+/// The output of `put --json`.
 #[derive(Serialize)]
 struct PutView {
     key: String,
@@ -82,7 +83,7 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
     let content_type = arguments.content_type.or(guessed_type.map(str::to_owned));
     let (context, ttl) = (arguments.context, arguments.ttl);
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
-    // `add` would keep the existing values as siblings. `w` is the write consistency level.
+    // `add: false` replaces the existing values instead of adding a sibling. `w` is the write quorum.
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
     let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write)?;
     if arguments.json {

@@ -2,6 +2,8 @@
 //!
 //! A node that was removed, or restored from a backup, may have values that no other member has. The node
 //! does not serve such values. It moves them to the quarantine file for an operator to review.
+//!
+//! Each value is identified by its *dot*, the ID of the write that created it.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -27,7 +29,7 @@ use super::output::{self, Screen, TableCell, format_bytes};
 /// The name of the quarantine file in a data directory.
 const FILE_NAME: &str = "quarantine";
 
-/// Inspect and recover quarantined values, which only one node still had
+/// Inspect and recover quarantined values, which existed only on a removed or restored node
 #[derive(Debug, Args)]
 pub(crate) struct QuarantineArgs {
     #[command(subcommand)]
@@ -53,7 +55,7 @@ struct SourceArgs {
     up_to_damage: bool,
 }
 
-/// List the key, size, dot and time of each value in a quarantine file
+/// List the key, size, time and dot (write ID) of each value in a quarantine file
 #[derive(Debug, Args)]
 struct ListArgs {
     #[command(flatten)]
@@ -64,7 +66,7 @@ struct ListArgs {
     json: bool,
 }
 
-/// Write a value from a quarantine file to stdout
+/// Print a value from a quarantine file
 #[derive(Debug, Args)]
 struct ShowArgs {
     #[command(flatten)]
@@ -74,7 +76,7 @@ struct ShowArgs {
     #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
     key: OsString,
 
-    /// Select one of several siblings by its dot, as printed by `list`
+    /// Select one of several siblings by its dot (write ID), as printed by `list`
     #[arg(long, value_name = "DOT")]
     dot: Option<String>,
 }
@@ -306,7 +308,7 @@ enum ImportOutcome {
     /// The value is added as a sibling of the key's current values.
     #[serde(rename = "brought")]
     Added,
-    /// The key already has this write, or has an equal value that expires no earlier.
+    /// The key already has this write, or has an equal value that lives at least as long.
     #[serde(rename = "there")]
     AlreadyPresent,
     /// The value has expired since it was quarantined.
@@ -374,8 +376,8 @@ impl ImportReport {
 }
 
 async fn import(arguments: ImportArgs) -> Result<(), CliError> {
-    // Read the whole file before sending any request, so that a damaged file imports nothing.
     let mut seen_writes = BTreeSet::new();
+    // Read the whole file before sending any request, so that a damaged file imports nothing.
     let QuarantineContents { cluster, values: mut items } = read_quarantine(&arguments.source)?;
     // If the file lists a write more than once, import it only once.
     items.retain(|item| seen_writes.insert((item.key.clone(), item.sibling.dot())));
@@ -396,7 +398,7 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
             "{} values will be added as siblings of any existing values; values that were deleted on purpose will reappear",
             report.added
         );
-        output::confirm(arguments.yes, true, &prompt)?;
+        output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
         report = ImportReport::from_rows(import_values(&remote, &items, report.values).await?);
     }
     if arguments.json {
@@ -417,7 +419,7 @@ async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<I
     let value_row = build_row(item);
     let siblings_result = remote.client.get_siblings(&item.key).await;
     let (outcome, existing_sibling_count, reason) =
-        match siblings_result.map_err(|error| ValueError::classify(error, false)) {
+        match siblings_result.map_err(|error| ValueError::classify(error, /* is_write */ false)) {
             Ok(current) => (plan_outcome(item, &current), current.siblings.len(), None),
             Err(ValueError::Rejected(reason)) => {
                 output::print_stderr(&format!("{} cannot be read: {reason}", value_row.key));
@@ -437,7 +439,7 @@ async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<I
 }
 
 /// Writes the values whose planned outcome is `Added`. If the node refuses a value, this function reports the
-/// refusal and continues. If it stopped instead, every retry of the import would stop at the same value.
+/// refusal and continues, so that one bad value cannot block the rest on every retry.
 async fn import_values(
     remote: &RemoteClient,
     items: &[QuarantinedValue],
@@ -471,7 +473,8 @@ async fn ensure_same_cluster(remote: &RemoteClient, cluster: ClusterId) -> Resul
 fn import_aborted_error(row: &ImportRow, error: CliError) -> CliError {
     let reason = error.message().unwrap_or_default();
     CliError::Failed(format!(
-        "{} was not added: {reason}; the values before it were added; run the import again, which does not add duplicates",
+        "{} was not added: {reason}; the preceding values were added; run the import again, which does not \
+         add duplicates",
         row.key
     ))
 }
@@ -518,7 +521,7 @@ async fn import_value(remote: &RemoteClient, item: &QuarantinedValue) -> Result<
         ..PutOptions::default()
     };
     let result = remote.client.put_with(&item.key, item.sibling.value().clone(), &options).await;
-    result.map(drop).map_err(|error| ValueError::classify(error, true))
+    result.map(drop).map_err(|error| ValueError::classify(error, /* is_write */ true))
 }
 
 fn render_table(screen: Screen, rows: &[ImportRow]) -> String {

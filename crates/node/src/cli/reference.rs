@@ -32,7 +32,7 @@ const CONVENTIONS: &str = "
 - **Keys.** Commands print keys percent-encoded, and accept them in the same form. Only `%` itself must be written as `%25`.
 - **Hyphens.** A key or value may begin with a hyphen: `mangrove put k -5`. If it looks like an option (`--word`), write `--` first:
   `mangrove put -- KEY \"$VALUE\"` stores whatever the variable holds. To pass such text to an option, use `=`: `--prefix=--word`.
-  `get` needs the `--` before every key that begins with a hyphen, unless it is a number, because `-oFILE` is an option of `get`.
+  Because `get` has the option `-oFILE`, it needs `--` before any key that begins with a hyphen, except a number.
 
 ## Exit codes
 
@@ -106,6 +106,7 @@ fn has_option(command: &Command, option: &Arg) -> bool {
     command.get_arguments().any(is_same)
 }
 
+/// Appends the sections for `command` and its subcommands. `level` is the Markdown heading level.
 fn append_command(text: &mut String, command: &Command, level: usize, shared: &SharedOptions) {
     let name = command.get_bin_name().unwrap_or(command.get_name());
     let usage = command.clone().render_usage().to_string();

@@ -1,4 +1,6 @@
 //! `mangrove repair`: starts an anti-entropy session with one peer and follows it until it finishes.
+//!
+//! A *session* is one round of anti-entropy between two members. A large repair may take several sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
@@ -127,7 +129,7 @@ pub(crate) struct RepairProgress {
 }
 
 impl RepairProgress {
-    /// If `is_quiet` is set, no progress lines are printed when stderr is not a terminal.
+    /// `is_quiet` suppresses the periodic lines. It does not affect the progress bar.
     fn new(is_quiet: bool) -> Self {
         let bar = std::io::stderr().is_terminal().then(progress_bar);
         Self { bar, is_quiet, last_printed: Instant::now() }
@@ -166,12 +168,10 @@ fn progress_message(session: &RepairSession) -> String {
     // `sent` and `received` count entries.
     let transferred_entries = session.sent.saturating_add(session.received);
     let rate = format_bytes(session.rate_bytes_per_second);
-    // `found` is the number of differing keys found so far, and `estimate` is the number expected at the
-    // start.
+    // `found` counts the differing keys found so far. `estimate` is the initial estimate of that count.
     let total = session.found.max(session.estimate);
     format!(
-        "{} of {total} keys by {}  {rate}/s  {} left",
-        transferred_entries,
+        "{transferred_entries} of {total} keys ({})  {rate}/s  {} left",
         method_name(session),
         format_remaining_time(session)
     )
@@ -185,8 +185,7 @@ fn progress_bar() -> ProgressBar {
     bar
 }
 
-/// Tracks the sessions that belong to one requested repair. A large repair may take several consecutive
-/// sessions.
+/// Tracks the sessions that belong to one requested repair.
 pub(crate) struct RepairTracker {
     peer: String,
     peer_id: NodeId,
@@ -229,7 +228,7 @@ pub(crate) struct RepairSummary {
     entries_received: u64,
     bytes_sent: u64,
     bytes_received: u64,
-    /// The size of the data that one side or the other lacked. A repair must transfer at least this much.
+    /// The size of the data that either side lacked. A repair must transfer at least this much.
     #[serde(rename = "bytes_ideal")]
     missing_bytes: u64,
     elapsed_ms: u64,
@@ -420,10 +419,10 @@ mod tests {
     #[test]
     fn describes_failed_repair_and_repairs_that_transferred_nothing() {
         let failed = RepairSession {
-            failure: Some("the peer went away".into()),
+            failure: Some("connection closed".into()),
             ..session("1", REQUESTED_AT_MS, Some(RepairOutcome::Failed))
         };
-        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![failed]))), @"the repair with n2 failed after 500 ms: the peer went away; so far 880 keys differed, 205 sent, 20 received, 52.7 KiB over the wire, 1.80 times the missing data; run the command again to continue");
+        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![failed]))), @"the repair with n2 failed after 500 ms: connection closed; so far 880 keys differed, 205 sent, 20 received, 52.7 KiB over the wire, 1.80 times the missing data; run the command again to continue");
         let repaired_by_others = RepairSession {
             sent: 0,
             received: 0,

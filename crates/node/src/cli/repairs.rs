@@ -1,6 +1,8 @@
 //! `mangrove repairs`: shows the running and recent anti-entropy sessions of one node.
 //!
-//! It also shows the state of the *governor*, which throttles repair to protect client latency.
+//! A *session* is one round of anti-entropy between two members. It ends at once if their Merkle roots are
+//! equal. The command also shows the state of the *governor*, the rate limiter that throttles repair to
+//! protect client latency.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +59,9 @@ async fn watch_terminal(remote: &RemoteClient, screen: Screen, initial: Repairs)
         tokio::time::sleep(POLL_INTERVAL).await;
         text = match remote.client.repairs().await {
             Ok(view) => render(screen, &view),
-            Err(error) => screen.paint(Colour::Red, &explain::error_message(error, false)) + "\n",
+            Err(error) => {
+                screen.paint(Colour::Red, &explain::error_message(error, /* is_write */ false)) + "\n"
+            }
         };
     }
 }
@@ -75,7 +79,7 @@ async fn watch_lines(remote: &RemoteClient, initial: Repairs, json: bool) -> Res
         let view = match remote.client.repairs().await {
             Ok(view) => view,
             Err(error) => {
-                output::print_stderr(&explain::error_message(error, false));
+                output::print_stderr(&explain::error_message(error, /* is_write */ false));
                 continue;
             }
         };
@@ -196,8 +200,8 @@ fn describe_governor(view: &Repairs) -> String {
 
 /// Returns yellow while repair is throttled because of client latency.
 fn governor_colour(view: &Repairs) -> Colour {
-    // `brake` is the cause of the throttling. With `Foreground`, client latency has risen. With `Floor`, it
-    // is still high although repair runs at its minimum rate.
+    // `brake` is the cause of the throttling. `Foreground` means that client latency has risen. `Floor` means
+    // that latency is still high although repair runs at its minimum rate.
     match view.governor.as_ref().map(|governor| governor.brake) {
         Some(Brake::Foreground | Brake::Floor) => Colour::Yellow,
         _ => Colour::Dim,
@@ -267,7 +271,7 @@ pub(crate) fn method_name(session: &RepairSession) -> &'static str {
     session.method.map_or(UNKNOWN, RepairMethod::name)
 }
 
-/// Returns the reason why the session failed. If it did not fail, returns the reason why it chose its method.
+/// Returns the text of the `reason` column: why the session failed, or else why it chose its method.
 fn session_reason(session: &RepairSession) -> String {
     let text = session.failure.as_deref().unwrap_or(&session.reason);
     if text.is_empty() { UNKNOWN.to_owned() } else { sanitize(text) }
@@ -462,10 +466,11 @@ pub(crate) mod tests {
             received: 20,
             bytes_sent: 40_000,
             bytes_received: 14_000,
-            // The bytes spent on finding the differences, the bytes spent on listing the differing keys, and
-            // the size of the missing data.
+            // The bytes spent on finding the differences.
             bytes_find: 12_000,
+            // The bytes spent on listing the differing keys.
             bytes_names: 9_000,
+            // The size of the missing data.
             bytes_ideal: 30_000,
             round_trips: 2,
             frames: 40,
@@ -491,7 +496,7 @@ pub(crate) mod tests {
         let governor = Governor {
             limit_bytes_per_second: None,
             brake: Brake::None,
-            reason: "nothing holds it back".into(),
+            reason: "not throttled".into(),
             rate_bytes_per_second: 108_000,
             p99_us: Some(1_250),
             baseline_p99_us: Some(900),
@@ -525,7 +530,7 @@ pub(crate) mod tests {
         };
         let failed = RepairSession {
             outcome: Some(RepairOutcome::Failed),
-            failure: Some("the peer went away".into()),
+            failure: Some("connection closed".into()),
             bytes_ideal: 0,
             ..finished_session()
         };
@@ -540,7 +545,7 @@ pub(crate) mod tests {
 
         recent  initiator  ended     outcome    method  found  sent  received  bytes     overhead  duration  reason
         n2      n2         29 s ago  identical  sketch  880    205   20        52.7 KiB  1.80x     12 s      about 900 keys differ: cheapest by sketch
-        n2      n2         29 s ago  failed     sketch  880    205   20        52.7 KiB  -         12 s      the peer went away
+        n2      n2         29 s ago  failed     sketch  880    205   20        52.7 KiB  -         12 s      connection closed
 
         1204 other sessions of n1 found equal roots; failed so far: timed out (2)
         repair is not throttled; p99 1.2 ms, without repair 0.9 ms
@@ -577,13 +582,13 @@ pub(crate) mod tests {
         throttled.failures.clear();
         throttled.governor = throttled.governor.map(|governor| Governor {
             limit_bytes_per_second: Some(5 << 20),
-            reason: "clients wait longer than they did lately".into(),
+            reason: "client latency has risen".into(),
             baseline_p99_us: None,
             ..governor
         });
         insta::assert_snapshot!(render(Screen::PLAIN, &throttled), @r"
         n1 has had no sessions yet
-        repair is throttled to 5.0 MiB/s: clients wait longer than they did lately; p99 1.2 ms
+        repair is throttled to 5.0 MiB/s: client latency has risen; p99 1.2 ms
         ");
         throttled.governor = None;
         assert!(render(Screen::PLAIN, &throttled).ends_with("not a member of a cluster yet\n"));
@@ -645,7 +650,7 @@ pub(crate) mod tests {
         2023-11-14T22:14:02.000Z n3 exchanging left_ms=1500 by=sketch found=880 sent=205 received=20 bytes=54000 ms=500
         ");
         let mut throttled = repairs_view(vec![added, done, finished_session()]);
-        throttled.governor.as_mut().unwrap().reason = "clients wait longer".into();
+        throttled.governor.as_mut().unwrap().reason = "client latency has risen".into();
         let printed = tracker.update(&throttled);
         insta::assert_snapshot!(printed, @"2023-11-14T22:14:02.000Z repair is not throttled; p99 1.2 ms, without repair 0.9 ms");
         assert_eq!(running_lines(&initial).lines().count(), 1);

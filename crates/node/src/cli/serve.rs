@@ -116,8 +116,8 @@ struct HangupListener {
 
 impl HangupListener {
     fn listen() -> io::Result<Self> {
-        // Check for `nohup` first. It makes the process ignore SIGHUP, and installing a handler erases that
-        // setting.
+        // Check for `nohup` before installing the handler. `nohup` sets SIGHUP to be ignored, and the handler
+        // overwrites that disposition.
         let stop_on_terminal_close = has_terminal() && !is_sighup_ignored();
         Ok(Self { signals: signal(SignalKind::hangup())?, stop_on_terminal_close })
     }
@@ -145,6 +145,7 @@ fn has_terminal() -> bool {
 /// Returns whether the parent process set SIGHUP to be ignored, as `nohup` does. Returns `false` if /proc is
 /// unavailable.
 fn is_sighup_ignored() -> bool {
+    // SIGHUP is signal 1, which is the lowest bit of the mask.
     const SIGHUP_MASK: u64 = 1;
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored_signals = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

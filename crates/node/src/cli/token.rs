@@ -118,7 +118,7 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
             let name = AccessToken::parse(&name).map_or(name, |access_token| access_token.name);
             endpoints.connect()?.client.revoke_token(&name).await.map_err(explain_write)?;
             output::print_stderr(&format!(
-                "revoked {name}; an unreachable node will reject it once it has returned and caught up"
+                "revoked {name}; a node that is unreachable now will reject the token after it catches up"
             ));
             Ok(())
         }

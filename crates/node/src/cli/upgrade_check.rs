@@ -80,7 +80,8 @@ pub(crate) async fn run(arguments: UpgradeCheckArgs) -> Result<(), CliError> {
     };
     if arguments.json {
         output::print_json(&report)?;
-        // The JSON already lists the obstacles, so use the error that exits with 1 and prints nothing.
+        // The JSON already lists the obstacles, so return `CheckFailed`, which exits with 1 and prints
+        // nothing.
         return if report.is_safe { Ok(()) } else { Err(CliError::CheckFailed) };
     }
     if !report.is_safe {
@@ -115,6 +116,7 @@ fn find_obstacles(
 ) -> Vec<String> {
     let mut obstacles: Vec<String> = rows.iter().filter_map(|row| member_obstacle(row, peer_views)).collect();
     let limit_ms = DIVERGENCE_LIMIT_BASE_MS + DIVERGENCE_LIMIT_PER_MEMBER_MS * rows.len() as u64;
+    // `difference_age_ms` is an upper bound on how long the members' data has differed.
     if let Some(divergence_age_ms) =
         view.difference_age_ms.filter(|divergence_age_ms| *divergence_age_ms > limit_ms)
     {

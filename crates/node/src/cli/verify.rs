@@ -17,7 +17,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// inconclusive
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// Report only differences that last this long, because new writes need a moment to arrive
+    /// Report only differences that persist for this long, because new writes need a moment to arrive
     #[arg(long = "patience", value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
     settle_time: Duration,
 

@@ -81,8 +81,8 @@ async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
     let options = WatchOptions { values: arguments.values, after: arguments.after.clone() };
     let mut events = arguments.endpoints.connect()?.client.watch(&prefix, options).await?;
     let screen = Screen::stdout();
-    // The watch is now active. A script can wait for this message to be sure that the watch reports the
-    // script's later writes.
+    // The watch is now active. A script that waits for this message before it writes will see those writes
+    // in the output.
     if !arguments.json {
         output::print_stderr("watching; press Ctrl-C to stop");
     }

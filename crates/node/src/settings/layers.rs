@@ -109,8 +109,8 @@ pub fn load(
     Ok(LoadedSettings { settings, warnings, raw_values })
 }
 
-/// Loads only `http` and `http_cert` from the environment and the file. All other settings keep their
-/// defaults.
+/// Loads only `http` and `http_cert` from the environment and the file, so that client commands can find the
+/// node on this machine. All other settings keep their defaults.
 ///
 /// # Errors
 /// Fails like [`load`], but does not check that the values are consistent.

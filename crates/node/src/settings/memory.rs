@@ -1,4 +1,4 @@
-//! The memory defaults, which scale with the memory available to this process.
+//! Computes the defaults of `cache_memory` and `body_memory_max` from the memory available to this process.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 /// The upper limits of the defaults for the cache and for request bodies.
 const DEFAULT_CACHE_BYTES_MAX: u64 = 256 << 20;
 const DEFAULT_BODY_MEMORY_BYTES_MAX: u64 = 256 << 20;
-/// The smallest sizes that work.
+/// The smallest accepted sizes. A single import may need `BODY_MEMORY_BYTES_MIN`.
 pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
 pub(super) const BODY_MEMORY_BYTES_MIN: u64 = 72 << 20;
 
@@ -28,6 +28,7 @@ fn memory_limit() -> Option<u64> {
     *MEMORY_LIMIT.get_or_init(|| read_memory_limit(Path::new("/")))
 }
 
+/// Returns `limit / divisor`, clamped to `min..=max`. Returns `max` if the limit is unknown.
 fn memory_share(limit: Option<u64>, divisor: u64, min: u64, max: u64) -> u64 {
     limit.map_or(max, |bytes| (bytes / divisor).clamp(min, max))
 }

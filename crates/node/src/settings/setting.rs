@@ -64,8 +64,8 @@ impl SettingGroup {
     }
 }
 
-/// The `value_name` of a switch (a boolean setting). A switch with further choices has a `value_name` that
-/// starts with this text.
+/// The `value_name` of a switch (a boolean setting). If a switch has further choices, they follow this
+/// text, as in `on|off|together`.
 pub(crate) const SWITCH_VALUE_NAME: &str = "on|off";
 
 /// The `value_name` of a secret setting. A secret can be set only through its environment variable, because

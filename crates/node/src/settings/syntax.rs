@@ -48,6 +48,7 @@ pub(super) const LIMIT: Syntax<Option<usize>> = Syntax {
     format: |limit| limit.map(|limit| limit.to_string()),
 };
 
+/// A fraction from 0 to 1, stored in millionths.
 pub(super) const RATIO: Syntax<u32> = Syntax {
     value_name: "RATIO",
     parse: |text, _| parse_millionths(text),
@@ -72,13 +73,15 @@ pub(super) const OPTIONAL_SIZE: Syntax<Option<u64>> = Syntax {
     format: |bytes| bytes.map(format_size),
 };
 
+/// A limit on repair traffic in bytes per second, at least 128 KiB/s.
 pub(super) const REPAIR_RATE: Syntax<Option<NonZeroU64>> = Syntax {
     value_name: "SIZE",
     parse: |text, _| in_range(parse_size(text), 128 << 10..=u64::MAX).map(NonZeroU64::new),
     format: |rate| rate.map(|rate| format_size(rate.get())),
 };
 
-/// How many bytes per second the scrub (the background check for damaged data) reads. 0 disables the scrub.
+/// The read rate of the scrub (the background check for damaged data) in bytes per second. The rate is at
+/// least 64 KiB/s, or 0 to disable the scrub.
 pub(super) const SCRUB_RATE: Syntax<u64> =
     Syntax { parse: |text, _| parse_size(text).filter(|rate| *rate == 0 || *rate >= 64 << 10), ..SIZE };
 

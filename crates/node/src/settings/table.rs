@@ -65,7 +65,7 @@ define_settings! {
         }
 
         http: SocketAddr {
-            summary: "The address for HTTP",
+            summary: "The address on which the node serves HTTP",
             details: "Port 0 selects a free port.",
             syntax: BIND_ADDRESS,
             expected: "an IP address of this machine (or localhost) and a port, like 127.0.0.1:7710",
@@ -86,7 +86,7 @@ define_settings! {
         }
 
         gossip: SocketAddr {
-            summary: "The address for other nodes: heartbeats by UDP, data by TCP",
+            summary: "The address for traffic between nodes: heartbeats over UDP, data over TCP",
             details: "Both use the same port. Port 0 selects a free port.",
             syntax: BIND_ADDRESS,
             expected: "an IP address of this machine (or localhost) and a port, like 127.0.0.1:7711",
@@ -105,10 +105,10 @@ define_settings! {
         }
 
         join: Vec<String> {
-            summary: "Gossip addresses of members to join; the node tries them until one answers",
+            summary: "Seeds: the gossip addresses of members to join; the node tries them until one responds",
             details: "Names are resolved again at each attempt. The node itself may be in the list. The \
                 default port is 7711. In the TOML file, write a list or one string with commas. A node \
-                without this setting and without data founds its own cluster.",
+                without this setting and without data creates its own cluster.",
             syntax: SEEDS,
             expected: "host names or IP addresses, each with a port, like 10.0.0.1:7711,10.0.0.2:7711",
             default: Vec::new(),
@@ -116,13 +116,12 @@ define_settings! {
             example: "10.0.0.1:7711,10.0.0.2:7711",
         }
 
-        // "Found" is the verb "to found": to create a new cluster.
         found: FoundingPolicy {
-            summary: "Found a new cluster if the data directory is empty and no seed belongs to a cluster",
-            details: "`together` founds a cluster once all nodes in `join` respond and none has a cluster. \
-                It is safe to set on several nodes and to leave set. `on` also founds a cluster if no seed \
-                answers: use it to start one node before the others. Remove it once the cluster exists: a \
-                node that has lost its disk and reaches no other node would found a second cluster.",
+            summary: "Create (found) a new cluster if the data directory is empty and no seed belongs to one",
+            details: "`together` creates a cluster once all nodes in `join` respond and none has a cluster. \
+                It is safe to set on several nodes and to leave set. `on` also creates a cluster if no seed \
+                responds: use it to start one node before the others. Remove `on` once the cluster exists, \
+                or a node that has lost its disk and reaches no other node will create a second cluster.",
             syntax: FOUNDING_POLICY,
             default: FoundingPolicy::Off,
         }
@@ -148,11 +147,10 @@ define_settings! {
         }
 
         ready_isolated: bool {
-            summary: "Whether /readyz answers 200 while the node has had no recent contact with another \
-                member",
-            details: "The node serves and warns in both cases. With `off`, load balancers send clients to \
-                nodes whose writes reach the others. If all nodes are isolated, the load balancers have no \
-                node left to use.",
+            summary: "Report ready on /readyz even if the node has had no recent contact with another member",
+            details: "An isolated node always serves requests and raises a warning. With `off`, load \
+                balancers avoid it, so clients use nodes whose writes are replicated. But if all nodes are \
+                isolated, the load balancers have no node left to use.",
             syntax: SWITCH,
             default: true,
         }
@@ -169,7 +167,7 @@ define_settings! {
             summary: "How long startup retries after a temporary problem",
             details: "The temporary problems are: another process still uses the data directory or a port, \
                 the machine does not have its address yet, or the disk is full. The log names the problem. \
-                If it lasts longer, the node exits with code 2.",
+                If it outlasts this time, the node exits with code 2.",
             syntax: DURATION,
             range: Duration::ZERO..=YEAR,
             expected: "a duration from 0s (no retries) to 1y, with its unit",
@@ -195,10 +193,10 @@ define_settings! {
 
         otlp_endpoint: Option<String> {
             summary: "The OpenTelemetry collector for traces, by OTLP over HTTP",
-            details: "Each request is a span, except probes and requests without a valid token. Work that \
-                other members do for a request appears as child spans. Each repair is a span on both sides. \
-                Spans never include keys. `OTEL_EXPORTER_OTLP_HEADERS` adds headers, for a collector that \
-                needs a token. `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` describe the node. \
+            details: "Each request is a span, except health probes and requests without a valid token. Work \
+                that other members do for a request appears as child spans. Each repair is a span on both \
+                sides. Spans never include keys. `OTEL_EXPORTER_OTLP_HEADERS` adds headers, for a collector \
+                that needs a token. `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` describe the node. \
                 `HTTPS_PROXY` may name an `http://` proxy.",
             syntax: URL,
             expected: "the URL of a collector, like http://127.0.0.1:4318",
@@ -263,7 +261,7 @@ define_settings! {
         }
 
         http_key: Option<PathBuf> {
-            summary: "The private key of that certificate, in PEM",
+            summary: "The private key of the HTTPS certificate, in PEM",
             syntax: FILE,
             expected: PATH_EXPECTED,
             default: None,
@@ -272,10 +270,10 @@ define_settings! {
         }
 
         tls_cert: Option<PathBuf> {
-            summary: "Your own certificate for this node, in PEM, instead of one derived from the secret",
-            details: "It must name the host at which other nodes reach this one, and be valid for clients \
-                and servers. The three files are reloaded while the node runs. Heartbeats still need the \
-                secret.",
+            summary: "A custom node certificate for gossip, in PEM, instead of one derived from the secret",
+            details: "It must name the host at which other nodes reach this one, and be valid for both \
+                client and server authentication. `tls_cert`, `tls_key` and `tls_ca` are reloaded while the \
+                node runs. Heartbeats still need the secret.",
             syntax: FILE,
             expected: PATH_EXPECTED,
             default: None,
@@ -284,7 +282,7 @@ define_settings! {
         }
 
         tls_key: Option<PathBuf> {
-            summary: "The private key of that certificate, in PEM",
+            summary: "The private key of the node certificate, in PEM",
             syntax: FILE,
             expected: PATH_EXPECTED,
             default: None,
@@ -293,7 +291,7 @@ define_settings! {
         }
 
         tls_ca: Option<PathBuf> {
-            summary: "The authority that signs the other nodes' certificates, in PEM",
+            summary: "The certificate authority that signs the other nodes' certificates, in PEM",
             details: "Anyone with a certificate from this authority can connect as a member. Use an \
                 authority for this cluster alone.",
             syntax: FILE,
@@ -316,8 +314,9 @@ define_settings! {
 
         disk_kept_free: Option<u64> {
             summary: "Refuse new values when the disk has less free space than this",
-            details: "The node adds the space that its engine needs for compaction, capped at 4GiB if you \
-                set this. Deletes and repair continue. `0` disables this limit and the reserve file.",
+            details: "The node also keeps free the space that its engine needs for compaction. If this \
+                setting is given, that extra space is at most 4GiB. Deletes and repair continue. `0` \
+                disables this limit and the reserve file (space set aside for a full disk).",
             syntax: OPTIONAL_SIZE,
             expected: "a size, like 256MiB, or 0 for no limit",
             default: None,
@@ -340,8 +339,8 @@ define_settings! {
         connections_each_max: Option<usize> {
             summary: "The maximum number of connections from one address",
             details: "At the limit, a new connection replaces that address's longest idle one. If none has \
-                been idle for a second, it is answered 503 and closed. All clients behind one proxy share \
-                one address.",
+                been idle for a second, the new connection gets a 503 and is closed. All clients behind one \
+                proxy share one address.",
             syntax: LIMIT,
             expected: "a number from 1 to 1000000",
             default: None,
@@ -382,10 +381,10 @@ define_settings! {
 
         body_memory_max: u64 {
             summary: "Memory for all request bodies together; when it is full, requests get 503",
-            details: "Large responses that clients read slowly may use the same amount again.",
+            details: "Large responses that clients read slowly have a separate budget of the same size.",
             syntax: SIZE,
             range: BODY_MEMORY_BYTES_MIN..=1 << 40,
-            expected: "a size from 72MiB, which one import may need, to 1024GiB",
+            expected: "a size from 72MiB (enough for one import) to 1024GiB",
             default: default_body_memory(),
             default_help: "a quarter of the memory available to the process, 72MiB to 256MiB",
             example: "256MiB",
@@ -394,7 +393,7 @@ define_settings! {
 
     Tuning {
         durability: Durability {
-            summary: "When an acknowledged write is on this node's disk",
+            summary: "When a write is flushed to this node's disk",
             details: "`fsync`: before it is acknowledged. `interval`: within about a second afterwards. \
                 Until then, a crash of the process or the machine can lose it.",
             syntax: DURABILITY,
@@ -433,10 +432,10 @@ define_settings! {
         }
 
         repair_interval: Duration {
-            summary: "Time between two repair sessions that this node starts",
-            details: "It varies randomly by an eighth. While nothing changes and all live members are \
-                identical, it becomes up to eight times as long. A shorter time repairs sooner, and costs a \
-                round trip of less than 200 bytes each time.",
+            summary: "The interval at which this node starts repair (anti-entropy) sessions",
+            details: "The interval varies randomly by an eighth. While nothing changes and all live members \
+                are in sync, it grows up to eightfold. A shorter interval repairs differences sooner. Each \
+                session costs at least one round trip of less than 200 bytes.",
             syntax: DURATION,
             range: 10 * MS..=HOUR,
             expected: "a duration from 10ms to 1h, with its unit",
@@ -447,9 +446,9 @@ define_settings! {
             summary: "The limit on repair traffic in bytes per second, sent and received combined",
             details: "All sessions share the limit.",
             syntax: REPAIR_RATE,
-            // The minimum rate (128 KiB/s) is high enough for two things. A repair session can transfer the
-            // largest value while it shares the rate with another session. Each frame also arrives well
-            // before the peer's idle timeout.
+            // The minimum rate (128 KiB/s) lets a repair session transfer the largest value even while it
+            // shares the rate with another session. At that rate, each frame also arrives well before the
+            // peer's idle timeout.
             expected: "a size (per second) of 128KiB or more, like 8MiB; leave it out for no limit",
             default: None,
             default_help: "no limit",
@@ -467,7 +466,7 @@ define_settings! {
             details: "This finds damage before a client needs the data. `0` turns this off.",
             syntax: SCRUB_RATE,
             // At the minimum rate, reading the largest value takes less than five minutes.
-            expected: "a size (per second) of 64KiB or more, like 2MiB, or 0 for never",
+            expected: "a size (per second) of 64KiB or more, like 2MiB, or 0 to disable the scrub",
             // At this rate, a scrub pass takes half a day for 80 GB, or two minutes for a million entries of
             // 100 bytes. It uses 4% of a core while it runs (one core was measured at 52 MB/s).
             default: 2 << 20,
@@ -494,6 +493,7 @@ define_settings! {
     }
 
     Testing {
+        // A rumor is a new write that is pushed to other members.
         rumors: bool {
             summary: "Push new writes to other members immediately",
             details: "With `off` they wait for the next repair session.",
@@ -504,8 +504,8 @@ define_settings! {
         anti_entropy: bool {
             summary: "Start repair sessions",
             // A node is "behind" if it may lack data. It does not serve clients until it has caught up.
-            details: "The node always answers sessions, and always starts them while it is behind. With \
-                `off`, nothing repairs the writes that rumors failed to deliver.",
+            details: "With `off`, nothing repairs the writes that rumors failed to deliver. The node still \
+                responds to sessions, and still starts them while it is behind.",
             syntax: SWITCH,
             default: true,
         }
@@ -519,7 +519,7 @@ define_settings! {
 
         allow_drills: bool {
             summary: "Allow clients to isolate this node temporarily with mangrove drill",
-            details: "This is for rehearsing failures: see `mangrove drill`.",
+            details: "A drill simulates a network partition, to rehearse failures: see `mangrove drill`.",
             syntax: SWITCH,
             default: false,
         }

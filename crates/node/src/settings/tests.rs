@@ -59,7 +59,7 @@ fn formatted_settings_round_trip() {
         assert!((setting.parse)(&mut settings, &value).is_some(), "{} = {value}", setting.key);
         assert_eq!((setting.format)(&settings), Some(value), "{}", setting.key);
         // A setting has either a list of choices or a description of its accepted values, but not both.
-        assert_eq!(setting.choices().is_empty(), !setting.expected.is_empty(), "{}", setting.key);
+        assert_ne!(setting.choices().is_empty(), setting.expected.is_empty(), "{}", setting.key);
         for choice in setting.choices() {
             assert!((setting.parse)(&mut settings, choice).is_some(), "{} = {choice}", setting.key);
             assert_eq!((setting.format)(&settings).as_deref(), Some(choice), "{}", setting.key);
@@ -212,7 +212,7 @@ fn file_errors_include_line_and_column() {
 #[test]
 fn accepts_bom_crlf_and_utf16() {
     let dir = tempfile::tempdir().unwrap();
-    let text = "\u{feff}# of the web cluster\r\nname = 'a'\r\nfanout = 5\r\n\r\n";
+    let text = "\u{feff}# web cluster\r\nname = 'a'\r\nfanout = 5\r\n\r\n";
     let path = dir.path().join("mangrove.toml");
     let load_bytes = |bytes: Vec<u8>| {
         std::fs::write(&path, bytes).unwrap();
@@ -370,7 +370,7 @@ fn secret_comes_only_from_environment_and_is_never_printed() {
     let non_utf8 = [("MANGROVE_SECRET".into(), OsStr::from_bytes(&bytes).to_owned())];
     let message = load(&SettingFlags::default(), non_utf8, None).unwrap_err().to_string();
     assert!(message.contains("not valid UTF-8") && !message.contains(&text), "{message}");
-    for path in [text.clone(), format!("/etc/{text}"), format!("# of web\n{text}\n")] {
+    for path in [text.clone(), format!("/etc/{text}"), format!("# web cluster\n{text}\n")] {
         let message = load_error(&SettingFlags::from_pairs(&[("secret_file", &path)]), &[]);
         assert!(
             message.starts_with("--secret-file must be the path of a file") && !message.contains(&text),

@@ -9,6 +9,7 @@ pub(super) fn validate(
     settings: &Settings,
     describe_source: &dyn Fn(&str) -> String,
 ) -> Result<(), SettingsError> {
+    // Each hint is the first of three alternatives in the message below, so it ends with a comma.
     let gossip_hint = "set a cluster secret with --secret-file (mangrove secret new FILE creates one), ";
     let http_hint =
         "require access tokens with --require-token and encrypt with --http-cert and --http-key, ";

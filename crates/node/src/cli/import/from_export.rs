@@ -2,7 +2,8 @@
 //!
 //! The command sends the file in chunks, and the node decides whether to write each value. By default,
 //! nothing is replaced. To *bring back* a value means to write it again although it was deleted after the
-//! export. The command first shows how many values it would bring back, and asks for confirmation.
+//! export. `--bring-back` does that, and `--restore` also overwrites newer values. With either flag, the
+//! command first shows how many values are affected, and asks for confirmation.
 
 use std::collections::HashSet;
 use std::future::ready;
@@ -104,16 +105,16 @@ pub(super) async fn run(
 /// Imports the values that the cluster is missing. With `--bring-back`, a second pass imports deleted values
 /// after confirmation.
 async fn import_missing(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<ImportReport, CliError> {
-    // A real import brings back nothing in the first pass, because the user has not confirmed yet. A dry run
-    // needs no confirmation.
+    // The first pass brings back deleted values only in a dry run. A real import must first ask the user to
+    // confirm.
     let bring_back = arguments.bring_back && arguments.dry_run;
     let mut report = job
         .send_entries(ImportMode::Merge(ImportOptions { bring_back, dry_run: arguments.dry_run }), |_| true)
         .await?;
     if arguments.bring_back && !arguments.dry_run && report.outcomes.deleted > 0 {
         let deleted = pluralize(report.outcomes.deleted, "value", "values");
-        let prompt = format!("this brings back {deleted} whose keys were deleted since the export");
-        output::confirm(arguments.yes, true, &prompt)?;
+        let prompt = format!("this brings back {deleted} deleted since the export");
+        output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
         let mode = ImportMode::Merge(ImportOptions { bring_back: true, dry_run: false });
         let second_pass = job.send_entries(mode, |_| true).await?;
         (report.outcomes.brought_back, report.outcomes.deleted) =
@@ -204,9 +205,9 @@ impl ImportJob<'_> {
 /// Returns a clause that tells the user what a second run does to the keys that were already imported.
 fn rerun_note(is_restore: bool) -> &'static str {
     if is_restore {
-        "that also overwrites any later writes to the restored keys"
+        "a second run also overwrites any later writes to the restored keys"
     } else {
-        "it does not write duplicates"
+        "a second run does not write duplicates"
     }
 }
 
@@ -263,8 +264,8 @@ impl ImportChunk {
             let reason = error.message().unwrap_or_default();
             let (progress_text, offset) = (report.describe_progress(mode.is_dry_run()), self.offset);
             CliError::Failed(format!(
-                "the import stopped at byte {offset}: {reason}. Progress so far: {progress_text}. Run it again, from the beginning or with \
-                 --from {offset}: {}",
+                "the import stopped at byte {offset}: {reason}. Progress so far: {progress_text}. Run it \
+                 again, from the beginning or with --from {offset}: {}",
                 rerun_note(matches!(mode, ImportMode::Restore { .. }))
             ))
         })?;
@@ -281,15 +282,15 @@ const DELETE_BATCH_KEYS: usize = 1_000;
 /// `--yes` is set, a dry run first finds the destructive changes for the user to confirm.
 async fn restore(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<ImportReport, CliError> {
     if arguments.dry_run || !arguments.yes {
-        let preview = restore_pass(job, arguments.delete_added, true).await?;
+        let preview = restore_pass(job, arguments.delete_added, /* dry_run */ true).await?;
         if arguments.dry_run {
             return Ok(preview);
         }
         if let Some(prompt) = preview.describe_destructive_changes() {
-            output::confirm(false, true, &prompt)?;
+            output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
         }
     }
-    restore_pass(job, arguments.delete_added, false).await
+    restore_pass(job, arguments.delete_added, /* dry_run */ false).await
 }
 
 /// Runs one pass of a restore. Added keys are deleted only after the whole export has been read.
@@ -298,8 +299,8 @@ async fn restore_pass(
     delete_added: bool,
     dry_run: bool,
 ) -> Result<ImportReport, CliError> {
-    // Remember the token (hash) of each exported key instead of the key, which takes less memory. If an added
-    // key has the same token as an exported key, which is unlikely, it is not deleted.
+    // To save memory, remember only the token (the 64-bit hash) of each exported key. In the unlikely case
+    // that an added key has the same token as an exported key, the added key is kept.
     let mut exported_tokens: HashSet<Token> = HashSet::new();
     let record_token = |entry: &ExportEntry| {
         if delete_added {
@@ -374,8 +375,8 @@ impl ImportMode {
 
 /// Waits a few seconds for a node to accept connections, in case it is starting. Fails if no node does.
 ///
-/// Call this first, so that a wrong endpoint fails quickly. The longer retries of the import are meant for a
-/// node that becomes unavailable later.
+/// Call this before importing, so that a wrong endpoint fails quickly. The longer delays in `RETRY_DELAYS_MS`
+/// are meant for a node that becomes unavailable during the import.
 pub(super) async fn wait_until_reachable(client: &Client) -> Result<(), CliError> {
     for delay in [200, 400, 800, 1_600].map(Duration::from_millis) {
         match client.healthy().await {
@@ -489,7 +490,7 @@ impl ImportReport {
             (pluralize(self.total_values, "value", "values"), pluralize(self.entries, "key", "keys"));
         let (written, already_present) = (self.written_count(), self.outcomes.there);
         let verb = if dry_run { "to be written" } else { "written" };
-        format!("{values} of {keys} processed, {written} {verb}, {already_present} already present")
+        format!("{values} processed ({keys}), {written} {verb}, {already_present} already present")
     }
 
     /// Describes which later writes and deletes a restore would undo. Returns `None` if the restore only adds
@@ -589,7 +590,7 @@ mod tests {
         report.record_processed(12, 14);
         report.merge_response(Imported { brought: 2, there: 7, deleted: 3, refused, ..Imported::default() });
         insta::assert_snapshot!(report.render(false, Screen::PLAIN), @r"
-        14 values of 12 keys processed, 2 written, 7 already present
+        14 values processed (12 keys), 2 written, 7 already present
         3 values skipped: deleted since the export; pass --bring-back to write deleted values
         2 values skipped: refused
         refused: a%20b: too long
@@ -617,7 +618,7 @@ mod tests {
         app/b    restored: overwrites a newer value
         app/new  deleted: added since the export
 
-        3 values of 3 keys processed, 2 to be written, 1 already present
+        3 values processed (3 keys), 2 to be written, 1 already present
         to be deleted: 1 key added since the export
         ");
         insta::assert_snapshot!(report.describe_destructive_changes().unwrap(), @"this writes 1 value over newer ones, brings back 1 value deleted since the export, deletes 1 key added since the export (--dry-run lists them)");

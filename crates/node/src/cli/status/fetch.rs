@@ -1,4 +1,5 @@
-//! Fetches the status of every member.
+//! Fetches the status of every member. The *queried node* supplies the membership, and each member then
+//! supplies its own *cluster view*, the response to `GET /v1/cluster`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +19,7 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent status requests.
 const MEMBER_CONCURRENCY: usize = 16;
 
-/// Fetches the membership from one node, and then each member's key count and root from that member. The
+/// Fetches the membership from one node, and then asks each member for its key count and Merkle root. The
 /// roots are sampled at different times, so they can differ in a healthy cluster that is accepting writes.
 pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, CliError> {
     let view = remote.client.cluster().await?;

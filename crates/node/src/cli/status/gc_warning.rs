@@ -1,6 +1,11 @@
-//! The warning that garbage collection of tombstones has stalled. The API calls this collection "forgetting".
+//! Builds the warning that `mangrove status` prints when garbage collection of tombstones has stalled.
 //!
-//! Tombstones are collected up to the *watermark*, the time up to which every member has every write.
+//! Tombstones are collected up to the *watermark*, the time up to which every member has every write. Each
+//! member publishes *updates* about which writes it has. The *blocker* is the member that keeps the watermark
+//! from advancing. The *queried node* is the node from which the command fetched the membership.
+//!
+//! In the API, `Forgetting` is the state of garbage collection, `WaitsFor` is the blocker, and `WaitsWhy` is
+//! the reason why it blocks.
 
 use client::{Forgetting, WaitsFor, WaitsWhy};
 use jiff::Timestamp;
@@ -15,8 +20,7 @@ const GC_LAG_WARNING_MS: u64 = 120_000;
 /// Clock differences up to this value are considered normal.
 const CLOCK_SKEW_TOLERANCE_S: i64 = 5;
 
-/// Returns a warning if garbage collection has stalled on the queried node. The warning names the *blocker*,
-/// the member that keeps the watermark from advancing.
+/// Returns a warning if garbage collection has stalled on the queried node.
 pub(super) fn gc_warning(members: &[MemberRow], now: Timestamp) -> Option<String> {
     let gc = members.iter().find(|row| row.is_queried_node)?.gc.as_ref()?;
     let blocker = gc.waits_for.as_ref()?;
@@ -26,7 +30,7 @@ pub(super) fn gc_warning(members: &[MemberRow], now: Timestamp) -> Option<String
         return None;
     }
     let progress = match &gc.watermark {
-        Some(at) => format!("tombstones are collected up to {}", format_remote_time(at, now)),
+        Some(at) => format!("only tombstones from before {} are collected", format_remote_time(at, now)),
         None => "no tombstones have been collected yet".to_owned(),
     };
     let last_update =
@@ -82,19 +86,21 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
             )
         }
         Some(WaitsWhy::Wire) => {
-            "; it has no wire version in common with the queried node: run the same version on both".to_owned()
+            "; it has no protocol version in common with the queried node: run the same release on both"
+                .to_owned()
         }
         // "Behind" means that the member may lack data, and responds with 503 until it has caught up.
         Some(WaitsWhy::Behind) => {
-            "; it is behind: it needs a session with an up-to-date member; see its log".to_owned()
+            "; it is behind: it needs a repair session with an up-to-date member; see its log".to_owned()
         }
         Some(WaitsWhy::Silent) => format!(
-            "; it is reachable, but does not publish which writes it has: remove --forget-deletes off and restart it, or check that \
-             {name} knows all members"
+            "; it is reachable, but does not publish which writes it has: restart it without \
+             --forget-deletes off, or check that {name} knows all members"
         ),
-        // After a restart, the member cannot rule out that its disk is an old backup.
+        // A restarted member may be running from an old backup, and only another member can detect that.
         Some(WaitsWhy::Started) => {
-            "; it has restarted and needs a session with a member that stayed up; if there is none, it waits one minute, or ten if it started alone"
+            "; it has restarted and needs a repair session with a member that stayed up; without such a \
+             member, it waits one minute (ten minutes if it started alone)"
                 .to_owned()
         }
         // "Slow" means that the blocker's last update looks old. The age is the difference between the

@@ -39,6 +39,7 @@ pub(crate) struct MemberRow {
     pub(crate) damage: Option<DamageView>,
     /// Whether the member rejects new values because its disk is nearly full.
     pub(crate) disk_nearly_full: bool,
+    /// The root hash of the member's Merkle tree. Equal roots mean equal data.
     pub(crate) root: Option<String>,
     /// The time at which the member was last verified in sync with the queried node, in RFC 3339 format.
     #[serde(rename = "last_identical")]

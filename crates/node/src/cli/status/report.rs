@@ -1,4 +1,7 @@
 //! The status report, and its rendering as a table with a summary and warnings.
+//!
+//! A *root* is the hash at the top of a member's Merkle tree, so equal roots mean equal data. The *queried
+//! node* is the node from which the command fetched the membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -196,8 +199,8 @@ impl MemberRow {
         self.warnings.iter().map(move |Warning { since: started_at, detail, .. }| {
             let since_suffix = started_at
                 .as_deref()
-                .map_or_else(String::new, |at| format!(", since {}", format_time_and_age(at, now)));
-            format!("{} warns{since_suffix}: {}", sanitize(&self.name), sanitize(detail))
+                .map_or_else(String::new, |at| format!(" that began {}", format_time_and_age(at, now)));
+            format!("{} has a warning{since_suffix}: {}", sanitize(&self.name), sanitize(detail))
         })
     }
 
@@ -219,8 +222,8 @@ impl MemberRow {
         // other members, and `held_by_none` counts the records that no other member had.
         let recovery = match (damage.healed, damage.held_by_none) {
             (false, _) => "not healed yet".to_owned(),
-            (true, _) if damage.records == 0 => "healed from other members".to_owned(),
-            (true, 0) => "healed: all records were recovered from other members".to_owned(),
+            (true, _) if damage.records == 0 => "recovered from other members".to_owned(),
+            (true, 0) => "all records were recovered from other members".to_owned(),
             (true, unrecoverable) => {
                 format!(
                     "{} recovered from other members, {unrecoverable} not found on any other member",
@@ -228,11 +231,12 @@ impl MemberRow {
                 )
             }
         };
+        // `kept_in` is the file that preserves the damaged bytes.
         let location = damage.kept_in.as_deref().map_or_else(String::new, |file| {
             format!("; the damaged bytes are saved in {} on that node", sanitize(file))
         });
         Some(format!(
-            "{} lost records, {found_at}: {}; {recovery}{location}",
+            "{} detected lost records {found_at}: {}; {recovery}{location}",
             sanitize(&self.name),
             sanitize(&damage.what)
         ))

@@ -11,7 +11,8 @@ use super::watch::render_sync_matrix;
 use crate::cli::output::Screen;
 
 /// Returns a garbage collection status (`Forgetting` in the public API) in which n3 has blocked the watermark
-/// for 20 minutes, for the given reason. The watermark is the time up to which tombstones can be removed.
+/// for 20 minutes. The watermark is the time up to which tombstones can be removed. `WaitsFor` identifies the
+/// blocking member, and `WaitsWhy` is the reason.
 fn blocked_gc(reason: WaitsWhy) -> Forgetting {
     let waits_for = WaitsFor {
         id: "0000000000000003".parse().unwrap(),
@@ -48,7 +49,7 @@ fn gc_warning_for(gc: Forgetting, peer_liveness: &[&str]) -> Option<String> {
 #[test]
 fn warns_about_long_gc_lag_and_suggests_eviction() {
     let down = || blocked_gc(WaitsWhy::Down);
-    insta::assert_snapshot!(gc_warning_for(down(), &["alive", "down"]).unwrap(), @"tombstones are collected up to 20 min ago (2026-01-02T02:44:00Z); 7 tombstones (1.5 KiB) are waiting for n3, last update 20 min ago (2026-01-02T02:44:05Z); it is down: start it or, if it will not return, remove it with: mangrove evict n3");
+    insta::assert_snapshot!(gc_warning_for(down(), &["alive", "down"]).unwrap(), @"only tombstones from before 20 min ago (2026-01-02T02:44:00Z) are collected; 7 tombstones (1.5 KiB) are waiting for n3, last update 20 min ago (2026-01-02T02:44:05Z); it is down: start it or, if it will not return, remove it with: mangrove evict n3");
     let short_lag = Forgetting { watermark_lag_ms: Some(40_000), ..down() };
     assert_eq!(gc_warning_for(short_lag, &["alive", "down"]), None);
     // The suggested command must work, so it needs `--force` if no majority is up. That is the case with two
@@ -65,7 +66,7 @@ fn warning_explains_why_a_live_member_blocks_gc() {
     // `Started`: has restarted. `Slow`: its last report is old. `Apart`: not verified in sync with another
     // member.
     for (reason, expected) in [
-        (WaitsWhy::Wire, "no wire version in common"),
+        (WaitsWhy::Wire, "no protocol version in common"),
         (WaitsWhy::Behind, "it is behind"),
         (WaitsWhy::Silent, "--forget-deletes off"),
         (WaitsWhy::Started, "it has restarted"),
@@ -111,6 +112,7 @@ fn sync_matrix_has_cell_for_each_pair() {
         last_identical: at.map(str::to_owned),
     };
     let (fresh, old) = (Some("2026-01-02T03:04:05Z"), Some("2026-01-02T02:50:05Z"));
+    // `AgreementView` lists when each pair of members was last verified in sync.
     let mut agreement = AgreementView {
         node: "n1".into(),
         converged_at: None,
@@ -288,7 +290,7 @@ fn reports_damage_and_recovery() {
             .unwrap()
             .to_owned()
     };
-    insta::assert_snapshot!(last_line(damage.clone()), @"n1 lost records, 60 s ago (2026-01-02T03:03:08Z): 2 records were damaged, among them k: it does not match its digest; healed: all records were recovered from other members; the damaged bytes are saved in /var/lib/mangrove/damaged on that node");
+    insta::assert_snapshot!(last_line(damage.clone()), @"n1 detected lost records 60 s ago (2026-01-02T03:03:08Z): 2 records were damaged, among them k: it does not match its digest; all records were recovered from other members; the damaged bytes are saved in /var/lib/mangrove/damaged on that node");
     let partial = client::DamageView { held_again: 1, held_by_none: 1, kept_in: None, ..damage.clone() };
     assert!(
         last_line(partial).ends_with("; 1 recovered from other members, 1 not found on any other member")

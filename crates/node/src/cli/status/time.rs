@@ -12,6 +12,7 @@ pub(crate) fn format_time_and_age(time: &str, now: Timestamp) -> String {
     }
 }
 
+/// Formats a timestamp as its age, such as `3 s ago`. Text that is not a timestamp is only sanitized.
 pub(super) fn format_age(time: &str, now: Timestamp) -> String {
     let Ok(timestamp) = time.parse::<Timestamp>() else { return sanitize(time) };
     let seconds = now.as_second().saturating_sub(timestamp.as_second());

@@ -62,6 +62,7 @@ async fn redraw_continuously(remote: &RemoteClient, screen: Screen) -> Result<()
 
 async fn render_watch_screen(remote: &RemoteClient, screen: Screen) -> Result<String, CliError> {
     let mut text = fetch_report(remote).await?.render(screen, Timestamp::now());
+    // The "agreement" lists when each pair of members was last verified in sync.
     let pair_sync_times = remote.client.agreement().await?;
     if let Some(table) = render_sync_matrix(screen, &pair_sync_times, Timestamp::now()) {
         text += &format!("\nlast verified in sync, by pair\n{table}");
