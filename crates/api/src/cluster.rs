@@ -30,9 +30,9 @@ pub struct ClusterView<Time = String> {
     /// member reports its progress.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub converged_at: Option<Time>,
-    /// An upper bound on the age of any difference between two members, in milliseconds. It is measured from
-    /// `converged_at` or, if that is null, from the last time that a member joined or started. Null if recent
-    /// reports show that all members have the same data.
+    /// An upper bound on the age of any difference between two members, in milliseconds. Null if recent
+    /// reports show that all members have the same data. The age is measured from `converged_at`. If
+    /// `converged_at` is null, the age is measured from the last time that a member joined or started.
     pub difference_age_ms: Option<u64>,
     /// The number of keys that have at least one value.
     pub keys: u64,
@@ -54,12 +54,13 @@ pub struct ClusterView<Time = String> {
     #[cfg_attr(feature = "schema", schema(value_type = Option<DamageView>))]
     pub damage: Option<DamageView<Time>>,
     /// The total size in bytes of the values in the node's quarantine file, or 0 if there is no such file.
-    /// The file preserves values that only a removed or restored node had. They are not served.
+    /// The file preserves values that existed only on a node that was removed, or restored from a backup.
+    /// These values are not served.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub quarantine_bytes: u64,
     /// Whether free disk space is so low that the node rejects new values from clients, and accepts only
-    /// deletes and repair.
+    /// deletes and repair traffic.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub disk_nearly_full: bool,
@@ -176,7 +177,7 @@ pub struct MemberView<Time = String> {
     /// null if it never was.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
-    /// The member is known to have all data that existed in the cluster at this time (RFC 3339). Null if
+    /// The time up to which the member is known to have all of the cluster's data (RFC 3339), or null if
     /// unknown.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub holds_until: Option<Time>,
@@ -240,9 +241,8 @@ pub struct DamageView<Time = String> {
     pub held_again: u64,
     /// The number of removed records whose keys no other member had.
     pub held_by_none: u64,
-    /// Whether recovery is complete. Recovery requires a finished repair session with a member that is not
-    /// behind (a member that is behind may lack data itself). If the node is the only member, it needs no
-    /// session.
+    /// Whether recovery is complete. Recovery requires a finished repair session with an up-to-date member. A
+    /// single-node cluster needs no session.
     pub healed: bool,
     /// The path of the file that preserves the removed records, or null if none were removed.
     pub kept_in: Option<String>,
@@ -338,9 +338,8 @@ pub struct PairView<Time = String> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ForgettingView))]
 pub struct Forgetting<Time = String> {
-    /// Whether garbage collection is enabled on the responding node (`forget_deletes`). A member that
-    /// disables it also holds back the others: they collect only tombstones from before that member last
-    /// started.
+    /// Whether garbage collection is enabled on the responding node (`forget_deletes`). If one member has it
+    /// disabled, the other members collect only the tombstones that are older than that member's last start.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub on: bool,
@@ -361,8 +360,8 @@ pub struct Forgetting<Time = String> {
     /// The reason why the node is behind (it may lack data, and answers 503), as a clause that can be
     /// embedded in a sentence. Null if the node is not behind.
     pub behind: Option<String>,
-    /// The number of obsolete values that the node has rejected from other members since it started. These
-    /// values had been replaced or deleted long ago.
+    /// The number of obsolete values that other members sent and the node rejected, since the node started.
+    /// These values had been replaced or deleted long ago.
     pub resurrections_blocked: u64,
     /// The number of values that the node has moved to its quarantine file since it started.
     pub quarantined: u64,
@@ -374,7 +373,8 @@ pub struct Forgetting<Time = String> {
 
 impl<Time> Forgetting<Time> {
     /// Returns whether the watermark lags only because there are no tombstones to collect. An idle cluster
-    /// advances the watermark only every few minutes, so `Apart` and `Slow` are normal there.
+    /// advances the watermark only every few minutes, so two reasons for waiting are normal there: `Apart`
+    /// (a member may lack recent writes) and `Slow` (a member's progress report is old).
     pub fn is_idle(&self) -> bool {
         let reason = self.waits_for.as_ref().and_then(|blocker| blocker.why);
         self.waiting.tombstones == 0 && matches!(reason, Some(WaitsWhy::Apart | WaitsWhy::Slow))
@@ -389,8 +389,8 @@ pub struct WaitingTombstones {
     pub tombstones: u64,
     /// The total size of the tombstones in the tree, in bytes.
     pub tombstone_bytes: u64,
-    /// The number of tombstones that have left the Merkle tree but are still on disk. They are deleted when
-    /// the grace period (`forget_grace`) ends.
+    /// The number of tombstones that were purged from the Merkle tree but are still on disk. They are deleted
+    /// from disk when the grace period (`forget_grace`) ends.
     pub purged: u64,
     /// The total size of the tombstones counted in `purged`, in bytes.
     pub purged_bytes: u64,
@@ -507,7 +507,7 @@ pub struct Health {
     pub healthy: bool,
 }
 
-// The response of `/readyz`. `W` is the type of a warning.
+// The response of `/readyz`. `W` is the Rust type that represents a warning.
 #[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

@@ -30,7 +30,7 @@ pub struct Sibling {
     pub content_type: Option<String>,
     /// The value's entity tag: the `ETag` header of a GET, without the quotes.
     pub etag: String,
-    /// The unique ID of the write, which consists of its timestamp and the writer's ID.
+    /// The unique ID of the write (its "dot"), which consists of its timestamp and the writer's ID.
     pub dot: String,
     /// The timestamp that the writer assigned (RFC 3339). It orders siblings for display, and never decides
     /// which write replaces another.
@@ -41,8 +41,8 @@ pub struct Sibling {
 
 /// An object that contains only a key: the payload of a `delete` event, or a row of a keys-only listing.
 ///
-/// [`crate::NameView`] has the same field but rejects unknown fields. A newer node may send such fields, so
-/// clients use this type.
+/// [`crate::NameView`] has the same field, but its schema forbids unknown fields. Clients use `KeyRepr`
+/// instead, because a newer node may send additional fields.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct KeyRepr {
     /// The key, percent-encoded in JSON.
@@ -50,8 +50,8 @@ pub struct KeyRepr {
     pub key: Key,
 }
 
-/// The payload of two watch events. `reset` means that the client may have missed changes, and `cut` means
-/// that the node is closing the watch.
+/// The payload of the watch events `reset` and `cut`. `reset` means that the client may have missed changes,
+/// and `cut` means that the node is closing the watch.
 ///
 /// A node uses its own enum for `Reason`, whereas a client accepts any string.
 #[derive(Debug, Serialize, Deserialize)]

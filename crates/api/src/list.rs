@@ -29,7 +29,8 @@ impl KeyRange {
 pub enum Show {
     /// Only the key. This is the cheapest listing for the node.
     Keys,
-    /// The key and the value's metadata: size, entity tag, content type, write ID (dot) and expiry.
+    /// The key and the value's metadata, as in an HTTP `HEAD` request: size, entity tag, content type, write
+    /// ID and expiry.
     #[default]
     Heads,
     /// The key, the metadata and the value.
@@ -148,7 +149,7 @@ pub struct Listed {
     pub etag: String,
     /// The `Content-Type` that the writer sent.
     pub content_type: Option<String>,
-    /// The unique ID of the write, which consists of its timestamp and the writer's ID.
+    /// The unique ID of the write (its "dot"), which consists of its timestamp and the writer's ID.
     pub dot: String,
     /// The timestamp that the writer assigned (RFC 3339). It orders siblings for display, and never decides
     /// which write replaces another.
@@ -167,7 +168,7 @@ pub struct Listed {
 /// `DeletedView`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct RangeDeleted {
-    /// The number of keys that were deleted. Only keys that a read would have found are counted.
+    /// The number of keys that were deleted. Keys that were already deleted or expired are not counted.
     pub keys: u64,
     /// The [`KeyRange::start`] for the next request, or `None` if the whole range was processed.
     #[serde(default, with = "text::next")]
@@ -188,6 +189,7 @@ pub struct DeletedView {
     pub next: Option<Key>,
 }
 
+// The response to a request that counts the keys in a range.
 #[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

@@ -22,7 +22,7 @@ pub const BATCH_OPERATIONS_MAX: usize = 10_000;
 /// siblings of a key.
 pub const CONDITION_ETAGS_MAX: usize = 64;
 /// The deserialization error for a batch with too many operations starts with this text. The HTTP handler
-/// recognizes the error by it.
+/// matches on this text to recognize the error.
 pub const TOO_MANY_OPERATIONS_MESSAGE: &str = "too many operations";
 /// The deserialization error of [`JsonObject`] ends with this text if the input is not an object.
 pub const EXPECTED_OBJECT_MESSAGE: &str = "a JSON object";
@@ -56,7 +56,8 @@ pub struct OperationRepr {
     /// The value's time to live, such as `30s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
-    /// The context token from an earlier read. The write replaces the values that this read has seen.
+    /// The context token (an opaque version vector) from an earlier read. The write replaces the values that
+    /// the read returned.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
     /// Whether a put adds its value as a sibling instead of replacing the existing values.
@@ -211,7 +212,7 @@ impl<'de> Deserialize<'de> for TagsRepr {
             }
             fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<TagsRepr, A::Error> {
                 let overflow_message =
-                    format_args!("a condition has at most {CONDITION_ETAGS_MAX} entity tags");
+                    format_args!("a condition can have at most {CONDITION_ETAGS_MAX} entity tags");
                 collect_at_most(CONDITION_ETAGS_MAX, seq, overflow_message).map(TagsRepr::List)
             }
         }
@@ -225,7 +226,7 @@ impl<'de> Deserialize<'de> for TextField {
         impl Visitor<'_> for TextFieldVisitor {
             type Value = TextField;
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str("a string, or true or false")
+                formatter.write_str("a string or a boolean")
             }
             fn visit_str<E: Error>(self, value: &str) -> Result<TextField, E> {
                 Ok(TextField::Value(value.to_owned()))
@@ -279,8 +280,8 @@ pub struct ResultView {
     /// The time at which the value expires (RFC 3339). Omitted if it never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
-    /// The number of members that stored the write. Present only if fewer members stored it than `w`
-    /// requested.
+    /// The number of members that stored the write. Present only if this number is below the write quorum
+    /// `w`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<usize>,
     /// The error, if the operation was rejected or failed.

@@ -40,12 +40,14 @@ impl Problem {
 
     /// Returns `true` if the request definitely changed nothing.
     pub fn stored_nothing(&self) -> bool {
+        // A 4xx status or 501 (Not Implemented) means that the node did not execute the request.
         let is_rejection = (400..500).contains(&self.status) || self.status == 501;
         is_rejection || self.is_for_others()
     }
 
-    /// Returns `true` if the request should be retried on another node. This node rejected it without
-    /// applying it, so the retry is safe, and another node may accept it.
+    /// Returns `true` if the request is one for other nodes to handle, so the client should fail over. The
+    /// responding node rejected the request without applying it, so a retry on another node is safe and may
+    /// succeed.
     pub fn is_for_others(&self) -> bool {
         matches!(self.slug(), "not-ready" | "overloaded" | "too-few-members" | "disk-nearly-full")
     }

@@ -14,7 +14,7 @@ use crate::text;
 /// The repair sessions and repair statistics of one node.
 ///
 /// Sessions that find equal roots run about once a second, so they are counted in `checks` instead of being
-/// listed. The exception is a session that an operator requested.
+/// listed in `repairs`. A session that an operator requested is always listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = RepairsView))]
 pub struct Repairs {
@@ -106,9 +106,10 @@ pub struct RepairSession {
     pub bytes_received: u64,
     /// The bytes used to find the differences, in both directions.
     pub bytes_find: u64,
-    /// The bytes used to list the differing keys and to request their entries, in both directions.
+    /// The bytes used to list the names of the differing keys and to request their entries, in both
+    /// directions.
     pub bytes_names: u64,
-    /// The theoretical minimum of the transfer, in bytes: the size of the keys and siblings that either side
+    /// The theoretical minimum of the transfer, in bytes: the size of the keys and values that either side
     /// lacked.
     pub bytes_ideal: u64,
     /// The number of round trips until both sides knew the differences.
@@ -225,7 +226,7 @@ impl RepairOutcome {
 pub struct Governor {
     /// The current limit on repair traffic in bytes per second, or null if repair is not throttled.
     pub limit_bytes_per_second: Option<u64>,
-    /// The reason why the governor throttles repair.
+    /// The reason why the governor throttles ("brakes") repair.
     pub brake: Brake,
     /// The same reason as `brake`, as human-readable text.
     pub reason: String,

@@ -40,7 +40,7 @@ pub mod optional {
     }
 }
 
-/// Represents a `ShownHash` (a keyed hash that is safe to display) in hex.
+/// Represents a `ShownHash` (a hash that is computed with a secret, and is therefore safe to display) in hex.
 pub mod hash {
     use model::{ClusterId, ShownHash};
 
@@ -114,7 +114,7 @@ pub(crate) mod keys {
     }
 }
 
-/// Represents a value as a base64 string.
+/// Represents the bytes of a stored value as a base64 string.
 pub mod value {
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;

@@ -1,4 +1,6 @@
 //! The response of `/v1/import`, which writes the values of an earlier export to the cluster.
+//!
+//! The field names use "brought" for "imported". The OpenAPI schema calls the response `ImportView`.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +13,7 @@ pub const DRY_RUN_CHANGES_MAX: usize = 1_000;
 pub struct Imported {
     /// The number of imported values that were new to the cluster.
     pub brought: u64,
-    /// The number of imported values whose keys had been deleted after the export.
+    /// The number of imported values that recreated keys that were deleted after the export.
     pub brought_back: u64,
     /// The number of values that were skipped because they were already present.
     pub there: u64,
@@ -38,7 +40,8 @@ pub struct Imported {
 pub struct Changed {
     /// The key, percent-encoded in JSON.
     pub key: String,
-    /// The type of the change, given as the name of the counter in `ImportView` that counts it.
+    /// The type of the change: `brought` (a new value), `brought_back` (recreates a deleted key) or
+    /// `restored` (replaces a newer value).
     #[cfg_attr(feature = "schema", schema(value_type = ImportChange))]
     pub change: String,
 }
@@ -54,7 +57,7 @@ enum ImportChange {
     Restored,
 }
 
-/// An entry that an import rejected.
+/// A key whose values an import rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = RefusedView))]
 pub struct Refused {

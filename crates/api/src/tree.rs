@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::text;
 
 /// A snapshot of one token range of a node's Merkle tree. A token is the hash of a key. Each cluster computes
-/// the tree's hashes with its own secret, so they are comparable only between members of one cluster.
+/// the `hash` fields with its own secret, so these fields are comparable only between members of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = TreeView))]
 pub struct TreeRange {

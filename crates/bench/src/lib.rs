@@ -3,7 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`bench`](mod@bench) | load and repair benchmarks, run against real node processes over HTTP |
-//! | [`simulate`] | the command line of the deterministic simulator: seed searches, scenarios, experiments and a tutorial |
+//! | [`simulate`] | the command line of the deterministic cluster simulator, which injects faults |
 
 pub mod bench;
 pub mod simulate;

@@ -47,12 +47,11 @@ pub struct SimulateArgs {
     #[arg(long, value_name = "A..B", value_parser = parse_seed_range, default_value = "0..1000")]
     seeds: Range<u64>,
 
-    /// Run a single seed and report the result. With --scenario, --nodes or --story, use this seed for that
-    /// run
+    /// Run a single seed and report the result. Also sets the seed for --scenario, --nodes and --story
     #[arg(long, value_name = "N", conflicts_with = "seeds")]
     seed: Option<u64>,
 
-    /// Run the scenario for one hazard, such as H31, or "all" to run every scenario
+    /// Run the scenario for one hazard (a known failure mode), such as H31, or "all" to run every scenario
     #[arg(long, value_name = "HAZARD", conflicts_with = "seeds")]
     scenario: Option<String>,
 
@@ -65,7 +64,7 @@ pub struct SimulateArgs {
     #[command(flatten)]
     experiments: ExperimentArgs,
 
-    /// Disable the rule that prevents this hazard. The checkers should then find a violation
+    /// Disable the rule that prevents this hazard. The invariant checks should then find a violation
     #[arg(long = "rule-off", value_name = "HAZARD", value_parser = |text: &str| text.parse::<Rule>())]
     rules_off: Vec<Rule>,
 
@@ -78,11 +77,13 @@ pub struct SimulateArgs {
     #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
     time_limit: Option<Duration>,
 
-    /// Simulate nodes with `--forget-deletes off`, and never restore old backups. Also works with --nodes
+    /// Disable tombstone garbage collection (`--forget-deletes off`), and never restore old backups. Also
+    /// works with --nodes
     #[arg(long)]
     keep_deletes: bool,
 
-    /// Make clients use neither quorums nor conditions, which reproduces the seeds of earlier versions
+    /// Simulate clients without quorums or conditional writes. Use this to replay a seed from a version whose
+    /// simulated clients had neither
     #[arg(long)]
     plain_clients: bool,
 
@@ -202,7 +203,8 @@ fn run_seed_range(arguments: &SimulateArgs) -> Result<(), CliError> {
 fn shrink_and_report_failure(arguments: &SimulateArgs, seed: u64) -> CliError {
     let plan = Plan::random(seed, arguments.plan_options());
     let shrunk_plan = run::shrink(&plan, SHRINK_RUNS_MAX);
-    let violation = run::run(&shrunk_plan, false).violation;
+    let keep_event_log = false;
+    let violation = run::run(&shrunk_plan, keep_event_log).violation;
     let failure = FailureReport {
         seed,
         violation,

@@ -55,15 +55,15 @@ impl Client {
     /// operations and 32 MiB.
     ///
     /// # Errors
-    /// After an error, any of the operations may have been applied. The exception is a [`Problem`] whose
-    /// `stored_nothing` returns `true`.
+    /// After an error, any of the operations may have been applied. However, if the error is a [`Problem`]
+    /// whose `stored_nothing` returns `true`, none was applied.
     pub async fn batch(&self, operations: &[Operation]) -> Result<Vec<Result<Outcome, Problem>>, Error> {
         self.batch_with(operations, BatchOptions::default()).await
     }
 
     /// Like `batch`, but waits until `options.w` members have the writes. If too few members store a write
-    /// before the timeout, its result is a [`Problem`] of type `too-few-copies`. The write is not rolled
-    /// back.
+    /// before the timeout, the result of that write is a [`Problem`] of type `too-few-copies`. The write is
+    /// not rolled back.
     ///
     /// # Errors
     /// See [`Client::batch`]. Returns [`Error::BadRequest`] if an operation sets its own `w` or `timeout`.
@@ -82,7 +82,7 @@ impl Client {
         let ResultsView { results } = response.json()?;
         if results.len() != operations.len() {
             return Err(response.decode_error(format!(
-                "{} results for {} operations",
+                "the response has {} results for {} operations",
                 results.len(),
                 operations.len()
             )));

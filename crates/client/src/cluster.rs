@@ -11,7 +11,8 @@ use serde::de::IgnoredAny;
 use crate::send::PreparedRequest;
 use crate::{Client, Error};
 
-// These aliases fix the time type to an RFC 3339 string, so that struct literals need no type annotation.
+// These aliases set the `Time` parameter to `String` (RFC 3339),
+// so that struct literals need no type annotation.
 
 /// The state of the cluster, as seen by the responding node.
 pub type ClusterView = api::ClusterView<String>;
@@ -52,8 +53,8 @@ impl Client {
         self.send(PreparedRequest::new(Method::GET, "/v1/cluster")).await?.json()
     }
 
-    /// Returns when each pair of members was last verified to be in sync, as far as the responding node
-    /// knows.
+    /// Returns the time at which each pair of members was last verified to be in sync, as far as the
+    /// responding node knows.
     pub async fn agreement(&self) -> Result<AgreementView, Error> {
         self.send(PreparedRequest::new(Method::GET, "/v1/cluster/agreement")).await?.json()
     }

@@ -129,11 +129,13 @@ pub(crate) fn tls_config(ca_pem: Option<&[u8]>, uses_https: bool) -> Result<Clie
         None if uses_https => {
             let verifier = Verifier::new(provider).map_err(|error| {
                 to_error(&format!(
-                    "{error}; install the system's CA certificates (usually the package ca-certificates), or, for connections to nodes, set MANGROVE_CA to their CA file"
+                    "{error}; install the system's CA certificates (usually the package ca-certificates), \
+                     or, for connections to nodes, set MANGROVE_CA to their CA file"
                 ))
             })?;
             config.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
         }
+        // Either the caller supplied certificates, or no endpoint uses HTTPS and an empty store suffices.
         ca_pem => config
             .with_root_certificates(load_root_certificates(ca_pem.unwrap_or_default(), ca_pem.is_some())?),
     };
@@ -212,6 +214,7 @@ impl ServerCertVerifier for PinnedCertVerifier {
     }
 }
 
+/// Parses the CA certificates in `pem`. If `requires_certificate` is set, finding none is an error.
 fn load_root_certificates(pem: &[u8], requires_certificate: bool) -> Result<RootCertStore, Error> {
     let to_error = |cause: &dyn Display| Error::BadRequest {
         reason: format!("cannot use the CA certificates for HTTPS: {cause}"),

@@ -251,7 +251,7 @@ fn parse_head(buffer: &[u8]) -> Result<Option<ResponseHead>, RequestError> {
     Ok(Some(ResponseHead { status, body_offset, body_bytes, closes_connection }))
 }
 
-// Streaming key listings. Only the last line is parsed, so that the client is not the bottleneck.
+// Streamed key listings. Only the last line is parsed, so that the client is not the bottleneck.
 
 const LISTING_BUFFER_BYTES: usize = 256 * 1024;
 /// The number of trailing response bytes to keep, so that the listing's last line can be parsed.
@@ -262,6 +262,7 @@ const CHUNKED_BODY_END: &[u8] = b"\n\r\n0\r\n\r\n";
 /// The size of a listing and the time taken to read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ListingStats {
+    /// The number of listed keys, as reported by the listing's last line.
     pub(crate) lines: u64,
     pub(crate) bytes: u64,
     pub(crate) elapsed: Duration,
@@ -334,6 +335,7 @@ mod tests {
             for response in responses {
                 let mut request = [0; 4096];
                 assert!(stream.read(&mut request).await.unwrap() > 0);
+                // Send small fragments, so that the client has to reassemble the response.
                 for part in response.chunks(7) {
                     stream.write_all(part).await.unwrap();
                     stream.flush().await.unwrap();

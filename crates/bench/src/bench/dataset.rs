@@ -21,6 +21,7 @@ pub(crate) struct Dataset {
 impl Dataset {
     /// Returns the number of distinct keys that can be generated.
     pub(crate) fn distinct_key_count(&self) -> u64 {
+        // Each hex digit holds 4 bits, and a key has at most 16 digits.
         match self.suffix_len() {
             16.. => u64::MAX,
             suffix_len => 1u64 << (4 * suffix_len),
@@ -31,6 +32,7 @@ impl Dataset {
     /// padding after the prefix.
     pub(crate) fn padded_prefix(&self) -> String {
         let padding = self.suffix_len().saturating_sub(16);
+        // Pad with the letter `k`.
         format!("{}{:k<padding$}", self.prefix, "")
     }
 
@@ -39,7 +41,8 @@ impl Dataset {
         self.key_bytes.saturating_sub(self.prefix.len())
     }
 
-    /// Returns the key with the given number. Every number below [`Dataset::distinct_key_count`] yields a distinct key.
+    /// Returns the key with the given number. Every number below [`Dataset::distinct_key_count`] yields a
+    /// distinct key.
     pub(crate) fn key(&self, key_number: u64) -> String {
         let suffix_len = self.suffix_len();
         let bits = 4 * suffix_len.min(16) as u32;

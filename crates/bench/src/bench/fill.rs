@@ -25,7 +25,7 @@ pub(crate) struct WriteSpec {
     pub(crate) node_index: usize,
     /// The key's number in the `Dataset`.
     pub(crate) key_number: u64,
-    /// Selects which value the `Dataset` generates for the key.
+    /// Selects one of the values that the `Dataset` can generate for the key.
     pub(crate) value_version: u64,
 }
 

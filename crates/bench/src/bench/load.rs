@@ -24,6 +24,7 @@ use super::{run_until_interrupted, scenario, work_dir};
 use crate::error::CliError;
 use crate::output;
 
+/// Runs the benchmark against the `--endpoint` nodes, or against temporary local nodes if there are none.
 pub(crate) async fn run(arguments: LoadArgs, stop_signal: impl Future<Output = ()>) -> Result<(), CliError> {
     validate(&arguments)?;
     if !arguments.endpoints.is_empty() {

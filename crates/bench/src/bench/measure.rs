@@ -166,6 +166,7 @@ fn should_stop(spec: &LoadSpec, started_at: Instant) -> bool {
     spec.stop_condition.is_stopped() || started_at.elapsed() >= spec.stop_condition.duration
 }
 
+/// Sends requests on one connection until the measurement ends. Without a `pacer`, runs at full speed.
 async fn run_client(
     spec: &LoadSpec,
     client_id: usize,
@@ -240,6 +241,7 @@ impl Operation {
 }
 
 /// Read and write quorums
+// A `HowMany` is a quorum size: a number of members, a majority, or all members.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct QuorumArgs {
     /// Number of members that must store a write on disk: a number, quorum or all
@@ -379,6 +381,7 @@ impl Pacer {
 
     fn due_time(&self, request_number: u64) -> Instant {
         let nanos = self.interval.as_nanos().saturating_mul(u128::from(request_number));
+        // On overflow, use a time in the far future that an `Instant` can still represent.
         self.started_at + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX / 4))
     }
 
@@ -399,7 +402,7 @@ impl Pacer {
 
 // Request statistics.
 
-/// The maximum latency that the histogram records. Its precision is three significant digits.
+/// The maximum latency that the histogram records.
 const LATENCY_MICROS_MAX: u64 = 120_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -422,6 +425,7 @@ pub(crate) struct OperationStats {
 
 impl OperationStats {
     fn new() -> Option<Self> {
+        // The histogram has a precision of three significant digits.
         let latencies = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, 3).ok()?;
         Some(Self { latencies, errors: BTreeMap::new() })
     }

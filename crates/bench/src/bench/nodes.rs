@@ -75,8 +75,8 @@ impl BenchCluster {
         Ok(self.cluster.slot(index)?.name.clone())
     }
 
-    /// Starts a node without waiting for it to become ready. Node 0 creates a new cluster if no other node
-    /// responds.
+    /// Starts a node without waiting for it to become ready. When node 0 starts and no other node responds,
+    /// it creates a new cluster.
     pub(crate) fn start(&mut self, index: usize, flags: &[String]) -> Result<(), CliError> {
         let mut arguments = self.cluster.slot(index)?.serve_arguments(self.cluster.slots());
         arguments.extend_from_slice(&self.common_flags);

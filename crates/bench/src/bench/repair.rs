@@ -1,8 +1,8 @@
 //! `mangrove bench repair`: measures the cost of repairing diverged nodes and compares it with the
 //! theoretical minimum.
 //!
-//! A case is one combination of repair method, round-trip time, number of differing keys and shape (the
-//! pattern of the differences). Each case produces one row of output.
+//! A *case* is one combination of repair method, round-trip time, number of differing keys and divergence
+//! pattern (`--shape`). Each case produces one row of output.
 
 mod args;
 mod chart;

@@ -1,7 +1,8 @@
 //! The fixed scenarios of `mangrove bench load --scenario`, which run on a local cluster of up to three
 //! nodes.
 //!
-//! The names, units and notes of the result rows are part of the `--json` output.
+//! The names and units of the result rows must stay stable, because scripts match on them in the `--json`
+//! output.
 
 mod bulk;
 mod cluster;
@@ -61,7 +62,7 @@ pub(crate) async fn run_expiry(nodes: &mut BenchCluster, config: &ScenarioConfig
 
 /// Measures the overhead of watches on one node, and the time to deliver a write to 1,000 watches.
 pub(crate) async fn run_watches(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
-    let mut reporter = Reporter::new(THREE_NODES_TITLE, config.json);
+    let mut reporter = Reporter::new("one node", config.json);
     measure_watches(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }

@@ -59,7 +59,7 @@ pub(crate) fn check_work_dir(parent: Option<&Path>, needed_bytes: u64) -> Result
     let free_bytes = fs_stats.f_bavail.saturating_mul(fs_stats.f_frsize);
     if free_bytes < needed_bytes {
         return Err(CliError::Refused(format!(
-            "{path} has {} free and this may need {}: choose another disk with --dir, or fewer --keys",
+            "{path} has {} free, but the benchmark may need {}: choose another --dir or fewer --keys",
             format_bytes(free_bytes),
             format_bytes(needed_bytes)
         )));
@@ -81,7 +81,7 @@ mod tests {
         check_work_dir(Some(dir.path()), 1).unwrap();
         let error = check_work_dir(Some(dir.path()), u64::MAX).unwrap_err();
         assert_eq!(error.exit_code(), 2);
-        assert!(error.message().unwrap().contains("free and this may need"), "{error:?}");
+        assert!(error.message().unwrap().contains("free, but the benchmark may need"), "{error:?}");
         assert!(check_work_dir(Some(&dir.path().join("none")), 1).is_err());
         assert!(estimate_disk_bytes(2, 1_000_000, 16, 128) > 1_000_000_000);
         assert_eq!(estimate_disk_bytes(5, u64::MAX, 16, 128), u64::MAX);

@@ -3,7 +3,7 @@
 //!
 //! | Experiment | What it measures |
 //! |---|---|
-//! | Rumors only | How writes spread by gossip alone |
+//! | Rumors only | How writes spread by rumors (the gossip of new writes) alone |
 //! | Full nodes | How writes spread between nodes that also run stores, anti-entropy and heartbeats |
 //! | Demers | How the spread of a rumor (an *epidemic*) compares with table 1 of Demers et al. (1987) |
 //! | Failure detection | The false positive rate, and the time to detect a crash |
@@ -43,8 +43,8 @@ const PROGRESS_STEPS: u64 = 1_000;
 /// Options for experiments on large clusters.
 #[derive(Debug, Args)]
 pub(super) struct ExperimentArgs {
-    /// Run experiments with this many nodes. A single number runs increasing sizes up to that number. A list
-    /// such as "10,100" or "100," runs exactly those sizes
+    /// Cluster sizes for the experiments. A single number selects increasing sizes up to that number. A list
+    /// such as "10,100" selects exactly those sizes. For one exact size, add a trailing comma: "100,"
     #[arg(long, value_name = "N", value_parser = parse_node_counts, conflicts_with_all = ["seeds", "scenario", "rules_off"])]
     nodes: Option<NodeCounts>,
 
@@ -53,12 +53,13 @@ pub(super) struct ExperimentArgs {
           value_parser = clap::value_parser!(u16).range(1..=10_000))]
     writes: u16,
 
-    /// Packet loss, such as 1%. Datagrams are dropped at this rate, and frames are retransmitted
+    /// Packet loss, such as 1%. Lost UDP datagrams are dropped, and lost TCP frames are retransmitted
     #[arg(id = "loss")]
     #[arg(long, value_name = "PERCENT", requires = "nodes", default_value = "0%", value_parser = parse_loss_permille)]
     loss_permille: u32,
 
-    /// Partition off this share of the nodes for this long, starting at the first write, such as 30%:10s
+    /// Network partition that starts at the first write. For example, 30%:10s cuts off 30% of the nodes for
+    /// 10 seconds
     #[arg(long, value_name = "PERCENT:DURATION", requires = "nodes", value_parser = parse_partition)]
     partition: Option<Partition>,
 
@@ -171,8 +172,8 @@ fn chart_write_error(path: &std::path::Path, error: &std::io::Error) -> CliError
 fn validate_cluster_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
     let sizes = arguments.nodes.as_ref().map(NodeCounts::sizes).unwrap_or_default();
     let nodes_max = if arguments.rumors_only { RUMOR_NODES_MAX } else { FULL_NODES_MAX };
-    // Name the largest size in the error, because the user typed that number. `--nodes N` generates the
-    // smaller sizes.
+    // Name the largest size in the error, because the user typed that number. The smaller sizes may have
+    // been generated from it.
     match sizes.iter().max().filter(|nodes| **nodes > nodes_max) {
         Some(nodes) if arguments.rumors_only => {
             Err(CliError::Refused(format!("{nodes} nodes exceed the limit of {RUMOR_NODES_MAX}")))

@@ -48,13 +48,13 @@ impl fmt::Display for FailureReport<'_> {
         writeln!(f, "{}", commit_line())?;
         writeln!(f, "replay: mangrove simulate --seed {seed}{replay_flags}")?;
         if shrunk_plan.faults.is_empty() {
-            writeln!(f, "the failure needs none of the {} faults", original_plan.faults.len())?;
+            writeln!(f, "the failure occurs without any of the {} faults", original_plan.faults.len())?;
         } else {
             writeln!(
                 f,
-                "of {} faults, it needs these {}:",
-                original_plan.faults.len(),
-                shrunk_plan.faults.len()
+                "the failure needs {} of the {} faults:",
+                shrunk_plan.faults.len(),
+                original_plan.faults.len()
             )?;
         }
         for (time, fault) in &shrunk_plan.faults {
@@ -64,6 +64,8 @@ impl fmt::Display for FailureReport<'_> {
     }
 }
 
+/// Formats the counters of a run. A write counts as lost if faults destroyed every copy, or if the documented
+/// guarantees do not cover its loss. A quarantine file keeps values that only a removed or restored node had.
 fn format_stats(stats: RunStats) -> String {
     let RunStats {
         steps,
@@ -76,8 +78,9 @@ fn format_stats(stats: RunStats) -> String {
         quarantined_writes: quarantined,
     } = stats;
     format!(
-        "{steps} steps, {faults} faults, {requests} requests, {acknowledged} writes acknowledged ({lost} lost because \
-         every copy was destroyed or the guarantees exclude the case, {quarantined} in quarantine files), {frames} frames, {checks} checks"
+        "{steps} steps, {faults} faults, {requests} requests, {acknowledged} writes acknowledged \
+         ({lost} lost as the guarantees permit, {quarantined} in quarantine files), {frames} frames, \
+         {checks} checks"
     )
 }
 
@@ -112,6 +115,7 @@ pub(super) fn search_report(result: &SearchResult, as_json: bool) -> Result<Stri
 }
 
 pub(super) fn seed_report(seed: u64, outcome: &RunOutcome, as_json: bool) -> Result<String, CliError> {
+    // The trace hash covers all events of the run, so equal hashes mean identical runs.
     let trace_hash = hex(&outcome.trace_hash);
     if as_json {
         let violation = outcome.violation.as_ref().map(ToString::to_string);

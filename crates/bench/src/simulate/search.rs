@@ -12,7 +12,7 @@ use sim::run;
 
 use crate::output;
 
-/// The maximum number of worker threads, which is above any realistic processor count.
+/// The maximum number of worker threads. It exceeds any realistic processor count.
 const JOBS_MAX: usize = 1_024;
 /// The minimum interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(20);

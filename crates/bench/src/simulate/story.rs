@@ -97,6 +97,7 @@ fn draw_diagram(screen: Screen, holders: &[u16], deliveries: &[Delivery]) -> Str
         let has_file = holders.contains(&(index as u16 + 1));
         let server_digit = char::from_digit(index as u32 + 1, 10).unwrap_or('?');
         set_cell(&mut canvas, *column, *row, if has_file { '●' } else { '○' });
+        // Put the server's number on the outer side of its circle. Column 7 is the centre.
         set_cell(&mut canvas, if *column < 7 { column - 2 } else { column + 2 }, *row, server_digit);
     }
     let mut text = String::new();
@@ -118,7 +119,8 @@ fn set_cell(canvas: &mut [[char; 15]; 5], column: usize, row: usize, symbol: cha
     }
 }
 
-/// Draws an arrow from the sender to the receiver. Positions are (column, row) pairs.
+/// Draws an arrow from the sender to the receiver. Positions are (column, row) pairs. Arrows use the space
+/// between the servers: columns 4 to 10, and rows 1 to 3.
 fn draw_arrow(canvas: &mut [[char; 15]; 5], from: (usize, usize), to: (usize, usize)) {
     if from.1 == to.1 {
         (4..=10).for_each(|column| set_cell(canvas, column, from.1, '─'));

@@ -22,9 +22,7 @@ pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 20;
 /// an existing cluster the keys have the prefix bench/ and are not deleted afterwards.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LoadArgs {
-    /// Scenario to run: a request mix (requests); PUT rate, replication latency, idle cost, catch-up and
-    /// refill (cluster); space reclaimed after deletes (deletes) or expiry (ttl); the cost of 1,000 watches
-    /// (watch); or listings and batches (many). Only requests works with --endpoint
+    /// Scenario to run. Only the "requests" scenario works with --endpoint
     #[arg(long, value_enum, default_value_t = Scenario::Requests)]
     pub(super) scenario: Scenario,
 
@@ -64,8 +62,8 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "RATE", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub(super) rate: Option<u64>,
 
-    /// Also measure during a repair, with and without the repair governor. Local nodes only. The load runs at
-    /// --rate, or by default at half of the measured maximum rate
+    /// Also measure during a repair, with and without repair throttling (the governor). Local nodes only. The
+    /// load runs at --rate, or by default at half of the measured maximum rate
     #[arg(long)]
     pub(super) with_repair: bool,
 
@@ -105,7 +103,7 @@ pub(crate) struct LoadArgs {
 pub(super) enum Scenario {
     /// The requests selected by --mix
     Requests,
-    /// PUT rate, replication latency, idle cost, catch-up and refill on three nodes
+    /// PUT rate, replication latency, idle cost, and recovery from downtime and disk loss, on three nodes
     Cluster,
     /// Space reclaimed on three nodes after all keys are deleted
     Deletes,
@@ -147,7 +145,7 @@ pub(super) fn validate(arguments: &LoadArgs) -> Result<(), CliError> {
     }
     if arguments.keys > dataset.distinct_key_count() {
         return reject(format!(
-            "there are only {} keys of that size: choose fewer",
+            "--key-size allows only {} keys: lower --keys or raise --key-size",
             dataset.distinct_key_count()
         ));
     }

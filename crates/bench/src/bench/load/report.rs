@@ -146,7 +146,8 @@ impl MeasurementReport {
             None => "at full speed".to_owned(),
         };
         let mut text = format!(
-            "{}: {} clients, {rate_label}, {:.1} s, {} keys of {} + {} bytes: {} requests per second\n",
+            "{}: {} clients, {rate_label}, {:.1} s, {} keys of {} bytes, values of {} bytes: \
+             {} requests per second\n",
             screen.paint(Colour::Bold, &self.name),
             self.clients,
             self.seconds,
@@ -156,6 +157,7 @@ impl MeasurementReport {
             screen.paint(Colour::Bold, &format!("{:.0}", self.requests_per_second)),
         );
         let rows = self.operations.iter().map(|(name, row)| row.table_cells(name)).collect();
+        // The first column holds the operation. Its title, "ms", is the unit of the latency columns.
         let header = ["ms", "requests", "per second", "p50", "p90", "p99", "p99.9", "max", "errors"];
         text.push_str(&screen.table(&header, rows));
         // Warn only if over 1% were unsent. Even with fast nodes, a few requests are scheduled too close to

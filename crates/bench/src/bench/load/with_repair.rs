@@ -64,8 +64,8 @@ pub(super) async fn run_with_repair(nodes: &mut BenchCluster, arguments: &LoadAr
     Ok(())
 }
 
-/// Returns the flags of a node. Rumors and periodic anti-entropy are disabled, so that only the fill
-/// replicates data.
+/// Returns the flags of a node. Rumors (the gossip of new writes) and periodic anti-entropy are disabled, so
+/// that only the fill replicates data.
 fn node_flags(governor_setting: &str, durability: Durability) -> Vec<String> {
     let fixed_flags =
         ["--anti-entropy", "off", "--rumors", "off", "--repair-governor", governor_setting, "--durability"];

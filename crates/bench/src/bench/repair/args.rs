@@ -16,8 +16,9 @@ use crate::output;
 ///
 /// Without --cluster, the benchmark starts local nodes (`mangrove serve`, with data on disk, over loopback
 /// TCP) in a temporary directory and removes them at the end. Each case makes the nodes diverge by writing to
-/// individual nodes, and then starts a repair. A result is valid only if all roots are equal afterwards.
-/// Times and byte counts are reported by the nodes (GET /v1/repairs), and CPU time is the total of all nodes.
+/// individual nodes, and then starts a repair. A result is valid only if all Merkle roots are equal
+/// afterwards. Times and byte counts are reported by the nodes (GET /v1/repairs), and CPU time is the total
+/// of all nodes.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RepairArgs {
     /// Number of keys that every node starts with
@@ -46,7 +47,7 @@ pub(crate) struct RepairArgs {
     #[arg(long, value_name = "DURATION", value_delimiter = ',', default_value = "0")]
     pub(super) rtt: Vec<String>,
 
-    /// Methods for finding the differences: auto, tree or sketch
+    /// Methods for finding the differences: auto, tree (Merkle tree) or sketch (rateless IBLT)
     #[arg(long, value_name = "METHOD", value_delimiter = ',', default_value = "auto")]
     pub(super) method: Vec<String>,
 
@@ -59,7 +60,7 @@ pub(crate) struct RepairArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 5)]
     pub(super) repeat: u64,
 
-    /// Generate a cluster secret, so that the nodes use TLS and sealed heartbeats
+    /// Generate a cluster secret, so that the nodes use TLS and encrypted heartbeats
     #[arg(long, conflicts_with = "cluster")]
     pub(super) secret: bool,
 
@@ -303,7 +304,7 @@ fn build_dataset(arguments: &RepairArgs, differing_counts: &[u64]) -> Result<Dat
     let keys_needed =
         arguments.keys.saturating_add(differing_counts.iter().sum::<u64>().saturating_mul(arguments.repeat));
     // `--shape cluster` needs keys that are adjacent in the Merkle tree. It skips every generated key whose
-    // hash is outside the chosen range, so it needs spare keys.
+    // hash is outside the chosen range, so require eight times as many distinct keys as are written.
     if keys_needed.saturating_mul(8) > dataset.distinct_key_count() {
         return Err(format!("--key-size {} allows too few keys: choose a larger size", arguments.key_size));
     }

@@ -38,6 +38,7 @@ const FIXED_SEGMENT_LABEL_WIDTH: f64 = 420.0;
 
 /// The curve of one repair strategy, as (differing keys, bytes) points.
 struct Series {
+    /// The CSS class of the colour. It also identifies the curve: "ours" is the measured curve of Mangrove.
     colour_class: &'static str,
     line_class: &'static str,
     name: &'static str,
@@ -55,6 +56,7 @@ impl Scale {
     /// Chooses axis bounds that are powers of ten and enclose all points.
     fn fit(all_series: &[Series]) -> Self {
         let points = || all_series.iter().flat_map(|series| series.points.iter().copied());
+        // The x axis starts at one key. The y minimum starts high (10^9 bytes), so that the points lower it.
         let (mut log_min, mut log_max) = ((0.0_f64, 9.0_f64), (1.0_f64, 1.0_f64));
         for (differing_count, bytes) in points() {
             log_max.0 = log_max.0.max(differing_count.log10().ceil());
@@ -78,7 +80,7 @@ impl Scale {
     }
 }
 
-/// Renders the chart from the results of the benchmark cases. Only the first combination of diff method,
+/// Renders the chart from the results of the benchmark cases. Only the first combination of repair method,
 /// round-trip time and divergence pattern (`--shape`) is plotted.
 pub(super) fn render_svg(rows: &[CaseResult], plan: &BenchPlan) -> String {
     let plotted_rows = select_plotted_rows(rows);
@@ -166,8 +168,7 @@ fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
 }
 
 fn draw_captions(svg: &mut Svg, rows: &[&CaseResult], plan: &BenchPlan) {
-    // These are the values of `--shape`. "cluster" means that the differing keys are close together in the
-    // tree.
+    // The patterns are the values of `--shape`.
     let pattern_description = match rows.first().map(|row| row.case.divergence_pattern) {
         Some("random") => "half updated, a quarter missing on each side",
         Some("cluster") => "adjacent in the tree",
@@ -184,11 +185,11 @@ fn draw_captions(svg: &mut Svg, rows: &[&CaseResult], plan: &BenchPlan) {
     );
     svg.text(28.0, 42.0, "ink title", "Network cost of repairing replicas");
     svg.text(28.0, 68.0, "soft", &subtitle);
-    let note = "Measured by mangrove bench repair: all frames in both directions. Computed: every encoded entry \
-                sent once (naive);";
+    let note = "Measured: all frames in both directions (mangrove bench repair). Naive: every encoded \
+                entry is sent once.";
     svg.text(28.0, HEIGHT - 30.0, "soft small", note);
     let note =
-        "20 bytes per bucket, segment and key hash compared, plus the missing entries (fixed segments).";
+        "Fixed segments: 20 bytes for each bucket, segment or key hash compared, plus the missing entries.";
     svg.text(28.0, HEIGHT - 12.0, "soft small", note);
 }
 

@@ -46,7 +46,8 @@ pub(super) struct KeySet {
     value_version: u64,
 }
 
-/// Limits the search for an unused key in a token range, as a multiple of the expected number of attempts.
+/// The search for an unused key in a token range gives up after this many times the expected number of
+/// attempts.
 const SEARCH_LIMIT_FACTOR: u64 = 64;
 
 impl KeySet {
@@ -68,6 +69,8 @@ impl KeySet {
         node_count: usize,
     ) -> Result<Vec<WriteSpec>, CliError> {
         self.value_version += 1;
+        // `Random` and `Clustered` create half of the keys. Rounding down to an even number gives each of two
+        // nodes the same share.
         let create_count = match pattern {
             DivergencePattern::Random | DivergencePattern::Clustered => differing_count / 4 * 2,
             DivergencePattern::Missing => differing_count,

@@ -31,8 +31,8 @@ const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(8);
 /// The interval between root polls, which is also the resolution of the measured times.
 const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The minimum isolation time if `--isolate` is not given. The other members need this long to detect the
-/// partition.
+/// The time that the other members need to detect the partition. Without `--isolate`, the isolation lasts
+/// this long plus the estimated time for the writes.
 const BASE_ISOLATION_TIME: Duration = Duration::from_secs(8);
 
 /// Runs all cases on an existing cluster.
@@ -167,6 +167,7 @@ impl ExternalCluster<'_> {
         pattern: DivergencePattern,
         isolation_time: Duration,
     ) -> Result<Sample, CliError> {
+        // The writes go to two nodes, one on each side of the partition.
         let (keys_before_run, writes) = (key_set.count(), key_set.diverge(differing_count, pattern, 2)?);
         let partition_sides: Vec<Arc<Host>> =
             self.hosts.first().into_iter().chain(self.hosts.last()).cloned().collect();
@@ -177,6 +178,7 @@ impl ExternalCluster<'_> {
         let remaining = drill.remaining_ms.map_or(isolation_time, Duration::from_millis);
         let heals_at = Instant::now() + remaining;
         let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
+        // `put_keys` never asks for an index beyond `writes`, so this fallback is never used.
         let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };
         let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
         put_keys(
@@ -212,8 +214,8 @@ impl ExternalCluster<'_> {
             sleep(ROOT_POLL_INTERVAL).await;
         };
         let mut totals = SessionTotals::default();
-        // Wait for the session to finish, because the roots can be equal before it has exchanged its final
-        // messages.
+        // Wait for the repair session to finish, because the roots can be equal before the session's final
+        // messages are exchanged.
         sleep(Duration::from_millis(300)).await;
         let sessions = match self.control_clients.last() {
             Some(last_node) => last_node.repairs().await?.repairs,

@@ -1,4 +1,5 @@
-//! The repair benchmark on local nodes.
+//! The repair benchmark on local nodes. It writes different keys to each node, starts a repair, and measures
+//! the cost until all Merkle roots are equal.
 
 use std::time::Duration;
 
@@ -196,7 +197,7 @@ async fn measure_case(
         let keys_before_run = key_set.count();
         let writes = key_set.diverge(differing_count, shape, plan.node_count)?;
         let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
-        // `put_keys` requests only write numbers that exist, so this fallback is never used.
+        // `put_keys` never asks for an index beyond `writes`, so this fallback is never used.
         let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };
         let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
         put_keys(&hosts, plan.dataset, writes.len() as u64, &nth_write, plan.client_count, &progress).await?;
@@ -208,8 +209,10 @@ async fn measure_case(
         let converged_key_count = key_count_if_converged(control_clients).await?;
         if converged_key_count != Some(key_set.count()) {
             return Err(CliError::Failed(format!(
-                "{differing_count} keys differed and the nodes did not converge to {} keys: {converged_key_count:?}",
-                key_set.count()
+                "after repairing {differing_count} differing keys, expected equal roots and {} keys, but {}",
+                key_set.count(),
+                converged_key_count
+                    .map_or("the roots differ".to_owned(), |count| format!("the nodes have {count} keys"))
             )));
         }
         samples.push(Sample {

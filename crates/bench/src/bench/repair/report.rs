@@ -23,7 +23,7 @@ pub(super) fn emit_row(
         let method_suffix = if methods_used.is_empty() { String::new() } else { format!(", {methods_used}") };
         let (case, wall_ms) = (&row.case, row.median("wall_ms"));
         output::print_stderr(&format!(
-            "{} of {} differ ({}{method_suffix}): {wall_ms:.1} ms",
+            "{} of {} keys differ ({}{method_suffix}): {wall_ms:.1} ms",
             case.differing_count, case.key_count, case.divergence_pattern
         ));
     }
@@ -49,7 +49,7 @@ fn format_csv(row: &CaseResult, with_header: bool) -> String {
     text + &values.join(",") + "\n"
 }
 
-/// The column titles. `LEGEND` explains them. The "shape" is the pattern in which the nodes differ.
+/// The column titles. `LEGEND` explains them.
 const HEADER: [&str; 12] = [
     "differ", "shape", "method", "rtt", "trips", "diff", "offers", "total", "ideal", "wall", "keys/s", "CPU",
 ];
@@ -74,11 +74,16 @@ pub(super) fn format_table(screen: Screen, rows: &[CaseResult]) -> String {
 }
 
 const LEGEND: &str = "\
-empty: filling a node that has no data; method: how the differences were found (auto: there were none)
-trips: round trips to find the differences; diff: bytes sent to find them, in both directions
-offers: bytes that list each side's differing entries; total: all frames in both directions, and their ratio to the ideal; \
-ideal: only the keys and encoded siblings that each side lacked; wall: duration of the sessions, or with --cluster the time from \
-the end of the drill until the roots are equal; CPU: total of all nodes";
+differ: the number of differing keys
+shape: the pattern of the differences (\"empty\" is the initial copy to a node without data)
+method: how the differences were found (\"auto\" if there were none)
+trips: the round trips needed to find the differences
+diff: the bytes sent to find the differences, in both directions
+offers: the bytes sent to list the differing keys and to request their entries
+total: all bytes sent in both directions, and their ratio to the ideal
+ideal: the size of the keys and encoded values that each side lacked
+wall: the duration of the repair; with --cluster, from the end of the partition to convergence
+CPU: the total CPU time of all nodes";
 
 fn table_cells(row: &CaseResult) -> Vec<TableCell> {
     let format_median_bytes = |metric: &str| format_bytes(row.median(metric) as u64);

@@ -1,4 +1,5 @@
-//! The samples of each benchmark case, and their summary as named columns.
+//! The results of `mangrove bench repair`. A *case* is one combination of parameters, and each run of a case
+//! yields a *sample*. The samples are summarized as named columns for the JSON and CSV output.
 
 use std::time::Duration;
 
@@ -64,8 +65,8 @@ impl SampleSummary {
     }
 }
 
-/// The names of the metrics in JSON and CSV output, in column order. `metric_value` shows what each name
-/// means.
+/// The names of the metrics in JSON and CSV output, in column order. `metric_value` maps each name to a
+/// documented field of `RepairCosts` or `Sample`.
 const METRICS: [&str; 11] = [
     "sessions",
     "round_trips",
@@ -178,6 +179,7 @@ fn to_millis(duration: Duration) -> f64 {
 /// Rounds `number` to three decimal places, and encodes whole numbers as JSON integers.
 fn json_number(number: f64) -> Value {
     let number = (number * 1000.0).round() / 1000.0;
+    // An `f64` represents integers exactly only up to 2^53, which is about 9e15.
     if number.fract() == 0.0 && number.abs() < 9e15 {
         Value::from(number as i64)
     } else {

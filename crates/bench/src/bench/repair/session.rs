@@ -1,4 +1,5 @@
-//! Runs one repair between two nodes and sums the cost of its sessions.
+//! Runs one repair between two nodes and sums the cost of its sessions. A session is one round of
+//! anti-entropy, and a large repair takes several.
 
 use std::time::Duration;
 
@@ -24,10 +25,10 @@ pub(super) struct RepairCosts {
     pub(super) differences_found: u64,
     /// The bytes used to find the differences.
     pub(super) diff_bytes: u64,
-    /// The bytes used to offer the differing keys (list them for the peer) and to request their entries.
+    /// The bytes used to list the differing keys for the peer (the "offers") and to request their entries.
     pub(super) offer_bytes: u64,
     pub(super) total_bytes: u64,
-    /// The theoretical minimum: the size of the keys and siblings that either side lacked.
+    /// The theoretical minimum: the size of the keys and values that either side lacked.
     pub(super) ideal_bytes: u64,
     pub(super) wall_time: Duration,
 }

@@ -1,5 +1,5 @@
 //! Measures bulk operations (listings and batched writes) on one node. The flag `--scenario many` selects
-//! this scenario.
+//! this scenario. The names and units of the results are stable identifiers in the `--json` output.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -43,6 +43,7 @@ pub(super) async fn measure_bulk(
     )
     .await?;
     drop(progress);
+    // List the keys in three ways: without metadata, with metadata, and with metadata and values.
     for (name, target) in [
         ("listing, keys alone", "/v1/kv?keys=true"),
         ("listing, with size, tag and time", "/v1/kv"),
@@ -65,14 +66,16 @@ pub(super) async fn measure_bulk(
             ResultRow::new(name, per_second(fastest.lines, fastest.elapsed), "keys a second").with_note(note),
         )?;
     }
+    // Measure one client's write rate with single PUTs, then with batches.
     let single_put_rate = measure_sequential_puts(&mut Connection::new(host.clone()), config, 1).await?;
     emit(
         ResultRow::new("PUTs of one client", single_put_rate, "a second")
-            .with_note("fsync, one after the other"),
+            .with_note("fsync, sequential requests"),
     )?;
     let batch_rate = measure_sequential_puts(&mut Connection::new(host), config, BATCH_SIZE).await?;
-    let note = format!("fsync, batches of {BATCH_SIZE}, one after the other");
+    let note = format!("fsync, batches of {BATCH_SIZE}, sequential requests");
     emit(ResultRow::new("puts in batches of one client", batch_rate, "a second").with_note(note))?;
+    // The speedup of batches over single PUTs.
     emit(ResultRow::new("batches against PUTs", batch_rate / single_put_rate, "times"))
 }
 
@@ -100,8 +103,9 @@ async fn measure_sequential_puts(
                 .map_err(request_failed_error)?;
             expect_equal(response.status, 200)?;
             // Count the successful results without parsing the JSON.
+            let marker = b"\"status\":204";
             let successful_puts =
-                response.body.windows(12).filter(|window| window == b"\"status\":204").count();
+                response.body.windows(marker.len()).filter(|window| window == marker).count();
             expect_equal(
                 u16::try_from(successful_puts).unwrap_or_default(),
                 u16::try_from(batch_size).unwrap_or_default(),
@@ -139,6 +143,7 @@ fn request_failed_error(error: RequestError) -> CliError {
     CliError::Failed(format!("no valid response from the node: {}", error.as_str()))
 }
 
+/// Checks a status code, or a count of successful puts.
 fn expect_equal(actual: u16, expected: u16) -> Result<(), CliError> {
     if actual == expected {
         return Ok(());

@@ -1,7 +1,8 @@
 //! The `cluster` scenario: write rate, replication latency, idle cost, catch-up and refill on three nodes.
 //!
 //! In a catch-up, a node fetches the writes that it missed while it was down. In a refill, a node has lost
-//! its disk and fetches all data. The output calls the transferred keys "rows".
+//! its disk and fetches all data. The names and units of the results are stable identifiers in the `--json`
+//! output. They call a transferred key a "row".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -200,7 +201,7 @@ async fn measure_idle(
     let cpu_ms_per_second = nodes.cpu_time_since(&cpu_before).as_secs_f64() * 1000.0 / elapsed.as_secs_f64();
     if let (Some(before), Some(after)) = (bytes_before, bytes_after) {
         let rate = per_second(after.saturating_sub(before), elapsed);
-        let note = "all that went over loopback, headers and other programs included";
+        let note = "all loopback traffic, including packet headers and other processes";
         emit(ResultRow::new("idle, between all nodes", rate, "B a second").with_note(note))?;
     }
     emit(ResultRow::new("idle, CPU of all nodes", cpu_ms_per_second, "ms a second"))
@@ -215,7 +216,7 @@ struct CatchUpStats {
 
 impl CatchUpStats {
     /// Returns the transfer rate since the first key arrived. If all keys arrived between two polls, the
-    /// measured transfer time is zero, so this uses the time since the process started instead.
+    /// measured transfer time is zero. The rate is then based on the time since the process started.
     fn keys_per_second(&self) -> f64 {
         let transfer_time = self.time_to_converge.saturating_sub(self.time_to_first_key);
         per_second(
@@ -234,11 +235,11 @@ async fn measure_catch_up(
     let last_node = NODE_COUNT - 1;
     nodes.stop(last_node).await?;
     let first_host = nodes.host(0)?;
-    write_keys(&first_host, config, config.key_count, KEYS_WRITTEN_WHILE_DOWN, "writing what a node misses")
+    write_keys(&first_host, config, config.key_count, KEYS_WRITTEN_WHILE_DOWN, "writing keys, one node down")
         .await?;
     let stats = restart_and_time_catch_up(nodes, last_node, keys_before).await?;
     let note = format!(
-        "{} rows, {:.2} s after the process started",
+        "{} keys, complete {:.2} s after the process started",
         stats.keys_received,
         stats.time_to_converge.as_secs_f64()
     );
@@ -246,6 +247,7 @@ async fn measure_catch_up(
         ResultRow::new("catch-up after a node was down", stats.keys_per_second(), "rows a second")
             .with_note(note),
     )?;
+    // The time until the node received the first key that it had missed.
     emit(
         ResultRow::new("first missing row back", stats.time_to_first_key.as_secs_f64(), "s")
             .with_note("after the process started"),
@@ -260,7 +262,7 @@ async fn measure_refill(nodes: &mut BenchCluster, emit: RowSink<'_>) -> Result<(
     let sessions = nodes.host(last_node)?.control_client()?.repairs().await?.repairs;
     let bytes: u64 = sessions.iter().map(|session| session.bytes_total()).sum();
     let note = format!(
-        "{} rows, {:.2} s after the process started",
+        "{} keys, complete {:.2} s after the process started",
         stats.keys_received,
         stats.time_to_converge.as_secs_f64()
     );
@@ -272,8 +274,8 @@ async fn measure_refill(nodes: &mut BenchCluster, emit: RowSink<'_>) -> Result<(
     )
 }
 
-/// Starts node `index`, which has `keys_before` keys, and polls it until its Merkle root matches that of node
-/// 0.
+/// Starts node `index`, which has `keys_before` keys, and polls it until it has the same Merkle root as
+/// node 0.
 async fn restart_and_time_catch_up(
     nodes: &mut BenchCluster,
     index: usize,

@@ -3,6 +3,8 @@
 //! A tombstone is removed in two stages. Once every member has the delete, the tombstone is *collected*: it
 //! leaves the Merkle tree. After a grace period (`--forget-grace`), it is *purged* from disk. The API calls
 //! this garbage collection "forgetting".
+//!
+//! The names and units of the results are stable identifiers in the `--json` output.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,7 +112,7 @@ impl<'a> GcCluster<'a> {
     }
 
     /// Reports the current resource usage: records on disk, resident memory, file sizes, and the memory of
-    /// the two structures that find differences (the Merkle tree and the sketch).
+    /// the two structures that find differences: the Merkle tree and the sketch (a rateless IBLT).
     async fn report_footprint(&self, stage: &str, emit: RowSink<'_>) -> Result<(), CliError> {
         let views = self.fetch_cluster_views().await?;
         let sum = |field: fn(&ClusterView) -> u64| views.iter().map(field).sum::<u64>() as f64;
@@ -123,10 +125,10 @@ impl<'a> GcCluster<'a> {
         emit(tree_row.with_note(note("memory")))?;
         if let Some(resident) = self.nodes.resident_bytes() {
             let row = ResultRow::new("processes", to_mib(resident as f64), "MiB");
-            emit(row.with_note(note("resident memory, the engines' caches included")))?;
+            emit(row.with_note(note("resident memory including storage engine caches")))?;
         }
         let files_row = ResultRow::new("files", to_mib(self.nodes.disk_bytes() as f64), "MiB");
-        emit(files_row.with_note(note("the engine reuses room rather than give it back")))
+        emit(files_row.with_note(note("size on disk including freed space kept for reuse")))
     }
 }
 
@@ -143,7 +145,7 @@ fn to_mib(bytes: f64) -> f64 {
 fn describe_gc_progress(view: &ClusterView) -> String {
     let blocker = view.forgetting.waits_for.as_ref().map_or("no node", |blocker| &blocker.name);
     format!(
-        "{}: {} keys, {} tombstones, {} more on disk, waits for {blocker}",
+        "{}: {} keys, {} tombstones, {} awaiting purge, waiting for {blocker}",
         view.node.name, view.keys, view.tombstones, view.forgetting.waiting.purged
     )
 }
@@ -162,7 +164,7 @@ pub(super) async fn measure_deletes(
     cluster.apply_to_all_keys(KeyAction::Delete, "deleting keys").await?;
     let deleted_at = Instant::now();
     let rate = config.key_count as f64 / deleted_at.duration_since(started_at).as_secs_f64().max(0.001);
-    emit(ResultRow::new("deletes", rate, "a second").with_note(format!("{} of them", config.key_count)))?;
+    emit(ResultRow::new("deletes", rate, "a second").with_note(format!("{} keys", config.key_count)))?;
     let propagation_time =
         cluster.wait_until("replicating all deletes", deleted_at, |view| view.keys == 0).await?;
     emit(
@@ -171,6 +173,7 @@ pub(super) async fn measure_deletes(
     )?;
     let is_tree_empty = |view: &ClusterView| view.keys + view.tombstones == 0;
     let gc_time = cluster.wait_until("collecting tombstones", deleted_at, is_tree_empty).await?;
+    // The time until every tombstone was collected, so that no node counts it any longer.
     emit(
         ResultRow::new("tombstones out of tree and count", gc_time.as_secs_f64(), "s")
             .with_note("after the last delete"),
@@ -178,7 +181,7 @@ pub(super) async fn measure_deletes(
     cluster.report_footprint("tombstones out of the trees", emit).await?;
     let purge_time =
         cluster.wait_until("purging all tombstones", deleted_at, |view| records_on_disk(view) == 0).await?;
-    let note = format!("after the last delete; the grace is {PURGE_GRACE_MINUTES} min");
+    let note = format!("after the last delete; the grace period is {PURGE_GRACE_MINUTES} min");
     emit(ResultRow::new("tombstones off the disks", purge_time.as_secs_f64(), "s").with_note(note))?;
     cluster.report_footprint("tombstones off the disks", emit).await
 }
@@ -202,9 +205,10 @@ pub(super) async fn measure_expiry(
         cluster.wait_until("purging keys", written_at, |view| records_on_disk(view) == 0).await?;
     let purge_time_after_expiry = purge_time.saturating_sub(expired_at.duration_since(written_at));
     let note = format!(
-        "after the last of {} expired, {ttl_seconds} s after its write; one node is down",
+        "after the last of {} keys expired; the TTL is {ttl_seconds} s; one node is down",
         config.key_count
     );
+    // The time from the last expiry until all records were purged from disk.
     emit(
         ResultRow::new("nothing left of any key", purge_time_after_expiry.as_secs_f64(), "s").with_note(note),
     )?;
@@ -215,6 +219,7 @@ pub(super) async fn measure_expiry(
     cluster.hosts.push(cluster.nodes.host(last_node)?);
     let rejoin_time =
         cluster.wait_until("syncing the third node", started_at, |view| records_on_disk(view) == 0).await?;
+    // The time until the restarted node was in sync, and as empty as the other two.
     emit(
         ResultRow::new("the third node back, as empty", rejoin_time.as_secs_f64(), "s")
             .with_note("after its process started"),

@@ -13,7 +13,7 @@ pub(super) struct ResultRow {
     name: &'static str,
     value: f64,
     unit: &'static str,
-    /// Additional context, which may be empty.
+    /// A remark on how the value was measured. It may be empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     note: String,
 }

@@ -1,4 +1,6 @@
 //! The `watch` scenario: the overhead of watches on writes, and the latency of delivering events.
+//!
+//! The names and units of the results are stable identifiers in the `--json` output.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,8 +19,8 @@ use crate::bench::measure::{
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
-/// The number of concurrent watches. `hex_prefixes` rounds it up slightly for the run in which writes match
-/// the watches.
+/// The number of concurrent watches. The run in which writes match the watches uses a few more, because
+/// `hex_prefixes` rounds the number up.
 const WATCH_COUNT: usize = 1_000;
 /// The number of pairs of runs. Each pair has one run without watches and one with them. Alternating the runs
 /// makes changes in the machine's speed affect both equally.
@@ -40,11 +42,10 @@ pub(super) async fn measure_watches(
         (0..WATCH_COUNT).map(|number| format!("elsewhere/{number}/")).collect();
     let mut matching_prefixes = hex_prefixes(WATCH_COUNT);
     matching_prefixes.iter_mut().for_each(|prefix| *prefix = config.dataset.padded_prefix() + prefix);
-    // Measure the PUT rate that is kept with watches, as a percentage of the rate without them. In the first
-    // case, no write matches a watch. In the second, each write notifies exactly one watch.
+    // The "PUT rate kept" is the rate with watches, as a percentage of the rate without them.
     for (prefixes, name, description) in [
-        (unrelated_prefixes, "PUT rate kept, watches of other keys", "no write is told to any"),
-        (matching_prefixes, "PUT rate kept, watches of these keys", "each write is told to one"),
+        (unrelated_prefixes, "PUT rate kept, watches of other keys", "no write matches a watch"),
+        (matching_prefixes, "PUT rate kept, watches of these keys", "each write matches one watch"),
     ] {
         let (mut without_watches, mut with_watches, mut event_count) =
             (PutStats::default(), PutStats::default(), 0);
@@ -56,7 +57,8 @@ pub(super) async fn measure_watches(
             watchers.stop()?;
         }
         let note = format!(
-            "with {} watches {with_watches}, without {without_watches}; {description}; {event_count} events",
+            "with {} watches: {with_watches}; without: {without_watches}; {description}; \
+             {event_count} events",
             prefixes.len()
         );
         emit(
@@ -112,7 +114,7 @@ impl PutStats {
 impl fmt::Display for PutStats {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cpu_us_per_put = self.cpu_time.as_secs_f64() * 1e6 / self.successful_writes.max(1) as f64;
-        write!(formatter, "{:.0} a second at {cpu_us_per_put:.0} us of the node's CPU", self.rate())
+        write!(formatter, "{:.0} PUTs/s, {cpu_us_per_put:.0} us of node CPU time per PUT", self.rate())
     }
 }
 
@@ -126,7 +128,8 @@ fn hex_prefixes(count: usize) -> Vec<String> {
     prefixes.into()
 }
 
-/// Measures the time from the start of a write until all watches have received its event.
+/// Measures the time from the start of a write until all watches have received its event. The result
+/// names call this "told to" the watches.
 async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(), CliError> {
     // All watches observe the same key, named "bell".
     let watchers = WatcherPool::start(host, vec!["bell".to_owned(); WATCH_COUNT]).await?;

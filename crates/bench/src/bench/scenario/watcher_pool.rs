@@ -1,4 +1,5 @@
-//! Opens many watches and counts the events that they receive.
+//! Opens many watches (streams of server-sent events about changed keys) and counts the events that they
+//! receive.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,6 +34,7 @@ struct WatchCounters {
 }
 
 impl WatcherPool {
+    /// Opens one watch per prefix, and waits until all of them have started.
     pub(super) async fn start(host: &Host, prefixes: Vec<String>) -> Result<Self, CliError> {
         let (stop_sender, stop_receiver) = oneshot::channel::<()>();
         let pool_counters = Arc::new(WatchCounters::default());

@@ -1,7 +1,8 @@
 //! Draws the results of the experiments on how a write spreads. The chart has three panels with independent
 //! axes.
 //!
-//! One experiment simulates *full nodes*, which run the whole protocol. The others simulate only rumors.
+//! One experiment simulates *full nodes*, which run the whole protocol. The others simulate only rumors,
+//! which are new writes pushed by gossip.
 
 use sim::experiments::demers::TABLE_1987;
 
@@ -124,6 +125,7 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
             ],
         },
         Panel {
+            // The labels follow Demers et al., who call nodes "sites" and the threshold `k` a "counter".
             title: "Not reached by the rumor, 1,000 sites",
             x_label: "counter k",
             is_log_x: false,
@@ -136,6 +138,7 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
                 },
                 Series {
                     class: "rumor",
+                    // Unlike in the paper, each rumor carries a list of the nodes that already have it.
                     name: "Mangrove (rumors list informed nodes)",
                     points: residue_points(&results.demers_rows),
                 },

@@ -1,12 +1,11 @@
-//! Parses the values of `--nodes`, `--loss`, `--partition` and `--simulated`.
+//! Parses the `mangrove simulate` flags `--nodes`, `--loss`, `--partition` and `--simulated`.
 
 use std::time::Duration;
 
 use sim::experiments::Partition;
 
-/// The smaller cluster sizes that `NodeCounts::UpTo` runs before the requested size. Sizes below 10 are
-/// skipped.
-const INTERMEDIATE_SIZES: [usize; 10] = [3, 10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 50_000];
+/// The smaller cluster sizes that `NodeCounts::UpTo` runs before the requested size.
+const INTERMEDIATE_SIZES: [usize; 9] = [10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 50_000];
 /// The highest accepted packet loss. A network that loses more packets is unusable.
 const LOSS_PERCENT_MAX: f64 = 50.0;
 /// The upper bound for `--simulated` and for the duration of a partition.
@@ -26,8 +25,7 @@ impl NodeCounts {
     pub(super) fn sizes(&self) -> Vec<usize> {
         match self {
             Self::UpTo(limit) => {
-                let smaller_sizes =
-                    INTERMEDIATE_SIZES.iter().copied().filter(|size| *size >= 10 && size < limit);
+                let smaller_sizes = INTERMEDIATE_SIZES.iter().copied().filter(|size| size < limit);
                 smaller_sizes.chain([*limit]).collect()
             }
             Self::List(list) => list.clone(),

@@ -1,7 +1,7 @@
 //! Formats the results of the experiments as tables or JSON.
 //!
-//! The rumor experiment simulates only rumors. The *full node* experiment adds anti-entropy, heartbeats and
-//! stores. The *residue* is the fraction of nodes that a rumor never reached.
+//! The rumor experiment simulates only rumors (the gossip of new writes). The *full node* experiment adds
+//! anti-entropy, heartbeats and stores. The *residue* is the fraction of nodes that a rumor never reached.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -34,9 +34,10 @@ pub(super) fn format_report(screen: Screen, results: &ExperimentResults) -> Stri
     if !results.demers_rows.is_empty() {
         let _ = writeln!(
             text,
-            "\nComparison with Demers et al., 1987, table 1: 1,000 sites, push, feedback and counter k, one contact per \
-             round.\nEach pair shows the paper's value, then the mean of {} Mangrove epidemics, whose rumors also list the \
-             informed nodes.\nThe paper predicts s = e^-m for all such protocols.\n",
+            "\nComparison with Demers et al., 1987, table 1: 1,000 nodes push a rumor to one peer per round, \
+             and stop\nafter k peers already had it. Each pair of columns shows the paper's value, then the \
+             mean of {} Mangrove\nruns. Mangrove's rumors also list the nodes that already have them. The \
+             paper predicts s = e^-m for all\nsuch protocols.\n",
             results.epidemics_per_row
         );
         text += &demers_table(screen, &results.demers_rows);
@@ -55,11 +56,11 @@ fn rumor_table(screen: Screen, results: &ExperimentResults) -> String {
     let header = [
         "nodes",
         "rounds",
-        "mean",
-        "last",
+        "mean delay",
+        "max delay",
         "not reached",
         "rumors per node per write",
-        "busiest node",
+        "messages: busiest node",
         "central broadcaster",
     ];
     let to_row = |size_result: &ClusterSizeResult| {
@@ -90,9 +91,9 @@ pub(super) fn central_broadcast_messages(results: &ExperimentResults, nodes: usi
 fn full_nodes_table(screen: Screen, results: &ExperimentResults) -> String {
     let header = [
         "nodes",
-        "mean",
-        "all nodes, mean",
-        "all nodes, max",
+        "mean delay",
+        "mean convergence",
+        "max convergence",
         "max rumors sent",
         "datagrams/s",
         "frames/s",
@@ -144,16 +145,18 @@ fn demers_table(screen: Screen, measured_rows: &[EpidemicStats]) -> String {
     screen.table(&header, TABLE_1987.iter().zip(measured_rows).map(to_row).collect())
 }
 
+/// Formats the failure detection results. "First detection" and "detected by all" are mean times after a
+/// crash, and "worst case" is the longest time until all nodes detected a crash.
 fn detection_table(screen: Screen, results: &ExperimentResults) -> String {
     let header = [
         "nodes",
         "node-hours",
-        "suspected",
+        "suspicions",
         "false positives",
         "per 1,000 hours",
-        "first node",
-        "all nodes, mean",
-        "max",
+        "first detection",
+        "detected by all",
+        "worst case",
         "bytes/s",
     ];
     let to_row = |(nodes, report): &(usize, DetectionReport)| {
@@ -206,6 +209,8 @@ fn millis_json(duration: Duration) -> Value {
 }
 
 /// Builds the `--json` output. Its keys are a stable interface, so some differ from the Rust field names.
+/// For example, `whole` is the full node experiment, and `told_max` is the longest list of informed nodes
+/// that a rumor carried.
 pub(super) fn to_json(results: &ExperimentResults) -> Value {
     let size_json = |size_result: &ClusterSizeResult| {
         let rumor_report = &size_result.rumor_report;
