@@ -20,11 +20,12 @@ pub const WIRE_VERSION: u8 = 5;
 /// The maximum size of a frame, in bytes. Larger entries are sent in chunks.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// A session's data frame of up to this size is *unpacked* as soon as it arrives: its items are decoded.
+/// The size up to which the data frame of an anti-entropy session is *unpacked* (its items are decoded) as
+/// soon as it arrives.
 ///
 /// Unpacked data can take forty times as much memory, so a larger frame stays packed until a session has
-/// accepted it. The limit is twice the size of a sender's batch, so only a frame with a single large value
-/// exceeds it.
+/// accepted it. The limit is twice the amount of data that a sender batches into one frame, so only a frame
+/// with a single large value exceeds it.
 pub const EAGER_UNPACK_BYTES_MAX: usize = 256 << 10;
 
 /// A message between two members.
@@ -51,15 +52,15 @@ pub enum Frame {
     },
     /// The sender is shutting down and can be marked as down immediately.
     Goodbye,
-    /// Hashes of the sender's membership. They are sent instead of the membership itself if that is large.
+    /// Hashes of the sender's membership. If the membership is large, the sender sends these hashes instead.
     MembershipVersions {
         /// The hash of the set of members.
         members_version: MembershipVersion,
         /// The hash of the members' contact records, which hold their addresses.
         contacts_version: MembershipVersion,
     },
-    /// A partial membership that contains only the node IDs that changed recently, each with its complete
-    /// state. It is merged like a full membership, and implies nothing about other IDs.
+    /// A partial membership with the complete state of each node that changed recently. It is merged like a
+    /// full membership, and says nothing about the nodes that it omits.
     MembershipUpdate(Box<Membership>),
     /// A quorum read or write of one key, on behalf of the sender's client.
     KeyRequest(Box<KeyRequest>),
@@ -100,7 +101,7 @@ impl Frame {
     /// as a session, must check the peer's capabilities first.
     pub fn required_capabilities(&self) -> Capabilities {
         match self {
-            // These frames are part of `WIRE_VERSION`, so every peer knows them.
+            // Every peer that speaks `WIRE_VERSION` can decode these frames.
             Self::Membership(_)
             | Self::Rumor(_)
             | Self::RumorResponse { .. }
@@ -147,7 +148,8 @@ pub struct Rumor {
     pub items: Vec<(Key, Entry)>,
 }
 
-/// The error returned when a frame cannot be encoded or decoded. Its only effect is to close the connection.
+/// The error returned when a frame cannot be encoded or decoded. The node closes the connection and keeps
+/// running.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum WireError {
     /// The frame has an unsupported wire version.

@@ -18,7 +18,8 @@ pub(crate) fn media_ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, O
     })
 }
 
-/// Returns whether the client lists exactly this media type, with a weight other than zero.
+/// Returns whether the client lists exactly this media type, without rejecting it with `q=0`. A malformed
+/// weight counts as acceptance.
 pub(crate) fn accepts_explicitly(headers: &HeaderMap, media_type: &str) -> bool {
     media_ranges(headers).any(|(media_type_pattern, weight)| {
         media_type_pattern.eq_ignore_ascii_case(media_type) && weight != Some(0)

@@ -105,8 +105,8 @@ pub(crate) fn set_cookie_header(access_token: &str, https: bool) -> Result<Heade
 pub(crate) fn unauthorized(reason: &str) -> Problem {
     let detail = format!(
         "{reason}. This node needs an access token: send 'Authorization: Bearer TOKEN', or set \
-         MANGROVE_TOKEN for the command line. `mangrove token operator SECRET-FILE` prints the first token, \
-         and `mangrove token new` creates more."
+         MANGROVE_TOKEN for the command line. `mangrove token operator SECRET-FILE` prints the initial admin \
+         token, and `mangrove token new` creates more."
     );
     Problem::new(ProblemKind::Unauthorized, detail).with_header(header::WWW_AUTHENTICATE, CHALLENGE)
 }
@@ -163,17 +163,22 @@ struct AuditEvent {
     client_addr: String,
     method: Method,
     path: String,
+    /// `None` if the client disconnected before the response.
     status: Option<u16>,
 }
 
 impl AuditEvent {
     /// Writes the log line. If the line summarizes repeated requests, `repeats` is their number.
     fn log(&self, repeats: Option<u64>) {
-        // The field names and the message are documented, and operators search for them.
+        // The field names and the message are documented, and operators search for them. "An admin's act"
+        // means an admin action, and `more` is the number of repeats.
         let AuditEvent { actor, client_addr, method, path, status } = self;
         // The action may have taken effect even though the client disconnected.
         let client_disconnected = status.is_none().then_some(true);
-        tracing::info!(target: "audit", by = actor, from = client_addr, %method, path, status, client_gone = client_disconnected, more = repeats, "an admin's act");
+        tracing::info!(
+            target: "audit", by = actor, from = client_addr, %method, path, status,
+            client_gone = client_disconnected, more = repeats, "an admin's act"
+        );
     }
 }
 

@@ -69,6 +69,7 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for MayManageAccessTokens {
 }
 
 fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> {
+    // "web" is the example that the error message shows if the field is missing.
     let name = fields.take_string("name", "web")?;
     check_access_token_name(&name)?;
     let rights = Rights {
@@ -116,10 +117,10 @@ pub(crate) mod spec {
     }
 
     fn create() -> OperationSpec {
-        let description = "Creates a token for `Authorization: Bearer` that works on every node of the \
-                           cluster that requires tokens. Any token may read the cluster status and metrics. \
-                           `read` lists the key prefixes that it may read, and `write` lists those that it \
-                           may write or delete.";
+        let description = "Creates a token for `Authorization: Bearer` that is valid on every node of the \
+                           cluster. Any token may read the cluster status and metrics. `read` lists the key \
+                           prefixes that the token may read, and `write` lists those that it may write or \
+                           delete. Only nodes that require tokens enforce these rights.";
         let prefixes = || {
             ArrayBuilder::new()
                 .items(params::percent_encoded_key_schema())
@@ -211,8 +212,8 @@ mod tests {
         assert!(!format!("{new_token:?}").contains("secret"));
         let json = serde_json::to_value(&new_token).unwrap();
         let expected = serde_json::json!({
-            "name": "a", "read": [""], "write": [], "admin": false, "made": "1970-01-01T00:00:00.000Z", "expires": null,
-            "token": "the secret",
+            "name": "a", "read": [""], "write": [], "admin": false, "made": "1970-01-01T00:00:00.000Z",
+            "expires": null, "token": "the secret",
         });
         assert_eq!(json, expected);
     }

@@ -54,7 +54,6 @@ impl Default for RouterOptions {
     fn default() -> Self {
         RouterOptions {
             allowed_hosts: AllowedHosts::Any,
-
             ready_when_isolated: true,
             https: false,
             requests_max: 1_024,
@@ -110,6 +109,7 @@ impl<S: Service> App<S> {
             return Ok(self.service.unauthenticated_access());
         }
         match (required, self.authenticate(parts).await) {
+            // These routes need no access token, so an invalid one is ignored.
             (AuthRequirement::Public | AuthRequirement::Probe | AuthRequirement::SignIn, auth_result) => {
                 Ok(auth_result.unwrap_or_else(|_| self.service.unauthenticated_access()))
             }
@@ -118,6 +118,7 @@ impl<S: Service> App<S> {
                 access.check_admin()?;
                 Ok(access)
             }
+            // Access to particular keys is checked later, once the keys are known.
             (_, auth_result) => auth_result,
         }
     }
@@ -163,8 +164,8 @@ impl<S: Service> App<S> {
 }
 
 pub(crate) fn json_response(value: &impl serde::Serialize) -> Result<Response, Problem> {
-    let body =
-        serde_json::to_vec(value).map_err(|error| Problem::internal(format!("writing JSON: {error}")))?;
+    let body = serde_json::to_vec(value)
+        .map_err(|error| Problem::internal(format!("failed to serialize the response: {error}")))?;
     let mut response = Response::new(Body::from(body));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)

@@ -1,4 +1,7 @@
 //! The handler for `/v1/batch`, which runs many operations in one request and returns a result for each.
+//!
+//! Errors are returned as a `Problem`, an RFC 9457 error response. The `Repr` types are the JSON forms of the
+//! request, and the `View` types are those of the response.
 
 use std::sync::Arc;
 
@@ -148,7 +151,7 @@ fn build_response(
 ) -> Result<Response, Problem> {
     if outcomes.len() != operation_metas.len() {
         return Err(Problem::internal(format!(
-            "{} results for {} operations",
+            "the service returned {} results for {} operations",
             outcomes.len(),
             operation_metas.len()
         )));
@@ -187,8 +190,8 @@ fn encode_results(
 
 enum OperationResult {
     Completed(BatchOutcome),
-    /// A get found no value. If the key has a tombstone, the response may still carry a context token. The
-    /// client can send that token with a later request to show which writes it has seen.
+    /// A get found no value. If the key has a tombstone, the response may still carry a context token. That
+    /// token records which writes the client has seen, for use in a later request.
     NotFound(Problem, BatchGetResponse),
     Failed(Problem),
 }
@@ -412,7 +415,8 @@ fn parse_put(
     let add = repr.add.unwrap_or(false);
     if add && repr.context.is_some() {
         return Err(field_error(
-            "'add' replaces nothing, so it cannot be combined with 'context'; send one of them".to_owned(),
+            "'add' keeps all existing values, so it cannot be combined with 'context'; send one of them"
+                .to_owned(),
         ));
     }
     Ok(PutRequest { key, value, content_type, context: repr.context, add_as_sibling: add, ttl, options })
@@ -495,7 +499,8 @@ pub(crate) mod spec {
         text("application/x-ndjson")
     }
 
-    /// The fields that only some operations accept. A null field is treated as absent.
+    /// The fields that only some operations accept. Every operation allows them to be null, because a null
+    /// field is treated as absent.
     const OPTIONAL_FIELDS: [&str; 8] =
         ["value", "text", "content_type", "ttl", "add", "context", "if_match", "if_none_match"];
 
@@ -529,7 +534,7 @@ pub(crate) mod spec {
         let base64 = params::string().format(Some(SchemaFormat::KnownFormat(KnownFormat::Byte)));
         OneOfBuilder::new()
             .item(put("value", base64).title(Some("put")))
-            .item(put("text", params::string()).title(Some("put a text")))
+            .item(put("text", params::string()).title(Some("put text")))
             .item(
                 base_schema("get")
                     .property("text", nullable(params::boolean(), Type::Boolean))
@@ -651,6 +656,7 @@ mod tests {
             serde_json::from_str::<TagsRepr>(&long_array).unwrap_err(),
             serde_json::from_str::<TagsRepr>(&long_array.replace('0', "\"a\"")).unwrap_err(),
         ] {
+            // An element takes at most 4 columns, so the parser stopped soon after the limit.
             assert!(error.is_data() && error.column() <= 4 * CONDITION_ETAGS_MAX + 8, "{error}");
         }
         assert!(matches!(serde_json::from_str("\"a\\n\""), Ok(TextField::Value(text)) if text == "a\n"));

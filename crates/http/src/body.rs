@@ -45,7 +45,7 @@ const RESERVE_AHEAD_FACTOR: usize = 16;
 /// How long a body may stall before its request releases its permit under the server's concurrency limit.
 const PERMIT_RELEASE_DELAY: Duration = Duration::from_millis(50);
 
-/// How long a request that has released its permit waits for a new one, once its body is complete.
+/// How long a request may wait to reacquire its permit after the whole body has arrived.
 const PERMIT_REACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A body that arrives at least this fast never times out. This rate is half the speed of the slowest
@@ -66,7 +66,7 @@ pub(crate) struct RequestBody {
 #[derive(Debug, Default)]
 struct RequestPermit {
     acquired: Option<OwnedSemaphorePermit>,
-    /// The semaphore to which the permit was returned while the body was stalled.
+    /// The semaphore from which to reacquire the permit. It is set only while the permit is released.
     reacquire_from: Option<Arc<Semaphore>>,
 }
 
@@ -83,8 +83,8 @@ pub(crate) struct BodyLimits {
 
 /// A request body that the middleware and the handler share.
 ///
-/// In axum the handler normally owns the body. Here the middleware needs it too. It attaches the request's
-/// permit to the body, and drains the unread part after an error.
+/// In axum the handler normally owns the body. Here the middleware needs the body too: it attaches the
+/// request's permit to the body, and drains the unread part after an error.
 #[derive(Clone)]
 pub(crate) struct SharedBody(Arc<Mutex<RequestBody>>);
 
@@ -175,6 +175,7 @@ impl RequestBody {
         let mut deadline = Instant::now() + limits.total_timeout;
         self.read_started = true;
         while let Some(chunk) = self.next_chunk(limits, deadline).await? {
+            // The data is in either `first_chunk` or `buffer`, and the other one is empty.
             let buffered = first_chunk.len().max(buffer.len());
             if chunk.len() > limits.bytes_max.saturating_sub(buffered) {
                 return Err(value_too_large(limits.bytes_max));

@@ -181,11 +181,13 @@ impl AddressLimits {
 
 impl AddressPermit {
     /// Adds units to this permit. Returns false and adds nothing if the address would exceed its limit. As an
-    /// exception, this permit may exceed the limit if the address holds no other units.
+    /// exception, a permit may exceed the limit if no other permit of its address holds any units. This lets
+    /// a single large request succeed.
     pub fn try_grow(&mut self, additional_units: usize) -> bool {
         let mut usage_by_address = self.limits.lock();
         let address_total = usage_by_address.entry(self.address).or_default();
-        if *address_total > self.amount && *address_total + additional_units > self.limits.per_address_max {
+        let has_other_permits = *address_total > self.amount;
+        if has_other_permits && *address_total + additional_units > self.limits.per_address_max {
             return false;
         }
         *address_total += additional_units;
@@ -206,8 +208,8 @@ impl Drop for AddressPermit {
     }
 }
 
-/// Returns the address that a client's usage is counted against. IPv6 addresses are grouped by /64, because a
-/// client usually controls a whole network.
+/// Returns the address that a client's usage is counted against. IPv6 addresses are grouped by /64, because
+/// one client usually controls a whole /64 network.
 pub(crate) fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

@@ -70,8 +70,8 @@ pub(crate) async fn ready<S: Service>(
     Err(Problem::retryable(ProblemKind::NotReady, detail))
 }
 
-/// Returns this node's progress in leaving the cluster. If the node is not leaving, returns a preview of what
-/// a leave would wait for.
+/// Returns this node's progress in leaving the cluster. If the node is not leaving, returns the members that
+/// it would have to wait for if it left now.
 pub(crate) async fn leave_status<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -80,7 +80,7 @@ pub(crate) async fn leave_status<S: Service>(
     json_response(&app.service.leave_status(&access).await?)
 }
 
-/// Makes this node leave the cluster. Returns 200 once it has left, and 202 while the leave is in progress.
+/// Makes this node leave the cluster. Returns 200 once it has left, and 202 while it is still leaving.
 pub(crate) async fn leave<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -100,6 +100,7 @@ pub(crate) async fn evict<S: Service>(
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
     let mut fields = JsonFields::parse(&body, &["member", "force"])?;
+    // "n3" is the example that the error message shows if the field is missing.
     let member = fields.take_string("member", "n3")?;
     let force = fields.take_bool("force")?;
     json_response(&app.service.evict(&access, member, force).await?)
@@ -164,8 +165,9 @@ pub(crate) mod spec {
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         let ready_description = "A readiness probe for load balancers. Returns 503 with the reason while the \
-            node has not joined, or is behind, leaving or stopping. If so configured, it also returns 503 \
-            while the node is isolated. `warnings` is omitted if there are none.";
+            node has not joined, is catching up on missing data, is leaving or is stopping. It can be \
+            configured to also return 503 while the node cannot reach any other member. `warnings` is \
+            omitted if there are none.";
         vec![
             Endpoint("/v1/cluster", Get, cluster()),
             Endpoint("/v1/cluster/agreement", Get, agreement()),
@@ -197,8 +199,8 @@ pub(crate) mod spec {
     }
 
     fn cluster() -> OperationSpec {
-        let description = "Returns the members with their liveness, root hashes and the time at which each \
-                           was last verified in sync, and the progress of tombstone garbage collection.";
+        let description = "Returns each member's liveness, its root hash and the time at which it was last \
+                           verified in sync. Also returns the progress of tombstone garbage collection.";
         OperationSpec::new("cluster", "Get this node's view of the cluster", description)
             .tag(tag::CLUSTER)
             .json_response::<ClusterView>("The cluster's status.")
@@ -215,9 +217,9 @@ pub(crate) mod spec {
     }
 
     fn leave_status() -> OperationSpec {
-        OperationSpec::new("leaving", "Get the progress of this node's leave", "")
+        OperationSpec::new("leaving", "Get this node's progress in leaving the cluster", "")
             .tag(tag::CLUSTER)
-            .json_response::<Leave>("The state of the leave, and the members that it is waiting for.")
+            .json_response::<Leave>("The node's progress, and the members that it is waiting for.")
             .problems(&[STATUS_PROBLEMS, &[NotAMember, NotReady]])
     }
 
@@ -248,7 +250,7 @@ pub(crate) mod spec {
         OperationSpec::new("evict", "Remove a member permanently", description)
             .tag(tag::CLUSTER)
             .request_body(
-                "The member's name or id. With `force`, no other member is asked to agree.",
+                "The member's name or ID. With `force`, no other member is asked to agree.",
                 [json_with_schema(body)],
             )
             .json_response::<Evicted>("The member was removed.")
@@ -283,7 +285,7 @@ pub(crate) mod spec {
             "Repair runs automatically. This request starts a session immediately.",
         )
         .tag(tag::CLUSTER)
-        .request_body("The member's name or id.", [json_with_schema(body)])
+        .request_body("The member's name or ID.", [json_with_schema(body)])
         .response(StatusCode::ACCEPTED, "The session is starting.", &[], [json::<RepairBegun>()])
         .problems(&[
             STATUS_PROBLEMS,
@@ -293,7 +295,7 @@ pub(crate) mod spec {
     }
 
     fn drills() -> OperationSpec {
-        OperationSpec::new("drills", "List the active drills", "")
+        OperationSpec::new("drills", "List the active drills (injected faults)", "")
             .tag(tag::CLUSTER)
             .json_response::<Drills>("The drills.")
             .problems(&[STATUS_PROBLEMS])

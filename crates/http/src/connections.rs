@@ -25,6 +25,7 @@ struct ActivityState {
     /// response is written.
     idle_since: Option<Instant>,
     evicted: bool,
+    /// Whether the client may pause for a long time while it reads the current response.
     tolerates_slow_reader: bool,
 }
 
@@ -33,7 +34,8 @@ struct ActivityState {
 pub(crate) struct ActiveRequest(Arc<ConnectionActivity>);
 
 impl ConnectionActivity {
-    /// A new connection is idle until its first request head is complete.
+    /// Creates the state of a new connection, which counts as idle until the headers of its first request
+    /// have arrived.
     pub fn new() -> Arc<Self> {
         let idle_since = Some(Instant::now());
         Arc::new(Self(Mutex::new(ActivityState {
@@ -65,13 +67,12 @@ impl ConnectionActivity {
         }
     }
 
-    /// Returns whether the client may pause for a long time while it reads the current response.
     pub fn tolerates_slow_reader(&self) -> bool {
         self.lock().tolerates_slow_reader
     }
 
-    /// Marks the connection as evicted, unless a request has started since the time `idle_since`. Returns
-    /// whether the connection was evicted.
+    /// Marks the connection as evicted if it has stayed idle since `idle_since`. Returns whether the
+    /// connection was evicted.
     fn try_evict(&self, idle_since: Instant) -> bool {
         let mut state = self.lock();
         state.evicted = state.idle_since == Some(idle_since);
@@ -116,8 +117,7 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    /// Creates an empty table. A connection must be idle for `min_idle_before_eviction` before the table can
-    /// evict it.
+    /// Creates an empty table.
     pub fn new(total_max: usize, per_address_max: usize, min_idle_before_eviction: Duration) -> Self {
         Self {
             tasks: JoinSet::new(),
@@ -211,7 +211,9 @@ impl Connections {
         if since.elapsed() < self.min_idle_before_eviction || !entry.activity.try_evict(since) {
             return false;
         }
-        tracing::debug!(from = %entry.network, idle = ?since.elapsed(), "closing an idle connection to admit a new one");
+        tracing::debug!(
+            from = %entry.network, idle = ?since.elapsed(), "closing an idle connection to admit a new one"
+        );
         entry.task.abort();
         let id = entry.task.id();
         self.admitted.remove(&id);

@@ -3,6 +3,8 @@
 //! A key can have several concurrent values, or *siblings*. A plain GET returns the latest one, called the
 //! *winner*. A *context token* records which siblings a client has seen, so that its next write replaces
 //! exactly those.
+//!
+//! Errors are returned as a `Problem`, an RFC 9457 error response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +50,7 @@ impl<S: Sync> FromRequestParts<S> for KeyRequest {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        // `w` and `r` are the numbers of members that must acknowledge a write or answer a read.
         let (permission, allowed_params): (_, &[&str]) = match parts.method {
             Method::PUT => (Permission::Write, &["key", "ttl", "add", "w", "timeout"]),
             Method::DELETE => (Permission::Write, &["key", "w", "timeout"]),
@@ -92,8 +95,8 @@ pub(crate) async fn put<S: Service>(
     let content_type = options::parse_content_type(request_headers)?;
     let context = options::parse_context(request_headers)?;
     if add_as_sibling && context.is_some() {
-        let detail =
-            "'add' replaces nothing, so it cannot be combined with a context token. Send only one of them.";
+        let detail = "'add' keeps all existing values, so it cannot be combined with a context token. Send \
+                      only one of them.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     let (value, _memory_reservation) = app.read_value(&mut body).await?;
@@ -155,9 +158,9 @@ async fn get_immediately<S: Service>(
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
-    // The `Mangrove-As-Of` header contains a time. It guarantees that the response reflects every write that
-    // a majority of members had at that time. Sample the time before the read, because a later time could
-    // cover a write that the read missed.
+    // The `Mangrove-As-Of` header gives a time such that the response reflects every write that a majority of
+    // members had by then. Sample the time before the read, because a later time could cover a write that the
+    // read missed.
     let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
     match (read_key(app, access, key, options, headers).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
@@ -187,8 +190,8 @@ async fn read_key<S: Service>(
     let Some(winner) = entry.winner() else {
         return tombstone_response(&key, entry.context);
     };
-    // `If-Match` must list the ETag of every returned sibling. `Tags::names(etag, allow_weak)` returns
-    // whether the header matches an ETag.
+    // `If-Match` must list the ETag of every returned sibling. `names` returns whether the header matches an
+    // ETag, and its `false` argument rules out weak matches.
     if !if_match.is_none_or(|tags| entry.siblings.iter().all(|sibling| tags.names(&sibling.etag, false))) {
         return Err(read_precondition_failed(&winner.etag, entry.sibling_count));
     }
@@ -320,16 +323,16 @@ const PART_OVERHEAD_BYTES: usize = 256;
 /// Returns whether `Accept` ranks `multipart/mixed` above JSON. With equal weights, the type listed first
 /// wins.
 fn prefers_multipart(headers: &HeaderMap) -> bool {
-    let mut best = ("", 0);
+    let (mut best_type, mut best_weight) = ("", 0);
     for (media_type, weight) in accept::media_ranges(headers) {
         let supported =
             [MULTIPART, JSON].into_iter().find(|supported| supported.eq_ignore_ascii_case(media_type));
         let (Some(media_type), Some(weight)) = (supported, weight) else { continue };
-        if weight > best.1 {
-            best = (media_type, weight);
+        if weight > best_weight {
+            (best_type, best_weight) = (media_type, weight);
         }
     }
-    best.0 == MULTIPART
+    best_type == MULTIPART
 }
 
 /// Returns one part per sibling. `boundary` must be unpredictable, so that no writer can embed it in a value.

@@ -1,4 +1,4 @@
-//! Mangrove's HTTP API. It parses requests, calls a [`service::ServiceHandle`] and converts
+//! Mangrove's HTTP API. It parses requests, calls the node through a [`service::ServiceHandle`] and converts
 //! the results to responses.
 //!
 //! The requests are documented in docs/http.md and docs/http-cluster.md. The table in `routes` maps each
@@ -7,8 +7,8 @@
 //! `batch` (many keys), `watch` (change notifications) and `transfer` (export and import).
 //!
 //! - **Keys.** A key is the percent-decoded path after `/v1/kv/`. Slashes and plus signs are part of the key.
-//!   In a query, a plus sign means a space, because URL libraries encode spaces that way. Keys in JSON are
-//!   percent-encoded.
+//!   In a query string, however, a plus sign means a space, because URL libraries encode spaces that way.
+//!   Keys in JSON are percent-encoded.
 //! - **Errors.** Every error response is a problem document (RFC 9457). [`ProblemKind`] lists the types, and
 //!   docs/errors.md is generated from it.
 //! - **OpenAPI.** `/openapi.json` is generated from the response types, and docs/http-fields.md is generated

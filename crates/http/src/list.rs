@@ -85,6 +85,7 @@ async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) ->
     request.limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_LIMIT_DEFAULT);
     let has_delimiter = !request.delimiter.is_empty();
     let ListPage { rows, next_page_key: next } = app.service.list(access, request).await?;
+    // As in S3, a `delimiter` groups the keys that share a prefix up to that delimiter into one row.
     let as_common_prefix = |row: &ListRow| match row {
         ListRow::CommonPrefix(prefix) => Some(prefix.clone()),
         ListRow::Key(..) => None,
@@ -109,7 +110,7 @@ fn parse_range(query: &mut Query) -> Result<KeyRange, Problem> {
     })
 }
 
-/// Parses the remaining listing parameters. The caller sets the limit.
+/// Parses the remaining listing parameters. The returned `limit` is a placeholder that the caller overwrites.
 fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, Problem> {
     let reverse = query.take_bool("reverse")?;
     let delimiter = check_key_length("delimiter", query.take("delimiter"))?.unwrap_or_default();
@@ -212,8 +213,8 @@ fn reject_single_key_headers(headers: &HeaderMap) -> Result<(), Problem> {
         [CONTEXT, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE].into_iter();
     let Some(name) = single_key_headers.find(|name| headers.contains_key(name)) else { return Ok(()) };
     let detail = format!(
-        "{name} applies to a single key, but this request deletes a range. Nothing was deleted; \
-                 omit the header."
+        "{name} applies to a single key, but this request deletes a range. Nothing was deleted; omit the \
+         header."
     );
     Err(Problem::new(ProblemKind::BadHeader, detail))
 }
@@ -321,8 +322,8 @@ impl StreamedListing {
         }
     }
 
-    /// Narrows the range so that the next page continues from `next`, the position that the previous page
-    /// returned.
+    /// Narrows the range so that the following page continues from `next`, the continuation key of the
+    /// previous page.
     fn advance_to(&mut self, next: &Key) {
         let next = Some(next.as_bytes().to_vec());
         if self.request.reverse {
@@ -387,6 +388,7 @@ fn to_row_view(row: ListRow, as_text: bool) -> RowView {
 /// Converts a key and its metadata to `Listed`, the JSON type that describes one key.
 pub(crate) fn to_key_view(key: Key, item: ListItem) -> Listed {
     let ListItem { size, value, etag, content_type, dot, sibling_count: siblings, expires_ms } = item;
+    // The dot is the ID of the write, and contains its timestamp.
     let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
     Listed { key, size, etag, content_type, dot: dot.to_string(), time, siblings, expires, value }
 }
@@ -419,9 +421,9 @@ pub(crate) mod spec {
     }
 
     fn delete() -> OperationSpec {
-        let description = "Deletes each key like a DELETE without a context token. If `next` is not null, \
-                           more keys remain: repeat the request with that value as `start`. With `?key=`, \
-                           this is a DELETE of that key.";
+        let description = "Deletes all values that this node has for each key in the range. If `next` is not \
+                           null, more keys remain: repeat the request with that value as `start`. With \
+                           `?key=`, this is a DELETE of that key.";
         OperationSpec::new("deleteRange", "Delete a range of keys", description)
             .tag(tag::BULK)
             .parameters(params::range_params())

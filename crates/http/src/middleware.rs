@@ -1,8 +1,8 @@
 //! The middleware around every handler.
 //!
-//! `handle_request` records spans, metrics and logs, catches panics, and turns errors into problem documents.
-//! It calls `admit`, which checks size limits, the host name, the concurrency limit and the access token, and
-//! writes the audit log.
+//! `handle_request` records tracing spans, metrics and logs, catches panics, and turns errors into problem
+//! documents (RFC 9457). It calls `admit`, which checks size limits, the host name, the concurrency limit and
+//! the access token, and writes the audit log.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -87,7 +87,10 @@ pub(crate) async fn handle_request<S: Service>(
         span_guard.finish(response.status());
     }
     let status = response.status().as_u16();
-    tracing::debug!(target: LOG_TARGET, method = %request_info.method, path = request_info.uri.path(), status, micros, "request");
+    tracing::debug!(
+        target: LOG_TARGET, method = %request_info.method, path = request_info.uri.path(), status, micros,
+        "request"
+    );
     Ok(response)
 }
 
@@ -131,7 +134,7 @@ async fn admit<S: Service>(
     let _permit = match route.auth {
         AuthRequirement::Probe => None,
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),
-        // The service has a separate limit for watches and long polls.
+        // The service has a separate limit for watches and long polls (`Wait`).
         _ if matches!(route.kind(&parts), RequestKind::Watch | RequestKind::Wait) => None,
         // If the request has a body, the permit moves into the body. The body can then release the permit
         // while the upload is stalled.
@@ -191,8 +194,8 @@ impl RequestInfo {
     }
 }
 
-/// Logs rejected access tokens and host names. It is rate-limited so that a client that guesses tokens cannot
-/// flood the log.
+/// Logs rejected access tokens and host names. The field holds the time of the last log line. Lines are
+/// rate-limited, so that a client cannot flood the log by guessing tokens.
 #[derive(Default)]
 pub(crate) struct AuthFailureLog(Mutex<Option<Instant>>);
 
@@ -216,15 +219,15 @@ fn check_head_size(parts: &Parts) -> Result<(), Problem> {
     let target_len = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
     if target_len > TARGET_BYTES_MAX {
         let detail = format!(
-            "The path and query have {target_len} bytes, but the limit is {TARGET_BYTES_MAX}. Use a shorter \
-             key."
+            "The path and query are {target_len} bytes long, but the limit is {TARGET_BYTES_MAX}. Use a \
+             shorter key."
         );
         return Err(Problem::new(ProblemKind::UriTooLong, detail));
     }
     let headers_len = header_bytes(&parts.headers);
     if headers_len > HEADER_BYTES_MAX {
         let detail = format!(
-            "The headers have {headers_len} bytes, but the limit is {HEADER_BYTES_MAX}. Send fewer or \
+            "The headers total {headers_len} bytes, but the limit is {HEADER_BYTES_MAX}. Send fewer or \
              shorter headers."
         );
         return Err(Problem::new(ProblemKind::HeadersTooLarge, detail));
@@ -249,8 +252,8 @@ fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     format!("a request panicked: {}", message.unwrap_or("no message"))
 }
 
-/// Logs unexpected server errors. Lasting conditions such as "not ready" or "disk full" are skipped. They are
-/// logged elsewhere, and logging them here would produce one line per request.
+/// Logs unexpected server errors. Expected conditions, such as "not ready", "disk full" or a missed quorum,
+/// are skipped, because they can persist and would produce one line per request.
 fn log_server_error(problem: &Problem, request_info: &RequestInfo) {
     let status = problem.kind.status();
     if status.is_server_error()
@@ -268,15 +271,18 @@ fn log_server_error(problem: &Problem, request_info: &RequestInfo) {
         )
     {
         let reason = problem.log_detail.as_deref().unwrap_or(&problem.detail);
-        tracing::warn!(target: LOG_TARGET, method = %request_info.method, path = request_info.uri.path(), status = status.as_u16(), reason, "request failed");
+        tracing::warn!(
+            target: LOG_TARGET, method = %request_info.method, path = request_info.uri.path(),
+            status = status.as_u16(), reason, "request failed"
+        );
     }
 }
 
 /// The host names that clients may use to address a node, as a defense against DNS rebinding.
 ///
-/// A web page cannot read responses from another origin. However, if the page's own host name resolves to
-/// this node after the page has loaded, the browser treats both as one origin. Only the `Host` header then
-/// reveals the attack.
+/// A web page cannot read responses from another origin. However, an attacker can point the page's own host
+/// name at this node after the page has loaded. The browser then treats the page and the node as one origin.
+/// Only the `Host` header then reveals the attack.
 ///
 /// IP addresses, `localhost` and names that end in `.localhost` are always allowed, because an attacker
 /// cannot rebind them.
@@ -346,7 +352,7 @@ struct SpanGuard<'a, S: Service> {
 
 impl<'a, S: Service> SpanGuard<'a, S> {
     /// Starts a span if the request is traced. Also writes the new span into the `traceparent` header, so
-    /// that the handler's spans become children of the new span instead of the client's span.
+    /// that the handler's spans have the new span as their parent, rather than the client's span.
     pub fn start(
         service: &'a ServiceHandle<S>,
         kind: RequestKind,

@@ -28,7 +28,8 @@ pub struct SessionReporter {
     started_at: Duration,
     /// The direction of the last frame that opened the session or searched for differences.
     last_diff_direction: Option<Direction>,
-    /// How often that direction has changed. Two changes make one round trip.
+    /// The number of changes of `last_diff_direction`, including the first frame. Two changes make one round
+    /// trip.
     diff_direction_changes: u32,
     /// The start time and byte count of each recent time slot, oldest first.
     recent_bytes: VecDeque<(Duration, u64)>,
@@ -54,6 +55,7 @@ impl SessionReporter {
             estimate: 0,
             // The number of differing keys found.
             found: 0,
+            // The numbers of entries sent and received.
             sent: 0,
             received: 0,
             bytes_sent: 0,
@@ -112,9 +114,9 @@ impl SessionReporter {
 
     /// Returns the report as of `now`.
     ///
-    /// If `remaining_entries` is `None`, the method subtracts `exchanged_entries` from the estimated number
-    /// of differing keys. If that leaves no entries, the estimate was too low, and the report omits the
-    /// remaining time.
+    /// The remaining time is computed from `remaining_entries`. If the caller does not know that number, it
+    /// defaults to the estimated number of differing keys minus `exchanged_entries`. If the estimate is
+    /// already used up, the report omits the remaining time.
     pub fn build_report(
         &self,
         phase: RepairPhase,

@@ -5,7 +5,7 @@
 //! which it has every member's data. Large clusters omit the rows and use only that time.
 //!
 //! From these times, a `ConvergenceReport` computes the time up to which all members have the same data. That
-//! result remains valid even if members go down later.
+//! time remains valid even if members go down later.
 
 use std::sync::Arc;
 
@@ -52,8 +52,9 @@ impl SyncTimes {
         self.0.get(index).map(|(_, time_ms)| *time_ms)
     }
 
-    /// Encodes the row as one number per other member. The number is 0 if the two have never synced.
-    /// Otherwise it is 1 plus the age of the sync in seconds, as of `published_at`.
+    /// Encodes the row as one number for each member except `publisher`. The number is 0 if that member has
+    /// never synced with the publisher. Otherwise it is 1 plus the age of the sync in seconds, as of
+    /// `published_at`.
     ///
     /// Ages are rounded up, so a sync never appears more recent than it was. The result is empty in a large
     /// cluster.
@@ -142,7 +143,8 @@ impl ConvergenceReport {
         // Both members record the sync, but one of their rows may be outdated, so take the later time.
         let last_synced = |(first, first_state): &(NodeId, MemberSyncState),
                            (second, second_state): &(NodeId, MemberSyncState)| {
-            // If both members have the local node's root, they are also in sync with each other.
+            // If both members have the local node's root, they are also in sync with each other. `None` is
+            // less than any time, so the minimum is `None` unless both roots match.
             let inferred_sync_ms = root_matched_at_ms(*first).min(root_matched_at_ms(*second));
             first_state.sync_times.get(*second).max(second_state.sync_times.get(*first)).max(inferred_sync_ms)
         };
@@ -207,7 +209,8 @@ mod tests {
             let membership = membership(member_count);
             let ids: Vec<NodeId> = membership.members().collect();
             let member_index = MemberIndex { members: &ids, version: membership.member_set_hash() };
-            // The row has a future time, a recent time and an old time. The other members were never synced.
+            // The row has a future time, a recent time and an old time. It has no time for the remaining
+            // members.
             let original = sync_times(&[(1, 500_900), (3, 499_999), (4, 1)]);
             let packed = original.pack(member_index, NodeId(2), published_at);
             let unpacked = SyncTimes::unpack(member_index, NodeId(2), published_at, &packed).unwrap();
@@ -216,7 +219,7 @@ mod tests {
                 continue;
             }
             assert_eq!(unpacked, sync_times(&[(1, 500_000), (3, 499_000), (4, 0)]), "{member_count} members");
-            // Relaying the row does not change it.
+            // A node that relays the row packs it again, which must give the same encoding.
             assert_eq!(unpacked.pack(member_index, NodeId(2), published_at), packed);
             assert_eq!(SyncTimes::unpack(member_index, NodeId(2), published_at, &packed[1..]), None);
             assert_eq!(
@@ -249,7 +252,7 @@ mod tests {
         // nothing and has only synced with member 1.
         let complete_until: Vec<_> = report.complete_until_ms.iter().map(|(_, time_ms)| *time_ms).collect();
         assert_eq!(complete_until, [Some(55), Some(40), None]);
-        assert_eq!(report.converged_ms(), None, "2 may have what 3 lacks");
+        assert_eq!(report.converged_ms(), None, "member 3 may lack data of member 2");
         let all_synced = build_report(&[(1, &[(2, 70), (3, 50)], 0), (2, &[(3, 45)], 0), (3, &[], 0)]);
         assert_eq!(all_synced.converged_ms(), Some(45));
         assert_eq!(

@@ -3,12 +3,16 @@
 //!
 //! A *sibling* is one value of a key, and its *dot* is the ID and timestamp of the write. The *watermark* is
 //! the time up to which every member has seen every write. A sibling or dot is *stable* if it is at or below
-//! the watermark. An up-to-date node has seen every stable sibling. So if it does not store one, that sibling
-//! was superseded (replaced or deleted).
+//! the watermark. An up-to-date node has seen every stable sibling. A stable sibling that such a node does
+//! not store must therefore have been superseded (replaced or deleted).
 //!
 //! This reasoning does not hold for a node in the *behind* state. Such a node may lack data because it has
 //! just joined, has lost records, or was restored from a backup. If only one side of an anti-entropy session
 //! is behind, the other side is the *authority*.
+//!
+//! An entry's *context* is the set of writes that the entry has seen. It is stable if all of its dots are. A
+//! *delta* is the part of an entry that a peer sends in a session. Names such as
+//! `Rule::RejectStaleRumorEntries` refer to the safety rules in [`crate::rules`].
 
 use std::convert::Infallible;
 use std::fmt;
@@ -61,11 +65,11 @@ pub struct MergeFilter {
 /// The decision about one delta received in a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MergeDecision {
-    /// Merge this delta. The number is the count of superseded siblings that were removed from it
+    /// Merge this delta. The second field counts the superseded siblings that were removed from the delta
     /// (`Rule::RejectStaleRumorSiblings`).
     Accept(Delta, usize),
     /// Drop the delta, because the key is absent locally and all of the delta's dots are stable
-    /// (`Rule::RejectStaleRumorEntries`). The number is the count of rejected siblings.
+    /// (`Rule::RejectStaleRumorEntries`). The field counts the rejected siblings.
     Obsolete(usize),
     /// Skip the delta, because neither side can tell whether one of its siblings was superseded. After a
     /// skipped delta, the session cannot count as proof that the sides are in sync
@@ -134,18 +138,19 @@ impl MergeFilter {
         }
     }
 
-    /// Decides how to handle a delta (the peer's version of one key), given the locally stored entry.
+    /// Decides how to handle a delta, given the locally stored entry.
     pub fn decide(&self, mut delta: Delta, stored_entry: Option<&Entry>) -> MergeDecision {
         let is_stored = |dot: Dot| stored_entry.is_some_and(|entry| entry.sibling(dot).is_some());
         let is_stable_and_not_stored =
             |sibling: &DeltaSibling| self.is_stable(sibling.dot()) && !is_stored(sibling.dot());
         let unstored_stable_count =
             delta.siblings.iter().filter(|sibling| is_stable_and_not_stored(sibling)).count();
+        // Every member has seen all of the delta's writes, so an absent key means that they were deleted.
         let is_obsolete = stored_entry.is_none() && delta.context.max_timestamp() <= self.watermark;
         match self.mode {
             // The peer sent a stable tombstone for a key that is absent here. This happens if the local entry
-            // expired during the session. There is nothing left to delete, and the tombstone is already
-            // garbage: the peer retains it only for a grace period.
+            // expired during the session. There is nothing left to delete. The tombstone itself is no longer
+            // needed: the peer keeps it only for a grace period.
             MergeMode::UpToDate if is_obsolete && delta.siblings.is_empty() => MergeDecision::Obsolete(0),
             MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind => MergeDecision::Accept(delta, 0),
             MergeMode::NoAuthority if unstored_stable_count > 0 => MergeDecision::Withhold,
@@ -160,8 +165,8 @@ impl MergeFilter {
 
     /// Returns whether this node must reply to a delta with its whole entry, or report that it has none.
     ///
-    /// Call this for a key that the peer sent although this node did not offer it as differing. Only an
-    /// authority must reply, because the peer needs to learn which of its stable siblings still exist.
+    /// Call this if the peer sent a key that this node had not listed as differing. Only an authority must
+    /// reply: its peer is behind, and needs to learn which of its own stable siblings still exist.
     pub fn needs_whole_entry_reply(&self, delta: &Delta) -> bool {
         self.mode == MergeMode::Authority
             && delta.siblings.iter().any(|sibling| self.is_stable(sibling.dot()))
@@ -201,8 +206,8 @@ pub fn without_siblings(entry: &Entry, dots: &[Dot]) -> Entry {
     split_siblings(entry, dots).0
 }
 
-/// Removes siblings from the store after they have been written to the quarantine file. The contexts still
-/// cover their dots.
+/// Removes the siblings in `entries` from the store. The caller has already saved them in the quarantine
+/// file. The stored contexts still cover their dots.
 ///
 /// # Errors
 /// Returns an error if the store fails. The store then rejects all further writes. Some siblings may already
@@ -250,7 +255,8 @@ impl fmt::Display for BehindReason {
             Self::Joined => "it has just joined and has not received the data yet",
             Self::LostRecords => "some of its records were lost",
             Self::Restored => {
-                "its data is older than the other members expect: it was restored from a backup or lost writes"
+                "its data is older than the other members expect: it was restored from a backup or lost \
+                 writes"
             }
         })
     }
@@ -269,10 +275,11 @@ impl StabilityState {
     /// Returns this node's *stable time*, up to which it durably has every member's writes. This is the
     /// minimum of its summary vector, which has one such time (a *component*) per member.
     ///
-    /// The node's component for itself is normally `published_at`, the last time that it gossiped its vector.
-    /// After a start, however, the disk is *unvalidated*: it may be a restored backup that lacks the node's
-    /// own recent writes. Until a session validates the disk, the component is `unvalidated_limit`, the time
-    /// up to which the disk is known to have those writes (`Rule::CapOwnComponentUntilValidated`).
+    /// The node's component for itself is normally `published_at`, the time at which it last *published*
+    /// (gossiped) its vector. After a start, however, the disk is *unvalidated*: it may be a restored backup
+    /// that lacks the node's own recent writes. Until a session validates the disk, the component is
+    /// `unvalidated_limit`, the time up to which the disk is known to have those writes
+    /// (`Rule::CapOwnComponentUntilValidated`).
     pub fn stable_time(&self, local_id: NodeId, membership: &Membership) -> Hlc {
         let own_component = self.unvalidated_limit.unwrap_or(self.published_at);
         self.full_vector(local_id, own_component, membership).min_component()
@@ -328,9 +335,9 @@ mod tests {
         Hlc::new(seconds * 1_000, 0)
     }
 
-    /// Member 3 has a slow clock, so member 1 has its writes only up to time 5. After member 3 is removed,
-    /// the others raise the watermark to 40. The disk of member 1 may be a backup that lacks later writes of
-    /// member 3, so member 1 must still lag the watermark.
+    /// Member 3 has a slow clock, so member 1 has member 3's writes only up to second 5. After member 3 is
+    /// removed, the others raise the watermark to 40. The disk of member 1 may be a backup that lacks later
+    /// writes of member 3. `lags_watermark` must therefore be true for member 1.
     #[test]
     fn member_removal_does_not_raise_stable_time_of_unvalidated_disk() {
         let mut membership = Membership::default();
@@ -351,8 +358,8 @@ mod tests {
         assert_eq!(state.stable_time(id(1), &membership), at(5));
         state.watermark = at(40);
         assert!(state.lags_watermark(id(1), &membership));
-        // The removal does not make the node lag in two cases: the removed member's component was already
-        // below the watermark, or the disk is validated.
+        // The removal has no effect if the removed member's component was already below the watermark, or if
+        // the disk is validated.
         let mut already_below_watermark = StabilityState { watermark: at(40), ..state.clone() };
         already_below_watermark.unvalidated_limit = Some(at(90));
         already_below_watermark.handle_member_removed(removed_component);
@@ -384,7 +391,7 @@ mod tests {
         assert!(!detects_loss(Hlc::ZERO, at(20)));
         assert!(
             detects_loss(Hlc::ZERO, at(21)),
-            "a component after the add time shows that the node published before"
+            "a component after the join time shows that the node has published"
         );
         let mut validated = StabilityState { published_at: at(40), ..StabilityState::default() };
         validated.detect_lost_own_writes(id(2), &membership, at(90));

@@ -9,9 +9,9 @@
 //! * A node's *own component* is its component for itself: the time up to which it has its own writes.
 //! * Each member periodically gossips a *publication*, which is a short extract of its vector.
 //! * The *watermark* is the smallest component in the vectors of all members. Every member has seen every
-//!   write at or below it. So tombstones up to that time can be garbage-collected, and contexts can be
-//!   compacted. If a peer lacks a value at or below the watermark, the peer has seen that value and has since
-//!   replaced or deleted it.
+//!   write at or below it. So tombstones up to that time can be garbage-collected, and contexts (version
+//!   vectors) can be compacted. If a peer lacks a value at or below the watermark, the peer has seen that
+//!   value and has since replaced or deleted it.
 //! * The *horizon* is the time up to which expired values can be removed.
 //! * An *incarnation* is one run of a node.
 //! * A *reconfiguration* is a membership change or a member's restart. Each node records the local time at
@@ -19,6 +19,8 @@
 //! * A node is *unvalidated* from its start until an anti-entropy session shows that its disk is not a
 //!   restored backup.
 //! * A node is *behind* if it may lack data that the other members assume it has.
+//!
+//! Names such as `Rule::TwoMemberHorizon` refer to the safety rules in [`crate::rules`].
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -59,8 +61,8 @@ pub use crate::stability::publication::{
 /// sent to peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StabilityState {
-    /// Whether this process founded the cluster. If so, its disk needs no validation. The flag is never
-    /// persisted, because a node that is restored from a backup would then skip validation too.
+    /// Whether this process created the cluster. If so, its disk needs no validation. The flag is never
+    /// persisted. Otherwise a backup would contain it, and a restored node would skip validation too.
     #[serde(skip)]
     pub just_founded: bool,
     /// The time up to which every member has every write. It never decreases.
@@ -71,9 +73,11 @@ pub struct StabilityState {
     pub vector: SummaryVector,
     /// The local time of the last reconfiguration.
     pub reconfigured_at: Hlc,
-    /// The time of the last publication. It is also the own component, unless `unvalidated_limit` is lower.
+    /// The time of this node's last publication. It also serves as this node's own component, unless
+    /// `unvalidated_limit` is lower.
     pub published_at: Hlc,
-    /// The upper bound on the own component while the node is unvalidated, or `None` once it is validated.
+    /// The upper bound on this node's own component while the node is unvalidated, or `None` once it is
+    /// validated.
     ///
     /// The bound starts at the time of the last publication on disk, because a backup may lack any later
     /// write (`Rule::CapOwnComponentUntilValidated`). In a session, this node fetches its own writes back
@@ -84,8 +88,8 @@ pub struct StabilityState {
     pub lost_own_writes: bool,
     /// The time at which this node started as the only member. Validation resets it to `None`.
     ///
-    /// The node's disk may be a backup from before other members joined. Members that join after this time
-    /// cannot validate the disk, because all of their data came from that same disk.
+    /// The disk may be a backup that was taken before the cluster had other members. A member that joins
+    /// after this time cannot validate the disk, because all of that member's data came from the same disk.
     pub sole_member_since: Option<Hlc>,
     /// The reason why the node is behind, or `None` if it is not.
     pub behind_reason: Option<BehindReason>,
@@ -107,8 +111,8 @@ impl StabilityState {
         self.unvalidated_limit.get_or_insert(self.published_at);
     }
 
-    /// Returns the own component to report at the local time `time`. The result is capped while the node is
-    /// unvalidated, because a restored disk lacks the writes that the node made after the backup.
+    /// Returns this node's own component to report at the local time `time`. The result is capped while the
+    /// node is unvalidated, because a restored disk lacks the writes that the node made after the backup.
     #[must_use]
     pub fn own_component_at(&self, time: Hlc) -> Hlc {
         self.unvalidated_limit.map_or(time, |limit| limit.min(time))
@@ -138,9 +142,9 @@ impl StabilityState {
 
     /// Raises `published_at` to `unvalidated_limit`, but not above the watermark.
     ///
-    /// The node's clock resumes from the last publication on disk, so a new write may get any timestamp above
-    /// the watermark. The node never writes at or below the watermark. So it can safely report that it has
-    /// all of its writes up to the watermark, but no further.
+    /// `published_at` claims that the node has all of its own writes up to that time, so new writes must get
+    /// later timestamps. But the node's clock resumes from the last publication on disk, so a new timestamp
+    /// may be below `unvalidated_limit`. The only guarantee is that new writes are above the watermark.
     fn advance_published_at(&mut self) {
         let limit = self.unvalidated_limit.unwrap_or_default();
         self.published_at = self.published_at.max(limit.min(self.watermark));
@@ -165,18 +169,20 @@ impl StabilityState {
     /// was just removed.
     ///
     /// If this disk is a backup, it may lack later writes of the removed member. The removal takes that
-    /// member out of the vector, so the watermark could pass those writes unnoticed. The lower limit makes
-    /// the own component record this gap instead, so this node can still detect that it lags.
+    /// member out of the vector, so the watermark could pass those writes unnoticed. Lowering the limit caps
+    /// this node's own component instead, so the node can still detect that it may lack writes below the
+    /// watermark.
     ///
-    /// A component below the watermark is ignored, because that member never counted towards the watermark.
+    /// A component below the watermark is ignored. If that member had counted towards the watermark, the
+    /// watermark could not have passed its component.
     pub fn handle_member_removed(&mut self, removed_component: Hlc) {
         if removed_component >= self.watermark {
             self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.min(removed_component));
         }
     }
 
-    /// Handles the restart of a member by lowering its component to `started_at`, the restart time according
-    /// to that member's clock.
+    /// Handles the restart of a member by lowering its component to `started_at`, the restart time by that
+    /// member's clock.
     ///
     /// The member may have been restored from a backup, with a clock that went back. Its new writes would
     /// then get times that the old component already covers, and this node would wrongly claim to have them.
@@ -186,7 +192,7 @@ impl StabilityState {
         self.vector.lower(member, started_at.max(self.watermark));
     }
 
-    /// Returns the summary vector over all current members, including the own component.
+    /// Returns the summary vector over all current members, including this node's own component.
     pub fn full_vector(
         &self,
         local_id: NodeId,
@@ -197,10 +203,11 @@ impl StabilityState {
     }
 }
 
-// The expiry horizon. Values are removed permanently based on the horizon, never on a single node's clock.
+// The expiry horizon. Removing an expired value is permanent, so removal depends on the horizon and never on
+// a single node's clock.
 
-/// The largest forward clock jump that is trusted immediately. A larger jump is trusted once it has lasted
-/// this long (`Rule::HorizonIgnoresClockJumps`).
+/// The largest forward clock jump that is trusted immediately. This is also the time for which a larger jump
+/// must last before it is trusted (`Rule::HorizonIgnoresClockJumps`).
 const TRUSTED_CLOCK_JUMP_MAX: Duration = Duration::from_secs(600);
 
 /// Returns the latest time that a majority of the members have reached in their publications, rounded down to
@@ -221,8 +228,8 @@ pub struct SoleSurvivorHorizon {
 }
 
 impl SoleSurvivorHorizon {
-    /// Returns the horizon from when the other member went down, plus the time that has elapsed since then.
-    /// Returns `None` if this node is not the sole survivor.
+    /// Returns the horizon at the moment when the other member went down, plus the time that has elapsed
+    /// since then. Returns `None` if this node is not the sole survivor.
     pub fn advance(&mut self, is_sole_survivor: bool, now: Duration, horizon: Hlc) -> Option<Hlc> {
         if !is_sole_survivor {
             self.baseline = None;
@@ -257,6 +264,7 @@ impl ClockJumpFilter {
     pub fn trusted_time(&mut self, horizon: Hlc, now: Now) -> Hlc {
         let to_signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         let mono_ms = i64::try_from(now.mono.as_millis()).unwrap_or(i64::MAX);
+        // Times are compared as offsets from the monotonic clock. An offset changes only if a clock jumps.
         let wall_offset = to_signed(now.wall_ms).saturating_sub(mono_ms);
         let horizon_offset = to_signed(horizon.millis()).saturating_sub(mono_ms);
         let trusted_offset = match self.offset_ms {
@@ -293,10 +301,10 @@ pub struct WatermarkBlocker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatermarkResult {
     /// The watermark, or `None` if it cannot be computed yet. All members must first publish under the
-    /// current membership, and sync with each other after their last reconfigurations.
+    /// current membership. They must also *resync*: sync with each other after their last reconfigurations.
     pub watermark: Option<Hlc>,
-    /// The watermark that results if the members need not sync after a reconfiguration. It is used only when
-    /// the simulator disables `Rule::ResyncAfterReconfiguration`.
+    /// The watermark without the requirement to resync. It is used only when the simulator disables
+    /// `Rule::ResyncAfterReconfiguration`.
     pub watermark_ignoring_resync_rule: Option<Hlc>,
     /// The member that limits the watermark. It is `None` only if the membership is empty.
     pub blocker: Option<WatermarkBlocker>,
@@ -380,7 +388,7 @@ pub fn compute_watermark(
 }
 
 /// Returns the member whose last publication is much older than the majority's, because it is down or its
-/// clock is slow. Such a member takes precedence over any other blocker.
+/// clock is slow. Status reports name such a member in preference to any other blocker.
 fn find_stale_member(publications: &[(NodeId, &Publication)]) -> Option<WatermarkBlocker> {
     let majority_published_at = majority_time(
         publications.iter().map(|(_, publication)| publication.published_at),

@@ -2,12 +2,13 @@
 //! clock timestamps.
 //!
 //! A timestamp consists of milliseconds and a counter. The counter is usually zero, so the two parts are
-//! encoded separately. The milliseconds of a distance are zigzag-encoded and shifted left by one bit. If the
-//! lowest bit of that number is set, a second number with the counter difference follows.
+//! encoded separately. The first number holds the zigzag-encoded milliseconds, shifted left by one bit. Its
+//! lowest bit is a flag: if it is set, a second number with the counter part follows.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// The number of low bits of a timestamp that hold the counter.
 const COUNTER_BITS: u32 = 16;
 
 pub(super) fn serialize<S: Serializer>(distances: &[i64], serializer: S) -> Result<S::Ok, S::Error> {
@@ -40,7 +41,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
     Ok(distances)
 }
 
-/// The encoding of a single distance, as a pair of milliseconds and counter difference.
+/// The encoding of a single distance, as a pair of its milliseconds and its counter part.
 pub(super) mod single {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -95,7 +96,9 @@ mod tests {
             let distances = arbitrary.into_iter().chain(millis.into_iter().map(|millis| millis << 16));
             let value = Distances(distances.collect());
             for distance in &value.0 {
-                let (decoded, _) = bincode::serde::decode_from_slice(&encode(&Distance(*distance)), bincode::config::standard()).unwrap();
+                let bytes = encode(&Distance(*distance));
+                let (decoded, _) =
+                    bincode::serde::decode_from_slice(&bytes, bincode::config::standard()).unwrap();
                 prop_assert_eq!(Distance(*distance), decoded);
             }
             prop_assert_eq!(decode(&encode(&value)), Some(value));
@@ -109,14 +112,15 @@ mod tests {
 
     #[test]
     fn rejects_distance_with_missing_or_invalid_counter() {
+        // The number 3 has its lowest bit set, so a 16-bit counter must follow.
         assert_eq!(decode(&encode(&vec![3_u64])), None);
         assert_eq!(decode(&encode(&vec![3_u64, 70_000])), None);
         assert!(decode(&encode(&vec![3_u64, 7])).is_some());
     }
 
-    /// Returns the encoded sizes of a publication and of a summary vector. A summary vector has one time per
-    /// member, and a publication is the small extract of it that is gossiped. In this test, the times are up
-    /// to a minute old.
+    /// Returns the encoded sizes of a publication and of a summary vector. A summary vector has one time (a
+    /// *component*) per member, and a publication is the small extract of it that is gossiped. In this test,
+    /// the times are up to a minute old.
     fn encoded_sizes(member_count: u64) -> (usize, usize) {
         let (start, now) = (1_700_000_000_000, 1_700_000_600_000);
         let mut membership = Membership::default();
@@ -127,7 +131,7 @@ mod tests {
         }
         let ids: Vec<NodeId> = membership.members().collect();
         let member_index = MemberIndex { members: &ids, version: membership.member_set_hash() };
-        // Each member's time is a few milliseconds away from a multiple of 10 seconds.
+        // Each component's age is a few milliseconds away from a multiple of 10 seconds.
         let component_age_ms = |id: u64| if id == member_count { 0 } else { id % 6 * 10_000 + id * 7 % 40 };
         let vector = ids.iter().map(|id| (*id, Hlc::new(now - component_age_ms(id.0), 0))).collect();
         let publisher = NodeId(member_count);

@@ -5,8 +5,8 @@
 //! publications, each node computes the *watermark*, the time up to which every member has every write.
 //!
 //! A *reconfiguration* is the moment at which a member learns of a membership change or a restart. The member
-//! records that time on its own clock. A vector *covers* the reconfiguration if its component for that member
-//! is at or after that time.
+//! records that time on its own clock. A vector *covers* the reconfiguration if the vector's component for
+//! that member has reached the recorded time.
 //!
 //! The watermark needs only two facts about a vector: its minimum component, and whether it covers each
 //! member's last reconfiguration.
@@ -40,8 +40,8 @@ pub struct Publication {
     pub min_component: Hlc,
     /// The member that `min_component` belongs to.
     pub min_member: NodeId,
-    /// The hash of all members' last reconfiguration times, as known to the publisher. It is set only if the
-    /// publisher knows all of those times and its vector covers them.
+    /// The hash of all members' last reconfiguration times. It is set only if the publisher knows all of
+    /// those times and its vector covers them.
     pub reconfiguration_times_hash: Option<ReconfigurationHash>,
     /// The times at which the publisher was last verified in sync with each member. They are used only for
     /// status reporting.
@@ -128,13 +128,11 @@ struct PublicationRecord {
 }
 
 impl PublicationTable {
-    /// Stores a publication received from `source`, and returns whether it was stored. It is ignored if the
-    /// table already has a publication of `member` that has the same membership version and is at least as
-    /// recent.
+    /// Stores a publication received from `source`, and returns whether it was stored. Within one membership
+    /// version, only a more recent publication of `member` replaces the stored one.
     ///
-    /// A publication with a different membership version always replaces the stored one. The new publication
-    /// always has the current version, because a node cannot decode any other (see
-    /// [`super::PackedPublication::unpack`]).
+    /// A publication with a different membership version always replaces the stored one. This is safe because
+    /// a node can decode only publications of its current version (see [`super::PackedPublication::unpack`]).
     pub fn insert(&mut self, member: NodeId, publication: Publication, source: NodeId) -> bool {
         let record = self.by_member.get(&member);
         // Times are not compared across versions, because a member that was restored may restart with an
@@ -184,12 +182,13 @@ impl PublicationTable {
         updates.map(|(member, record)| (member, &record.publication))
     }
 
-    /// Selects up to `limit` publications to send to `peer`. Those up to the sequence number `sent_seq` have
-    /// already been sent to it. The returned flag is true if the selection includes all unsent publications.
+    /// Selects up to `limit` publications to send to `peer`. The publications up to the sequence number
+    /// `sent_seq` were sent to the peer earlier. The returned flag is true if the selection includes all
+    /// unsent publications.
     ///
     /// If more than `limit` are unsent, half of the selection consists of the newest publications, so that
     /// those spread quickly. The other half is a sample of the whole table, starting at the member
-    /// `sample_start`. Callers vary that start, so every member is eventually included.
+    /// `sample_start`. Callers vary `sample_start`, so every member is eventually included.
     pub fn updates_for_peer(
         &self,
         sent_seq: u64,
@@ -224,8 +223,9 @@ impl PublicationTable {
     }
 }
 
-// The wire encoding of publications and vectors. Both peers have the same membership, so members are encoded
-// as indexes into it. Times are encoded as *distances*: signed differences from a base time.
+// The wire encoding of publications and vectors. Both peers have the same membership, so each member is
+// encoded as its index in the sorted member list. Times are encoded as *distances*: signed differences from a
+// base time.
 
 /// The maximum number of publications in the request or the response that opens a session. At this limit,
 /// they take about 7 KB.
@@ -292,8 +292,8 @@ impl PackedPublication {
         })
     }
 
-    /// Decodes the publication and its publisher. Returns `None` if it is inconsistent with itself or with
-    /// the membership.
+    /// Decodes the publication and its publisher. Returns `None` if the encoding does not fit the membership,
+    /// or if the reconfiguration or the minimum component is later than the publication itself.
     pub fn unpack(&self, member_index: MemberIndex<'_>, base: Hlc) -> Option<(NodeId, Publication)> {
         let member = member_index.member_at(self.publisher_index)?;
         let published_at = time_at_distance(base, self.published_at_distance);
@@ -325,7 +325,7 @@ impl PackedPublication {
 pub struct PackedVector(#[serde(with = "packed")] Vec<i64>);
 
 impl PackedVector {
-    /// Encodes `vector` relative to the time `base`. It must have exactly one component per member.
+    /// Encodes `vector` relative to the time `base`. The vector must have exactly one component per member.
     pub fn pack(member_index: MemberIndex<'_>, base: Hlc, vector: &SummaryVector) -> Self {
         let is_complete = vector.iter().map(|(member, _)| member).eq(member_index.members.iter().copied());
         debug_assert!(is_complete, "the vector does not match the membership");
@@ -345,6 +345,7 @@ fn distance_before(base: Hlc, time: Hlc) -> i64 {
     base.as_u64().wrapping_sub(time.as_u64()).cast_signed()
 }
 
+/// The inverse of `distance_before`.
 fn time_at_distance(base: Hlc, distance: i64) -> Hlc {
     Hlc::from_u64(base.as_u64().wrapping_sub(distance.cast_unsigned()))
 }

@@ -12,6 +12,8 @@
 //! * A node is *behind* if it may lack data from before the watermark.
 //! * A node that has just started is *unvalidated*, because its disk may be a restored backup. Until a peer
 //!   confirms that no data is missing, the node claims to have its own writes only up to `unvalidated_limit`.
+//!
+//! Names such as `Rule::TwoMemberHorizon` refer to the safety rules in `crate::rules`.
 
 use std::time::Duration;
 
@@ -63,6 +65,7 @@ struct Member {
     vector: SummaryVector,
 }
 
+/// Builds a member from the time of its last reconfiguration and the components of its vector.
 fn member(membership: &Membership, reconfigured_at: u64, components: &[(u64, u64)]) -> Member {
     let state = PublisherState {
         membership_version: membership.member_set_hash(),
@@ -116,7 +119,7 @@ fn components_start_when_member_is_added_and_never_decrease() {
     assert_eq!(
         local_vector.effective_component(id(3), &membership),
         Hlc::new(3, 0),
-        "a new member's component starts at its add time"
+        "a new member's component starts at its join time"
     );
     local_vector.merge(&vector(&[(1, 50), (2, 60), (9, 70)]), &membership);
     local_vector.merge(&vector(&[(1, 40), (2, 65)]), &membership);
@@ -132,16 +135,16 @@ fn components_start_when_member_is_added_and_never_decrease() {
     assert_eq!(full_vector.min_component(), Hlc::new(3, 0));
 }
 
-/// A component defaults to the time at which its member was added. That time can still move back: another
+/// A component defaults to the time at which its member was added. That time can still decrease: another
 /// member may have added the same node earlier, and the earlier addition wins when memberships merge. A
-/// stored component would keep the later time, so a vector merge must not store the default.
+/// stored component would not decrease with it, so a vector merge must not store the default.
 #[test]
 fn merge_does_not_store_default_components() {
     let mut membership = membership(2);
     let addition = |seconds| Addition { added_at: at(seconds), introducer: id(1), name: "n3".into() };
     membership.add(id(3), addition(30)).unwrap();
     let remote_vector = SummaryVector::default().expand_to_all_members(id(2), at(40), &membership);
-    assert_eq!(remote_vector.get(id(3)), at(30), "the component starts at the add time");
+    assert_eq!(remote_vector.get(id(3)), at(30), "the component starts at the join time");
     let mut local_vector = SummaryVector::default();
     local_vector.merge(&remote_vector, &membership);
     assert_eq!((local_vector.get(id(2)), local_vector.get(id(3))), (at(40), Hlc::ZERO));
@@ -233,7 +236,10 @@ fn peer_gets_newest_publications_first_and_eventually_all() {
             id(source)
         ));
     };
+    // Member 1 relays the publications of the odd-numbered members.
     (1..=30).for_each(|publisher| publish(&mut table, publisher, 10, publisher % 2));
+    // Returns the selected publishers, and whether the selection includes everything unsent. Peer 99 has
+    // neither made nor relayed any publication.
     let updates_for = |table: &PublicationTable, sent_seq, peer, limit, sample_start| {
         let (updates, is_complete) = table.updates_for_peer(sent_seq, id(peer), limit, id(sample_start));
         (updates.into_iter().map(|(publisher, _)| publisher.0).collect::<Vec<_>>(), is_complete)
@@ -373,9 +379,10 @@ fn watermark_requires_full_sync_after_reconfiguration() {
     );
 }
 
-/// Member 3 restarts at 90, and member 1 has its data only up to 85. The clock of member 2 is fast, so member
-/// 1's component for member 2 is far above 90. That does not count as a sync after the restart, because only
-/// times from the same clock are compared (`Rule::RestartIsReconfiguration`).
+/// Member 3 restarts at 90, and member 1 has member 3's data only up to 85. The clock of member 2 is fast, so
+/// member 1's component for member 2 is far above 90. This high component does not count as a sync after
+/// member 3's restart, because only times from the same clock are compared
+/// (`Rule::RestartIsReconfiguration`).
 #[test]
 fn fast_clock_does_not_hide_another_members_restart() {
     let membership = membership(3);
@@ -424,6 +431,7 @@ fn fast_clock_does_not_hide_another_members_restart() {
 #[test]
 fn horizon_is_latest_time_published_by_majority() {
     let day = 86_400;
+    // The second argument is the number of members.
     assert_eq!(majority_time([at(100), at(100 + day), at(99)], 3), Some(at(100)));
     assert_eq!(majority_time([at(100), at(100 + day)], 2), Some(at(100)), "two members use the earlier time");
     assert_eq!(majority_time([at(100 + day)], 2), None);
@@ -438,6 +446,7 @@ fn horizon_is_latest_time_published_by_majority() {
 fn sole_survivor_of_two_members_advances_horizon_by_elapsed_time() {
     let secs = Duration::from_secs;
     let mut survivor = SoleSurvivorHorizon::default();
+    // The arguments are whether the peer is down, the monotonic time, and the current horizon.
     assert_eq!(survivor.advance(false, secs(5), at(100)), None);
     assert_eq!(survivor.advance(true, secs(10), at(100)), Some(at(100)));
     assert_eq!(
@@ -450,6 +459,7 @@ fn sole_survivor_of_two_members_advances_horizon_by_elapsed_time() {
     assert_eq!(SoleSurvivorHorizon::default().advance(true, secs(60), Hlc::ZERO), None);
 }
 
+/// Builds a node's state from its watermark, the time of its last publication and its vector.
 fn stability_state(watermark: u64, published_at: u64, components: &[(u64, u64)]) -> StabilityState {
     StabilityState {
         watermark: at(watermark),
@@ -494,7 +504,7 @@ fn node_lags_watermark_after_losing_records() {
     assert_eq!(
         state.handle_session_completed(id(2), &membership, VALIDATED_PEER, Hlc::ZERO),
         CatchUpOutcome::StillBehind,
-        "a session without a merged vector is not enough"
+        "the node stays behind until it has merged the peer's vector"
     );
     state.vector.merge(&vector(&[(1, 480), (3, 490)]), &membership);
     assert_eq!(
@@ -569,7 +579,7 @@ fn unvalidated_peer_does_not_validate_disk() {
         (Some(at(450)), Some(at(500)), None)
     );
     restored.watermark = at(460);
-    assert!(restored.lags_watermark(id(2), &membership), "a higher watermark is checked again");
+    assert!(restored.lags_watermark(id(2), &membership), "the node lags again if the watermark rises");
     assert_eq!(
         restored.handle_session_completed(id(2), &membership, VALIDATED_PEER, at(465)),
         CatchUpOutcome::CaughtUp
@@ -621,19 +631,28 @@ proptest! {
     #[test]
     fn watermark_never_decreases(steps in prop::collection::vec((0..3_u64, 0..3_u64, 0..60_u64), 1..80)) {
         let membership = membership(3);
-        let mut vectors = [vector(&[(1, 1), (2, 1), (3, 1)]), vector(&[(1, 1), (2, 1), (3, 1)]), vector(&[(1, 1), (2, 1), (3, 1)])];
+        let initial_vector = vector(&[(1, 1), (2, 1), (3, 1)]);
+        let mut vectors = [initial_vector.clone(), initial_vector.clone(), initial_vector];
         let mut table = PublicationTable::default();
         let mut previous_watermark = Hlc::ZERO;
         for (publisher, sync_peer, seconds) in steps {
             let own_component = vectors[publisher as usize].get(id(publisher + 1));
             let peer_own_component = vectors[sync_peer as usize].get(id(sync_peer + 1));
             vectors[publisher as usize].raise(id(sync_peer + 1), peer_own_component);
-            let published_at = Hlc::new(own_component.millis() + seconds * 1_000, 0).max(own_component.next().unwrap());
+            let published_at =
+                Hlc::new(own_component.millis() + seconds * 1_000, 0).max(own_component.next().unwrap());
             vectors[publisher as usize].raise(id(publisher + 1), published_at);
             let vector = vectors[publisher as usize].clone();
-            let publisher_state = PublisherState { membership_version: membership.member_set_hash(), reconfigured_at: Hlc::ZERO, unvalidated: false };
-            table.insert(id(publisher + 1), Publication::new(id(publisher + 1), publisher_state, &vector, &table), id(publisher + 1));
-            if let Some(watermark) = compute_watermark(&membership, membership.member_set_hash(), &table, &SummaryVector::default()).watermark {
+            let publisher_state = PublisherState {
+                membership_version: membership.member_set_hash(),
+                reconfigured_at: Hlc::ZERO,
+                unvalidated: false,
+            };
+            let publication = Publication::new(id(publisher + 1), publisher_state, &vector, &table);
+            table.insert(id(publisher + 1), publication, id(publisher + 1));
+            let version = membership.member_set_hash();
+            let result = compute_watermark(&membership, version, &table, &SummaryVector::default());
+            if let Some(watermark) = result.watermark {
                 prop_assert!(watermark >= previous_watermark);
                 prop_assert!(table.iter().all(|(_, publication)| watermark <= publication.min_component));
                 previous_watermark = watermark;
@@ -642,7 +661,9 @@ proptest! {
     }
 
     #[test]
-    fn vector_merge_is_order_independent(parts in prop::collection::vec(prop::collection::vec((1..5_u64, 1..100_u64), 0..6), 0..5)) {
+    fn vector_merge_is_order_independent(
+        parts in prop::collection::vec(prop::collection::vec((1..5_u64, 1..100_u64), 0..6), 0..5),
+    ) {
         let membership = membership(4);
         let vectors: Vec<SummaryVector> = parts.iter().map(|part| {
             let mut vector = SummaryVector::default();

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::membership::Membership;
 
-/// The step size of the two garbage collection bounds. Tombstones are removed up to the *watermark*, and
-/// expired values up to the *expiry horizon*. With coarse steps, members usually compute the same bounds. An
-/// idle node also advances its own entry in its summary vector in these steps.
+/// The granularity of the two garbage collection bounds: the *watermark*, up to which tombstones are removed,
+/// and the *expiry horizon*, up to which expired values are removed. Coarse steps let members usually compute
+/// the same bounds. An idle node also advances its own time in its summary vector in these steps.
 pub const STEP_MS: u64 = 10_000;
 
 /// Rounds a time down to a multiple of `STEP_MS`.
@@ -35,7 +35,7 @@ pub mod as_step_number {
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Hlc, D::Error> {
         let step_number = u64::deserialize(deserializer)?;
         if step_number > Hlc::MAX.millis() / STEP_MS {
-            return Err(D::Error::custom(format!("step {step_number} is later than any time")));
+            return Err(D::Error::custom(format!("step {step_number} exceeds the maximum timestamp")));
         }
         Ok(Hlc::new(step_number * STEP_MS, 0))
     }
@@ -67,9 +67,9 @@ impl SummaryVector {
         entry.map_or(Hlc::ZERO, |(_, time)| *time)
     }
 
-    /// Returns a member's component, or the time at which the member was added if that is later. The member
-    /// wrote nothing before it was added, so no data from that period can be missing
-    /// (`Rule::ClockStartsAboveWatermark`).
+    /// Returns the later of a member's component and the time at which the member was added. The member wrote
+    /// nothing before it was added, so no data from that period can be missing. The safety rule
+    /// `Rule::ClockStartsAboveWatermark` in [`crate::rules`] guarantees this.
     pub fn effective_component(&self, member: NodeId, membership: &Membership) -> Hlc {
         self.get(member).max(membership.addition(member).map_or(Hlc::ZERO, |addition| addition.added_at))
     }
@@ -103,11 +103,12 @@ impl SummaryVector {
     /// Ignores IDs that are not in `membership`. A removed member still counts until its record in the
     /// membership is garbage-collected.
     ///
-    /// Also ignores a component that is not later than the time at which its member was added. That time is
-    /// the component's default value, so it does not prove that any data arrived. The default can even be too
-    /// high: another member may have added the same node earlier, and the node may have written in between.
+    /// Also ignores a component at or below its default value, which is the time at which its member was
+    /// added. The default does not prove that any data arrived, and it can even be too high. For example, two
+    /// members may add the same node at different times, and the node may write between the two additions.
     pub fn merge(&mut self, other: &Self, membership: &Membership) {
         let mut new_components = Vec::new();
+        // Both lists are sorted by member, so one pass over each is enough.
         let mut local = self.0.iter_mut().peekable();
         for (member, time) in &other.0 {
             while local.next_if(|(id, _)| id < member).is_some() {}

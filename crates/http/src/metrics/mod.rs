@@ -181,12 +181,12 @@ impl Drop for RequestTimer<'_> {
 }
 
 /// The maximum number of members that get per-member series. In a larger cluster, only unhealthy members get
-/// them. Every node reports on every other node, so the total number of series would otherwise grow
+/// them. Every node reports on every other node, so without a limit the total number of series would grow
 /// quadratically.
 const MEMBERS_WITH_SERIES_MAX: usize = 50;
 
-/// The outcomes of a repair session. `identical` means that the two nodes are in sync, and `more` means that
-/// another session will continue the repair.
+/// The outcomes of a repair (anti-entropy) session. `identical` means that the two nodes are in sync, `more`
+/// that another session will continue the repair, and `busy` that the peer had no capacity.
 const OUTCOME_LABELS: [&str; 5] = ["identical", "more", "busy", "aborted", "failed"];
 
 /// Writes the metrics that are derived from the status views, which operators also see.
@@ -202,7 +202,7 @@ fn encode_state(encoder: &mut MetricsEncoder, cluster: &ClusterView, repairs: &R
 
 fn encode_convergence(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
     // `cluster.cluster` is the cluster ID, which is `None` until the node has joined. `divergence_age` is
-    // therefore `None` before the join, and `Some(None)` if no member differs.
+    // therefore `None` before the node joins. Afterwards, it is `Some(None)` if no member differs.
     let divergence_age = cluster.cluster.map(|_| divergence_age_ms(cluster, now_ms));
     encoder.write_optional(&CONVERGED, divergence_age.map(|age| age.is_none()));
     encoder.write_optional(&CONVERGED_TIME, cluster.converged_at.map(|time| seconds(time.0)));
@@ -314,6 +314,7 @@ fn encode_damage(encoder: &mut MetricsEncoder, cluster: &ClusterView) {
     // those whose key no other member had.
     encoder.write_value(&RECORDS_RECOVERED, count(|damage| damage.held_again));
     encoder.write_value(&RECORDS_UNRECOVERABLE, count(|damage| damage.held_by_none));
+    // `healed` means that no damaged record is still awaiting recovery.
     encoder.write_value(&DAMAGE_UNRECOVERED, damage.is_some_and(|damage| !damage.healed));
 }
 
@@ -343,8 +344,8 @@ fn encode_governor(encoder: &mut MetricsEncoder, repairs: &Repairs) {
     let governor = repairs.governor.as_ref();
     encoder.write_optional(&REPAIR_RATE, governor.map(|governor| governor.rate_bytes_per_second));
     encoder.write_optional(&REPAIR_RATE_LIMIT, governor.and_then(|governor| governor.limit_bytes_per_second));
-    // The API calls the reason for throttling a `Brake`. The help text of `REPAIR_THROTTLE` explains each
-    // reason.
+    // A `Brake` is the reason for throttling: the configured limit (`Cap`), high client latency
+    // (`Foreground`), a rate that is rising again (`Recovering`), or the minimum rate (`Floor`).
     let throttle_reasons = [
         ("none", Brake::None),
         ("cap", Brake::Cap),
@@ -359,7 +360,7 @@ fn encode_governor(encoder: &mut MetricsEncoder, repairs: &Repairs) {
 
 /// Writes the metrics of tombstone garbage collection, which the JSON status calls `forgetting`. The
 /// *watermark* is the time up to which every member has all writes, so older tombstones can be collected. The
-/// *quarantine* is a file of values that this node still had although the cluster may have deleted them.
+/// *quarantine* is a file of values that only a removed or restored node had. They are kept but not served.
 fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
     let gc = &cluster.forgetting;
     encoder.write_value(&GC_ENABLED, gc.on);
@@ -464,6 +465,7 @@ mod tests {
         }
     }
 
+    /// Returns the exported lines without the `# HELP` and `# TYPE` comments.
     fn sample_lines(cluster: &ClusterView) -> Vec<String> {
         let mut encoder = MetricsEncoder::default();
         encode_state(&mut encoder, cluster, &repairs_view(None));
@@ -509,6 +511,7 @@ mod tests {
         (large_cluster.members[8].last_identical, large_cluster.members[8].holds_until) =
             (None, Some(UnixMillis(NOW - 2_000_000)));
         let lines = member_series(&large_cluster);
+        // Member n9 has no `last_identical` time, so it lacks that series.
         for (name, expected_count) in [("n7", 3), ("n8", 3), ("n9", 2)] {
             let label = format!("{{member=\"{name}\"}}");
             assert_eq!(
@@ -518,11 +521,12 @@ mod tests {
             );
         }
         assert_eq!(lines.len(), 8);
+        // The first 50 peers now get three series each, except for n9.
         large_cluster.members.iter_mut().for_each(|member| member.liveness = Liveness::Down);
         assert_eq!(
             member_series(&large_cluster).len(),
             2 * 50 + 49,
-            "an isolated node still labels at most 50 members"
+            "at most 50 members get series, even if all are down"
         );
     }
 

@@ -8,6 +8,7 @@
 //! - A *session* is one anti-entropy exchange with a peer, which compares their data and repairs the
 //!   differences.
 //! - The *scrub* is a background task that checks stored records for damage.
+//! - The *sketch* is an invertible Bloom lookup table that sessions use to find the keys that differ.
 //! - The *watermark* is the time up to which every member has all writes, so older tombstones can be
 //!   garbage-collected.
 //! - A *resurrection* is the return of a value that was deleted or replaced long ago.
@@ -26,7 +27,9 @@ pub struct MetricGroup {
 }
 
 macro_rules! table {
-    ($($title:literal { $($const:ident $kind:ident $name:literal [$($label:literal),*] $help:literal;)* })*) => {
+    ($($title:literal {
+        $($const:ident $kind:ident $name:literal [$($label:literal),*] $help:literal;)*
+    })*) => {
         $($(#[doc = $help] pub const $const: Metric = Metric {
             name: $name,
             kind: MetricKind::$kind,
@@ -43,27 +46,27 @@ macro_rules! table {
 table! {
     "Do the replicas agree?" {
         CONVERGED Gauge "mangrove_converged" []
-            "1 if every reachable member recently reported the same root hash as this node. This is rare \
-             during writes, so use mangrove_difference_age_seconds instead.";
+            "1 if every reachable member recently reported the same root hash as this node. Root hashes \
+             rarely match while clients write, so alert on mangrove_difference_age_seconds instead.";
         CONVERGED_TIME Gauge "mangrove_converged_timestamp_seconds" []
             "The latest Unix time up to which every member is known to have all writes. Absent if there is \
              no such time.";
         DIFFERENCE_AGE Gauge "mangrove_difference_age_seconds" []
-            "An upper bound on how long this node has differed from a reachable member. Among members whose \
-             root hash differs or is stale, this is the longest time since one was verified in sync; 0 if \
-             there are none.";
+            "An upper bound on how long this node has differed from a reachable member. It is the longest \
+             time since the last verified sync with a member whose root hash differs or is stale, or 0 if \
+             there is no such member.";
         MEMBER_IN_SYNC_AGE Gauge "mangrove_member_identical_age_seconds" ["member"]
             "Time since the start of the last session that verified the member in sync with this node. \
-             Absent if there was none. With more than 50 members, this metric, mangrove_member_up and \
-             mangrove_member_clock_ahead_seconds cover at most 50: those that are down, have a clock that \
-             is ahead, or have long been out of sync.";
+             Absent if there was none. In a cluster of more than 50 members, only up to 50 unhealthy members \
+             are reported: those that are down, have a clock that is ahead, or have long been out of sync. \
+             The same limit applies to mangrove_member_up and mangrove_member_clock_ahead_seconds.";
     }
-    "Who answers?" {
+    "Which nodes are available?" {
         SERVING Gauge "mangrove_serving" []
             "1 while the node serves reads and writes. Otherwise /readyz gives the reason.";
         WARNING Gauge "mangrove_warning" ["type"]
             "1 for each condition that needs attention although the node is serving: isolated (no recent \
-             contact with another member), no-datagrams (heartbeats arrive only over connections), \
+             contact with another member), no-datagrams (heartbeats arrive over TCP but not UDP), \
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \
              cluster). /readyz and mangrove status give details.";
@@ -80,29 +83,29 @@ table! {
         BUILD_INFO Gauge "mangrove_build_info" ["version"]
             "Always 1, labeled with the version of the binary.";
     }
-    "Are requests slow, or refused?" {
+    "Are requests slow or rejected?" {
         REQUESTS Counter "mangrove_http_requests_total" ["call", "status"]
-            "Requests by kind and status class. The status gone means that the client disconnected before \
-             the response.";
+            "Requests by kind (the call label) and status class. The status 'gone' means that the client \
+             disconnected before the response.";
         REQUEST_DURATION Histogram "mangrove_http_request_duration_seconds" ["call"]
             "Time from the start of a request until its response started or its client disconnected.";
         PROBLEMS Counter "mangrove_http_problems_total" ["type"]
-            "Rejected or failed requests, by the last segment of the problem type.";
+            "Rejected or failed requests, by error type (the last segment of the problem type URI).";
         REQUESTS_IN_FLIGHT Gauge "mangrove_http_requests_under_way" []
-            "Requests in flight, excluding watches and waiting reads.";
+            "Requests in flight, excluding watches and long polls.";
         REQUESTS_MAX Gauge "mangrove_http_requests_max" []
             "The limit on concurrent requests. Further requests get a 503.";
-        WATCHES Gauge "mangrove_watches" [] "Open watches and waiting reads.";
-        WATCHES_MAX Gauge "mangrove_watches_max" [] "The limit on open watches and waiting reads.";
+        WATCHES Gauge "mangrove_watches" [] "Open watches and long polls.";
+        WATCHES_MAX Gauge "mangrove_watches_max" [] "The limit on open watches and long polls.";
         WATCH_QUEUED_BYTES Gauge "mangrove_watch_waiting_bytes" []
             "Bytes of events that are queued for watch clients.";
     }
-    "Is the disk all right?" {
+    "Is the disk healthy?" {
         DISK_FREE Gauge "mangrove_disk_free_bytes" []
             "Space available to the node on the disk of its data directory.";
         DISK_NEARLY_FULL Gauge "mangrove_disk_nearly_full" []
-            "1 while free space is below disk_kept_free plus the engine's headroom: clients can delete, but \
-             not write.";
+            "1 while free space is below the disk_kept_free setting plus the storage engine's headroom. \
+             Clients can then delete keys, but not store values.";
         DISK_SIZE Gauge "mangrove_disk_size_bytes" [] "Total size of the disk of the data directory.";
         DATA_BYTES Gauge "mangrove_data_bytes" ["part"]
             "Disk usage of the data directory, by part: the engine's directory, and data that was moved \
@@ -112,8 +115,8 @@ table! {
         FLUSH_AGE Gauge "mangrove_flush_age_seconds" []
             "How long the current flush has been running; 0 if none is.";
         DISK_HUNG Gauge "mangrove_disk_hung" []
-            "1 while a disk operation has not returned for 10 s. The node refuses writes and is not ready \
-             until it returns.";
+            "1 while a disk operation has been blocked for at least 10 s. Until the operation returns, the \
+             node rejects writes and reports that it is not ready.";
         OLDEST_UNVERIFIED_AGE Gauge "mangrove_oldest_unverified_age_seconds" []
             "The longest time that an entry may have gone without being verified by the scrub; absent if \
              unknown.";
@@ -128,11 +131,11 @@ table! {
         DAMAGE_UNRECOVERED Gauge "mangrove_damage_unhealed" []
             "1 while damaged records are awaiting recovery.";
     }
-    "What does repair do?" {
+    "Is repair making progress?" {
         REPAIR_RUNNING Gauge "mangrove_repair_running" [] "Repair sessions in progress.";
         REPAIR_STALLED Gauge "mangrove_repair_stalled_seconds" ["last_error"]
-            "How long no repair with a majority has completed; 0 while repairs are completing. The label is \
-             the reason why the last session failed, or none.";
+            "How long this node has been unable to complete repairs with a majority of the members; 0 while \
+             repairs are completing. The label is the reason why the last session failed, or 'none'.";
         REPAIR_TIME_REMAINING Gauge "mangrove_repair_remaining_seconds" []
             "Estimated time until the longest running session finishes. Absent if unknown.";
         REPAIR_RATE Gauge "mangrove_repair_rate_bytes_per_second" []
@@ -144,14 +147,16 @@ table! {
              (client latency is higher than usual), recovering (the rate is rising again after that), or \
              floor (repair is at its minimum rate).";
         REPAIR_SESSIONS Counter "mangrove_repair_sessions_total" ["outcome"]
-            "Finished sessions by outcome: identical, more (another session will continue), busy (the peer \
-             had no capacity), aborted (by the peer), or failed.";
+            "Finished sessions by outcome: identical (the nodes are in sync), more (another session will \
+             continue), busy (the peer had no capacity), aborted (by the peer), or failed.";
         REPAIR_EQUAL_ROOT_SESSIONS Counter "mangrove_repair_checks_total" []
-            "Sessions with the outcome identical whose root hashes were equal from the start.";
+            "Sessions that found equal root hashes and had nothing to repair.";
         REPAIR_FAILURES Counter "mangrove_repair_failures_total" ["reason"]
             "Sessions that were aborted or failed, by reason.";
-        REPAIR_DIFFERING_KEYS Counter "mangrove_repair_keys_total" [] "Differing keys found by finished sessions.";
-        REPAIR_ENTRIES_SENT Counter "mangrove_repair_entries_sent_total" [] "Entries sent by finished sessions.";
+        REPAIR_DIFFERING_KEYS Counter "mangrove_repair_keys_total" []
+            "Differing keys found by finished sessions.";
+        REPAIR_ENTRIES_SENT Counter "mangrove_repair_entries_sent_total" []
+            "Entries sent by finished sessions.";
         REPAIR_ENTRIES_RECEIVED Counter "mangrove_repair_entries_received_total" []
             "Entries received by finished sessions.";
         REPAIR_BYTES_SENT Counter "mangrove_repair_sent_bytes_total" []
@@ -164,12 +169,12 @@ table! {
         TOMBSTONES Gauge "mangrove_tombstones" [] "Tombstones in the Merkle tree.";
         TREE_BYTES Gauge "mangrove_tree_bytes" [] "Memory used by the Merkle tree and the sketch.";
         GC_ENABLED Gauge "mangrove_forgets_deletes" []
-            "1 if the node garbage-collects tombstones. If any member does not, no watermark advances past \
-             the time at which that member last started.";
+            "1 if the node garbage-collects tombstones. If any member has this disabled, the watermark of \
+             every node stops at the time at which that member last started.";
         WATERMARK_LAG Gauge "mangrove_watermark_lag_seconds" []
-            "The age of the watermark, the time up to which tombstones are garbage-collected. It reaches \
-             five minutes in an idle cluster. Absent if there is no watermark yet, or if garbage collection \
-             is disabled.";
+            "The age of the watermark, the time up to which tombstones are garbage-collected. Up to five \
+             minutes is normal in an idle cluster. Absent if there is no watermark yet, or if garbage \
+             collection is disabled.";
         WATERMARK_BLOCKER_REPORT_AGE Gauge "mangrove_watermark_waits_seconds" ["member"]
             "The age of the latest report from the member that holds the watermark back, or the uptime of \
              this process if there is no report.";
@@ -185,7 +190,8 @@ table! {
         QUARANTINE_BYTES Gauge "mangrove_quarantine_bytes" [] "Bytes of the values in the quarantine file.";
     }
     "What is the traffic between members?" {
-        PEER_BYTES_SENT Counter "mangrove_peer_sent_bytes_total" [] "Bytes of frames written to other members.";
+        PEER_BYTES_SENT Counter "mangrove_peer_sent_bytes_total" []
+            "Bytes of frames written to other members.";
         PEER_BYTES_RECEIVED Counter "mangrove_peer_received_bytes_total" []
             "Bytes of frames received from other members.";
         PEER_DIAL_FAILURES Counter "mangrove_peer_dial_failures_total" []
@@ -195,9 +201,10 @@ table! {
              could not be established.";
         PEER_REFUSED Counter "mangrove_peer_refused_total" ["reason"]
             "Traffic rejected on the gossip port, by reason.";
-        HEARTBEATS_SENT Counter "mangrove_heartbeats_sent_total" [] "Datagrams sent.";
-        HEARTBEATS_RECEIVED Counter "mangrove_heartbeats_received_total" [] "Datagrams received.";
-        HEARTBEATS_DROPPED Counter "mangrove_heartbeats_dropped_total" [] "Datagrams that could not be sent.";
+        HEARTBEATS_SENT Counter "mangrove_heartbeats_sent_total" [] "Heartbeat datagrams sent.";
+        HEARTBEATS_RECEIVED Counter "mangrove_heartbeats_received_total" [] "Heartbeat datagrams received.";
+        HEARTBEATS_DROPPED Counter "mangrove_heartbeats_dropped_total" []
+            "Heartbeat datagrams that could not be sent.";
     }
     "Is the process healthy?" {
         CPU_SECONDS Counter "process_cpu_seconds_total" [] "CPU time used by the process.";
@@ -212,7 +219,7 @@ table! {
         LOG_DROPPED Counter "mangrove_log_lines_dropped_total" []
             "Log lines dropped because the reader of the log was too slow.";
         SPANS Counter "mangrove_spans_total" ["outcome"]
-            "Spans for the trace collector, by outcome: sent, or lost because the collector did not accept \
+            "Tracing spans, by outcome: sent to the collector, or lost because the collector did not accept \
              them or the queue was full.";
     }
 }

@@ -33,7 +33,7 @@ pub(crate) const COMMON_PROBLEMS: &[ProblemKind] =
 /// ready.
 pub(crate) const STATUS_PROBLEMS: &[ProblemKind] =
     &[UnknownParameter, BadPercentEncoding, Overloaded, Internal];
-/// The problems that a request can return if its body is written to the store.
+/// The problems that a request can return if it stores the data in its body.
 pub(crate) const WRITE_BODY_PROBLEMS: &[ProblemKind] =
     &[BadBody, BodyTooLarge, UnsupportedMediaType, RequestTimeout, WritesStopped, DiskNearlyFull];
 /// The problems that a request with a small JSON body can return.
@@ -87,7 +87,7 @@ pub(crate) fn ndjson<T: ToSchema, Last: ToSchema>() -> BodySpec {
     let line = AnyOfBuilder::new()
         .item(Ref::from_schema_name(T::name()))
         .item(Ref::from_schema_name(Last::name()))
-        .description(Some("The lines."));
+        .description(Some("One line of the response."));
     let mut referenced_schemas = collect_schemas::<T>();
     referenced_schemas.extend(collect_schemas::<Last>());
     BodySpec {
@@ -217,6 +217,7 @@ impl OperationSpec {
 
     /// Returns the operation and the schemas that it references. Error responses to HEAD have no body.
     pub fn build(self, method: &HttpMethod) -> (OperationBuilder, Schemas) {
+        // The middleware can return these problems for any request.
         let mut spec = self.problems(&[&[
             ProblemKind::UriTooLong,
             ProblemKind::UnknownHost,

@@ -120,9 +120,9 @@ mod tests {
         and writes.\n\nKeys may contain any byte and are percent-encoded, except that slashes need no \
         encoding. Every single-key request also has the form `/v1/kv?key=`, for keys such as `..` that a \
         URL library would normalize. In JSON, keys are percent-encoded, and values are base64 unless \
-        requested as text. If your client encodes paths and parameters itself, as generated clients do, \
-        decode such keys before you pass them to it.\n\nEvery error is a problem document (RFC 9457) whose \
-        `detail` explains what to do. Any path may also return:\n\n";
+        requested as text. Generated clients percent-encode paths and parameters themselves, so decode a \
+        key from a JSON response before you pass it to such a client.\n\nEvery error is a problem document \
+        (RFC 9457) whose `detail` explains what to do. Any path may also return:\n\n";
 
     /// Generates the document from the `spec` modules and the response types.
     fn build_document() -> OpenApi {
@@ -219,7 +219,7 @@ mod tests {
         }
     }
 
-    /// The problems for requests that match no operation.
+    /// The problems (error responses) for requests that match no operation.
     const ROUTING_PROBLEMS: [ProblemKind; 2] = [ProblemKind::NoSuchRoute, ProblemKind::MethodNotAllowed];
 
     fn parse_document() -> Value {
@@ -234,6 +234,7 @@ mod tests {
         if std::env::var_os("UPDATE_DOCS").is_some() {
             return std::fs::write(path, generated).unwrap();
         }
+        // The filter `page` in the command selects this test by its name.
         assert!(
             generated == super::DOCUMENT,
             "{} is out of date: run UPDATE_DOCS=1 cargo test -p mangrove-http --lib page, and review the \

@@ -1,12 +1,14 @@
-//! Tests of the filters for rumors and session data.
+//! Tests of the filters that keep deleted values from returning through rumors (pushed writes) and
+//! anti-entropy sessions.
 //!
 //! The *watermark* is the time up to which every member has seen every write. A sibling is *stable* if it is
 //! at or below the watermark. A node is *behind* if it may lack data. In a session with such a node, the side
 //! that is up to date is the *authority*.
 //!
-//! `dot(50, 1)` is a write at second 50 by writer 1, and `at(100)` is the timestamp of second 100. `entry`
-//! takes the dots of the siblings, and then the dots of superseded writes. The number in `Accept` and
-//! `Obsolete` counts the rejected siblings.
+//! `dot(50, 1)` is the ID of a write at second 50 by writer 1, and `at(100)` is the timestamp of second 100.
+//! `entry` takes the dots of the siblings, and then the dots of superseded writes. The number in `Accept` and
+//! `Obsolete` counts the rejected siblings. Names such as `Rule::RejectStaleRumorEntries` refer to the safety
+//! rules in `crate::rules`.
 
 use super::*;
 
@@ -59,7 +61,9 @@ fn authority_rejects_stable_siblings_it_lacks() {
     let filter = MergeFilter { mode: MergeMode::Authority, watermark: at(100) };
     let incoming = full_delta(&entry(&[dot(50, 1), dot(900, 3)], &[]));
     assert!(filter.needs_stored_entry(&incoming) && filter.needs_whole_entry_reply(&incoming));
-    let MergeDecision::Accept(accepted, 1) = filter.decide(incoming.clone(), None) else { panic!() };
+    let MergeDecision::Accept(accepted, 1) = filter.decide(incoming.clone(), None) else {
+        panic!("expected the delta to be accepted with one sibling rejected")
+    };
     assert_eq!(accepted.siblings.iter().map(model::DeltaSibling::dot).collect::<Vec<_>>(), [dot(900, 3)]);
     assert_eq!(accepted.context, incoming.context);
     let stored_entry = entry(&[dot(50, 1)], &[]);
@@ -71,8 +75,8 @@ fn authority_rejects_stable_siblings_it_lacks() {
 }
 
 /// The local entry expires during the session. The peer then sends a tombstone for the key. The peer has
-/// garbage-collected that tombstone, but keeps it on disk for a grace period. The tombstone has nothing left
-/// to delete on this node.
+/// *collected* that tombstone (removed it from the Merkle tree), but keeps it on disk for a grace period. The
+/// tombstone has nothing left to delete on this node.
 #[test]
 fn collected_tombstone_is_not_accepted_again() {
     let filter = MergeFilter { mode: MergeMode::UpToDate, watermark: at(100) };
@@ -114,14 +118,14 @@ fn withholds_entry_with_missing_stable_sibling_if_both_sides_are_behind() {
 fn behind_node_distinguishes_orphaned_from_superseded_siblings() {
     let filter = MergeFilter { mode: MergeMode::Behind, watermark: at(100) };
     let stored_entry = entry(&[dot(50, 1), dot(60, 2), dot(70, 3), dot(900, 4)], &[]);
-    // The peer stores the sibling from 60, knows that the one from 70 was superseded, and has never seen the
-    // others.
+    // The peer stores the sibling from second 60, knows that the one from 70 was superseded, and has never
+    // seen those from 50 and 900. The sibling from 900 is not stable, so it is not an orphan.
     let remote_summary = entry(&[dot(60, 2)], &[dot(70, 3)]).summary();
     assert_eq!(filter.orphaned_dots(&stored_entry, &remote_summary), [dot(50, 1)]);
     let up_to_date = MergeFilter { mode: MergeMode::UpToDate, ..filter };
     assert!(
         up_to_date.orphaned_dots(&stored_entry, &remote_summary).is_empty(),
-        "absence alone is never a delete"
+        "a node that is up to date has no orphans"
     );
     let (retained, orphaned) = split_siblings(&stored_entry, &[dot(50, 1)]);
     assert_eq!((retained.siblings().len(), orphaned.siblings().len()), (3, 1));

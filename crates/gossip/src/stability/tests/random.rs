@@ -1,10 +1,11 @@
 //! A randomized model test of the *watermark*, the time up to which every member has every write.
 //!
-//! Each member is modeled as a set of writes. Members write, sync, restart and are restored from backups.
+//! Each member is modeled as a set of writes, and each write by its ID (a `Dot`). Members write, sync,
+//! restart and are restored from backups.
 //!
-//! A node's *summary vector* has one time per member: the node has all writes that the member had at that
-//! time. Members *publish* (gossip) an extract of their vectors, and the watermark is computed from these
-//! publications.
+//! A node's *summary vector* has one time, or *component*, per member: the node has all writes that the
+//! member had at that time. Members *publish* (gossip) an extract of their vectors, and the watermark is
+//! computed from these publications.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,6 +38,7 @@ struct Member {
 }
 
 impl Member {
+    /// Advances the member's clock and returns a new timestamp.
     fn tick(&mut self, now: u64) -> Hlc {
         self.clock_ms = (self.clock_ms + 1).max(now + self.clock_skew_ms);
         Hlc::new(self.clock_ms, 0)
@@ -106,6 +108,8 @@ fn run_model(seed: u64) -> (u64, u64) {
         let member = members.get_mut(&a).unwrap();
         let state_before = member.state.clone();
         let restores_before = restores;
+        // The ranges are the percentages of writes, publications, backups, restarts and restores. Any other
+        // step is a session.
         match rng.random_range(0..100) {
             0..30 if member.is_caught_up => {
                 let hlc = member.tick(now);
@@ -164,7 +168,7 @@ fn check_invariants(members: &BTreeMap<NodeId, Member>, membership: &Membership,
         assert!(missing.is_empty(), "seed {seed}: {:?} lacks {missing:?}", member.local_id);
         assert!(
             member.state.watermark <= member.state.stable_time(member.local_id, membership),
-            "seed {seed}"
+            "seed {seed}: the watermark exceeds a component of a caught-up member"
         );
     }
 }
@@ -201,8 +205,9 @@ fn run_session(
         let mode = MergeMode::from_flags(is_behind[side], is_behind[1 - side], all_behind);
         for dot in write_sets[1 - side].difference(&write_sets[side]) {
             // The *authority* is the side that is caught up while its peer is behind. The authority ignores
-            // the peer's extra writes below the watermark. In `NoAuthority` mode, neither side can tell
-            // whether such a write is still valid, so the session skips it and remains incomplete.
+            // the peer's extra writes below the watermark. In `NoAuthority` mode, both sides are behind.
+            // Neither side can tell whether such a write is still valid, so the session skips it and remains
+            // incomplete.
             match mode {
                 MergeMode::NoAuthority if dot.hlc <= watermark => skipped_any_write = true,
                 MergeMode::Authority if dot.hlc <= watermark => {}
@@ -221,8 +226,8 @@ fn run_session(
             let remote_writes = &write_sets[1 - side];
             member.writes.retain(|dot| dot.hlc > watermark || remote_writes.contains(dot));
         }
-        // Vectors are merged only after a complete session. It is incomplete if it skipped a write, or if the
-        // peer's final frame was lost.
+        // Vectors are merged only after a complete session. A session is incomplete if it skipped a write, or
+        // if the peer's final frame was lost, which happens 15% of the time.
         if skipped_any_write || rng.random_bool(0.15) {
             continue;
         }
@@ -230,7 +235,9 @@ fn run_session(
             member.state.vector.merge(vector, membership);
         }
         if matches!(mode, MergeMode::UpToDate | MergeMode::Behind) {
-            let outcome = member.state.handle_session_completed(local_id, membership, true, Hlc::ZERO);
+            let validates_disk = true;
+            let outcome =
+                member.state.handle_session_completed(local_id, membership, validates_disk, Hlc::ZERO);
             member.is_caught_up = outcome == CatchUpOutcome::CaughtUp;
         }
     }
@@ -245,6 +252,6 @@ fn caught_up_members_have_all_writes_below_watermark() {
     }
     assert!(
         watermark_advances > 800 && restores > 300,
-        "the watermark rose {watermark_advances} times, {restores} backups were restored"
+        "too little coverage: {watermark_advances} watermark advances and {restores} restores"
     );
 }
