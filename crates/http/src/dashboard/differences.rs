@@ -10,7 +10,7 @@ use service::{ClusterView, RangeComparison, TreeComparison, TreePath};
 use crate::problem::Problem;
 
 use super::format;
-use super::overview::render_peer_picker;
+use super::members::render_peer_picker;
 
 /// Renders the form for choosing a peer, followed by the result of the comparison.
 pub(super) fn render_page(

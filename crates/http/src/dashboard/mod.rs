@@ -16,11 +16,16 @@
 //! There is no build step and no framework. To keep the overview up to date, the script receives new HTML as
 //! server-sent events and patches the parts of the DOM that differ.
 
+mod charts;
 mod differences;
+#[cfg(test)]
+pub(crate) mod fixtures;
 mod format;
 mod keys;
-pub(crate) mod overview;
+mod members;
+mod overview;
 mod sign_in;
+mod summary;
 
 use std::convert::Infallible;
 use std::sync::Arc;

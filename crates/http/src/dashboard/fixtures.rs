@@ -1,0 +1,104 @@
+//! Sample views of a cluster, for the tests of the dashboard and the metrics.
+
+use api::{Liveness, RepairMethod, RepairPhase, RepairSession, Repairs};
+use model::{ClusterId, NodeId};
+use service::{ClusterView, GcView, MemberView, NodeView, UnixMillis};
+
+pub(crate) const NOW: u64 = 1_700_000_000_000;
+
+pub(crate) fn member(id: u64, liveness: Liveness, sync_age_ms: u64) -> MemberView {
+    MemberView {
+        id: NodeId(id),
+        name: format!("n{id}"),
+        liveness,
+        leaving: false,
+        joined: None,
+        root: Some("aa".into()),
+        last_identical: Some(UnixMillis(NOW - sync_age_ms)),
+        holds_until: Some(UnixMillis(NOW - sync_age_ms)),
+        clock_ahead_ms: 0,
+        repair: None,
+        refused: None,
+        http: None,
+        gossip: None,
+    }
+}
+
+pub(crate) fn cluster_view(
+    members: Vec<MemberView>,
+    converged_age_ms: u64,
+    has_differences: bool,
+) -> ClusterView {
+    ClusterView {
+        cluster: Some(ClusterId([7; 16])),
+        node: NodeView {
+            ready: Some(true),
+            reason: None,
+            warnings: Vec::new(),
+            id: NodeId(1),
+            name: "n1".into(),
+            version: "0.1.0".into(),
+            wire: Some([1; 2]),
+            uptime_ms: 5_000,
+            http: "127.0.0.1:7710".into(),
+            gossip: "127.0.0.1:7711".into(),
+        },
+        root: "aa".into(),
+        converged_at: Some(UnixMillis(NOW - converged_age_ms)),
+        difference_age_ms: has_differences.then_some(converged_age_ms),
+        keys: 7,
+        tombstones: 0,
+        tree_bytes: 0,
+        forgetting: GcView::default(),
+        scrub: None,
+        damage: None,
+        quarantine_bytes: 0,
+        disk_nearly_full: false,
+        members,
+        removed: Vec::new(),
+    }
+}
+
+pub(crate) fn repairs_view(running: Option<RepairSession>) -> Repairs {
+    Repairs {
+        node: "n1".into(),
+        node_id: NodeId(1),
+        now_ms: NOW,
+        repairs: running.into_iter().collect(),
+        checks: 0,
+        outcomes: Default::default(),
+        failures: Default::default(),
+        totals: Default::default(),
+        governor: None,
+    }
+}
+
+pub(crate) fn running_session() -> RepairSession {
+    RepairSession {
+        id: "a-1".into(),
+        peer: "n3".into(),
+        peer_id: NodeId(3),
+        initiated: true,
+        started_ms: NOW - 4_000,
+        elapsed_ms: 4_000,
+        elapsed_us: 4_000_000,
+        phase: RepairPhase::Exchanging,
+        outcome: None,
+        failure: None,
+        method: Some(RepairMethod::Sketch),
+        reason: String::new(),
+        estimate: 3_000,
+        found: 2_990,
+        sent: 1_200,
+        received: 34,
+        bytes_sent: 1 << 20,
+        bytes_received: 1 << 10,
+        bytes_find: 0,
+        bytes_names: 0,
+        bytes_ideal: 0,
+        round_trips: 2,
+        frames: 9,
+        rate_bytes_per_second: 3 << 20,
+        remaining_ms: Some(11_500),
+    }
+}
