@@ -352,6 +352,7 @@ impl World {
                 let event = Box::new(Event::Durable { op });
                 self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event });
             }
+            Waiter::DigestResponse(response) => self.send_digest_response(*response),
             Waiter::Client { write_id, dot, key, replication: Some(replication), .. } => {
                 let context_token = self.pending_write_tokens.remove(&write_id);
                 self.acknowledge(id, write_id, dot);
@@ -476,25 +477,25 @@ fn event_kind(event: &Event) -> &'static str {
         Event::Wake => "wake",
         Event::Heartbeat { .. } => "heartbeat",
         Event::Frame { .. } => "frame",
-        Event::PartialFrame { .. } => "receiving",
+        Event::PartialFrame { .. } => "partial frame",
         Event::Connected { .. } => "connected",
         Event::Disconnected { .. } => "disconnected",
-        Event::LocalWrites { .. } => "wrote",
+        Event::LocalWrites { .. } => "local writes",
         Event::Stored { .. } => "stored",
-        Event::GcAdvanced { .. } => "advanced",
-        Event::Purged { .. } => "forgot",
+        Event::GcAdvanced { .. } => "gc advanced",
+        Event::Purged { .. } => "purged",
         Event::Durable { .. } => "durable",
         Event::StoreStopped { .. } => "store stopped",
-        Event::JoinRequest { .. } => "join asked",
-        Event::SeedMembership { .. } => "roster heard",
-        Event::ForegroundLoad(_) => "foreground",
-        Event::RepairRequest { .. } => "repair wanted",
-        Event::LeaveRequest { .. } => "leave wanted",
-        Event::EvictRequest { .. } => "evict wanted",
-        Event::QuorumWrite(_) => "store wanted",
-        Event::QuorumRead(_) => "read wanted",
-        Event::RangeQuery(_) => "range wanted",
-        Event::Cancel { .. } => "not wanted",
+        Event::JoinRequest { .. } => "join request",
+        Event::SeedMembership { .. } => "seed membership",
+        Event::ForegroundLoad(_) => "foreground load",
+        Event::RepairRequest { .. } => "repair request",
+        Event::LeaveRequest { .. } => "leave request",
+        Event::EvictRequest { .. } => "evict request",
+        Event::QuorumWrite(_) => "quorum write",
+        Event::QuorumRead(_) => "quorum read",
+        Event::RangeQuery(_) => "range query",
+        Event::Cancel { .. } => "cancel",
         Event::WritesClosed => "writes closed",
         Event::Stop => "stop",
     }

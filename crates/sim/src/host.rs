@@ -17,6 +17,7 @@ use rand::rngs::StdRng;
 use storage::{DurabilityWaiters, MemoryEngine, Seq, Store};
 
 use crate::clock::{NodeClock, WallClock};
+use crate::digest_reads::DigestRpc;
 use crate::disk::{Disk, MetaFile, SurvivingWrites};
 use crate::network::ConnectionId;
 use crate::quorum::ReplicationTarget;
@@ -158,6 +159,8 @@ pub(crate) struct Flusher {
 pub(crate) enum Waiter {
     /// The core, with the id of its operation.
     Core(u64),
+    /// The response to a peer's digest read.
+    DigestResponse(Box<DigestRpc>),
     /// A client write. `dot` (the ID of the write) is `None` if the write created no dot. `changed` is true
     /// if the write changed the entry. `replication` is set if other members must also store the write before
     /// the client gets its response.

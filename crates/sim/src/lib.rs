@@ -11,7 +11,7 @@
 //! | `host`, `disk`, `clock` | a simulated machine with its node, disk and clocks |
 //! | `lifecycle`, `seeds`, `driver` | starting and stopping nodes, joining a cluster, and executing the core's actions |
 //! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
-//! | `client`, `reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
+//! | `client`, `reads`, `digest_reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
 //! | `checks` | the invariant checks |
 //! | `fault` | fault injection |
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
@@ -27,13 +27,14 @@
 //! | `lifecycle`, `seeds` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `startup/bootstrap.rs` contacts the seeds |
 //! | `driver` | `crates/node/src/driver/runtime/protocol.rs`, which implements [`gossip::policy::runtime::Runtime`] for real nodes |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives; `crates/node/src/driver/runtime/inbound.rs` decodes |
-//! | `client`, `reads`, `quorum` | `crates/node/src/driver/service/mod.rs`, which serves writes and reads |
+//! | `client`, `reads`, `digest_reads`, `quorum` | `crates/node/src/driver/service/`, which serves writes and reads |
 //!
 //! Change both sides together. Where they differ, the simulator does not test the production behaviour.
 
 pub mod checks;
 pub mod client;
 mod clock;
+mod digest_reads;
 mod disk;
 mod driver;
 pub mod experiments;

@@ -85,6 +85,7 @@ impl Plan {
             core,
             limits,
             retain_context_tokens_from_writes: keep_write_tokens,
+            disable_digest_reads: false,
         };
         let hosts = random_hosts(host_count, &mut rng);
         let mut ops = random_workload(host_count, end, &mut rng_source.derive("clients", [0, 0]));

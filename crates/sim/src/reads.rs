@@ -2,12 +2,14 @@
 //! writes that the client has seen). A read with a token must reflect all writes in that token.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use gossip::core::{Event, QuorumRead, TimeSource};
+use gossip::core::{Event, QuorumRead, ReplyId, TimeSource};
 use gossip::policy::reads::{ReadCoordinator, ReadPlan};
-use model::{ClientContext, Dot, Entry, Key, SiblingSelection, context_token};
+use model::{ClientContext, Dot, Entry, HowMany, Key, SiblingSelection, context_token};
 
 use crate::client::{OpRequest, OpResult, ReceivedContextToken, no_member_running, request_timeout};
+use crate::digest_reads::PendingDigestRead;
 use crate::host::{HostId, Member};
 use crate::quorum::PendingOp;
 use crate::world::World;
@@ -21,6 +23,16 @@ pub(crate) struct PendingRead {
     pub(crate) client_context: Option<ClientContext>,
     /// The writes that the response must reflect.
     pub(crate) expectation: crate::checks::ReadExpectation,
+    pub(crate) digest_read: Option<PendingDigestRead>,
+    /// `None` once the full read has started.
+    pub(crate) unstarted_full_read: Option<FullRead>,
+}
+
+/// The parameters of a read that the protocol core performs by fetching and merging the members' entries.
+#[derive(Debug)]
+pub(crate) struct FullRead {
+    quorum: HowMany,
+    deadline: Duration,
 }
 
 impl World {
@@ -68,12 +80,9 @@ impl World {
         // The watermark is the time up to which every member has every write.
         let watermark = member.status.as_ref().map(|status| status.gc.watermark).unwrap_or_default();
         let coordinator = self.read_coordinator(host, member);
-        // Every plan except `Local` runs a full quorum read. For `Quorum`, a real node would first try a
-        // digest comparison, but the simulator omits that shortcut. `CatchUp` means that this node lacks a
-        // write in the client's token.
-        if coordinator.plan(stored_entry.as_ref(), client_context.as_ref(), watermark, required_members)
-            == ReadPlan::Local
-        {
+        let plan =
+            coordinator.plan(stored_entry.as_ref(), client_context.as_ref(), watermark, required_members);
+        if plan == ReadPlan::Local {
             return self.check_freshness_and_respond(
                 host,
                 key,
@@ -83,27 +92,40 @@ impl World {
             );
         }
         let expectation = self.read_expectation(host, key, required_members);
-        let pending = PendingRead {
+        let full_read = FullRead {
+            quorum: options.map(|options| options.quorum).unwrap_or_default(),
+            deadline: self.now + request_timeout(options),
+        };
+        let reply = self.register_pending_op(PendingOp::Read(Box::new(PendingRead {
             key: key.clone(),
             all_siblings,
-            client_context: client_context.clone(),
+            client_context,
             expectation,
-        };
-        let reply = self.register_pending_op(PendingOp::Read(Box::new(pending)));
-        let quorum = options.map(|options| options.quorum).unwrap_or_default();
-        let (key, read_timeout) = (key.clone(), request_timeout(options));
-        self.schedule_core_event(
-            host,
-            Event::QuorumRead(Box::new(QuorumRead {
-                reply,
-                key,
-                client_context,
-                quorum,
-                timeout: read_timeout,
-                trace: None,
-            })),
-        );
+            digest_read: None,
+            unstarted_full_read: Some(full_read),
+        })));
+        if plan == ReadPlan::Quorum && !self.disable_digest_reads {
+            self.start_digest_read(host, reply, required_members, stored_entry);
+        } else {
+            self.start_full_read(host, reply);
+        }
         OpResult::Pending
+    }
+
+    /// Passes a pending read to the protocol core, unless the core already has it.
+    pub(crate) fn start_full_read(&mut self, host: HostId, reply: ReplyId) {
+        let now = self.now;
+        let Some(read) = self.pending_read_mut(reply) else { return };
+        let Some(FullRead { quorum, deadline }) = read.unstarted_full_read.take() else { return };
+        let request = QuorumRead {
+            reply,
+            key: read.key.clone(),
+            client_context: read.client_context.clone(),
+            quorum,
+            timeout: deadline.saturating_sub(now),
+            trace: None,
+        };
+        self.schedule_core_event(host, Event::QuorumRead(Box::new(request)));
     }
 
     /// Checks and completes a read after enough members have responded.
@@ -113,7 +135,7 @@ impl World {
         pending: PendingRead,
         stored_entry: Option<&Entry>,
     ) {
-        let PendingRead { key, all_siblings, client_context, expectation } = pending;
+        let PendingRead { key, all_siblings, client_context, expectation, .. } = pending;
         self.check_quorum_read(host, &key, &expectation, stored_entry);
         let result =
             self.check_freshness_and_respond(host, &key, client_context.as_ref(), stored_entry, all_siblings);

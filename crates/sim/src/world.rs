@@ -21,6 +21,7 @@ use rand::rngs::StdRng;
 use crate::checks::Violation;
 use crate::client::Op;
 use crate::clock::WallClock;
+use crate::digest_reads::DigestRpc;
 use crate::disk::Disk;
 use crate::fault::Fault;
 use crate::host::{Host, HostId, HostSettings, HostState};
@@ -46,6 +47,9 @@ pub struct SimConfig {
     /// Whether clients save the context tokens (causal contexts) from write responses for later requests.
     /// They always save the tokens from reads.
     pub retain_context_tokens_from_writes: bool,
+    /// Whether quorum reads skip the comparison of digests and always merge the members' entries. A real node
+    /// does this while it has no RPC connection to a peer.
+    pub disable_digest_reads: bool,
 }
 
 /// The counters of a run.
@@ -117,6 +121,9 @@ pub(crate) enum SimEvent {
     SeedResponse { request_id: u64, response: Bytes },
     SeedTimeout { request_id: u64 },
     SeedPoll { host: HostId, epoch: u64, is_first_poll: bool },
+    DigestRequest(Box<DigestRpc>),
+    DigestResponse(Box<DigestRpc>),
+    DigestReadSlow { host: HostId, epoch: u64, reply: ReplyId },
     Op(Op),
     Fault(Fault),
     FaultEnd(Fault),
@@ -144,6 +151,8 @@ pub struct World {
     pub(crate) context_tokens: Vec<crate::client::ReceivedContextToken>,
     /// See [`SimConfig::retain_context_tokens_from_writes`].
     pub(crate) retain_context_tokens_from_writes: bool,
+    /// See [`SimConfig::disable_digest_reads`].
+    pub(crate) disable_digest_reads: bool,
     /// The context tokens of writes that are not acknowledged yet, by write id.
     pub(crate) pending_write_tokens: BTreeMap<u64, crate::client::ReceivedContextToken>,
     pub(crate) last_write_id: u64,
@@ -178,6 +187,7 @@ impl World {
             violation: None,
             context_tokens: Vec::new(),
             retain_context_tokens_from_writes: config.retain_context_tokens_from_writes,
+            disable_digest_reads: config.disable_digest_reads,
             pending_write_tokens: BTreeMap::new(),
             last_write_id: 0,
             pending_ops: BTreeMap::new(),
@@ -302,8 +312,11 @@ impl World {
             | SimEvent::Dial { host, .. }
             | SimEvent::DialFailed { host, .. }
             | SimEvent::SeedPoll { host, .. }
+            | SimEvent::DigestReadSlow { host, .. }
             | SimEvent::Datagram { to: host, .. }
             | SimEvent::SeedRequest { to: host, .. } => *host,
+            SimEvent::DigestRequest(request) => request.peer_host,
+            SimEvent::DigestResponse(response) => response.coordinator_host,
             SimEvent::Hello { conn }
             | SimEvent::Delivery { conn }
             | SimEvent::PartialFrameProgress { conn }
@@ -356,6 +369,11 @@ impl World {
             SimEvent::SeedTimeout { request_id } => self.handle_seed_timeout(request_id),
             SimEvent::SeedPoll { host, epoch, is_first_poll: is_first } if epoch == self.epoch_of(host) => {
                 self.poll_seeds(host, is_first)
+            }
+            SimEvent::DigestRequest(request) => self.handle_digest_request(*request),
+            SimEvent::DigestResponse(response) => self.handle_digest_response(&response),
+            SimEvent::DigestReadSlow { host, epoch, reply } if epoch == self.epoch_of(host) => {
+                self.start_full_read(host, reply)
             }
             SimEvent::Op(op) => self.execute_op(op),
             SimEvent::Fault(fault) => self.inject(&fault),

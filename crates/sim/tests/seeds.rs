@@ -2,7 +2,7 @@
 //! failing plan can be shrunk.
 
 use sim::plan::{Plan, PlanOptions};
-use sim::run::{run, shrink};
+use sim::run::{run, run_untraced, shrink};
 use sim::{Rule, Rules};
 
 #[test]
@@ -25,6 +25,18 @@ fn same_seed_gives_same_trace() {
     }
     let trace = |seed| run(&Plan::random(seed, PlanOptions::default()), false).trace_hash;
     assert_ne!(trace(1), trace(2));
+}
+
+#[test]
+fn random_runs_complete_quorum_reads_on_both_paths() {
+    let (mut digest_reads, mut full_reads) = (0, 0);
+    for seed in 0..6 {
+        let outcome = run(&Plan::random(seed, PlanOptions::default()), true);
+        let count = |fragment| outcome.log.iter().filter(|line| line.contains(fragment)).count();
+        digest_reads += count("finds that all digests");
+        full_reads += count("responds with Read(Ok");
+    }
+    assert!(digest_reads > 0 && full_reads > 0, "{digest_reads} digest reads, {full_reads} full reads");
 }
 
 /// With a rule disabled, random runs find a violation, and shrinking removes most of the plan's faults and
@@ -163,16 +175,28 @@ const NO_GC_REGRESSION_SEEDS: &[(u64, &str)] = &[
 fn regression_seeds_without_gc_pass() {
     let options = PlanOptions { gc_enabled: false, ..PlanOptions::default() };
     for (seed, description) in NO_GC_REGRESSION_SEEDS {
-        let outcome = run(&Plan::random(*seed, options), false);
-        assert_eq!(outcome.violation, None, "seed {seed}: {description}");
+        assert_passes_on_both_read_paths(*seed, options, description);
     }
 }
 
 #[test]
 fn quorum_regression_seeds_pass() {
     for (seed, description) in QUORUM_REGRESSION_SEEDS {
-        let outcome = run(&Plan::random(*seed, PlanOptions::default()), false);
-        assert_eq!(outcome.violation, None, "seed {seed}: {description}");
+        assert_passes_on_both_read_paths(*seed, PlanOptions::default(), description);
+    }
+}
+
+/// Runs a seed with and without digest reads. Their messages shift the timing of a run, and a regression seed
+/// reproduces its situation only with the timing under which it failed.
+fn assert_passes_on_both_read_paths(seed: u64, options: PlanOptions, description: &str) {
+    let mut plan = Plan::random(seed, options);
+    for disable_digest_reads in [true, false] {
+        plan.config.disable_digest_reads = disable_digest_reads;
+        let (violation, _) = run_untraced(&plan);
+        assert_eq!(
+            violation, None,
+            "seed {seed} ({description}), {options:?}, disable_digest_reads: {disable_digest_reads}"
+        );
     }
 }
 
@@ -215,7 +239,10 @@ fn regression_seeds_with_unknown_options_pass_in_every_mode() {
         PlanOptions { gc_enabled: false, ..default },
     ] {
         for seed in UNKNOWN_OPTIONS_REGRESSION_SEEDS {
-            assert_eq!(run(&Plan::random(*seed, options), false).violation, None, "seed {seed}, {options:?}");
+            // These seeds failed with the timing of runs without digest reads.
+            let mut plan = Plan::random(*seed, options);
+            plan.config.disable_digest_reads = true;
+            assert_eq!(run_untraced(&plan).0, None, "seed {seed}, {options:?}");
         }
     }
 }

@@ -5,6 +5,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`connections`] | accepting a hello, and choosing which of two connections to a peer to keep |
+//! | [`digest_reads`] | the fast path of a quorum read, which compares digests |
 //! | [`identity`] | choosing the writer ID, the cluster ID and the digest key |
 //! | [`merges`] | ordering events and actions with respect to concurrent merges |
 //! | [`written_keys`] | batching notifications of client writes for the core |
@@ -17,6 +18,7 @@
 //! | [`store`] | executing the core's store actions |
 
 pub mod connections;
+pub mod digest_reads;
 pub mod identity;
 pub mod merges;
 pub mod outgoing;

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use gossip::core::{CoreResponse, Event, QuorumRead, QuorumWrite, ServingState, Status};
-use gossip::liveness::LivenessState;
+use gossip::core::{CoreResponse, Event, QuorumRead, QuorumWrite};
 use gossip::membership::MembershipVersion;
+use gossip::policy::digest_reads::{DigestRead, DigestReadProgress, DigestResponder};
 use gossip::policy::requests::{TooFewMembers, required_members};
 use gossip::quorum::{DigestCheck, QuorumError, entry_digest};
 use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
-use rand::seq::IteratorRandom;
 use service::ServiceError;
 use storage::Seq;
 use tokio::sync::Notify;
 use transport::{RpcHandler, RpcReply};
 
+use crate::driver::replica::Replica;
 use crate::driver::runtime::pending_requests::NoResponseError;
 use crate::driver::state::{ActiveMember, NodeState};
 use crate::driver::telemetry::traces::ReplicaSpan;
@@ -167,26 +167,18 @@ impl ActiveMember {
         digest_request: DigestCheck,
         start_full_read: &Notify,
     ) -> bool {
-        let peer_count = quorum.required.saturating_sub(1);
-        let peers = {
-            let status = self.status.borrow();
-            let can_answer = can_answer_quorum_reads(&status);
-            let live_peers = status
-                .members
-                .iter()
-                .filter(|member| member.state == LivenessState::Alive && member.id != status.node);
-            live_peers
-                .map(|member| member.id)
-                .sample(&mut rand::rng(), if can_answer { peer_count } else { 0 })
-        };
-        if peers.len() < peer_count {
-            return false;
-        }
+        let digest_read = DigestRead::start(
+            &self.status.borrow(),
+            quorum.required,
+            quorum.membership_version,
+            &mut rand::rng(),
+        );
+        let Some(mut digest_read) = digest_read else { return false };
         let payload = digest_request.encode();
         // All requests are sent before the first response is awaited.
-        let responses: Vec<_> =
-            peers.iter().map(|id| self.transport.send_rpc(*id, payload.clone())).collect();
-        for response in responses {
+        let send = |peer: &NodeId| (*peer, self.transport.send_rpc(*peer, payload.clone()));
+        let responses: Vec<_> = digest_read.pending_peers().iter().map(send).collect();
+        for (peer, response) in responses {
             let Some(response) = response else { return false };
             let response = match response.await {
                 Ok(RpcReply::Response(response)) => Ok(response),
@@ -197,15 +189,14 @@ impl ActiveMember {
                 }
                 Err(error) => Err(error),
             };
-            if !response.is_ok_and(|response| DigestCheck::decode_response(&response)) {
-                return false;
+            let Ok(response) = response else { return false };
+            match digest_read.handle_response(peer, &response, &self.status.borrow()) {
+                DigestReadProgress::Waiting => {}
+                DigestReadProgress::Matched => return true,
+                DigestReadProgress::NeedsFullRead => return false,
             }
         }
-        // The state is checked again, because it may have changed during the wait. This node may have learned
-        // that it lacks data (`Rule::BehindNodeRejectsClients`). Or the membership may have changed, so that
-        // a responding peer no longer counts towards the quorum (`Rule::ResyncAfterReconfiguration`).
-        let status = self.status.borrow();
-        can_answer_quorum_reads(&status) && status.membership_version == quorum.membership_version
+        false
     }
 
     /// Reads a key through the protocol. Returns the merged entry once a quorum has responded and the entry
@@ -262,20 +253,10 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
     let received_at = Instant::now();
     let member = node_state.member()?;
     let digest_request = DigestCheck::decode(payload)?;
-    let can_answer = {
-        let status = member.status.borrow();
-        status.members.iter().find(|member| member.id == from)?;
-        can_answer_quorum_reads(&status)
-    };
-    // A store error counts as a mismatch, which is always safe because it only causes a full read. The store
-    // reports its own failure.
-    let compare = || {
-        member.replica.blocking_limiter.run_without_permit(|| {
-            digest_request.matches_store(&member.replica.store, &member.replica.digest_key).ok()
-        })
-    };
-    let comparison = can_answer.then(compare).flatten();
-    let (is_match, required_seq) = comparison.unwrap_or((false, Seq::default()));
+    let responder = DigestResponder::admit(&member.status.borrow(), from)?;
+    let Replica { blocking_limiter, store, digest_key, .. } = &*member.replica;
+    let (response, required_seq) =
+        blocking_limiter.run_without_permit(|| responder.respond(&digest_request, store, digest_key));
     if let (Some(tracer), Some(parent)) = (&node_state.tracer, digest_request.trace) {
         tracer.record_when_durable(
             ReplicaSpan { from, name: "replica read", parent, received_at },
@@ -283,11 +264,5 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
             required_seq,
         );
     }
-    Some((DigestCheck::encode_response(is_match), required_seq))
-}
-
-/// Returns whether this node's data can count towards a read quorum. It cannot if the node is behind (may
-/// lack data, `Rule::BehindNodeRejectsClients`), if it has lost records, or if its store has stopped.
-fn can_answer_quorum_reads(status: &Status) -> bool {
-    status.has_complete_data && matches!(status.serving, ServingState::Ready | ServingState::Leaving)
+    Some((response, required_seq))
 }
