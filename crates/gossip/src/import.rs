@@ -175,8 +175,12 @@ mod tests {
         entry
     }
 
-    fn import_params(is_same_cluster: bool, watermark: u64) -> ImportParams {
-        let gc_bounds = GcBounds { watermark: Hlc::new(watermark, 0), horizon: Hlc::ZERO };
+    fn same_cluster_params() -> ImportParams {
+        import_params(true, 0)
+    }
+
+    fn import_params(is_same_cluster: bool, watermark_ms: u64) -> ImportParams {
+        let gc_bounds = GcBounds { watermark: Hlc::new(watermark_ms, 0), horizon: Hlc::ZERO };
         ImportParams { is_same_cluster, gc_bounds, now_ms: 1_000 }
     }
 
@@ -185,14 +189,14 @@ mod tests {
         let old = single_value(dot(50, 1), "old");
         let tombstone = deleted(old.clone(), dot(60, 1));
         let newer = with_write(old.clone(), None, dot(60, 2), "new", Expiry::NEVER);
-        for (stored, is_same_cluster, watermark, expected) in [
+        for (stored, is_same_cluster, watermark_ms, expected) in [
             (&old, true, 0, ImportStatus::Present),
             (&tombstone, true, 0, ImportStatus::Deleted),
             (&newer, true, 0, ImportStatus::Superseded),
             // The tombstone was purged, or the write was lost with the disks that stored it.
             (&Entry::default(), true, 60, ImportStatus::Deleted),
             (&Entry::default(), true, 49, ImportStatus::Missing),
-            (&single_value(dot(60, 2), "beside"), true, 0, ImportStatus::Missing),
+            (&single_value(dot(60, 2), "concurrent"), true, 0, ImportStatus::Missing),
             // Dots and the watermark are meaningless for an export from another cluster.
             (&Entry::default(), false, 60, ImportStatus::Missing),
             (&single_value(dot(900, 7), "old"), false, 0, ImportStatus::Present),
@@ -200,9 +204,9 @@ mod tests {
             (&deleted(single_value(dot(900, 7), "old"), dot(910, 7)), false, 0, ImportStatus::Deleted),
         ] {
             assert_eq!(
-                classify(stored, &old, import_params(is_same_cluster, watermark)),
+                classify(stored, &old, import_params(is_same_cluster, watermark_ms)),
                 [expected],
-                "{stored:?} {is_same_cluster} {watermark}"
+                "{stored:?} {is_same_cluster} {watermark_ms}"
             );
         }
     }
@@ -212,7 +216,7 @@ mod tests {
         let expires_at = |ms| Expiry::at(Hlc::new(ms, 0));
         let exported = |expiry| with_write(Entry::default(), None, dot(50, 1), "v", expiry);
         let stored = |expiry| with_write(Entry::default(), None, dot(40, 9), "v", expiry);
-        let status = |stored: &Entry, expiry| classify(stored, &exported(expiry), import_params(true, 0));
+        let status = |stored: &Entry, expiry| classify(stored, &exported(expiry), same_cluster_params());
         assert_eq!(status(&Entry::default(), expires_at(999)), [ImportStatus::Expired]);
         assert_eq!(status(&Entry::default(), expires_at(1_001)), [ImportStatus::Missing]);
         assert_eq!(status(&stored(expires_at(2_000)), Expiry::NEVER), [ImportStatus::Missing]);
@@ -224,7 +228,7 @@ mod tests {
     fn restore_reverts_key_and_is_idempotent() {
         let old = single_value(dot(50, 1), "old");
         let concurrent =
-            with_write(old.clone(), Some(&Context::default()), dot(60, 2), "beside", Expiry::NEVER);
+            with_write(old.clone(), Some(&Context::default()), dot(60, 2), "concurrent", Expiry::NEVER);
         let newer = with_write(old.clone(), None, dot(60, 2), "new", Expiry::NEVER);
         for (stored, exported, expected) in [
             (&old, &old, vec![ImportStatus::Present]),
@@ -236,18 +240,18 @@ mod tests {
             (&single_value(dot(900, 7), "old"), &old, vec![ImportStatus::Present]),
         ] {
             assert_eq!(
-                classify_for_restore(stored, exported, import_params(true, 0)),
+                classify_for_restore(stored, exported, same_cluster_params()),
                 expected,
                 "{stored:?} {exported:?}"
             );
         }
         let expired = with_write(Entry::default(), None, dot(50, 1), "v", Expiry::at(Hlc::new(999, 0)));
         assert_eq!(
-            classify_for_restore(&newer, &expired, import_params(true, 0)),
+            classify_for_restore(&newer, &expired, same_cluster_params()),
             [ImportStatus::Expired],
             "an expired value does not replace the newer value"
         );
-        assert_eq!(classify_for_restore(&expired, &expired, import_params(true, 0)), [ImportStatus::Expired]);
+        assert_eq!(classify_for_restore(&expired, &expired, same_cluster_params()), [ImportStatus::Expired]);
     }
 
     /// Writer 1's write at time 50 is lost, and writer 2 imports it at time 100. The original must not
@@ -264,7 +268,7 @@ mod tests {
         merged.merge(&old);
         assert_eq!(merged, restored, "the original write does not become a duplicate sibling");
         assert_eq!(
-            classify(&deleted(restored, dot(110, 2)), &old, import_params(true, 0)),
+            classify(&deleted(restored, dot(110, 2)), &old, same_cluster_params()),
             [ImportStatus::Deleted]
         );
         // An earlier write of writer 1 remains a sibling, although the context now covers its dot.

@@ -42,6 +42,12 @@ use crate::clock::Now;
 /// have not been seen yet.
 pub use api::Liveness as LivenessState;
 
+/// The maximum number of gossip rounds in which a stopping node sends its goodbye.
+const GOODBYE_ROUNDS_MAX: usize = 12;
+/// The values for the argument of foca's `apply_many` that says whether to gossip the applied updates.
+const BROADCAST: bool = true;
+const NO_BROADCAST: bool = false;
+
 /// The local view of one member's liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberLiveness {
@@ -192,7 +198,7 @@ impl Liveness {
         let foca_member = self.foca.iter_membership_state().find(|member| member.id().node == node).cloned();
         if let Some(identity) = foca_member.map(|member| *member.id()) {
             let updates = std::iter::once(Member::down(identity));
-            let result = self.foca.apply_many(updates, false, &mut self.runtime);
+            let result = self.foca.apply_many(updates, NO_BROADCAST, &mut self.runtime);
             self.process_foca_output(now, result);
             let result = self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.runtime);
             self.process_foca_output(now, result);
@@ -208,7 +214,7 @@ impl Liveness {
             self.members.get(&node).filter(|liveness| liveness.state != LivenessState::Down)
         {
             let updates = std::iter::once(Member::down(Identity { node, epoch: liveness.epoch }));
-            let result = self.foca.apply_many(updates, true, &mut self.runtime);
+            let result = self.foca.apply_many(updates, BROADCAST, &mut self.runtime);
             self.process_foca_output(now, result);
         }
     }
@@ -240,7 +246,8 @@ impl Liveness {
         if !filtered.overflow_updates.is_empty()
             && self.members.get(&sender).is_some_and(is_live_with_sender_epoch)
         {
-            let result = self.foca.apply_many(filtered.overflow_updates.into_iter(), true, &mut self.runtime);
+            let updates = filtered.overflow_updates.into_iter();
+            let result = self.foca.apply_many(updates, BROADCAST, &mut self.runtime);
             self.process_foca_output(now, result);
         }
         if filtered.is_goodbye && self.state(sender) == LivenessState::Down {
@@ -284,7 +291,7 @@ impl Liveness {
         self.process_foca_output(now, result);
         // Each gossip round sends the goodbye to `indirect_probes` random members. Run enough rounds to reach
         // nearly all members directly.
-        let rounds = (2 * active_count / self.config.indirect_probes.max(1) + 1).min(12);
+        let rounds = (2 * active_count / self.config.indirect_probes.max(1) + 1).min(GOODBYE_ROUNDS_MAX);
         for _ in 0..rounds {
             let result = self.foca.gossip(&mut self.runtime);
             self.process_foca_output(now, result);
@@ -390,7 +397,7 @@ impl Liveness {
         }
         // After foca renews its identity (moves to a new epoch), it stays inactive until it gets input. No
         // live peer may be left to send any, so reactivate it with an empty update.
-        let reactivation = self.foca.apply_many(std::iter::empty(), false, &mut self.runtime);
+        let reactivation = self.foca.apply_many(std::iter::empty(), NO_BROADCAST, &mut self.runtime);
         debug_assert!(reactivation.is_ok(), "nothing was applied");
         while let Some((to, body)) = self.runtime.to_send() {
             if let Ok(header) = PostcardCodec.decode_header(&mut &body[..]) {
@@ -663,6 +670,12 @@ struct ConnectionState {
     in_long_repair: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ConnectionChange {
+    Opened,
+    Closed,
+}
+
 impl PeerConnections {
     /// Combines a member's heartbeat state with the state of its connections.
     fn effective_state(&self, node: NodeId, heartbeat_state: LivenessState) -> LivenessState {
@@ -682,8 +695,9 @@ impl PeerConnections {
         }
     }
 
-    fn set_open(&mut self, node: NodeId, outbound: bool, is_open: bool) {
+    fn apply_change(&mut self, node: NodeId, outbound: bool, change: ConnectionChange) {
         let connection = self.by_peer.entry(node).or_default();
+        let is_open = change == ConnectionChange::Opened;
         *(if outbound { &mut connection.outbound } else { &mut connection.inbound }) = is_open;
         if !connection.outbound && !connection.inbound {
             self.by_peer.remove(&node);
@@ -695,7 +709,7 @@ impl Liveness {
     /// Records that an outbound or inbound connection was opened. Announces this node to the member if its
     /// heartbeats are missing.
     pub fn handle_connected(&mut self, now: Now, node: NodeId, outbound: bool) {
-        self.update_connection(now, node, outbound, true);
+        self.update_connection(now, node, outbound, ConnectionChange::Opened);
         if self.members.get(&node).is_some_and(|liveness| liveness.state == LivenessState::Down) {
             self.announce_to(now, node);
         }
@@ -704,15 +718,16 @@ impl Liveness {
     /// Records that a connection was closed. That is the first sign of a process exit, so probing resumes
     /// immediately if it was suspended.
     pub fn handle_disconnected(&mut self, now: Now, node: NodeId, outbound: bool) {
-        self.update_connection(now, node, outbound, false);
+        self.update_connection(now, node, outbound, ConnectionChange::Closed);
         self.probe_soon(now, node);
     }
 
     /// Records that the member has sent data in a long repair, which implies connections in both directions.
     /// Until [`Liveness::finish_transfer`], the member counts as alive even if its heartbeats fail.
     pub fn record_transfer(&mut self, now: Now, node: NodeId) {
-        self.update_connection(now, node, true, true);
-        self.update_connection(now, node, false, true);
+        for outbound in [true, false] {
+            self.update_connection(now, node, outbound, ConnectionChange::Opened);
+        }
         self.connections.by_peer.entry(node).or_default().in_long_repair = true;
     }
 
@@ -735,9 +750,9 @@ impl Liveness {
         (self.state(node) != LivenessState::Down).then_some(liveness.since)
     }
 
-    fn update_connection(&mut self, now: Now, node: NodeId, outbound: bool, is_open: bool) {
+    fn update_connection(&mut self, now: Now, node: NodeId, outbound: bool, change: ConnectionChange) {
         let previous_state = self.state(node);
-        self.connections.set_open(node, outbound, is_open);
+        self.connections.apply_change(node, outbound, change);
         let current_state = self.state(node);
         if let Some(liveness) = self.members.get_mut(&node).filter(|_| previous_state != current_state) {
             liveness.since = now.mono;

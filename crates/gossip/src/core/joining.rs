@@ -133,7 +133,12 @@ impl Joins {
         evictions: &Evictions,
         env: Env<'_>,
     ) {
-        let should_defer = matches!(response, JoinResponse::Rejected(rejection) if self.is_replacement_in_progress(&join.request, rejection, node, peers, evictions, env));
+        let should_defer = match response {
+            JoinResponse::Rejected(rejection) => {
+                self.is_replacement_in_progress(&join.request, rejection, node, peers, evictions, env)
+            }
+            _ => false,
+        };
         if should_defer && env.now.mono < join.deadline && self.pending_count() < PENDING_JOINS_MAX {
             if self.pending.is_empty() {
                 self.recheck_at = env.now.mono + RECHECK_INTERVAL;

@@ -92,6 +92,13 @@ enum LeavePhase {
     Left { driver_notified: bool },
 }
 
+/// Whether a node hands over its data before it leaves (`Graceful`) or skips the handover (`Forced`).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeaveKind {
+    Graceful,
+    Forced,
+}
+
 /// The state of this node's departure.
 #[derive(Debug, Default)]
 pub(super) struct LeaveState {
@@ -152,7 +159,7 @@ impl LeaveState {
             return Err(LeaveError::NotAMember);
         }
         if force {
-            return self.remove_self(true, node, env).map(Some);
+            return self.remove_self(LeaveKind::Forced, node, env).map(Some);
         }
         if node.is_leaving() {
             return Ok(None);
@@ -196,7 +203,7 @@ impl LeaveState {
         if node.config.rules.is_enabled(Rule::HandOverBeforeLeaving) {
             None
         } else {
-            self.remove_self(false, node, env).ok()
+            self.remove_self(LeaveKind::Graceful, node, env).ok()
         }
     }
 
@@ -257,15 +264,15 @@ impl LeaveState {
         gc: &GarbageCollector,
         env: Env<'_>,
     ) -> Option<MembershipChange> {
-        let is_new_session = |prior_sessions: &BTreeSet<SessionId>| !prior_sessions.contains(&session.id());
-        if matches!(&self.phase, Some(LeavePhase::HandingOver { prior_sessions, .. }) if is_new_session(prior_sessions))
+        let Some(LeavePhase::HandingOver { prior_sessions, .. }) = &self.phase else { return None };
+        if !prior_sessions.contains(&session.id())
             && can_hand_over_to(session.peer(), node)
             // If this node's disk may be an old backup and the node has admitted a member, it waits. Members
             // that are missing from the backup need time to connect first.
             && !gc.must_delay_leave_for_new_member(env.now.mono, node)
         {
             tracing::info!(to = %node.meta.membership.display_name(session.peer()), "handed over this node's data");
-            return self.remove_self(false, node, env).ok();
+            return self.remove_self(LeaveKind::Graceful, node, env).ok();
         }
         None
     }
@@ -273,7 +280,7 @@ impl LeaveState {
     /// Removes this node from the membership, stops serving, and starts to announce the removal.
     fn remove_self(
         &mut self,
-        forced: bool,
+        kind: LeaveKind,
         node: &mut LocalNode,
         env: Env<'_>,
     ) -> Result<MembershipChange, LeaveError> {
@@ -288,9 +295,10 @@ impl LeaveState {
             .membership
             .remove(local_id, Removal { removed_at: timestamp, removed_by: local_id })
             .map_err(|_| LeaveError::NotAMember)?;
-        node.meta.quarantine_pending = forced;
+        let is_forced = kind == LeaveKind::Forced;
+        node.meta.quarantine_pending = is_forced;
         node.meta.stability.behind_reason = None;
-        let deadline = forced.then_some(env.now.mono + FORCED_ANNOUNCE_TIMEOUT);
+        let deadline = is_forced.then_some(env.now.mono + FORCED_ANNOUNCE_TIMEOUT);
         self.phase = Some(LeavePhase::Announcing { resend_at: env.now.mono, deadline });
         node.emit(Action::CloseWrites);
         Ok(MembershipChange { previous })

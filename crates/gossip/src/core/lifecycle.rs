@@ -59,7 +59,8 @@ impl Core {
     }
 
     pub(super) fn handle_evict_request(&mut self, reply: ReplyId, target: NodeId, force: bool, env: Env<'_>) {
-        let result = match (force, self.node.meta.node == target) {
+        let is_target_self = self.node.meta.node == target;
+        let result = match (force, is_target_self) {
             (true, true) => self.evict_self(env).map(Some),
             (true, false) => eviction::evict_by_force(target, &mut self.node, env).map(|(change, result)| {
                 self.handle_membership_change(change, env);
@@ -76,8 +77,9 @@ impl Core {
     }
 
     fn evict_self(&mut self, env: Env<'_>) -> Result<EvictionResult, EvictError> {
+        let force = true;
         let result =
-            self.leave(true, env).map(|()| EvictionResult { promise_counts: None, last_in_sync_ms: None });
+            self.leave(force, env).map(|()| EvictionResult { promise_counts: None, last_in_sync_ms: None });
         result.map_err(|error| match error {
             LeaveError::NotAMember => EvictError::NotAMember,
             _ => EvictError::NotReady,

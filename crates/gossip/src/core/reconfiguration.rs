@@ -183,8 +183,8 @@ impl Core {
         }
     }
 
-    pub(super) fn handle_disconnected(&mut self, peer: NodeId, dialed: bool, env: Env<'_>) {
-        self.peers.record_disconnect(peer, dialed, env);
+    pub(super) fn handle_disconnected(&mut self, peer: NodeId, is_outbound: bool, env: Env<'_>) {
+        self.peers.record_disconnect(peer, is_outbound, env);
         self.gc.resend_all_publications(peer);
         self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
         self.end_session_with_peer(peer, env);

@@ -154,7 +154,10 @@ impl UnreplicatedScan {
         let unreplicated_part = |(key, stored): (Key, storage::StoredEntry)| {
             let dots = stored.entry.siblings().iter().map(Sibling::dot);
             let dots: Vec<Dot> = dots.filter(|dot| !replicated_up_to.covers(*dot)).collect();
-            (!dots.is_empty()).then(|| (key, split_siblings(&stored.entry, &dots).1))
+            (!dots.is_empty()).then(|| {
+                let (_replicated, unreplicated) = split_siblings(&stored.entry, &dots);
+                (key, unreplicated)
+            })
         };
         let entries: Vec<(Key, Entry)> = page.rows.into_iter().filter_map(unreplicated_part).collect();
         if entries.is_empty() {

@@ -53,8 +53,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The interval between probes of the full rate. Probes take less than 1% of the time, so that they do not
 /// affect the clients' 99th percentile.
 const PROBE_INTERVAL: Duration = Duration::from_secs(40);
-/// The interval before each of the first two probes.
+/// The shorter interval that precedes each of the first `INITIAL_PROBE_COUNT` probes.
 const INITIAL_PROBE_INTERVAL: Duration = Duration::from_secs(25);
+const INITIAL_PROBE_COUNT: u32 = 2;
 /// How long a repair must run before its first probe.
 const PROBE_START_DELAY: Duration = Duration::from_secs(25);
 /// A probe ignores this initial period, because the sender first uses up its flow control credit in a burst.
@@ -78,6 +79,10 @@ const LIMIT_UTILIZATION_MIN: f64 = 0.8;
 /// The weight of a window in the mean repair rate. Smoothing is needed because frames are sent in bursts, as
 /// flow control credit arrives.
 const MEAN_RATE_WEIGHT: f64 = 0.2;
+/// The number of windows that the mean repair rate must cover before it is compared with the limit.
+const MEAN_RATE_WINDOWS_MIN: u32 = 6;
+/// A shorter window counts as this long, so that rates are never computed over a near-zero duration.
+const WINDOW_SECS_MIN: f64 = 0.05;
 /// A probe that transfers fewer bytes than this is discarded.
 const PROBE_BYTES_MIN: u64 = 16 << 10;
 /// Traffic after a gap of this length counts as a new repair.
@@ -277,7 +282,7 @@ impl RateController {
 
     /// Updates the controller at the end of a window.
     pub(super) fn record_window(&mut self, now: Duration, load: ForegroundLoad) {
-        let elapsed = now.saturating_sub(self.window_started_at).as_secs_f64().max(0.05);
+        let elapsed = now.saturating_sub(self.window_started_at).as_secs_f64().max(WINDOW_SECS_MIN);
         let during_repair = self.window_bytes > 0;
         let repair_rate = self.window_bytes as f64 / elapsed;
         (self.window_started_at, self.window_bytes) = (now, 0);
@@ -324,7 +329,7 @@ impl RateController {
         self.mean_rate_windows += 1;
         let weight = MEAN_RATE_WEIGHT.max(1.0 / f64::from(self.mean_rate_windows));
         self.mean_rate += weight * (rate - self.mean_rate);
-        if self.mean_rate_windows < 6 {
+        if self.mean_rate_windows < MEAN_RATE_WINDOWS_MIN {
             return;
         }
         match self.limit() {
@@ -350,9 +355,8 @@ impl RateController {
                 self.full_rate_corrected = true;
                 self.measured_full_rate = Some(self.mean_rate);
                 self.mean_rate_windows = 0;
-                // The slowdown may be temporary, so probe again sooner. With a `probe_count` below 2,
-                // `is_probe_due` uses the shorter interval.
-                self.probe_count = self.probe_count.min(1);
+                // The slowdown may be temporary, so probe again after the shorter interval.
+                self.probe_count = self.probe_count.min(INITIAL_PROBE_COUNT - 1);
             }
             Some(_) => {}
         }
@@ -398,7 +402,7 @@ impl RateController {
     }
 
     fn update_phase(&mut self, now: Duration, requests: u64) {
-        let repairing = self.last_window_had_repair;
+        let is_repairing = self.last_window_had_repair;
         match self.phase {
             Phase::Paused { since } => {
                 let is_baseline_measured = self.baseline_measured_at.is_some_and(|at| at > since);
@@ -407,11 +411,11 @@ impl RateController {
                     self.phase = Phase::Paced;
                 }
             }
-            Phase::ProbingRate { .. } if !repairing => {
+            Phase::ProbingRate { .. } if !is_repairing => {
                 self.phase = Phase::Paced;
                 self.last_probe_at = now;
             }
-            Phase::Paced if repairing && self.repair_bytes >= PAUSE_THRESHOLD_BYTES => {
+            Phase::Paced if is_repairing && self.repair_bytes >= PAUSE_THRESHOLD_BYTES => {
                 let interval =
                     if self.baseline_us.is_some() { BASELINE_REFRESH_INTERVAL } else { BASELINE_RETRY_DELAY };
                 let last_attempt = self.last_pause_at.max(self.baseline_measured_at);
@@ -425,7 +429,8 @@ impl RateController {
     }
 
     fn is_probe_due(&self, now: Duration) -> bool {
-        let interval = if self.probe_count < 2 { INITIAL_PROBE_INTERVAL } else { PROBE_INTERVAL };
+        let interval =
+            if self.probe_count < INITIAL_PROBE_COUNT { INITIAL_PROBE_INTERVAL } else { PROBE_INTERVAL };
         now >= self.repair_started_at.saturating_add(PROBE_START_DELAY)
             && now >= self.last_probe_at.saturating_add(interval)
     }

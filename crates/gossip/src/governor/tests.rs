@@ -67,6 +67,14 @@ impl NodeModel {
         (ForegroundLoad { requests, p99_us }, slowdown)
     }
 
+    fn run_with_repair(&mut self, governor: &mut Governor, now: &mut Duration, seconds: u32) -> RunStats {
+        self.run(governor, now, seconds, true)
+    }
+
+    fn run_without_repair(&mut self, governor: &mut Governor, now: &mut Duration, seconds: u32) -> RunStats {
+        self.run(governor, now, seconds, false)
+    }
+
     /// Simulates the node for `seconds`. If `is_repairing` is set, it repairs as fast as the governor allows.
     fn run(
         &mut self,
@@ -122,23 +130,33 @@ fn new_governor(cap: Option<u64>, adaptive: bool) -> Governor {
     Governor::new(GovernorConfig { max_bytes_per_second, adaptive }, Duration::ZERO)
 }
 
+/// Creates a governor that reacts to client latency and has no fixed limit.
+fn adaptive_governor() -> Governor {
+    new_governor(None, true)
+}
+
+/// Creates a governor that ignores client latency and enforces only `cap`.
+fn fixed_governor(cap: Option<u64>) -> Governor {
+    new_governor(cap, false)
+}
+
 #[test]
 fn protects_client_latency_while_repair_keeps_minimum_share() {
     for seed in 0..20 {
         let mut node = NodeModel::new(seed);
         let mut now = Duration::ZERO;
         let mut ungoverned_node = NodeModel::new(seed);
-        let ungoverned = ungoverned_node.run(&mut new_governor(None, false), &mut now, 60, true);
+        let ungoverned = ungoverned_node.run_with_repair(&mut fixed_governor(None), &mut now, 60);
         assert!(ungoverned.mean_slowdown() > 5.0, "without the governor: {}", ungoverned.mean_slowdown());
-        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
-        node.run(&mut governor, &mut now, 10, false);
-        let before_first_probe = node.run(&mut governor, &mut now, 30, true);
+        let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
+        node.run_without_repair(&mut governor, &mut now, 10);
+        let before_first_probe = node.run_with_repair(&mut governor, &mut now, 30);
         assert!(
             before_first_probe.mean_slowdown() < 2.3,
             "seed {seed}: {} before the first probe",
             before_first_probe.mean_slowdown()
         );
-        let stats = node.run(&mut governor, &mut now, 60, true);
+        let stats = node.run_with_repair(&mut governor, &mut now, 60);
         assert!(stats.mean_slowdown() < 2.3, "seed {seed}: {}", stats.mean_slowdown());
         assert!(stats.fraction_above(3.5) < 0.025, "seed {seed}: {}", stats.fraction_above(3.5));
         let share = stats.bytes as f64 / ungoverned.bytes as f64;
@@ -152,13 +170,13 @@ fn credit_burst_does_not_inflate_measured_full_rate() {
     for seed in 0..10 {
         let slow_node =
             |seed| NodeModel { full_rate: 3e6, credit_bytes: 16 * SEND_BYTES, ..NodeModel::new(seed) };
-        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
+        let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
         let mut node = slow_node(seed);
         node.requests_per_second = 0.0;
-        node.run(&mut governor, &mut now, 5, true);
+        node.run_with_repair(&mut governor, &mut now, 5);
         node.requests_per_second = 4_000.0;
-        node.run(&mut governor, &mut now, 5, false);
-        let stats = node.run(&mut governor, &mut now, 60, true);
+        node.run_without_repair(&mut governor, &mut now, 5);
+        let stats = node.run_with_repair(&mut governor, &mut now, 60);
         assert!(stats.mean_slowdown() < 2.6, "seed {seed}: {}", stats.mean_slowdown());
         let share = stats.bytes as f64 / (60.0 * node.full_rate);
         assert!(share >= 0.2, "seed {seed}: {share}");
@@ -169,17 +187,17 @@ fn credit_burst_does_not_inflate_measured_full_rate() {
 fn rate_recovers_after_temporary_slowdown() {
     for seed in 0..10 {
         let mut node = NodeModel { credit_bytes: 16 * SEND_BYTES, ..NodeModel::new(seed) };
-        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
-        node.run(&mut governor, &mut now, 5, false);
-        node.run(&mut governor, &mut now, 5, true);
+        let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
+        node.run_without_repair(&mut governor, &mut now, 5);
+        node.run_with_repair(&mut governor, &mut now, 5);
         // The peer, its disk or the network slows down in steps, and then recovers.
         for rate in [10e6, 5e6, 2e6, 1e6] {
             node.full_rate = rate;
-            node.run(&mut governor, &mut now, 4, true);
+            node.run_with_repair(&mut governor, &mut now, 4);
         }
         node.full_rate = 20e6;
-        node.run(&mut governor, &mut now, 45, true);
-        let stats = node.run(&mut governor, &mut now, 60, true);
+        node.run_with_repair(&mut governor, &mut now, 45);
+        let stats = node.run_with_repair(&mut governor, &mut now, 60);
         let share = stats.bytes as f64 / (60.0 * node.full_rate);
         assert!(share >= 0.2, "seed {seed}: {share}");
     }
@@ -189,10 +207,10 @@ fn rate_recovers_after_temporary_slowdown() {
 fn does_not_throttle_when_clients_are_unaffected() {
     for (latency_impact, requests_per_second) in [(0.1, 4_000.0), (50.0, 0.0), (50.0, 4.0)] {
         let mut node = NodeModel { latency_impact, requests_per_second, ..NodeModel::new(1) };
-        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
-        node.run(&mut governor, &mut now, 10, false);
-        node.run(&mut governor, &mut now, 20, true);
-        let stats = node.run(&mut governor, &mut now, 60, true);
+        let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
+        node.run_without_repair(&mut governor, &mut now, 10);
+        node.run_with_repair(&mut governor, &mut now, 20);
+        let stats = node.run_with_repair(&mut governor, &mut now, 60);
         let share = stats.bytes as f64 / (60.0 * node.full_rate);
         assert!(share > 0.8, "latency impact {latency_impact}, {requests_per_second} requests/s: {share}");
     }
@@ -203,9 +221,9 @@ fn never_throttles_below_minimum_share() {
     // Latency stays extremely high at any repair rate, as with a failing disk or an underestimated baseline.
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 1_000.0, noise: 0.9, ..NodeModel::new(seed) };
-        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
-        node.run(&mut governor, &mut now, 5, false);
-        let stats = node.run(&mut governor, &mut now, 120, true);
+        let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
+        node.run_without_repair(&mut governor, &mut now, 5);
+        let stats = node.run_with_repair(&mut governor, &mut now, 120);
         let share = stats.bytes as f64 / (120.0 * node.full_rate);
         assert!(share >= 0.2, "seed {seed}: {share}");
         assert!(share <= SHARE_MIN + 0.1, "seed {seed}: {share}");
@@ -218,12 +236,12 @@ fn never_throttles_below_minimum_share() {
 fn minimum_rate_before_first_probe_uses_rate_measured_without_clients() {
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 200.0, requests_per_second: 0.0, ..NodeModel::new(seed) };
-        let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
-        node.run(&mut governor, &mut now, 8, true);
+        let (mut governor, mut now) = (adaptive_governor(), Duration::ZERO);
+        node.run_with_repair(&mut governor, &mut now, 8);
         node.requests_per_second = 4_000.0;
         // Skip the period in which the governor has not noticed the clients yet.
-        node.run(&mut governor, &mut now, 2, true);
-        let repair_rate = node.run(&mut governor, &mut now, 8, true).bytes as f64 / 8.0;
+        node.run_with_repair(&mut governor, &mut now, 2);
+        let repair_rate = node.run_with_repair(&mut governor, &mut now, 8).bytes as f64 / 8.0;
         assert!(repair_rate >= 0.6 * SHARE_MIN * node.full_rate, "seed {seed}: {repair_rate}");
     }
 }
@@ -234,8 +252,8 @@ fn minimum_rate_before_first_probe_uses_rate_measured_without_clients() {
 fn small_repair_just_after_clients_stop_is_not_paused() {
     for seed in 0..20 {
         let mut node = NodeModel::new(seed);
-        let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
-        node.run(&mut governor, &mut now, 3, false);
+        let (mut governor, mut now) = (adaptive_governor(), Duration::ZERO);
+        node.run_without_repair(&mut governor, &mut now, 3);
         node.requests_per_second = 0.0;
         for _ in 0..4 {
             governor.record_sent(now, 8 << 10);
@@ -250,14 +268,14 @@ fn small_repair_just_after_clients_stop_is_not_paused() {
 #[test]
 fn pause_ends_when_requests_stop() {
     let mut node = NodeModel::new(1);
-    let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
-    node.run(&mut governor, &mut now, 3, false);
+    let (mut governor, mut now) = (adaptive_governor(), Duration::ZERO);
+    node.run_without_repair(&mut governor, &mut now, 3);
     let is_paused = |governor: &Governor, now: Duration| governor.ready_at(now) > now + 300 * MS;
     for _ in 0..40 {
         if is_paused(&governor, now) {
             break;
         }
-        node.run(&mut governor, &mut now, 1, true);
+        node.run_with_repair(&mut governor, &mut now, 1);
     }
     assert!(is_paused(&governor, now), "it never paused");
     now += WINDOW_MS * MS;
@@ -270,11 +288,11 @@ fn pause_ends_when_requests_stop() {
 #[test]
 fn slow_repair_without_clients_does_not_lower_minimum_rate() {
     let mut node = NodeModel { full_rate: 1e6, requests_per_second: 0.0, ..NodeModel::new(1) };
-    let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
-    node.run(&mut governor, &mut now, 8, true);
+    let (mut governor, mut now) = (adaptive_governor(), Duration::ZERO);
+    node.run_with_repair(&mut governor, &mut now, 8);
     (node.full_rate, node.latency_impact, node.requests_per_second) = (20e6, 200.0, 4_000.0);
-    node.run(&mut governor, &mut now, 2, true);
-    let repair_rate = node.run(&mut governor, &mut now, 8, true).bytes as f64 / 8.0;
+    node.run_with_repair(&mut governor, &mut now, 2);
+    let repair_rate = node.run_with_repair(&mut governor, &mut now, 8).bytes as f64 / 8.0;
     assert!(repair_rate >= 0.8 * SHARE_MIN * 4e6, "{repair_rate}");
 }
 
@@ -283,7 +301,7 @@ fn never_exceeds_cap() {
     for (adaptive, requests_per_second) in [(false, 0.0), (true, 0.0), (true, 4_000.0)] {
         let mut node = NodeModel { requests_per_second, latency_impact: 0.0, ..NodeModel::new(2) };
         let (mut now, mut governor) = (Duration::ZERO, new_governor(Some(1 << 20), adaptive));
-        let stats = node.run(&mut governor, &mut now, 60, true);
+        let stats = node.run_with_repair(&mut governor, &mut now, 60);
         assert!(stats.bytes <= 61 << 20, "{}", stats.bytes);
         assert!(stats.bytes >= 40 << 20, "{}", stats.bytes);
         let status = governor.status(now);
@@ -295,27 +313,27 @@ fn never_exceeds_cap() {
 #[test]
 fn adapts_when_clients_leave_and_return() {
     let mut node = NodeModel::new(3);
-    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
-    node.run(&mut governor, &mut now, 10, false);
-    node.run(&mut governor, &mut now, 20, true);
+    let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
+    node.run_without_repair(&mut governor, &mut now, 10);
+    node.run_with_repair(&mut governor, &mut now, 20);
     assert_ne!(governor.status(now).throttle_reason, Brake::None);
     node.requests_per_second = 0.0;
-    node.run(&mut governor, &mut now, 2, true);
+    node.run_with_repair(&mut governor, &mut now, 2);
     assert_eq!(governor.status(now).throttle_reason, Brake::None);
-    let stats = node.run(&mut governor, &mut now, 10, true);
+    let stats = node.run_with_repair(&mut governor, &mut now, 10);
     assert!(stats.bytes as f64 > 0.9 * 10.0 * node.full_rate, "{}", stats.bytes);
     node.requests_per_second = 4_000.0;
-    node.run(&mut governor, &mut now, 2, true);
-    let stats = node.run(&mut governor, &mut now, 30, true);
+    node.run_with_repair(&mut governor, &mut now, 2);
+    let stats = node.run_with_repair(&mut governor, &mut now, 30);
     assert!(stats.mean_slowdown() < 2.5, "{}", stats.mean_slowdown());
 }
 
 #[test]
 fn one_second_without_requests_counts_as_idle() {
     let mut node = NodeModel { requests_per_second: 400_000.0, ..NodeModel::new(3) };
-    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
-    node.run(&mut governor, &mut now, 10, false);
-    node.run(&mut governor, &mut now, 20, true);
+    let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
+    node.run_without_repair(&mut governor, &mut now, 10);
+    node.run_with_repair(&mut governor, &mut now, 20);
     assert_ne!(governor.status(now).throttle_reason, Brake::None);
     governor.record_foreground_load(now + 250 * MS, ForegroundLoad::default());
     // The driver reports less often while there are no requests.
@@ -326,13 +344,13 @@ fn one_second_without_requests_counts_as_idle() {
 #[test]
 fn unrelated_latency_increase_does_not_starve_repair() {
     let mut node = NodeModel { latency_impact: 0.2, ..NodeModel::new(4) };
-    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
-    node.run(&mut governor, &mut now, 10, false);
-    node.run(&mut governor, &mut now, 10, true);
+    let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
+    node.run_without_repair(&mut governor, &mut now, 10);
+    node.run_with_repair(&mut governor, &mut now, 10);
     // More clients or larger values make requests five times slower, with or without repair.
     node.baseline_p99_us *= 5.0;
-    node.run(&mut governor, &mut now, 120, true);
-    let stats = node.run(&mut governor, &mut now, 30, true);
+    node.run_with_repair(&mut governor, &mut now, 120);
+    let stats = node.run_with_repair(&mut governor, &mut now, 30);
     let share = stats.bytes as f64 / (30.0 * node.full_rate);
     assert!(share > 0.7, "{share}");
 }
@@ -341,10 +359,10 @@ fn unrelated_latency_increase_does_not_starve_repair() {
 fn baseline_does_not_drift_under_continuous_repair() {
     // Repair is active from the start and continues for an hour.
     let mut node = NodeModel::new(5);
-    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
-    node.run(&mut governor, &mut now, 60, true);
+    let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
+    node.run_with_repair(&mut governor, &mut now, 60);
     for _ in 0..60 {
-        let stats = node.run(&mut governor, &mut now, 60, true);
+        let stats = node.run_with_repair(&mut governor, &mut now, 60);
         assert!(stats.mean_slowdown() < 2.3, "{}", stats.mean_slowdown());
         let baseline = governor.status(now).baseline_p99_us.unwrap();
         assert!((1_600..=2_600).contains(&baseline), "{baseline}");
@@ -355,12 +373,12 @@ fn baseline_does_not_drift_under_continuous_repair() {
 fn limit_is_stable_under_steady_load() {
     // Latency reaches the tolerated level at about a third of the full rate.
     let mut node = NodeModel { latency_impact: 1.2, noise: 0.3, ..NodeModel::new(6) };
-    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
-    node.run(&mut governor, &mut now, 10, false);
-    node.run(&mut governor, &mut now, 20, true);
+    let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
+    node.run_without_repair(&mut governor, &mut now, 10);
+    node.run_with_repair(&mut governor, &mut now, 20);
     let mut limits = Vec::new();
     for _ in 0..60 {
-        node.run(&mut governor, &mut now, 1, true);
+        node.run_with_repair(&mut governor, &mut now, 1);
         limits.extend(governor.status(now).limit_bytes_per_second.map(|limit| limit as f64));
     }
     let mean = limits.iter().sum::<f64>() / limits.len() as f64;
@@ -375,7 +393,7 @@ fn two_governed_peers_do_not_starve_each_other() {
     // itself.
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 50.0, ..NodeModel::new(seed) };
-        let (mut first, mut second) = (new_governor(None, true), new_governor(None, true));
+        let (mut first, mut second) = (adaptive_governor(), adaptive_governor());
         let (mut now, mut bytes, mut window_bytes) = (Duration::ZERO, 0, 0);
         while now < 20_000 * MS {
             if now.as_millis().is_multiple_of(u128::from(WINDOW_MS)) {
@@ -399,7 +417,7 @@ fn two_governed_peers_do_not_starve_each_other() {
 
 #[test]
 fn flow_control_credit_counts_against_the_limit_when_granted() {
-    let (mut now, mut governor) = (Duration::ZERO, new_governor(Some(1 << 20), false));
+    let (mut now, mut governor) = (Duration::ZERO, fixed_governor(Some(1 << 20)));
     assert!(governor.slice_bytes() <= SEND_BYTES);
     let mut received = 0;
     // The data for a second's worth of credit arrives late, in one burst.
@@ -429,7 +447,7 @@ fn flow_control_credit_counts_against_the_limit_when_granted() {
 
 #[test]
 fn does_not_throttle_without_load_reports() {
-    let mut governor = new_governor(None, true);
+    let mut governor = adaptive_governor();
     for n in 0..10_000_u32 {
         let now = n * MS;
         assert_eq!(governor.ready_at(now), now);
@@ -440,9 +458,9 @@ fn does_not_throttle_without_load_reports() {
 #[test]
 fn repair_continues_when_load_reports_stop() {
     let mut node = NodeModel::new(7);
-    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
+    let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
     // The governor has no baseline yet, so it pauses repair. The driver then stops reporting load.
-    node.run(&mut governor, &mut now, 1, true);
+    node.run_with_repair(&mut governor, &mut now, 1);
     let mut transferred = 0;
     let end = now + 60_000 * MS;
     while now < end {
@@ -458,11 +476,11 @@ fn repair_continues_when_load_reports_stop() {
 #[test]
 fn status_distinguishes_high_client_latency_from_recovery() {
     let mut node = NodeModel { latency_impact: 50.0, noise: 0.0, ..NodeModel::new(1) };
-    let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
-    node.run(&mut governor, &mut now, 2, false);
-    node.run(&mut governor, &mut now, 8, true);
+    let (mut governor, mut now) = (adaptive_governor(), Duration::ZERO);
+    node.run_without_repair(&mut governor, &mut now, 2);
+    node.run_with_repair(&mut governor, &mut now, 8);
     assert!(matches!(governor.status(now).throttle_reason, Brake::Foreground | Brake::Floor));
     node.latency_impact = 0.0;
-    node.run(&mut governor, &mut now, 2, true);
+    node.run_with_repair(&mut governor, &mut now, 2);
     assert_eq!(governor.status(now).throttle_reason, Brake::Recovering);
 }

@@ -278,6 +278,7 @@ impl GarbageCollector {
             )
         };
         let previous_state = validation_state(&node.meta);
+        let was_caught_up = node.meta.caught_up;
         let has_recovered_own_writes = self.check_own_writes_recovered(session, peer_component, node);
         if session.merge_mode() == MergeMode::AllBehind && !self.record_all_behind_session(session, node) {
             return;
@@ -294,15 +295,12 @@ impl GarbageCollector {
             validates_disk,
             peer_component,
         );
-        let is_still_behind = outcome == CatchUpOutcome::StillBehind;
-        // `caught_up` is the opposite of behind. If the new `is_still_behind` equals the old `caught_up`, the
-        // state has flipped.
-        if is_still_behind == node.meta.caught_up {
-            node.meta.caught_up = !is_still_behind;
-            repair.set_behind(is_still_behind);
+        let is_caught_up = outcome != CatchUpOutcome::StillBehind;
+        if is_caught_up != node.meta.caught_up {
+            node.meta.caught_up = is_caught_up;
+            repair.set_behind(!is_caught_up);
         }
-        // `previous_state.0` is the earlier value of `caught_up`.
-        if node.meta.caught_up && !previous_state.0 {
+        if is_caught_up && !was_caught_up {
             self.restart_purge_grace(now);
             self.recovered_from_all_behind = std::mem::take(&mut self.saw_all_behind);
             if self.recovered_from_all_behind {

@@ -36,7 +36,8 @@ impl Peers {
         env: Env<'_>,
     ) -> bool {
         if node.config.rules.is_enabled(Rule::ConnectionImpliesAlive) {
-            self.liveness.handle_connected(env.now, peer, address.is_none());
+            let is_outbound = address.is_none();
+            self.liveness.handle_connected(env.now, peer, is_outbound);
         }
         if !node.are_self_and_peer_members(peer) {
             // A member that was removed while it was down must learn of its removal, or it would keep serving
@@ -85,11 +86,11 @@ impl Peers {
         }
     }
 
-    pub(in crate::core) fn record_disconnect(&mut self, peer: NodeId, dialed: bool, env: Env<'_>) {
+    pub(in crate::core) fn record_disconnect(&mut self, peer: NodeId, is_outbound: bool, env: Env<'_>) {
         if let Some(peer_state) = self.peer_states.get_mut(&peer) {
             peer_state.membership_sent = false;
         }
-        self.liveness.handle_disconnected(env.now, peer, dialed);
+        self.liveness.handle_disconnected(env.now, peer, is_outbound);
     }
 
     pub(in crate::core) fn is_current_incarnation(&self, peer: NodeId, incarnation: WriterId) -> bool {
@@ -176,11 +177,12 @@ impl Peers {
         if *stored == self.local_contact {
             return None;
         }
-        let (Some(now), Some(min_timestamp)) = (env.clock.tick(env.now.wall_ms), stored.stamp.next()) else {
+        let (Some(timestamp), Some(min_timestamp)) = (env.clock.tick(env.now.wall_ms), stored.stamp.next())
+        else {
             return None;
         };
         let previous = node.meta.membership.clone();
-        self.local_contact.stamp = now.max(min_timestamp);
+        self.local_contact.stamp = timestamp.max(min_timestamp);
         let contact = self.local_contact.clone();
         match node.meta.membership.set_contact(local_id, contact) {
             Ok(_) => Some(MembershipChange { previous }),
@@ -206,11 +208,11 @@ impl Peers {
         let gossip_address = |contact: Option<&ContactRecord>| contact.map(|contact| contact.gossip.clone());
         let has_moved = gossip_address(previous) != gossip_address(current);
         // In a large cluster, members learn of a restart by heartbeat, so that they do not all dial at once.
-        let is_large = self.is_large_cluster();
-        if has_moved || !is_large {
+        let is_large_cluster = self.is_large_cluster();
+        if has_moved || !is_large_cluster {
             self.add_peer(peer, node, env);
         }
-        if !is_large || (has_moved && self.should_connect_now(node)) {
+        if !is_large_cluster || (has_moved && self.should_connect_now(node)) {
             self.liveness.announce_to(env.now, peer);
             self.peer_states.entry(peer).or_default().membership_sent = false;
             self.ensure_membership_sent(peer, node);

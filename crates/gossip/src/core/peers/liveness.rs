@@ -77,10 +77,10 @@ impl Peers {
     ) -> Option<PeerDown> {
         node.status_dirty = true;
         let peer_state = self.peer_states.entry(peer).or_default();
-        let was_up = std::mem::replace(&mut peer_state.up, state != LivenessState::Down);
+        let is_up = state != LivenessState::Down;
+        let was_up = std::mem::replace(&mut peer_state.up, is_up);
         let was_suspected = std::mem::replace(&mut peer_state.suspected, state == LivenessState::Suspect);
-        // This is true if the peer has just gone down or come up.
-        if was_up == (state == LivenessState::Down) {
+        if is_up != was_up {
             repair.reset_session_interval(env.now.mono, &mut node.rng);
         }
         match state {

@@ -34,6 +34,8 @@ pub(in crate::core) const PENDING_REQUESTS_MAX: usize = 4_096;
 pub(in crate::core) const LATE_READS_MAX: usize = 1_024;
 /// How often a read checks whether the writes in the client's context have arrived by rumor or session.
 const CONTEXT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The placeholder digest for the response to a write. Only reads compare the recorded digests.
+const NO_DIGEST: u128 = 0;
 
 /// A client's read or write that has not started yet.
 struct NewRequest {
@@ -78,7 +80,7 @@ struct PendingRequest {
     quorum: HowMany,
     /// Whether this node counts toward the quorum.
     counts_self: bool,
-    /// The replicas that have responded, each with the digest of its entry. For a write, the digest is 0.
+    /// The replicas that have responded, each with the digest of its entry (`NO_DIGEST` for a write).
     responses: BTreeMap<NodeId, u128>,
     /// The largest number of members that any attempt was sent to.
     contacted_count: usize,
@@ -309,7 +311,9 @@ impl QuorumCoordinator {
         let key = request.key.clone();
         match (&request.kind, response) {
             (_, KeyResponse::Unavailable) | (RequestKind::Read(_), KeyResponse::Stored) => {}
-            (RequestKind::Write(_), KeyResponse::Stored) => self.record_response(from, request_id, 0, cx),
+            (RequestKind::Write(_), KeyResponse::Stored) => {
+                self.record_response(from, request_id, NO_DIGEST, cx);
+            }
             (RequestKind::Write(entry), KeyResponse::Value { digest, entry: remote_entry }) => {
                 let is_same = digest == entry.digest(&key, &cx.node.meta.digest_key);
                 let includes_write =
@@ -348,7 +352,7 @@ impl QuorumCoordinator {
         cx: &mut QuorumContext<'_>,
     ) {
         if replica_has_write {
-            self.record_response(from, request_id, 0, cx);
+            self.record_response(from, request_id, NO_DIGEST, cx);
         } else {
             anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
         }

@@ -123,12 +123,12 @@ impl Core {
     fn majority_repair_status(&self) -> MajorityRepairStatus {
         let peers_for_majority = self.node.meta.membership.len() / 2;
         // An idle node checks its peers round-robin, so reaching a majority takes longer in a larger cluster.
-        let rotation_time = self.node.config.sessions.idle_interval()
+        let round_robin_time = self.node.config.sessions.idle_interval()
             * 2
             * u32::try_from(peers_for_majority).unwrap_or(u32::MAX);
         MajorityRepairStatus {
             completed_at: self.repair.nth_latest_sync_time(peers_for_majority),
-            max_expected_age: self.max_expected_session_gap().map(|max_gap| max_gap + rotation_time),
+            max_expected_age: self.max_expected_session_gap().map(|max_gap| max_gap + round_robin_time),
             last_error: self.repair.last_error().cloned(),
         }
     }
@@ -169,8 +169,8 @@ impl Core {
             leaving: self.node.meta.membership.is_leaving(id),
             joined_ms: self.node.meta.membership.addition(id).map(|add| add.added_at.millis()),
             started_ms: contact.map(|contact| contact.stamp.millis()),
-            gossip: contact.map(|c| c.gossip.clone()),
-            http: contact.map(|c| c.http.clone()),
+            gossip: contact.map(|contact| contact.gossip.clone()),
+            http: contact.map(|contact| contact.http.clone()),
             root: self.peers.root(id).map(|root| root.root_hash(&self.node.meta.digest_key.0)),
             last_identical_ms: self.node.meta.last_identical_ms.get(&id).copied(),
             has_all_data_until_ms,
@@ -189,14 +189,15 @@ impl Core {
         // At most one session can be requested per node ID. `id_count` includes former members, because a
         // peer may be removed while a session with it is still requested.
         let id_count = self.node.meta.membership.id_count();
-        let repairs = self.repair.sessions().filter(|session| !session.has_only_compared_roots()).count();
+        let repair_count =
+            self.repair.sessions().filter(|session| !session.has_only_compared_roots()).count();
         [
             usage(
                 "open sessions",
                 self.repair.sessions().count(),
                 self.node.config.sessions.open_sessions_max,
             ),
-            usage("repairing sessions", repairs, self.node.config.sessions.concurrent_repairs_max),
+            usage("repairing sessions", repair_count, self.node.config.sessions.concurrent_repairs_max),
             usage("ended sessions", self.repair.history().reports.len(), REPORTS_MAX),
             usage("requested sessions", self.repair.requested_peers().len(), id_count),
             usage(
