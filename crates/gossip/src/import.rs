@@ -1,10 +1,10 @@
 //! Pure functions that decide which values of an export to import. They complement the functions for client
 //! writes in [`crate::coordinator`].
 //!
-//! A value is imported as a client write with a new dot and an empty context. Its original dot cannot be
-//! reused, because that dot may be below the *watermark* (the time up to which every member has every write).
-//! Members would then assume that the value was replaced, and reject it (`Rule::RejectStaleRumorSiblings`,
-//! `Rule::ClockStartsAboveWatermark`).
+//! A value is imported as a client write with a new *dot* (write ID) and an empty *context* (the version
+//! vector of writes that it replaces). Its original dot cannot be reused, because that dot may be below the
+//! *watermark* (the time up to which every member has every write). Members would then assume that the value
+//! was replaced, and reject it (`Rule::RejectStaleRumorSiblings`, `Rule::ClockStartsAboveWatermark`).
 //!
 //! Values that are already present are skipped, which makes an import idempotent. Values that have since been
 //! replaced or deleted are skipped too, unless the operator asks to restore them.
@@ -125,8 +125,8 @@ fn was_overwritten(stored: &Entry, exported: &Sibling, params: ImportParams) -> 
 /// Adds the original dots of the imported values to the entry's context, without changing its siblings. This
 /// applies only to an export from the same cluster.
 ///
-/// This prevents a later import from resurrecting a value after it is deleted. It also prevents a duplicate
-/// sibling if another member still has the original write.
+/// If an imported value is later deleted, the added dot keeps a second import from resurrecting it. The dot
+/// also prevents a duplicate sibling if another member still has the original write.
 #[must_use]
 pub fn with_imported_dots<'a>(
     entry: Entry,

@@ -7,8 +7,8 @@
 //! | module | contents |
 //! |---|---|
 //! | [`core`] | the state machine of one member, with its events and actions |
-//! | [`policy`] | driver logic that the server and the simulator share |
-//! | [`session`] | anti-entropy between two members |
+//! | [`policy`] | decisions of the driver that the server and the simulator share |
+//! | [`session`] | one anti-entropy exchange (a *session*) between two members |
 //! | [`repair`] | scheduling and timeouts of sessions |
 //! | [`rumor`] | pushing new writes to other members (rumor mongering) |
 //! | [`coordinator`] | coordination of client writes |
@@ -20,7 +20,7 @@
 //! | [`bootstrap`] | creating or joining a cluster |
 //! | [`governor`] | rate limiting of repair |
 //! | [`stability`] | tracking which writes all members have, so that tombstones can be garbage-collected |
-//! | [`promise`] | the majority vote that evicts a member that is down |
+//! | [`promise`] | the votes (*promises*) with which a majority evicts a member that is down |
 //! | [`clock`] | the hybrid logical clock |
 //! | [`rules`] | safety rules that only the simulator can disable |
 //! | [`meta`] | the persistent state of a member, apart from its data |

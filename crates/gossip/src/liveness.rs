@@ -37,8 +37,8 @@ use thiserror::Error;
 
 use crate::clock::Now;
 
-/// The state of a member: `Alive`, `Suspect` or `Down`. A suspect has missed a probe, and is treated as alive
-/// during the short time that it has to refute the suspicion. `Down` includes members that said goodbye or
+/// The state of a member: `Alive`, `Suspect` or `Down`. A suspect has missed a probe. It gets a short time to
+/// refute the suspicion, and is treated as alive until then. `Down` includes members that said goodbye or
 /// have not been seen yet.
 pub use api::Liveness as LivenessState;
 
@@ -133,9 +133,9 @@ impl Liveness {
     /// Creates a failure detector with no members.
     ///
     /// `epoch` should increase with each start of the node, because peers may still consider its previous
-    /// epoch down. The wall-clock time in milliseconds works well: it encodes compactly, and it stays ahead
-    /// of the increments that a running node makes. If the epoch does not increase, the node takes a second
-    /// or two to detect and correct that.
+    /// epoch down. The wall-clock time in milliseconds works well: it encodes compactly, and it grows faster
+    /// than a running node increments its epoch. If the epoch does not increase, the node takes a second or
+    /// two to detect and correct that.
     pub fn new(local_id: NodeId, cluster: ClusterId, epoch: u64, seed: u64, config: LivenessConfig) -> Self {
         let identity = Identity { node: local_id, epoch };
         let rng = StdRng::seed_from_u64(seed);
@@ -393,12 +393,12 @@ impl Liveness {
     /// Collects foca's packets, timers and state changes. This must follow every call into foca.
     fn process_foca_output(&mut self, now: Now, result: Result<(), foca::Error>) {
         if let Err(error) = result {
-            tracing::debug!(%error, "heartbeat");
+            tracing::debug!(%error, "the failure detector returned an error");
         }
-        // After foca renews its identity (moves to a new epoch), it stays inactive until it gets input. No
-        // live peer may be left to send any, so reactivate it with an empty update.
+        // After foca renews its identity (moves to a new epoch), it stays inactive until it gets input. If
+        // all peers are down, no input arrives, so reactivate foca with an empty update.
         let reactivation = self.foca.apply_many(std::iter::empty(), NO_BROADCAST, &mut self.runtime);
-        debug_assert!(reactivation.is_ok(), "nothing was applied");
+        debug_assert!(reactivation.is_ok(), "applying an empty update cannot fail");
         while let Some((to, body)) = self.runtime.to_send() {
             if let Ok(header) = PostcardCodec.decode_header(&mut &body[..]) {
                 self.idle.record_sent(to.node, &header.message);
@@ -410,7 +410,7 @@ impl Liveness {
             self.set_timer(now.mono.saturating_add(delay), LivenessTimer::Foca(timer));
         }
         while let Some(notification) = self.runtime.to_notify() {
-            tracing::trace!(?notification, "heartbeat");
+            tracing::trace!(?notification, "failure detector notification");
         }
         self.resume_timers(now);
     }
@@ -524,9 +524,9 @@ pub struct LivenessConfig {
     /// The number of down members per round of announcements, chosen round-robin. This bounds the traffic
     /// when most of a large cluster is down.
     pub announcements_per_round_max: usize,
-    /// The maximum number of members that get an immediate announcement when this node starts. The other
-    /// members get theirs in later rounds. Without this limit, members that all start together would send a
-    /// quadratic number of packets.
+    /// When this node starts, it announces itself immediately to at most this many members. It contacts the
+    /// others in later rounds. Without this limit, members that all start together would send a quadratic
+    /// number of packets.
     pub eager_announce_members_max: usize,
     /// How late a timer can fire before the process is assumed to have been paused. See
     /// [`Liveness::poll_timers`].

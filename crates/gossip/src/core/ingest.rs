@@ -1,8 +1,11 @@
-//! Filters and merges the entries that peers send in rumors, quorum requests and sessions.
+//! Filters and merges the entries that peers send in rumors (gossiped writes), quorum requests and
+//! anti-entropy sessions.
 //!
 //! The *watermark* is the time up to which every member has every write. This node has therefore received
 //! every value from before the watermark. If this node no longer stores such a value, the value was replaced
 //! or deleted, and the filter rejects it.
+//!
+//! A `Rule` is a safety rule that only the simulator can disable.
 
 use model::{Entry, Key, NodeId};
 
@@ -55,14 +58,14 @@ pub(super) fn merge_entries(
             *entry = Entry::default();
         }
     }
-    // Only a session's entries may be merged on another thread.
+    // `concurrent` lets the merge run on another thread, which is allowed only for a session's entries.
     let concurrent = matches!(op, PendingOp::Session(_));
     let op = node.register_op(op);
     node.emit(Action::Merge { op, entries, concurrent });
 }
 
-/// If the sender `from` is leaving the cluster, records the current time as the time of the last *handover*
-/// (data received from a leaving member). That data may soon exist only on this node.
+/// If the sender `from` is leaving the cluster, records that this node has just received data from a leaving
+/// member (a *handover*). Once the sender has left, this node may have the only copy of that data.
 fn record_handover_if_leaving(from: NodeId, node: &mut LocalNode, env: Env<'_>) {
     if node.meta.membership.is_leaving(from) && node.meta.stability.last_handover_ms < env.now.wall_ms {
         node.meta.stability.last_handover_ms = env.now.wall_ms;

@@ -1,11 +1,13 @@
 //! Handles the requests of nodes that want to join the cluster.
 //!
-//! Most requests get an immediate response. The exception is a request for a node name that belongs to a
-//! member (the name's *owner*) that is about to be declared down or evicted. That request is deferred
-//! briefly. A rejection would make the requester back off and join seconds later than necessary.
+//! Most requests get an immediate response. However, the requested node name may already belong to a member,
+//! the name's *owner*. If the owner is about to be declared down or evicted, the request is deferred briefly.
+//! A rejection would make the requester back off and join seconds later than necessary.
 //!
 //! A node that keeps requesting the name of a live member is a *duplicate*, such as a second process that an
 //! operator forgot to stop. The duplicate must not replace the member while the member restarts.
+//!
+//! A `Rule` is a safety rule that only the simulator can disable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,7 +58,7 @@ pub(super) struct PendingJoin {
     deadline: Duration,
 }
 
-/// The next step for a node that requests admission.
+/// The decision on a request for admission.
 pub(super) enum Admission {
     Rejected(JoinRejection),
     /// The node is admitted. If `member_to_replace` is set, that member is removed first.
@@ -207,8 +209,8 @@ impl Joins {
             && node.meta.membership.contact(member).is_some_and(has_same_address)
     }
 
-    /// Returns the owner of the requested name if its process appears to have exited. That is the case if the
-    /// failure detector suspects the owner and the requester has its address.
+    /// Returns the owner of the requested name if its process appears to have exited. This requires that the
+    /// failure detector suspects the owner, and that the requester now has the owner's address.
     pub(super) fn exited_member_with_same_name(
         &self,
         request: &JoinRequest,
@@ -250,7 +252,7 @@ impl Joins {
             }
             JoinDecision::EvictFirst { owner } => {
                 // If the eviction cannot start, `Evictions::start` logs any conflict. The requester only
-                // learns how many members have promised to support the eviction, and how many promises are
+                // learns how many members have voted for the eviction (`promised`), and how many votes are
                 // needed.
                 let _ = evictions.start(owner, node, peers, gc, env);
                 let counts = evictions.promise_counts(owner);
@@ -320,7 +322,8 @@ pub(super) fn early_response(
     if let Some(remote_cluster) =
         request.cluster.filter(|remote_cluster| *remote_cluster != node.meta.cluster)
     {
-        tracing::warn!(node = %request.name, %remote_cluster, "a node of another cluster has this one as a seed");
+        tracing::warn!(node = %request.name, %remote_cluster,
+            "a node of another cluster uses this node as a seed");
         let summary = ClusterSummary::from_store(node.meta.cluster, node.meta.membership.len(), env.store);
         return Some(JoinResponse::Rejected(JoinRejection::OtherCluster(summary)));
     }
@@ -365,8 +368,8 @@ fn evaluate_join(request: &JoinRequest, node: &LocalNode, peers: &Peers, env: En
 }
 
 /// If the requester appears to be down, dials the address in its request, because the requester may have
-/// moved. Members normally announce a new address, but not to removed nodes, and this node may have been
-/// removed without knowing it.
+/// moved. Members announce a new address only to other members. If this node was removed without knowing it,
+/// it has missed that announcement.
 fn try_requester_address(request: &JoinRequest, node: &mut LocalNode, peers: &mut Peers, env: Env<'_>) {
     if peers.liveness().state(request.node) == LivenessState::Down {
         peers.try_alternate_address(request.node, &request.gossip, node, env);

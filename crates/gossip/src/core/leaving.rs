@@ -19,6 +19,8 @@
 //!
 //! A node aborts its sessions when it starts to leave. Otherwise they could bring in new data after the
 //! handover session has started, and that data would not be handed over.
+//!
+//! A `Rule` is a safety rule that only the simulator can disable.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -83,12 +85,12 @@ pub enum LeavingStatus {
 enum LeavePhase {
     /// Client writes are still in flight.
     DrainingWrites,
-    /// The node is waiting for a handover session. `prior_sessions` do not count, because they may predate
-    /// the last write.
+    /// The node is waiting for a handover session. `prior_sessions` are the sessions that were already
+    /// running. They do not count, because they may have started before the last write.
     HandingOver { prior_sessions: BTreeSet<SessionId>, next_request_at: Duration },
     /// The node is announcing its removal. Only a forced leave has a `deadline`.
     Announcing { resend_at: Duration, deadline: Option<Duration> },
-    /// The node has left.
+    /// The node has left. `driver_notified` is set once `Action::NotifyLeft` has been emitted.
     Left { driver_notified: bool },
 }
 
@@ -181,6 +183,8 @@ impl LeaveState {
         self.phase = None;
     }
 
+    /// Stops accepting client writes. `handle_writes_closed` is called once the writes in flight have
+    /// finished.
     pub(super) fn close_writes(&mut self, node: &mut LocalNode) {
         self.phase = Some(LeavePhase::DrainingWrites);
         node.emit(Action::CloseWrites);

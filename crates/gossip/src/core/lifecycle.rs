@@ -33,8 +33,8 @@ impl Core {
         if let Some(exited_member) =
             self.joins.exited_member_with_same_name(request, &self.node, &self.peers, env)
         {
-            // The member that has the requested name has exited, so declare it down immediately. The
-            // suspicion timeout exists only to give a paused process time to resume.
+            // The requested name belongs to a member whose process has exited, so declare that member down
+            // immediately. The suspicion timeout exists only to give a paused process time to resume.
             self.peers.declare_down(exited_member, env);
             self.dispatch_liveness_changes(env);
         }
@@ -101,8 +101,8 @@ impl Core {
             self.handle_optional_membership_change(change, env);
             eviction::finish_eviction(approved_eviction, &mut self.node);
         }
-        // As in Paxos, a promise is a member's persisted vote, here for an eviction. Release this node's
-        // votes for finished evictions that it proposed itself.
+        // A *promise* is a member's persisted vote for an eviction. When an eviction that this node proposed
+        // has ended, the node no longer needs its own promise.
         self.evictions.release_own_promises(&mut self.node);
     }
 
@@ -126,7 +126,9 @@ impl Core {
         };
         self.handle_membership_change(change, env);
         if force {
-            tracing::warn!("left by force; quarantining values that no other member is known to have");
+            tracing::warn!(
+                "this node left by force; quarantining values that no other member is known to have"
+            );
             self.unreplicated_scan.request(&mut self.node);
         }
         Ok(())

@@ -1,5 +1,5 @@
 //! The state that all state machines of the core share: this node's configuration, its persistent metadata,
-//! and the queue of actions for the driver.
+//! and the queue of actions for the *driver*, which does the I/O for the core.
 //!
 //! A node is *behind* (`meta.caught_up` is false) if it may lack data that the other members assume it has.
 //!
@@ -24,8 +24,8 @@ use crate::wire::Frame;
 pub(super) struct LocalNode {
     pub(super) config: CoreConfig,
     pub(super) meta: Meta,
-    /// The version of `meta.membership`. This node ignores session results and members' progress reports
-    /// (summary vectors) from any other version.
+    /// The version of `meta.membership`. Anti-entropy results and the members' reports of replication
+    /// progress count only if they were made under this version.
     pub(super) membership_version: MembershipVersion,
     pub(super) rng: StdRng,
     pub(super) timers: TimerTable,
@@ -34,7 +34,8 @@ pub(super) struct LocalNode {
     pub(super) stopping: bool,
     /// Whether anything in the status has changed since the last update.
     pub(super) status_dirty: bool,
-    /// Whether `meta` has unpersisted changes. These are only changes that are safe to lose in a crash.
+    /// Whether `meta` has unpersisted changes. A change is left unpersisted only if it is safe to lose in a
+    /// crash.
     has_unsaved_meta: bool,
     pending_ops: BTreeMap<u64, PendingOp>,
     last_op_id: u64,
@@ -140,8 +141,8 @@ impl LocalNode {
         }
     }
 
-    /// Ends the startup wait. During this wait, a restarted node expects a response from a peer and does not
-    /// yet serve clients.
+    /// Ends the startup wait. During this wait, a restarted node does not serve clients, so that a peer has
+    /// time to tell it whether it is still a member.
     pub(super) fn finish_startup_wait(&mut self) {
         self.status_dirty |= self.timers.stop(Timer::StartupWait);
     }
@@ -175,9 +176,9 @@ impl LocalNode {
         self.is_member() && self.store_error.is_none() && !self.stopping
     }
 
-    /// Returns whether this node may take part in quorum requests. A node that is behind may not. Like a
-    /// rumor, a quorum request merges a single entry, and a node that lacks data cannot tell which of the
-    /// entry's values are stale (`Rule::BehindNodeIgnoresRumors`).
+    /// Returns whether this node may take part in quorum requests. A quorum request merges a received entry.
+    /// A node that is behind cannot tell which of that entry's values are stale, so it must not take part
+    /// (`Rule::BehindNodeIgnoresRumors`).
     pub(super) fn can_serve_quorum(&self) -> bool {
         self.is_active_member() && self.meta.caught_up
     }
@@ -234,7 +235,7 @@ impl LocalNode {
 pub(super) struct SiblingCounters {
     /// The number of received siblings that were rejected because they had already been replaced or deleted.
     pub(super) resurrections_blocked: u64,
-    /// The number of siblings that were moved to the quarantine file.
+    /// The number of siblings that were moved to the quarantine file, where an operator can inspect them.
     pub(super) quarantined: u64,
 }
 

@@ -1,9 +1,9 @@
 //! The state machine of one cluster member.
 //!
 //! [`Core::handle`] is the only entry point. It takes an event, the current time, the store and the hybrid
-//! logical clock, and returns the actions that the driver must execute in order. The core does no I/O except
-//! reading the store; it writes only through actions. The same code therefore runs under Tokio and in the
-//! simulator.
+//! logical clock, and returns actions. The caller, or *driver*, must execute them in order. The core does no
+//! I/O except reading the store; it writes only through actions. The same code therefore runs under Tokio and
+//! in the simulator.
 //!
 //! This module uses these terms:
 //!
@@ -13,8 +13,8 @@
 //! - A *rumor* is a recent write that members forward to each other by gossip.
 //! - The *watermark* is the time up to which every member has every write.
 //! - The *expiry horizon* is the time up to which expired values are removed.
-//! - The *GC bounds* are the watermark and the expiry horizon. Each node computes them from the replication
-//!   progress that the members *publish* (gossip).
+//! - The *GC bounds* are the watermark and the expiry horizon. Each member *publishes* (gossips) its
+//!   replication progress, and each node computes the bounds from those reports.
 //!
 //! The core consists of smaller state machines with private state. Each machine receives the `LocalNode`,
 //! through which it queues actions, and references to the other machines that it needs. A machine that
@@ -27,8 +27,8 @@
 //! | `joining` | `Joins` | admitting nodes that request to join |
 //! | `eviction` | `Evictions` | removing a member that is down |
 //! | `leaving` | `LeaveState` | leaving the cluster |
-//! | `unreplicated` | `UnreplicatedScan` | after a removal, saving unreplicated values to the quarantine file |
-//! | `gc` | `GarbageCollector` | publishing, the GC bounds, purging, and detecting restored backups |
+//! | `unreplicated` | `UnreplicatedScan` | after a removal, saving values that only this node may have |
+//! | `gc` | `GarbageCollector` | publishing, the GC bounds, purging tombstones, and detecting restores |
 //! | `rumors` | `Rumors` | sending and receiving rumors |
 //! | `quorum` | `QuorumCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
 //!
@@ -130,9 +130,9 @@ pub struct CoreConfig {
     /// How long a tombstone stays on disk after its removal from the Merkle tree. This must exceed the
     /// duration of a session.
     pub purge_grace: Duration,
-    /// The number of member IDs, including removed ones, that triggers garbage collection of the records of
-    /// removed members. The default is high, because older releases cannot collect these records. After a
-    /// collection, a node with an older release may never agree on the membership again.
+    /// The records of removed members are garbage-collected once the membership has this many IDs, counting
+    /// both current and removed members. The default is high, because older releases cannot collect these
+    /// records. After a collection, a node with an older release may never agree on the membership again.
     pub membership_gc_threshold: usize,
     /// The supported wire versions. A node that supports none of them cannot join.
     pub wire_versions: WireVersions,
@@ -226,7 +226,8 @@ pub struct Core {
     display_names: OnceLock<DisplayNames>,
     /// The store's sequence number when the core last polled its timers.
     last_polled_seq: Seq,
-    /// The ID of the last unknown session that this node rejected with an abort frame.
+    /// This node responds with an abort frame to frames of a session that it does not know. This is the ID of
+    /// the last such session.
     last_rejected_session: Option<SessionId>,
 }
 

@@ -8,6 +8,8 @@
 //! * A *promise* is a member's vote for an eviction.
 //! * A member is *established* once all other members are known to have it in their membership.
 //! * A *contact record* holds a member's addresses.
+//! * The *watermark* is the time up to which every member has every write.
+//! * A `Rule` is a safety rule that only the simulator can disable.
 
 use model::{NodeId, WriterId};
 
@@ -27,8 +29,8 @@ impl Core {
         exchange::respond_to_membership(from, membership, &mut self.node);
     }
 
-    /// Merges a membership from a peer or a seed. Also checks whether that membership confirms that this node
-    /// has left.
+    /// Merges a membership from a peer or a seed. If this node is leaving and that membership records its
+    /// removal, the leave is complete.
     pub(super) fn merge_membership_and_check_leave(&mut self, membership: &Membership, env: Env<'_>) {
         self.merge_membership(membership, env);
         self.leave_state.finish_if_peer_knows_removal(membership, &mut self.node);
@@ -40,8 +42,8 @@ impl Core {
         let Some(change) = exchange::merge_remote_membership(membership, &mut self.node) else {
             return false;
         };
-        // Remove any newly discovered member whose addition is so old that garbage collection has already
-        // passed it.
+        // Remove any newly discovered member that was added at or before the watermark. The tombstones that
+        // supersede its writes may already have been garbage-collected.
         self.gc.remove_late_additions(&change.previous, &mut self.node, &mut self.repair, env);
         self.handle_membership_change(change, env);
         true
@@ -66,7 +68,8 @@ impl Core {
         // Clear the cached display names.
         self.display_names.take();
         self.node.meta.promises.release_for_former_members(&self.node.meta.membership);
-        // A node without peers had no one to repair with, so that time must not count as a repair stall.
+        // A node cannot repair while it has no peers, so that period must not be reported as a stalled
+        // repair.
         if previous.len() <= 1 {
             self.repair.restart_progress_tracking(env.now.mono);
         }
@@ -171,9 +174,9 @@ impl Core {
         if !self.peers.accept_connection(peer, incarnation, address, &mut self.node, env) {
             return;
         }
-        // Accept the incarnation even if this node has recorded it as outdated. An outdated incarnation gets
-        // here only if this node has dialed the peer and that incarnation has responded, so it is alive. This
-        // node must have processed the connections of two incarnations out of order.
+        // Accept the incarnation even if this node has recorded it as outdated. `accept_connection` allows
+        // that only on an outbound connection, where the response proves that the incarnation is running. In
+        // that case, this node has processed the connections of two incarnations out of order.
         if !self.peers.is_current_incarnation(peer, incarnation) {
             self.handle_peer_incarnation(peer, incarnation, env);
         }

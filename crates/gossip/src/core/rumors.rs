@@ -1,5 +1,8 @@
 //! Sends and receives *rumors*, which push recent writes to other members. [`RumorSpreader`] decides which
 //! keys go to which members.
+//!
+//! A rumor carries a *batch* of entries. The response lists the *duplicates*, which are the entries that the
+//! receiver already had. A `Rule` is a safety rule that only the simulator can disable.
 
 use std::time::Duration;
 
@@ -175,9 +178,9 @@ pub(super) fn handle_rumor(
 }
 
 /// Returns whether this node may send and accept rumors. A node is *behind* if it may lack data, and such a
-/// node ignores rumors (`Rule::BehindNodeIgnoresRumors`). The reason is that a node assumes that it has seen
-/// all sufficiently old writes. If a rumor carries an old value that the node lacks, the node concludes that
-/// the value was replaced or deleted. That conclusion is wrong if the node is behind.
+/// node ignores rumors (`Rule::BehindNodeIgnoresRumors`). When a rumor carries an old value that the receiver
+/// lacks, the receiver concludes that the value was replaced or deleted. A node that is behind may simply
+/// never have received the value.
 fn can_spread_rumors(node: &LocalNode) -> bool {
     let is_caught_up = node.meta.caught_up || !node.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
     node.is_active_member() && is_caught_up && node.config.fanout > 0
@@ -224,8 +227,8 @@ fn send_rumor(
     }
     if !items.is_empty() {
         let rumor = Rumor { batch: push.batch, wants_response, already_sent_to: push.informed, items };
-        // Get the store's sequence number after the reads. The frame waits until that number is durable, so
-        // the entries are durable before they are sent.
+        // Get the store's sequence number after the reads. The frame waits until all writes up to that number
+        // are durable, so the entries are durable before they are sent.
         node.send_when_durable(push.to, Frame::Rumor(rumor), store.last_seq());
     }
 }

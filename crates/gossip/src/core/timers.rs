@@ -36,7 +36,7 @@ pub(super) enum Timer {
     Leave,
     /// An anti-entropy session starts, resumes or times out.
     Sessions,
-    /// The store applies the updates to its ordered key index that a repair has deferred.
+    /// The store updates its ordered key index. It defers these updates during a repair.
     Maintenance,
     /// Quorum requests are retried or time out.
     Quorums,
@@ -146,7 +146,8 @@ impl Timer {
 }
 
 impl Core {
-    /// Returns the time by which the driver must send [`Event::Wake`](super::Event::Wake).
+    /// Returns the time by which the driver (the caller that does the I/O) must send
+    /// [`Event::Wake`](super::Event::Wake).
     pub fn next_deadline(&self) -> Option<Duration> {
         Timer::ALL.into_iter().filter_map(|timer| (timer.deadline_and_handler().deadline)(self)).min()
     }

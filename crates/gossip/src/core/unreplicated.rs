@@ -5,9 +5,9 @@
 //! exchange data with it. It therefore considers a write replicated only in two cases:
 //!
 //! * The write is at or below the *watermark*, the time up to which every member has every write.
-//! * The write predates the last session that verified this node to be in sync with a current member. This
-//!   case does not apply if a leaving member has handed data over to this node since that session. Such data
-//!   can have older timestamps and still exist nowhere else.
+//! * The write predates the last anti-entropy session that found this node in sync with a current member.
+//!   This case does not apply if a leaving member has handed data over to this node since that session. Such
+//!   data can have older timestamps and still exist nowhere else.
 //!
 //! The file may therefore contain values that other members have, but it never omits an unreplicated value
 //! that this node accepted. When an operator imports the file, the import reports which values the cluster
@@ -41,12 +41,13 @@ struct ScanProgress {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicatedBound {
     watermark: Hlc,
-    /// The start time of the last session that verified this node to be in sync with a current member.
+    /// The start time of the last session that found this node in sync with a current member.
     synced_before: Hlc,
 }
 
 impl ReplicatedBound {
-    /// Returns whether another member is known to have seen the locally stored write with the ID `dot`.
+    /// Returns whether another member is known to have seen a write that this node stores. `dot` is the ID of
+    /// the write.
     pub fn covers(self, dot: Dot) -> bool {
         dot.hlc <= self.watermark || dot.hlc < self.synced_before
     }
@@ -127,7 +128,7 @@ impl UnreplicatedScan {
             if sibling_count > 0 {
                 tracing::warn!(
                     siblings = sibling_count,
-                    "values that no other member is known to have are in quarantine"
+                    "quarantined the values that no other member is known to have"
                 );
             }
             return;

@@ -11,15 +11,15 @@
 //! repair occasionally pauses. To measure the full rate, it briefly runs unthrottled, which is called a
 //! *probe*.
 //!
-//! Client load is reported in *windows* of about 250 ms. Names such as `idle_rate` refer to periods in which
-//! the clients are idle. Repair rates are in bytes per second.
+//! Client load is reported in *windows* of about 250 ms. In names, *idle* usually refers to the clients: an
+//! `idle_rate` is a repair rate without client load. Repair rates are in bytes per second.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::{Brake, ForegroundLoad};
 
-/// The minimum share of the full rate that repair always gets.
+/// The share of the full rate that repair always gets.
 pub(super) const SHARE_MIN: f64 = 0.25;
 /// The share at which a new repair starts while clients are active.
 const INITIAL_SHARE: f64 = 0.25;
@@ -27,8 +27,8 @@ const INITIAL_SHARE: f64 = 0.25;
 const SHARE_STEP: f64 = 0.02;
 /// The factor by which latency can exceed the baseline before repair slows down.
 const LATENCY_TOLERANCE_FACTOR: f64 = 1.4;
-/// An increase over the baseline of up to this much is always tolerated, so that noise in very low latencies
-/// is ignored.
+/// Latency can always exceed the baseline by this many microseconds, so that noise in very low latencies is
+/// ignored.
 const TOLERATED_INCREASE_MIN_US: f64 = 200.0;
 /// The smallest factor by which a single sample can scale the share.
 const GRADIENT_MIN: f64 = 0.5;
@@ -37,6 +37,7 @@ const REQUESTS_PER_SAMPLE: u64 = 50;
 const SAMPLE_WINDOWS_MAX: u32 = 4;
 /// Clients count as idle if their request rate over about the last second is below this.
 const IDLE_REQUESTS_PER_SECOND: f64 = 5.0;
+/// The period over which the request rate is measured.
 const REQUEST_RATE_PERIOD_SECS: f64 = 0.99;
 /// The weights of a new sample in the moving averages of the current latency and the baseline.
 const LATENCY_WEIGHT: f64 = 0.4;
@@ -65,10 +66,10 @@ const PROBE_DURATION: Duration = Duration::from_millis(150);
 /// The assumed full rate before the first probe. The estimate rises if repair runs faster while clients are
 /// idle.
 const DEFAULT_FULL_RATE: f64 = 4e6;
-/// The weight of a window without client load in the moving average that estimates the full rate.
+/// The weight of an idle window in the moving average that estimates the full rate.
 const IDLE_RATE_WEIGHT: f64 = 0.3;
-/// The expected ratio of the repair rate with active clients to the rate with idle clients. It is below 1
-/// because repair must share the CPU with active clients.
+/// Scales down a repair rate that was measured while clients were idle. Under client load, repair is slower
+/// because it must share the CPU.
 const IDLE_RATE_DISCOUNT: f64 = 0.8;
 /// Before the first probe, the full rate is only an estimate, so the share can exceed 1, up to this limit.
 const SHARE_MAX_BEFORE_PROBE: f64 = 1_000.0;
@@ -234,7 +235,7 @@ impl RateController {
         }
     }
 
-    /// Returns why repair is throttled:
+    /// Returns the reason why repair is throttled, which the API calls a `Brake`:
     ///
     /// - `Foreground`: client latency is high.
     /// - `Floor`: client latency remains high, although repair is at its minimum share.
@@ -336,8 +337,8 @@ impl RateController {
             None => {
                 self.measured_full_rate = self.measured_full_rate.map(|current| current.max(self.mean_rate))
             }
-            // Repair stays well below its limit. No probe has measured the full rate yet, so lower the share
-            // instead, but not below its minimum.
+            // No probe has measured the full rate yet, so there is no measurement to correct. If repair stays
+            // well below its limit, lower the share.
             Some(limit) if self.measured_full_rate.is_none() => {
                 if self.phase == Phase::Paced && self.mean_rate < LIMIT_UTILIZATION_MIN * limit {
                     self.share =
@@ -355,7 +356,8 @@ impl RateController {
                 self.full_rate_corrected = true;
                 self.measured_full_rate = Some(self.mean_rate);
                 self.mean_rate_windows = 0;
-                // The slowdown may be temporary, so probe again after the shorter interval.
+                // The slowdown may be temporary, so make the next probe follow after
+                // `INITIAL_PROBE_INTERVAL`.
                 self.probe_count = self.probe_count.min(INITIAL_PROBE_COUNT - 1);
             }
             Some(_) => {}
@@ -406,7 +408,7 @@ impl RateController {
         match self.phase {
             Phase::Paused { since } => {
                 let is_baseline_measured = self.baseline_measured_at.is_some_and(|at| at > since);
-                // Without requests, the baseline cannot be measured.
+                // Also end the pause if there are no requests, because the baseline cannot be measured then.
                 if is_baseline_measured || requests == 0 || now >= since.saturating_add(PAUSE_MAX) {
                     self.phase = Phase::Paced;
                 }
@@ -463,6 +465,7 @@ impl RateController {
     }
 }
 
+/// Adds `value` to an exponentially weighted moving average.
 fn ewma(current: Option<f64>, value: f64, weight: f64) -> f64 {
     current.map_or(value, |current| current + weight * (value - current))
 }

@@ -1,8 +1,8 @@
 //! The governor, which limits the rate of repair so that it does not starve client requests.
 //!
-//! Each node has one [`Governor`] for all of its sessions. Sent and received bytes are charged to the same
-//! leaky bucket, because both use the node's CPU, store lock and disk. Repair runs in small *slices* of at
-//! most one frame, and each slice waits for [`Governor::ready_at`].
+//! Each node has one [`Governor`] for all of its anti-entropy sessions. Sent and received bytes are charged
+//! to the same leaky bucket, because both use the node's CPU, store lock and disk. Repair runs in small
+//! *slices* of at most one frame, and each slice waits for [`Governor::ready_at`].
 //!
 //! This file contains the rate limiter and the rate meter. The `control` module derives the rate limit from
 //! the latency of client (*foreground*) requests. Incoming traffic is limited by flow control: a peer may
@@ -309,7 +309,7 @@ mod bucket_tests {
             let expected = rate * 10.0;
             assert!(
                 (total_bytes as f64 - expected).abs() <= slice_bytes as f64 + rate * 0.03,
-                "{total_bytes} of {expected}"
+                "spent {total_bytes} bytes, expected about {expected}"
             );
         }
     }

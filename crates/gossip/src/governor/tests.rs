@@ -166,7 +166,7 @@ fn protects_client_latency_while_repair_keeps_minimum_share() {
 
 #[test]
 fn credit_burst_does_not_inflate_measured_full_rate() {
-    // The sender emits 2 MiB in one burst, which the peer takes most of a second to consume.
+    // The sender emits 2 MiB in one burst, and the peer needs most of a second to consume it.
     for seed in 0..10 {
         let slow_node =
             |seed| NodeModel { full_rate: 3e6, credit_bytes: 16 * SEND_BYTES, ..NodeModel::new(seed) };
@@ -246,8 +246,8 @@ fn minimum_rate_before_first_probe_uses_rate_measured_without_clients() {
     }
 }
 
-/// Right after the clients stop, the governor does not know yet that they are idle. It must still not delay a
-/// small repair.
+/// Right after the clients stop, the governor does not know yet that they are idle. Even so, it must not
+/// delay a small repair.
 #[test]
 fn small_repair_just_after_clients_stop_is_not_paused() {
     for seed in 0..20 {
@@ -277,7 +277,7 @@ fn pause_ends_when_requests_stop() {
         }
         node.run_with_repair(&mut governor, &mut now, 1);
     }
-    assert!(is_paused(&governor, now), "it never paused");
+    assert!(is_paused(&governor, now), "the governor never paused repair");
     now += WINDOW_MS * MS;
     governor.record_foreground_load(now, ForegroundLoad::default());
     assert!(!is_paused(&governor, now));
@@ -383,14 +383,14 @@ fn limit_is_stable_under_steady_load() {
     }
     let mean = limits.iter().sum::<f64>() / limits.len() as f64;
     let deviation = limits.iter().map(|limit| (limit - mean).abs()).sum::<f64>() / limits.len() as f64;
-    assert!(deviation < 0.3 * mean, "{deviation} about {mean}");
+    assert!(deviation < 0.3 * mean, "the limit deviates by {deviation} from its mean of {mean}");
     assert!((0.3..0.7).contains(&(mean / node.full_rate)), "{mean}");
 }
 
 #[test]
 fn two_governed_peers_do_not_starve_each_other() {
-    // Both nodes serve clients. To each governor, the other's throttling looks like a repair that is slow in
-    // itself.
+    // Both nodes serve clients. To each governor, the other's throttling looks like an inherently slow
+    // repair.
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 50.0, ..NodeModel::new(seed) };
         let (mut first, mut second) = (adaptive_governor(), adaptive_governor());

@@ -133,8 +133,8 @@ impl Liveness {
     pub(super) fn resume_timers(&mut self, now: Now) {
         for timer in std::mem::take(&mut self.idle.suspended_timers) {
             if let Some(timer) = self.suspend_if_idle(now, timer) {
-                // The announce timer contacts members that are down. It resumes right after a member is
-                // marked down, so the first announcement can wait for one period.
+                // The announce timer contacts members that are down. It resumes when a member has just been
+                // marked down, so an immediate announcement is unlikely to help. Wait for one period.
                 let delay = if matches!(timer, LivenessTimer::Announce) {
                     self.config.announce_period
                 } else {

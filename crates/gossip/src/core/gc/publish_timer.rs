@@ -3,15 +3,15 @@
 //!
 //! The *watermark* is computed from these publications. It is the time up to which every member has every
 //! write, so older tombstones can be collected. Expired values are removed up to a second bound, the *expiry
-//! horizon*. Both bounds move in *steps* of `STEP_MS`.
+//! horizon*. Both *GC bounds* advance in *steps* of `STEP_MS` milliseconds.
 //!
 //! A publication costs up to three disk syncs: one for the clock's persisted upper bound, one for the node's
 //! state, and another if the watermark rises. A busy node publishes in every step, but an idle node publishes
-//! rarely. That is always safe, because it only keeps the watermark lower.
+//! rarely. Publishing less often is always safe, because it only keeps the watermark lower.
 //!
 //! However, a node always publishes after a change to its store or membership, so that the watermark advances
 //! past the time of the change. If a node is later restored from a backup that lacks the change, its data is
-//! older than the watermark. That reveals the restore.
+//! older than the watermark, which lets the node detect the restore.
 
 use std::time::Duration;
 
@@ -101,8 +101,8 @@ impl GarbageCollector {
         let stability = &node.meta.stability;
         let has_published = || {
             let publication = self.publications.get_for_version(node.membership_version, node.meta.node);
-            // `unvalidated_limit` is set until the node is validated. A publication from before the
-            // validation no longer counts afterwards.
+            // `unvalidated_limit` is set until the node is validated. Once it is validated, the node must
+            // replace a publication that is still marked as unvalidated.
             publication
                 .is_some_and(|publication| publication.unvalidated == stability.unvalidated_limit.is_some())
         };
@@ -154,16 +154,16 @@ impl GarbageCollector {
     }
 }
 
-/// Returns whether something is waiting for the watermark or the horizon, and a publication now could advance
-/// that bound.
+/// Returns whether a publication now could advance a GC bound that something is waiting for. Also returns
+/// true while the last publication is far ahead of the wall clock, because the hybrid logical clock then
+/// needs publications to advance.
 fn can_publication_unblock_gc(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     let stability = &node.meta.stability;
     let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
     let expiry_now_ms = env.clock.expiry_time(stability.horizon, env.now, node.config.rules).now_ms;
     // A read error can be ignored here. It stops the store, and the node then stops publishing.
     let has_expired_values = env.store.has_expired_values(Hlc::new(expiry_now_ms, 0)).unwrap_or(false);
-    // Tombstones wait for the watermark. So does a node that may lack data, or whose disk is not validated
-    // yet.
+    // The watermark must advance if this node has tombstones, may lack data, or is not validated yet.
     let needs_watermark =
         env.store.counts().tombstones > 0 || !node.meta.caught_up || stability.unvalidated_limit.is_some();
     // The watermark advances only if every member publishes.

@@ -9,7 +9,7 @@
 //! horizon are the *GC bounds*.
 //!
 //! A node is *unvalidated* after each start, until an anti-entropy session shows that its disk is not a
-//! restored backup.
+//! restored backup. A `Rule` is a safety rule that only the simulator can disable.
 
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ use crate::stability::{
     SummaryVector, floor_to_step,
 };
 
-/// The delay before a failed publication is retried. A publication needs a new timestamp. The clock cannot
-/// issue one if it must first persist a new upper bound for its timestamps.
+/// The delay before a failed publication is retried. A publication needs a new timestamp, so it fails while
+/// the clock is waiting to persist a higher limit for its timestamps.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// In a cluster of up to this many members, a node publishes early if that could raise the watermark. It also
 /// recomputes the watermark whenever it receives a new publication. In a larger cluster, a node does both
@@ -70,10 +70,9 @@ impl GarbageCollector {
     }
 
     /// Advances the hybrid logical clock (HLC) if it is far ahead of the wall clock
-    /// (`Rule::AdvanceByElapsedTime`). The HLC is that far ahead after someone corrects a wall clock that was
-    /// too fast. Without this function, the HLC would stand still until the wall clock caught up, and GC
-    /// would stall too. The HLC advances by only half of the elapsed time, so the wall clock eventually
-    /// catches up.
+    /// (`Rule::AdvanceByElapsedTime`). This happens after someone corrects a wall clock that was too fast.
+    /// Without this function, the HLC would stand still until the wall clock caught up, and GC would stall
+    /// too. The HLC advances by only half of the elapsed time, so the wall clock eventually catches up.
     fn advance_clock_if_far_ahead(&mut self, node: &LocalNode, env: Env<'_>) {
         let previous_call_at = std::mem::replace(&mut self.clock_advanced_at, env.now.mono);
         let last_published_ms = node.meta.stability.published_at.millis();
@@ -87,7 +86,7 @@ impl GarbageCollector {
     }
 
     /// Repeats the last publication instead of making a new one. The node does this while its disk may be a
-    /// backup from the time when it was the only member. The cluster may have other members by now.
+    /// backup of a one-member cluster. That cluster may have gained members since the backup.
     ///
     /// Joining nodes need a publication from this node. Repeating the last publication is safe: the disk has
     /// all data that the publication covers, and an old publication cannot raise the watermark.
@@ -121,8 +120,9 @@ impl GarbageCollector {
         }
         let candidate = self.publication_at(node.meta.stability.published_at, node);
         let last_publication = self.publications.get(node.meta.node);
-        // The watermark advances in steps of `STEP_MS`, so a rise within one step would have no effect. It
-        // also depends on the hash of the members' reconfiguration (membership change or restart) times.
+        // The watermark advances in steps of `STEP_MS`, so a rise within one step would have no effect. The
+        // watermark also waits for the members to agree on the time of each member's last reconfiguration (a
+        // membership change or a restart), so a new hash of those times can raise it too.
         let could_raise_watermark = |last: &Publication| {
             floor_to_step(candidate.min_component) > floor_to_step(last.min_component)
                 || candidate.reconfiguration_times_hash != last.reconfiguration_times_hash
@@ -238,13 +238,13 @@ impl GarbageCollector {
             .vector
             .as_ref()
             .and_then(|packed| packed.unpack(self.member_index(node), peer_published_at));
-        // The peer's component for itself must equal its publication time. It may be lower only while the
-        // peer is unvalidated.
+        // A validated peer's own component must equal its publication time. An unvalidated peer may report a
+        // lower one.
         vector.filter(|vector| vector.get(peer) == peer_published_at || stability.unvalidated)
     }
 
-    /// Makes the next session with `peer` carry all publications again. The peer may lack those that were
-    /// already sent, because a message was lost or the peer restarted.
+    /// Makes the next session with `peer` carry all publications again. Call this when the peer may have lost
+    /// the earlier ones, such as after a disconnect or a restart.
     pub(in crate::core) fn resend_all_publications(&mut self, peer: NodeId) {
         self.sent_publication_seq.remove(&peer);
     }

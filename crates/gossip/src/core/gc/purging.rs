@@ -5,8 +5,8 @@
 //! 2. After a grace period, the store *purges* the collected tombstones from disk.
 //!
 //! The *watermark* is the time up to which every member has every write. The *expiry horizon* is the time up
-//! to which expired values are removed. These two times are the *GC bounds*. The store applies new bounds in
-//! the first stage, and the code calls that an *advance*.
+//! to which expired values are removed. These two times are the *GC bounds*. An *advance* is the first stage,
+//! in which the store applies new bounds. A `Rule` is a safety rule that only the simulator can disable.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::rules::Rule;
 const ROWS_PER_STEP: usize = 1_024;
 
 impl GarbageCollector {
-    /// Starts the store's next step of applying the GC bounds, and its next step of purging tombstones.
+    /// Starts the next step of each stage, if that stage has work to do.
     pub(in crate::core) fn poll_store_cleanup(
         &mut self,
         node: &mut LocalNode,
@@ -94,8 +94,9 @@ impl GarbageCollector {
         self.pending_purges.iter_mut().for_each(|purge| purge.queued_at = now);
     }
 
-    /// Returns whether an open session started before the next purge was queued. Such a session could still
-    /// deliver a deleted value, so the tombstones must stay until it ends (`Rule::PurgeAfterGrace`).
+    /// Returns whether an open anti-entropy session started before the next purge was queued. Such a session
+    /// could still deliver a deleted value, so the tombstones must stay until it ends
+    /// (`Rule::PurgeAfterGrace`).
     pub(super) fn is_purge_blocked(&self, repair: &RepairScheduler) -> bool {
         let Some(purge) = self.pending_purges.front() else { return false };
         repair.sessions().any(|session| session.started_at().mono <= purge.queued_at)

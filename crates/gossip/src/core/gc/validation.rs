@@ -6,7 +6,8 @@
 //!
 //! The *watermark* is the time up to which every member has every write. A node's *summary vector* has one
 //! *component* per member: the time up to which the node has that member's data. Each node periodically
-//! gossips a *publication* that summarizes its vector. See `docs/internals/forgetting.md`.
+//! gossips a *publication* that summarizes its vector. See `docs/internals/forgetting.md`. A `Rule` is a
+//! safety rule that only the simulator can disable.
 
 use std::time::Duration;
 
@@ -68,7 +69,8 @@ impl GarbageCollector {
         now < self.last_discovery_at + DISCOVERY_WINDOW
     }
 
-    /// Marks this node as behind if it may lack writes below the watermark. Only a session ends that state.
+    /// Marks this node as behind if it may lack writes below the watermark. The node then stays behind until
+    /// a session has repaired it.
     pub(in crate::core) fn mark_behind_if_below_watermark(
         &mut self,
         node: &mut LocalNode,
@@ -133,7 +135,8 @@ impl GarbageCollector {
         for member in late_members {
             let timestamp = env.clock.tick(env.now.wall_ms).unwrap_or(watermark);
             tracing::warn!(member = %node.meta.membership.display_name(member),
-                "removing a member that was admitted by a node that was partitioned for too long; it must join again");
+                "removing a member because the node that admitted it was partitioned for too long; the \
+                 removed member must join again");
             if let Err(error) =
                 node.meta.membership.remove(member, Removal { removed_at: timestamp, removed_by: local_id })
             {
@@ -142,9 +145,9 @@ impl GarbageCollector {
         }
     }
 
-    /// Records that `member` has started a new incarnation, so earlier sessions with it no longer count. Only
-    /// the first incarnation that this node sees extends the discovery window, so that a crash loop cannot
-    /// keep the window open.
+    /// Records that `member` has started a new incarnation (run), so earlier sessions with it no longer
+    /// count. Only the first incarnation that this node sees extends the discovery window, so that a crash
+    /// loop cannot keep the window open.
     pub(in crate::core) fn record_incarnation(&mut self, member: NodeId, now: Duration) {
         self.synced_while_all_behind.remove(&member);
         self.peers_with_completed_session.remove(&member);
@@ -155,9 +158,13 @@ impl GarbageCollector {
 
     /// Returns the members that this node must still sync with when the whole cluster may be behind.
     ///
-    /// The result is empty unless this node is behind, at least one peer is live, and no member is known to
-    /// be up to date. In addition, every live peer must have reported that it is behind. A session counts
-    /// only if it completed while all members were behind.
+    /// The result is empty unless all of the following hold:
+    ///
+    /// * This node is behind.
+    /// * At least one peer is live, and every live peer has reported that it is behind.
+    /// * No member that is down is known to be up to date.
+    ///
+    /// A session counts only if it completed while all members were behind.
     pub(super) fn members_left_to_sync_with(&self, node: &LocalNode, peers: &Peers) -> Vec<NodeId> {
         if node.meta.caught_up {
             return Vec::new();
@@ -245,8 +252,8 @@ impl GarbageCollector {
         if let Some(peer_vector) = peer_vector {
             node.meta.stability.vector.merge(peer_vector, &node.meta.membership);
         }
-        // Only these modes can validate this node. In `UpToDate` and `Behind` (only this node was behind),
-        // the peer was up to date. In `AllBehind`, no member was.
+        // A session can validate this node only if the peer was up to date (modes `UpToDate` and `Behind`),
+        // or if every member was behind (mode `AllBehind`).
         if matches!(session.merge_mode(), MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind) {
             let peer_component = peer_vector.map_or(Hlc::ZERO, |peer_vector| peer_vector.get(node.meta.node));
             self.validate_after_session(session, peer_component, env.now.mono, node, repair);

@@ -2,6 +2,8 @@
 //!
 //! An *incarnation* is one run of a node. The membership holds a *contact record* (`ContactRecord`) for each
 //! member. The record contains the member's addresses and the start time of its incarnation.
+//!
+//! A `Rule` is a safety rule that only the simulator can disable.
 
 use std::time::Duration;
 
@@ -50,9 +52,9 @@ impl Peers {
         }
         let peer_state = self.peer_states.entry(peer).or_default();
         if let Some(address) = address.filter(|_| peer_state.previous_incarnation == Some(incarnation)) {
-            // There are two explanations. This connection may be an old one that was processed late. Or two
-            // processes share a node ID, and the newer process has stopped. Dialing the address shows whether
-            // the previous incarnation is still running.
+            // The connection comes from the peer's previous incarnation. Either it is an old connection that
+            // was processed late, or two processes share a node ID and the newer one has stopped. Dialing the
+            // address shows whether the previous incarnation is still running.
             self.try_alternate_address(peer, &address, node, env);
             return false;
         }
@@ -101,7 +103,8 @@ impl Peers {
         self.peer_states.get(&peer).is_some_and(|state| state.previous_incarnation == Some(incarnation))
     }
 
-    /// Resets the entry of a peer that has started a new incarnation, and schedules a session with it.
+    /// Resets the state of a peer that has started a new incarnation, and schedules an anti-entropy session
+    /// with it.
     pub(in crate::core) fn reset_peer(
         &mut self,
         peer: NodeId,
@@ -158,8 +161,8 @@ impl Peers {
     }
 
     /// Announces this node's contact record again if the membership contains a different one. That can happen
-    /// if another member admitted this node while that member's clock was fast. The record from the admission
-    /// then has a later timestamp than the current record, and wins every merge.
+    /// if the member that admitted this node had a fast clock. The record from the admission then has a later
+    /// timestamp than the current record, and wins every merge.
     ///
     /// This runs infrequently, so that two nodes with the same ID do not flood the cluster by overwriting
     /// each other's contact record.
@@ -171,9 +174,9 @@ impl Peers {
         let local_id = node.meta.node;
         // A removed node has no reason to announce its address.
         let stored = node.meta.membership.contact(local_id).filter(|_| node.is_member())?;
-        // If the stored record differs, the other members have not learned of this incarnation. That can
-        // happen after a restore from backup. The clock may then have gone back too, so the new timestamp is
-        // forced above the stored one.
+        // If the stored record differs, the other members have not learned of this incarnation. A restore
+        // from backup can also cause this. The clock may be behind the stored timestamp, so the new timestamp
+        // is forced above it.
         if *stored == self.local_contact {
             return None;
         }

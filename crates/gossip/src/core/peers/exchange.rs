@@ -1,5 +1,7 @@
 //! Exchanges and merges full memberships, and garbage-collects the records of removed members (*membership
 //! GC*). A member's *contact record* has its addresses and the start time of its incarnation.
+//!
+//! A `Rule` is a safety rule that only the simulator can disable.
 
 use model::{Hlc, NodeId};
 
@@ -52,8 +54,9 @@ impl Peers {
     ) {
         let versions_match =
             (members_version, contacts_version) == (node.membership_version, self.contacts_version(node));
-        // Shortly after a change, incremental updates will probably resolve the mismatch, so wait for them.
-        // Do not wait if either node is a non-member, because then the two exchange no other frames.
+        // Shortly after a change, incremental updates will probably resolve the mismatch, so wait for them. A
+        // non-member neither sends nor receives such updates, so respond immediately if either node is not a
+        // member.
         if !versions_match && (self.is_membership_settled(env) || !node.are_self_and_peer_members(from)) {
             node.send_membership(from);
         }
@@ -109,14 +112,15 @@ impl Peers {
                     .get(&id)
                     .is_some_and(|peer_state| peer_state.capabilities.contains(Capabilities::MEMBER_GC))
         };
-        // Only tests disable the rule. They replace the watermark with the time of this node's last progress
-        // report, which is not a safe cutoff.
+        // With the rule disabled, the time of this node's last progress report replaces the watermark,
+        // although it is not a safe cutoff.
         let (max_cutoff, is_gc_supported) = match node.config.rules.is_enabled(Rule::CollectRemovedMembers) {
             true => (node.meta.stability.watermark, node.other_members().all(supports_gc)),
             false => (node.meta.stability.published_at, true),
         };
-        // Collect only if that frees a quarter of the threshold. A cluster with nearly `IDS_MAX` members has
-        // no room for that many removed IDs, so half of the remaining room is also enough.
+        // Collect in batches of at least a quarter of `membership_gc_threshold`. A cluster with nearly
+        // `IDS_MAX` members can never accumulate that many removed IDs. The minimum batch is therefore capped
+        // at half of the IDs that current members leave free.
         let headroom = IDS_MAX.saturating_sub(membership.len()) / 2;
         let (collectable_count, cutoff) = membership.collectable_count_and_cutoff(max_cutoff);
         if collectable_count < (node.config.membership_gc_threshold / 4).min(headroom).max(1)
@@ -140,8 +144,8 @@ pub(in crate::core) fn merge_remote_membership(
         return None;
     }
     let previous = node.meta.membership.clone();
-    // Only tests disable this rule. They emulate a version that counts changes instead of hashing them. The
-    // node then ignores a peer's membership unless that membership has the higher count.
+    // With this rule disabled, the membership version is a count of changes instead of a hash. The node then
+    // ignores a peer's membership unless that membership has the higher count.
     if !node.config.rules.is_enabled(Rule::MembershipVersionIsHash)
         && membership_change_count(remote) <= membership_change_count(&previous)
     {

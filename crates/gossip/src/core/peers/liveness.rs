@@ -23,7 +23,7 @@ const FIRST_SESSION_JITTER: Duration = Duration::from_millis(50);
 /// member is down.
 const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A peer has gone down, so the session with it must end.
+/// Tells the caller to end the session with a peer that has gone down.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct PeerDown {
     /// Whether to close the connections too.
@@ -110,9 +110,9 @@ impl Peers {
                     // The peer may be alive while only its heartbeats are blocked. Dial it now to find out.
                     node.timers.set(Timer::RetryDownMembers, env.now.mono);
                 }
-                // Keep a running repair. Heartbeats get lost on a link that a repair saturates, and a node
-                // that is busy storing data responds late. A repair therefore ends only when it times out or
-                // its connection closes.
+                // Do not end a session that is repairing differences. Heartbeats get lost on a link that a
+                // repair saturates, and a node that is busy storing data responds late. A repair therefore
+                // ends only when it times out or its connection closes.
                 if !peer_state.goodbye_received && repair.is_repairing_with(peer) {
                     return None;
                 }

@@ -1,4 +1,4 @@
-//! The peer table and the gossip of the membership.
+//! Tracks the other members (the *peers*), and gossips the membership to them.
 //!
 //! A member's `ContactRecord` has its addresses and the start time of its current *incarnation* (one run of
 //! the node). Each incarnation writes under its own `WriterId`.
@@ -46,12 +46,14 @@ pub(super) struct PeerState {
     reported_behind: Option<bool>,
     /// The Merkle root that the peer last reported.
     reported_root: Option<merkle::RangeDigest>,
-    /// Whether this node has already warned that the peer relayed far-future timestamps of an unknown writer.
+    /// Whether this node has already warned about far-future timestamps that the peer relayed from an unknown
+    /// writer.
     relayed_skew_logged: bool,
     /// Whether this node has sent its membership over the current connection.
     membership_sent: bool,
+    /// Whether the peer is alive or suspected, as opposed to down.
     up: bool,
-    /// True until a session with the peer completes after it joined or came back up.
+    /// Set when the peer joins or comes back up, and cleared when an anti-entropy session with it completes.
     needs_first_session: bool,
     /// Whether the peer has missed a probe or its connection has closed.
     suspected: bool,
@@ -73,8 +75,8 @@ pub(super) struct Peers {
     /// A cache of the version that identifies the current set of contact records.
     contacts_version: OnceLock<MembershipVersion>,
     updates: MembershipUpdates,
-    /// The nodes that this node is temporarily dialing at an address outside the membership, with the start
-    /// time of each attempt.
+    /// The nodes that this node is temporarily dialing at an address that the membership does not list, with
+    /// the start time of each attempt.
     alternate_address_attempts: BTreeMap<NodeId, Duration>,
 }
 
@@ -126,8 +128,8 @@ impl Peers {
         for peer in &others {
             self.peer_states.entry(*peer).or_default();
         }
-        // In a large cluster, a node announces its contact record only if its addresses have changed. A
-        // removed node never announces it.
+        // A removed node never announces its contact record. In a large cluster, a member announces the
+        // record only if its addresses have changed.
         let addresses_unchanged =
             node.meta.membership.contact(local_id).is_some_and(|stored| stored.has_same_addresses(&contact));
         if node.is_member() && !(self.is_large_cluster() && addresses_unchanged) {

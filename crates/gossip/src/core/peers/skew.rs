@@ -15,9 +15,9 @@ use crate::core::local::LocalNode;
 pub(in crate::core) const UNKNOWN_WRITER_SKEWS_MAX: usize = 256;
 
 impl Peers {
-    /// Updates the clock with an entry's newest timestamp. Returns true, and does not advance the clock, if
-    /// that timestamp is too far ahead. The skew is attributed to the writer and not to the peer `from`,
-    /// which may only have relayed the entry.
+    /// Advances the clock to an entry's newest timestamp, unless that timestamp is too far ahead. Returns
+    /// whether it was too far ahead. The skew is attributed to the writer and not to the peer `from`, which
+    /// may only have relayed the entry.
     pub(in crate::core) fn observe_timestamps(
         &mut self,
         from: NodeId,

@@ -16,7 +16,8 @@ use crate::core::local::LocalNode;
 use crate::membership::Membership;
 use crate::wire::Frame;
 
-/// How long a change of address or incarnation can wait in a batch before this node merges and forwards it.
+/// How long a member's restart or change of address can wait in a batch before this node merges and forwards
+/// it.
 const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(500);
 /// For this long after a membership change, a version mismatch does not trigger a full exchange, because
 /// updates are probably still in flight.
@@ -42,10 +43,10 @@ impl Peers {
         node: &mut LocalNode,
         env: Env<'_>,
     ) -> bool {
-        // Strip any GC cutoff from the update; an older release may send one by mistake. A cutoff is a time
-        // that stands in for old removal records: if a member joined before the cutoff and is not listed, it
-        // counts as removed. An update lists only the changed members, so its cutoff would wrongly remove the
-        // rest.
+        // Strip any garbage collection (GC) cutoff from the update; an older release may send one by mistake.
+        // The cutoff is a time that replaces old removal records: if a member joined before the cutoff and is
+        // not listed, it counts as removed. An update lists only the changed members, so its cutoff would
+        // wrongly remove the rest.
         let without_cutoff = (update.gc_cutoff() > Hlc::ZERO)
             .then(|| update.subset(&update.changed_ids(&Membership::default())));
         let update = without_cutoff.as_ref().unwrap_or(update);

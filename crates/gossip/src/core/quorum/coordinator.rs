@@ -3,6 +3,9 @@
 //! A read can carry a *client context*, which lists the writes that the client has already seen. The read
 //! then also waits until this node has those writes. A node is *behind* if it may lack data that the other
 //! members assume it has. Such a node takes no part in quorum requests.
+//!
+//! A *rumor* spreads a new write by gossip, and a *session* is one anti-entropy exchange with a peer. A
+//! `Rule` is a safety rule that only the simulator can disable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,6 +46,7 @@ struct NewRequest {
     key: Key,
     trace: Option<SpanRef>,
     kind: RequestKind,
+    /// The number of replicas that must respond, such as a majority or all.
     quorum: HowMany,
     timeout: Duration,
 }
@@ -62,7 +66,7 @@ struct QuorumProgress {
     responded: usize,
     /// The number of other members that must respond.
     required: usize,
-    /// This node's own share, 0 or 1, of the response count in an error message. It is 0 only for a write
+    /// The number of responses that an error message counts for this node itself. It is 1, or 0 for a write
     /// while this node is leaving.
     local_responses: usize,
 }
@@ -181,8 +185,8 @@ impl QuorumCoordinator {
         }
     }
 
-    /// Replicates a write to a quorum. The write is already durable on this node. Its rumor skips the members
-    /// that receive it directly.
+    /// Replicates a write to a quorum. The write is already durable on this node. The write also spreads as a
+    /// rumor, which skips the members that this request contacts.
     pub(in crate::core) fn handle_write(&mut self, write: QuorumWrite, cx: &mut QuorumContext<'_>) {
         let QuorumWrite { reply, key, entry, quorum, timeout, trace } = write;
         let kind = RequestKind::Write(entry);
@@ -270,7 +274,7 @@ impl QuorumCoordinator {
                 .map(|known_digest| KeyOperation::Read { known_digest }),
         };
         self.schedule(request_id, cx.env.now.mono);
-        // There is no operation if the store has failed. The store reports that failure itself.
+        // `operation` is `None` if the store has failed. The store reports that failure itself.
         let Some(operation) = operation else { return Vec::new() };
         for peer in &targets {
             cx.peers.ensure_membership_sent(*peer, cx.node);
@@ -297,8 +301,8 @@ impl QuorumCoordinator {
         //   (`Rule::BehindNodeIgnoresRumors`). The pending request then fails.
         // * This node is *unvalidated* (its disk may be a restored backup), and the replica has a higher
         //   watermark (the time up to which tombstones may be garbage-collected). This node may then have
-        //   values whose tombstones the replica has already dropped. An anti-entropy session will soon settle
-        //   that.
+        //   values whose tombstones the replica has already dropped. An anti-entropy session will soon
+        //   resolve the difference.
         let stability = &cx.node.meta.stability;
         if !cx.node.can_serve_quorum()
             || (stability.unvalidated_limit.is_some() && stability.watermark < replica_watermark)
@@ -324,7 +328,7 @@ impl QuorumCoordinator {
                 let includes_write = context.includes(entry.context());
                 self.count_ack_or_request_repair(from, request_id, includes_write, cx);
             }
-            // The replica has no entry, or the same entry as this node, so there is nothing to merge.
+            // The replica has no entry or has the same entry as this node, so there is nothing to merge.
             (RequestKind::Read(_), KeyResponse::Value { digest, entry: None }) => {
                 self.record_response(from, request_id, digest, cx);
             }
@@ -536,7 +540,7 @@ fn stored_digest(key: &Key, store: &Store, node: &LocalNode) -> Option<u128> {
     Some(entry_digest(key, stored_entry.as_ref(), &node.meta.digest_key))
 }
 
-/// Returns whether the context of the stored entry includes `context`.
+/// Returns whether the stored entry has seen all writes in `context` (a version vector).
 fn stored_entry_includes(key: &Key, context: &Context, store: &Store) -> bool {
     store
         .get(key)
@@ -555,8 +559,8 @@ fn read_repair(to: NodeId, key: &Key, replica_digest: u128, cx: &mut QuorumConte
     let operation = KeyOperation::Write { entry, informed_members: vec![cx.node.meta.node] };
     // A request ID of zero means that no response is wanted.
     let request = KeyRequest { request_id: 0, key: key.clone(), operation, trace: None };
-    // Get the store's sequence number after the read. The frame waits until that number is durable, so the
-    // entry is durable before it is sent.
+    // Get the store's sequence number after the read. The frame waits until all writes up to that number are
+    // durable, so the entry is durable before it is sent.
     cx.node.send_when_durable(to, Frame::KeyRequest(Box::new(request)), cx.env.store.last_seq());
 }
 

@@ -41,6 +41,7 @@ impl RangeRequests {
         self.pending.retain(|_, (_, pending_reply)| *pending_reply != reply);
     }
 
+    /// Sends an operator's query to the peer that it names.
     pub(in crate::core) fn handle_query(
         &mut self,
         query: RangeQuery,
@@ -76,6 +77,7 @@ impl RangeRequests {
     }
 }
 
+/// Responds to a peer's request with a summary of the range in this node's store.
 pub(in crate::core) fn handle_range_request(
     from: NodeId,
     request: RangeRequest,
@@ -85,7 +87,7 @@ pub(in crate::core) fn handle_range_request(
     let summary = node.can_serve_quorum().then(|| summarize_range(env.store, request.prefix)).flatten();
     let response = Frame::RangeResponse { request_id: request.request_id, summary: summary.map(Box::new) };
     // The summary must not describe data that a crash could still lose. So read the store's sequence number
-    // after the summary, and delay the frame until that number is durable.
+    // after the summary, and delay the frame until all writes up to that number are durable.
     node.send_when_durable(from, response, env.store.last_seq());
 }
 

@@ -1,4 +1,6 @@
 //! The replica side of quorum reads and writes. It has no state apart from its pending store operations.
+//!
+//! A *rumor* spreads a new write by gossip. A `Rule` is a safety rule that only the simulator can disable.
 
 use model::{Key, NodeId, Sibling};
 
@@ -25,8 +27,8 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
         KeyOperation::Read { known_digest } => {
             return serve_read(from, request_id, &key, known_digest, cx.node, cx.env);
         }
-        // A leaving node rejects writes. It hands its data to another member in one session. That session
-        // may already have started, and would then miss the new write.
+        // A leaving node rejects writes. It hands its data to another member in one anti-entropy session.
+        // That session may already have started, and would then miss the new write.
         KeyOperation::Write { .. } if cx.node.is_leaving() => {
             return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
         }
@@ -36,9 +38,10 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
     if !cx.env.store.admit_from_peer(&key, &entry) {
         return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
     }
-    // The entry's newest dot (write ID) identifies the client's write. Unless the write was a delete, the
-    // newest sibling (the `winner`) has that dot. `filter_rumor_entry` drops siblings that appear to have
-    // been replaced or deleted. If the filter drops the new sibling, the write must not be acknowledged.
+    // Find the dot (ID) of the client's write, which is the newest write in the entry. Unless the write was a
+    // delete, it created the newest sibling (the `winner`). `filter_rumor_entry` drops siblings that appear
+    // to have been replaced or deleted. If the filter drops the new sibling, the write must not be
+    // acknowledged.
     let newest_timestamp = entry.context().max_timestamp();
     let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest_timestamp);
     let (key, entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env);

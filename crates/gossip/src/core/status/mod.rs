@@ -69,19 +69,19 @@ pub struct MemberStatus {
     pub leaving: bool,
     /// When the member was admitted, in Unix milliseconds on the admitting member's clock.
     pub joined_ms: Option<u64>,
-    /// The start of the member's last known incarnation, in Unix milliseconds on its own clock.
+    /// The start of the member's last known incarnation (run), in Unix milliseconds on its own clock.
     pub started_ms: Option<u64>,
     /// The member's gossip address, if known.
     pub gossip: Option<String>,
     /// The address of the member's HTTP API, if known.
     pub http: Option<String>,
-    /// The hash of the member's last known root, for display. `None` for this node, whose root is in the
-    /// store.
+    /// The hash of the member's last known Merkle root, for display. `None` for this node, whose root is in
+    /// the store.
     pub root: Option<[u8; 16]>,
     /// When the member was last verified in sync with this node, in Unix milliseconds. This is the start time
     /// of the verifying session.
     pub last_identical_ms: Option<u64>,
-    /// The member is known to have all members' writes up to this time, in Unix milliseconds.
+    /// The time up to which the member is known to have all members' writes, in Unix milliseconds.
     pub has_all_data_until_ms: Option<u64>,
     /// The running session with the member, if any.
     pub session: Option<SessionStatus>,
@@ -107,8 +107,8 @@ pub struct RemovedStatus {
 /// This node's last session activity with any other member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastExchange {
-    /// When a session last completed, made progress or found the peer busy, as a [`crate::clock::Now::mono`]
-    /// value. Before the first session, this is when the node first had a peer.
+    /// When a session last completed, made progress or got a "busy" response, as a
+    /// [`crate::clock::Now::mono`] value. Before the first session, this is when the node first had a peer.
     pub at: Duration,
     /// The longest gap between exchanges in a healthy cluster. `None` if no session is expected, because this
     /// node is the only member, is no longer a member, or does not start sessions.
@@ -126,9 +126,8 @@ impl LastExchange {
 /// Shows whether this node regularly completes sessions with a majority of the members, counting itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityRepairStatus {
-    /// When this node last reached a majority, as a [`crate::clock::Now::mono`] value. Each peer in that
-    /// majority has completed a session with this node at or after this time. Before the first majority, this
-    /// is when the node first had a peer.
+    /// The latest time since which this node has completed sessions with enough peers to form a majority, as
+    /// a [`crate::clock::Now::mono`] value. Until that first happens, this is when the node first had a peer.
     pub completed_at: Duration,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::max_expected_gap`].
@@ -171,10 +170,10 @@ pub struct Status {
     /// The time at which each pair of members was last verified in sync. Empty if there are more than
     /// [`crate::stability::PAIRWISE_MEMBERS_MAX`] members.
     pub pairs: Vec<MemberPair>,
-    /// Every member is known to have all members' writes up to this time, in Unix milliseconds.
+    /// The time up to which every member is known to have all members' writes, in Unix milliseconds.
     pub converged_ms: Option<u64>,
-    /// This node is known to have the data of a majority, including itself, up to this time, in Unix
-    /// milliseconds. `None` in a cluster of one, and while this node may lack records.
+    /// The time up to which this node is known to have the data of a majority of the members, counting
+    /// itself, in Unix milliseconds. `None` in a cluster of one, and while this node may lack records.
     pub majority_synced_ms: Option<u64>,
     /// The members that were removed or have left, most recent first.
     pub removed: Arc<[RemovedStatus]>,
@@ -197,8 +196,8 @@ pub struct Status {
     pub leaving: Option<LeavingStatus>,
     /// The time up to which this node's data is known to exist on at least one other member.
     pub replicated_bound: ReplicatedBound,
-    /// Whether this node was removed and has yet to finish its quarantine file. That file preserves the
-    /// values that may exist only on this node.
+    /// Whether this node was removed and has not finished writing its quarantine file. That file preserves
+    /// the values that may exist only on this node.
     pub quarantine_pending: bool,
     /// Whether this node, since its start, has recovered from a state in which all members were behind. If
     /// so, data that this node lost may still be missing, because no member was sure to have it.
@@ -235,13 +234,14 @@ pub struct GcStatus {
     pub quarantined: u64,
 }
 
-/// The reason why the watermark waits for a member. Three of the variants need an explanation:
+/// The reason why a member holds the watermark back. The less obvious variants are:
 ///
 /// * `Silent`: the member has GC disabled, or has not learned the current membership yet.
 /// * `Started`: the member has restarted, possibly from an old backup, and no session has ruled that out yet.
 /// * `Slow`: the member's clock is slow, or its progress reports rarely arrive.
+/// * `Apart`: the member is not yet known to have another member's recent writes.
 ///
-/// The core never reports `Wire` (no common protocol version). The driver sets it.
+/// The core never reports `Wire` (no common protocol version). The networking code around the core sets it.
 pub use api::WaitsWhy;
 
 /// The size and the limit of one bounded collection.

@@ -1,6 +1,8 @@
 //! Builds the node's status and resource usage from the state of all state machines.
 //!
-//! A member's `last_identical_ms` is the time at which it was last verified in sync with this node.
+//! A member's `last_identical_ms` is the time at which it was last verified in sync with this node. A
+//! *session* is one anti-entropy exchange with a peer. It compares Merkle roots, and becomes a *repair* if
+//! they differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,8 +42,7 @@ impl DisplayNames {
     fn new(membership: &Membership) -> Self {
         let mut members = membership.display_names();
         members.sort_by(|(a_id, a_name), (b_id, b_name)| (a_name, a_id).cmp(&(b_name, b_id)));
-        // A removal record names the member that made the removal. That is usually a current member, whose
-        // display name is already in `members`.
+        // Look in `members` first, because the member that made a removal is usually a current member.
         let name = |id| match members.iter().find(|(member, _)| *member == id) {
             Some((_, name)) => name.clone(),
             None => membership.display_name(id),
@@ -201,7 +202,7 @@ impl Core {
             usage("ended sessions", self.repair.history().reports.len(), REPORTS_MAX),
             usage("requested sessions", self.repair.requested_peers().len(), id_count),
             usage(
-                "members tried at another address",
+                "alternate address attempts",
                 self.peers.alternate_address_count(),
                 ALTERNATE_ADDRESSES_MAX,
             ),
@@ -214,7 +215,7 @@ impl Core {
             ),
             usage("pending rumor keys", self.rumors.pending_count(), PENDING_KEYS_MAX),
             usage("awaited rumor responses", self.rumors.awaited_response_count(), AWAITED_RESPONSES_MAX),
-            usage("requests that wait for members", self.quorums.pending_count(), PENDING_REQUESTS_MAX),
+            usage("pending quorum requests", self.quorums.pending_count(), PENDING_REQUESTS_MAX),
             usage("pending range requests", self.range_requests.pending_count(), PENDING_RANGES_MAX),
             usage("reads awaiting late responses", self.quorums.late_read_count(), LATE_READS_MAX),
         ]
@@ -259,6 +260,7 @@ mod tests {
             session: None,
             skew_ms: 0,
         };
+        // Node 1 is the local node. `sync_times_ms` has one element per peer.
         let synced_ms = |sync_times_ms: &[Option<u64>], has_all_data_until_ms| {
             let others = (2..).zip(sync_times_ms).map(|(id, at_ms)| member(id, *at_ms, Some(900)));
             majority_synced_ms(
