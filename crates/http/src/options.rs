@@ -58,9 +58,9 @@ pub(crate) fn parse_read_options(
 pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMany, Problem> {
     let Some(bytes) = query.take(name) else { return Ok(HowMany::default()) };
     let replica_count = std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok());
-    let replica_count =
-        replica_count.filter(|replica_count| !matches!(replica_count, HowMany::Members(number) if number.get() > REPLICA_COUNT_MAX));
-    replica_count.ok_or_else(|| {
+    let is_too_large =
+        |count: &HowMany| matches!(count, HowMany::Members(number) if number.get() > REPLICA_COUNT_MAX);
+    replica_count.filter(|count| !is_too_large(count)).ok_or_else(|| {
         let detail = format!(
             "'{name}' must be a number of members from 1 to {REPLICA_COUNT_MAX}, 'quorum' or 'all'. Use \
              {name}=quorum, for example, or omit it to involve only this node."

@@ -25,15 +25,15 @@ use crate::{access_tokens, batch, cluster, dashboard, kv, list, metrics, openapi
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
 /// for metrics, a handler and, optionally, a `Route` builder method.
 macro_rules! routes {
-    ($($method:ident $path:literal $required:ident $kind:ident $handler:expr $(, $builder:ident($($argument:literal)?))?;)*) => {
+    ($($method:ident $path:literal $auth:ident $kind:ident $handler:expr $(, $builder:ident($($argument:literal)?))?;)*) => {
         pub(crate) const ROUTES: &[Route] = &[$(
-            Route::new(stringify!($method), $path, AuthRequirement::$required, RequestKind::$kind)$(.$builder($($argument)?))?,
+            Route::new(stringify!($method), $path, AuthRequirement::$auth, RequestKind::$kind)$(.$builder($($argument)?))?,
         )*];
 
         fn with_handlers<S: Service>(app: &Arc<App<S>>, router: Router<Arc<App<S>>>) -> Router<Arc<App<S>>> {
             let mut routes = ROUTES.iter().copied();
-            let mut next = || routes.next().unwrap_or(FALLBACK_ROUTE);
-            router$(.route($path, on(MethodFilter::$method, with_middleware(app, next(), $handler))))*
+            let mut next_route = || routes.next().unwrap_or(FALLBACK_ROUTE);
+            router$(.route($path, on(MethodFilter::$method, with_middleware(app, next_route(), $handler))))*
         }
     };
 }

@@ -39,7 +39,7 @@ const READ_BUFFER_BYTES_MAX: usize = 256 * 1024;
 /// descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum time to spend sending an error response on a rejected connection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -179,11 +179,11 @@ pub async fn serve(
                 tracing::warn!(from = %address.ip(), "an address has reached its connection limit; rejecting further connections");
             }
             // A TLS client could not read a plain-text response, so its connection is just closed.
-            if let Some(permit) =
+            if let Some(rejection_permit) =
                 Arc::clone(&rejection_permits).try_acquire_owned().ok().filter(|_| options.tls.is_none())
             {
                 let send_rejection = timeout(REJECTION_TIMEOUT, serve_http(socket, context, &options));
-                connections.spawn_rejected(async move { drop((send_rejection.await, permit)) });
+                connections.spawn_rejected(async move { drop((send_rejection.await, rejection_permit)) });
             }
             continue;
         };
@@ -227,7 +227,7 @@ async fn serve_connection(
         return watcher.watch(serve_http(stream, context, &options)).await.map_err(io::Error::other);
     };
     let tls_stream = tokio::select! {
-        tls_stream = timeout(HANDSHAKE_TIMEOUT, accept_tls(stream, tls)) => tls_stream??,
+        tls_stream = timeout(TLS_HANDSHAKE_TIMEOUT, accept_tls(stream, tls)) => tls_stream??,
         _ = abort_handshakes_rx.changed() => None,
     };
     let Some(stream) = tls_stream else { return Ok(()) };

@@ -16,7 +16,7 @@ pub(crate) const TARGET_BYTES_MAX: usize = 16 * 1024;
 /// Decodes the key from the raw path after `/v1/kv/`. A plus sign is kept literally.
 pub(crate) fn key_from_path(raw: &str) -> Result<Key, Problem> {
     if raw.contains('%') {
-        return key_from_bytes(percent_decode(raw, false)?);
+        return key_from_bytes(percent_decode(raw, PlusSign::Literal)?);
     }
     key_from_bytes(Bytes::copy_from_slice(raw.as_bytes()))
 }
@@ -42,9 +42,15 @@ pub(crate) fn key_from_bytes(bytes: impl Into<Bytes>) -> Result<Key, Problem> {
     }
 }
 
-/// Percent-decodes `raw`, and rejects malformed escapes. Set `plus_is_space` for a query, because URL
-/// libraries encode spaces there as plus signs.
-fn percent_decode(raw: &str, plus_is_space: bool) -> Result<Vec<u8>, Problem> {
+/// The meaning of `+`. It is literal in a path. In a query, URL libraries use it to encode a space.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PlusSign {
+    Literal,
+    Space,
+}
+
+/// Percent-decodes `raw`, and rejects malformed escapes.
+fn percent_decode(raw: &str, plus_sign: PlusSign) -> Result<Vec<u8>, Problem> {
     let mut decoded = Vec::with_capacity(raw.len());
     let mut bytes = raw.bytes().enumerate();
     while let Some((offset, byte)) = bytes.next() {
@@ -57,7 +63,7 @@ fn percent_decode(raw: &str, plus_is_space: bool) -> Result<Vec<u8>, Problem> {
                 };
                 decoded.push(high << 4 | low);
             }
-            b'+' if plus_is_space => decoded.push(b' '),
+            b'+' if plus_sign == PlusSign::Space => decoded.push(b' '),
             _ => decoded.push(byte),
         }
     }
@@ -89,7 +95,7 @@ impl Query {
         let mut parameters: Vec<(&'static str, Vec<u8>)> = Vec::new();
         for pair in raw.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = percent_decode(name, true)?;
+            let name = percent_decode(name, PlusSign::Space)?;
             let Some(name) = allowed.iter().find(|allowed| allowed.as_bytes() == name) else {
                 return Err(unknown_parameter(&name, allowed));
             };
@@ -97,7 +103,7 @@ impl Query {
                 let detail = format!("'{name}' is given more than once. Give it once.");
                 return Err(Problem::new(ProblemKind::DuplicateParameter, detail));
             }
-            parameters.push((name, percent_decode(value, true)?));
+            parameters.push((name, percent_decode(value, PlusSign::Space)?));
         }
         Ok(Query(parameters))
     }
@@ -141,7 +147,8 @@ impl<S: Sync> FromRequestParts<S> for NoQuery {
 pub(crate) fn has_any_param(raw: Option<&str>, parameters: &[&str]) -> bool {
     let mut pairs = raw.unwrap_or_default().split('&');
     // Names are decoded as in `Query::parse`, so that the two functions agree on percent-encoded names.
-    let decode_name = |pair: &str| percent_decode(pair.split('=').next().unwrap_or_default(), true).ok();
+    let decode_name =
+        |pair: &str| percent_decode(pair.split('=').next().unwrap_or_default(), PlusSign::Space).ok();
     pairs.any(|pair| {
         decode_name(pair).is_some_and(|name| parameters.iter().any(|parameter| parameter.as_bytes() == name))
     })

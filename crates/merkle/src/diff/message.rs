@@ -86,7 +86,7 @@ impl Depth {
 impl DiffMessage {
     /// Returns the length of this message in bincode's standard encoding.
     pub fn encoded_len(&self) -> usize {
-        let blob_len = |blob_len: &Blob| varint_len(blob_len.0.len() as u64) + blob_len.0.len();
+        let blob_len = |blob: &Blob| varint_len(blob.0.len() as u64) + blob.0.len();
         1 + match &self.0 {
             MessageBody::Digests { mismatches, digests, .. } => 1 + blob_len(mismatches) + blob_len(digests),
             MessageBody::Fingerprints { mismatches, last_token, counts, fingerprints, .. } => {

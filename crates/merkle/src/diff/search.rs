@@ -505,23 +505,23 @@ impl PageReader {
         self.spans.extend(spans.take(SPANS_PER_PAGE).map(|span| (span.first, span.last)));
         let resume_after = self.resume_after.take();
         let resume_after = resume_after.as_ref().map(|(token, key)| (*token, &**key));
-        let mut entries = 0;
+        let mut entry_count = 0;
         snapshot.scan_many(
             &self.spans,
             resume_after,
             ENTRIES_PER_PAGE,
             &mut |span_index_in_page, token, key, digest| {
-                entries += 1;
-                if entries == ENTRIES_PER_PAGE {
+                entry_count += 1;
+                if entry_count == ENTRIES_PER_PAGE {
                     self.resume_after = Some((token, key.into()));
                 }
                 visit(span_index_in_page, (token, key, digest));
             },
         )?;
         Ok(PageStats {
-            entry_count: entries,
+            entry_count,
             span_count: self.spans.len(),
-            is_complete: entries < ENTRIES_PER_PAGE,
+            is_complete: entry_count < ENTRIES_PER_PAGE,
         })
     }
 }
@@ -565,13 +565,13 @@ impl CollectMismatchesJob {
         let mut counts_match = true;
         let first_span = *span_index;
         let spans = sent_spans.iter().skip(first_span).map(|sent| sent.span);
-        let page = self.reader.read_page(snapshot, spans, |span_index_in_page, entry| {
+        let page = self.reader.read_page(snapshot, spans, |span_index_in_page, (token, key, digest)| {
             while *span_index < first_span + span_index_in_page {
                 counts_match &= sent_spans.get(*span_index).is_some_and(|sent| sent.count == *entry_index);
                 (*span_index, *entry_index) = (*span_index + 1, 0);
             }
             if sent_spans.get(*span_index).is_some_and(|sent| mismatches.get(sent.first_bit + *entry_index)) {
-                differing.push((entry.0, entry.1.into(), entry.2));
+                differing.push((token, key.into(), digest));
             }
             *entry_index += 1;
         })?;
@@ -655,10 +655,10 @@ impl CompareFingerprintsJob {
         let page = self.reader.read_page(
             snapshot,
             spans.iter().skip(first_span).map(|(span, _)| *span),
-            |span_index_in_page, entry| {
+            |span_index_in_page, (token, key, digest)| {
                 advance_to(span_fingerprints, span_index, span_index_in_page);
-                if !span_fingerprints.mark_matched(width.fingerprint(entry.2)) {
-                    differing.push((entry.0, entry.1.into(), entry.2));
+                if !span_fingerprints.mark_matched(width.fingerprint(digest)) {
+                    differing.push((token, key.into(), digest));
                 }
             },
         )?;

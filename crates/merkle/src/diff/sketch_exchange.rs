@@ -421,6 +421,10 @@ mod tests {
     use crate::tests::support::{StaticStore, digest, token};
     use crate::{RangeDigest, TreeSummary};
 
+    // Values for the `has_more` flag, which says whether more messages follow in the same turn.
+    const MORE: bool = true;
+    const LAST: bool = false;
+
     #[test]
     fn units_round_trip_in_chunks() {
         let prime = SketchField::Large.prime();
@@ -516,16 +520,16 @@ mod tests {
     fn initiator_rejects_invalid_cells() {
         let error = |bytes| DiffError::InvalidCells { bytes };
         let cases = [
-            (cells_body(false, vec![0; 8]), error(8)),
-            (cells_body(false, vec![]), error(0)),
-            (cells_body(false, vec![0xFF; 9]), error(9)),
-            (cells_body(false, vec![0; 769 * 9]), error(769 * 9)),
-            (cells_body(true, vec![0; 18]), error(18)),
+            (cells_body(LAST, vec![0; 8]), error(8)),
+            (cells_body(LAST, vec![]), error(0)),
+            (cells_body(LAST, vec![0xFF; 9]), error(9)),
+            (cells_body(LAST, vec![0; 769 * 9]), error(769 * 9)),
+            (cells_body(MORE, vec![0; 18]), error(18)),
             (MessageBody::CellsRequest { end: 9 }, DiffError::UnexpectedMessage),
-            (units_body(false, vec![]), DiffError::UnexpectedMessage),
+            (units_body(LAST, vec![]), DiffError::UnexpectedMessage),
             (MessageBody::TreeFallback, DiffError::UnexpectedMessage),
             (
-                cells_body(false, vec![0; MESSAGE_BYTES_MAX]),
+                cells_body(LAST, vec![0; MESSAGE_BYTES_MAX]),
                 DiffError::MessageTooLong { bytes: MESSAGE_BYTES_MAX + 7 },
             ),
         ];
@@ -548,12 +552,12 @@ mod tests {
             ),
             (MessageBody::CellsRequest { end: 769 }, DiffError::InvalidCellsRequest { cells: 769 }),
             (MessageBody::CellsRequest { end: u64::MAX }, DiffError::InvalidCellsRequest { cells: u64::MAX }),
-            (cells_body(false, vec![0; 9]), DiffError::UnexpectedMessage),
+            (cells_body(LAST, vec![0; 9]), DiffError::UnexpectedMessage),
             (MessageBody::Mismatches { mismatches: Blob(vec![]) }, DiffError::UnexpectedMessage),
-            (units_body(true, vec![1; 10]), DiffError::InvalidUnits { bytes: 10 }),
-            (units_body(false, vec![0x80]), DiffError::InvalidUnits { bytes: 1 }),
-            (units_body(false, vec![0xFF, 0xFF, 0xFF, 0x7F]), DiffError::InvalidUnits { bytes: 4 }),
-            (units_body(false, vec![0; cells_sent + 65]), DiffError::InvalidUnits { bytes: cells_sent + 65 }),
+            (units_body(MORE, vec![1; 10]), DiffError::InvalidUnits { bytes: 10 }),
+            (units_body(LAST, vec![0x80]), DiffError::InvalidUnits { bytes: 1 }),
+            (units_body(LAST, vec![0xFF, 0xFF, 0xFF, 0x7F]), DiffError::InvalidUnits { bytes: 4 }),
+            (units_body(LAST, vec![0; cells_sent + 65]), DiffError::InvalidUnits { bytes: cells_sent + 65 }),
         ];
         for (body, error) in cases {
             let mut search = started_responder(&local).0;
@@ -588,12 +592,12 @@ mod tests {
     fn rejects_fewer_cells_than_requested() {
         let local = local_store();
         let mut search = started_initiator(&local);
-        let steps = deliver(&mut search, &local, cells_body(false, vec![3; 90])).unwrap();
+        let steps = deliver(&mut search, &local, cells_body(LAST, vec![3; 90])).unwrap();
         let Some(MessageBody::CellsRequest { end }) = first_sent_body(&steps) else { panic!("{steps:?}") };
         assert!((11..=768).contains(&end));
         let bytes = 9 * (end as usize - 10) - 9;
         assert_eq!(
-            deliver(&mut search, &local, cells_body(false, vec![3; bytes])).unwrap_err(),
+            deliver(&mut search, &local, cells_body(LAST, vec![3; bytes])).unwrap_err(),
             DiffError::InvalidCells { bytes }
         );
     }
@@ -606,13 +610,13 @@ mod tests {
         for byte in [1, 0x5A, 0xEE] {
             let mut search = started_initiator(&local);
             let mut cells_received = 4;
-            let mut steps = deliver(&mut search, &local, cells_body(false, vec![byte; 36])).unwrap();
+            let mut steps = deliver(&mut search, &local, cells_body(LAST, vec![byte; 36])).unwrap();
             let mut request_count = 0;
             while let Some(MessageBody::CellsRequest { end }) = first_sent_body(&steps) {
                 request_count += 1;
                 let byte_count = (end as usize - cells_received) * 9;
                 cells_received = end as usize;
-                steps = deliver(&mut search, &local, cells_body(false, vec![byte; byte_count])).unwrap();
+                steps = deliver(&mut search, &local, cells_body(LAST, vec![byte; byte_count])).unwrap();
             }
             assert_eq!(first_sent_body(&steps), Some(MessageBody::TreeFallback));
             assert!(request_count < CELL_REQUESTS_MAX && cells_received <= 768);
@@ -621,7 +625,7 @@ mod tests {
             assert!(steps.iter().all(|step| step.differing.is_empty()));
             // After the fallback, the initiator accepts the digests of the tree method.
             let digests = MessageBody::Digests {
-                depth: crate::diff::message::Depth::new(8, false),
+                depth: crate::diff::message::Depth::new(8, LAST),
                 mismatches: Blob(Vec::new()),
                 digests: Blob(vec![0; 3 * 256]),
             };
@@ -649,7 +653,7 @@ mod tests {
         let local = local_store();
         let (mut search, cells_sent) = started_responder(&local);
         let bytes = std::iter::repeat_n([0xFF, 0xFF, 0x03], cells_sent + 60).flatten().collect();
-        let steps = deliver(&mut search, &local, units_body(false, bytes)).unwrap();
+        let steps = deliver(&mut search, &local, units_body(LAST, bytes)).unwrap();
         assert_eq!(steps.last().unwrap().next, NextAction::Done);
         let differing: Vec<_> = steps.into_iter().flat_map(|step| step.differing).collect();
         assert!(differing.iter().all(|entry| local.entries.contains(entry)));

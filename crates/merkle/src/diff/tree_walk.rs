@@ -509,11 +509,11 @@ impl DiffSearch {
         fingerprints: Blob,
     ) -> Result<(), DiffError> {
         let error = || DiffError::InvalidFingerprints { bytes: fingerprints.0.len(), ranges: counts.len() };
-        let at_leaves = matches!(self.frontier.head(),
+        let is_at_leaves = matches!(self.frontier.head(),
             FrontierHead::Ranges { depth: bits, len } if bits == self.plan.leaf_bits && len >= counts.len());
         // Within a turn, all fingerprints must precede the digests. `peer_turn_depth` is `Some` if the peer
         // has already sent digests in this turn.
-        if !at_leaves
+        if !is_at_leaves
             || counts.is_empty()
             || self.plan.fingerprint_sender == FingerprintSender::Local
             || self.peer_turn_depth.is_some()
@@ -571,6 +571,10 @@ mod tests {
     use crate::{RangeDigest, TreeSummary};
 
     // These tests play a peer that violates the protocol. The search must fail with the matching error.
+
+    // Values for the `has_more` flag, which says whether more messages follow in the same turn.
+    const MORE: bool = true;
+    const LAST: bool = false;
 
     fn build_store(key_count: u64, version: u64) -> StaticStore {
         let entry = |key_number: u64| {
@@ -652,7 +656,7 @@ mod tests {
     /// Returns a search with all leaves in its frontier and no pending queries.
     fn search_at_leaves(local: &StaticStore, remote_entry_count: u64) -> DiffSearch {
         let mut search = waiting_initiator(local, remote_entry_count);
-        deliver(&mut search, local, digests_message(8, false, 0, 3 * 256)).unwrap();
+        deliver(&mut search, local, digests_message(8, LAST, 0, 3 * 256)).unwrap();
         search
     }
 
@@ -660,16 +664,16 @@ mod tests {
     fn each_protocol_violation_returns_its_error() {
         let first_messages = [
             (
-                digests_message(8, false, 0, MESSAGE_BYTES_MAX),
+                digests_message(8, LAST, 0, MESSAGE_BYTES_MAX),
                 DiffError::MessageTooLong { bytes: MESSAGE_BYTES_MAX + 8 },
             ),
-            (digests_message(8, false, 1, 3), DiffError::InvalidBitmap { bytes: 1, expected_bits: 0 }),
-            (digests_message(0, false, 0, 3), DiffError::InvalidDepth { bits: 0 }),
-            (digests_message(9, false, 0, 3), DiffError::InvalidDepth { bits: 9 }),
-            (digests_message(127, true, 0, 3), DiffError::InvalidDepth { bits: 127 }),
-            (digests_message(4, false, 0, 0), DiffError::InvalidDigests { bytes: 0 }),
-            (digests_message(4, false, 0, 4), DiffError::InvalidDigests { bytes: 4 }),
-            (digests_message(4, false, 0, 51), DiffError::InvalidDigests { bytes: 51 }),
+            (digests_message(8, LAST, 1, 3), DiffError::InvalidBitmap { bytes: 1, expected_bits: 0 }),
+            (digests_message(0, LAST, 0, 3), DiffError::InvalidDepth { bits: 0 }),
+            (digests_message(9, LAST, 0, 3), DiffError::InvalidDepth { bits: 9 }),
+            (digests_message(127, MORE, 0, 3), DiffError::InvalidDepth { bits: 127 }),
+            (digests_message(4, LAST, 0, 0), DiffError::InvalidDigests { bytes: 0 }),
+            (digests_message(4, LAST, 0, 4), DiffError::InvalidDigests { bytes: 4 }),
+            (digests_message(4, LAST, 0, 51), DiffError::InvalidDigests { bytes: 51 }),
             (fingerprints_message(&[1], None, 4), DiffError::InvalidFingerprints { bytes: 4, ranges: 1 }),
             (mismatches_message(0), DiffError::EndedEarly),
         ];
@@ -686,30 +690,30 @@ mod tests {
     fn rejects_turn_with_invalid_message_sequence_or_too_many_messages() {
         let local = local_store();
         let mut search = waiting_initiator(&local, 3_000);
-        deliver(&mut search, &local, digests_message(4, true, 0, 3)).unwrap();
+        deliver(&mut search, &local, digests_message(4, MORE, 0, 3)).unwrap();
         assert_eq!(
-            deliver(&mut search, &local, digests_message(5, true, 0, 3)).unwrap_err(),
+            deliver(&mut search, &local, digests_message(5, MORE, 0, 3)).unwrap_err(),
             DiffError::InvalidDepth { bits: 5 }
         );
 
         let mut search = waiting_initiator(&local, 3_000);
-        deliver(&mut search, &local, digests_message(8, true, 0, 3)).unwrap();
-        let unaligned = deliver(&mut search, &local, digests_message(4, true, 0, 3)).unwrap_err();
+        deliver(&mut search, &local, digests_message(8, MORE, 0, 3)).unwrap();
+        let unaligned = deliver(&mut search, &local, digests_message(4, MORE, 0, 3)).unwrap_err();
         assert_eq!(unaligned, DiffError::InvalidDigests { bytes: 3 });
 
         let mut search = waiting_initiator(&local, 3_000);
-        deliver(&mut search, &local, digests_message(4, true, 0, 3)).unwrap();
+        deliver(&mut search, &local, digests_message(4, MORE, 0, 3)).unwrap();
         assert_eq!(deliver(&mut search, &local, mismatches_message(0)).unwrap_err(), DiffError::EndedEarly);
 
         let mut search = waiting_initiator(&local, 3_000);
         for _ in 0..MESSAGES_PER_TURN_MAX {
             assert_eq!(
-                deliver(&mut search, &local, digests_message(8, true, 0, 3)).unwrap().last().unwrap().next,
+                deliver(&mut search, &local, digests_message(8, MORE, 0, 3)).unwrap().last().unwrap().next,
                 NextAction::Wait
             );
         }
         assert_eq!(
-            deliver(&mut search, &local, digests_message(8, true, 0, 3)).unwrap_err(),
+            deliver(&mut search, &local, digests_message(8, MORE, 0, 3)).unwrap_err(),
             DiffError::TurnTooLong
         );
     }
@@ -738,7 +742,7 @@ mod tests {
                 fingerprints_message(&[1, 1], Some(0), 8),
                 DiffError::InvalidFingerprints { bytes: 8, ranges: 2 },
             ),
-            (digests_message(8, false, 0, 3), DiffError::InvalidDepth { bits: 8 }),
+            (digests_message(8, LAST, 0, 3), DiffError::InvalidDepth { bits: 8 }),
             (mismatches_message(0), DiffError::EndedEarly),
         ];
         for (message, error) in cases {
@@ -754,7 +758,7 @@ mod tests {
         let mut search =
             DiffSearch::initiator(&small_store.tree_summary().unwrap(), &remote, DigestWidth::Truncated);
         search.start(&small_store).unwrap();
-        let steps = deliver(&mut search, &small_store, digests_message(4, false, 0, 3 * 16)).unwrap();
+        let steps = deliver(&mut search, &small_store, digests_message(4, LAST, 0, 3 * 16)).unwrap();
         assert!(matches!(steps[0].message, Some(DiffMessage(MessageBody::Fingerprints { .. }))));
         let error = DiffError::InvalidBitmap { bytes: 0, expected_bits: 100 };
         assert_eq!(
@@ -829,7 +833,7 @@ mod tests {
                 Some(DiffMessage(MessageBody::Digests { depth, .. })) if depth.bits() < 8 => {
                     let digest_count = search.expected_reply_bits << (8 - depth.bits());
                     MessageBody::Digests {
-                        depth: Depth::new(8, false),
+                        depth: Depth::new(8, LAST),
                         mismatches,
                         digests: Blob(vec![0; 3 * digest_count]),
                     }

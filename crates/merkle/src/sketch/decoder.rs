@@ -17,7 +17,7 @@ use super::sequence::IndexSequence;
 const PEEL_LIMIT_SLACK: usize = 64;
 
 /// Scanning this many cells costs about as much as peeling one unit.
-const CELLS_PER_SCAN_STEP: usize = 16;
+const CELLS_PER_SCAN: usize = 16;
 
 /// The result of a decoder step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,7 +202,7 @@ impl SketchDecoder {
 
     /// Scans the next few cells and queues those that look pure.
     fn scan_next_cells<const P: u64>(&mut self) {
-        let end = (self.scanned_count + CELLS_PER_SCAN_STEP).min(self.cells.len());
+        let end = (self.scanned_count + CELLS_PER_SCAN).min(self.cells.len());
         for index in self.scanned_count..end {
             if self.cells.get(index).is_some_and(looks_pure::<P>) {
                 enqueue(&mut self.cell_states, &mut self.pure_candidates, index as u32);
@@ -236,11 +236,11 @@ impl SketchDecoder {
             indices.advance();
         }
         let mut nonempty_count = self.nonempty_count;
-        for index in &self.index_buffer {
-            let Some(cell) = self.cells.get_mut(*index as usize) else { continue };
+        for cell_index in &self.index_buffer {
+            let Some(cell) = self.cells.get_mut(*cell_index as usize) else { continue };
             let residual = subtract_unit::<P>(cell, moments, &mut nonempty_count);
             if looks_pure::<P>(&residual) {
-                enqueue(&mut self.cell_states, &mut self.pure_candidates, *index);
+                enqueue(&mut self.cell_states, &mut self.pure_candidates, *cell_index);
             }
         }
         self.nonempty_count = nonempty_count;

@@ -280,11 +280,11 @@ fn sketch_cost_distribution_over_100_seeds() {
         let mean = bytes.iter().sum::<usize>() / 100;
         let count_with_round_trips =
             |round_trips| runs.iter().filter(|run| run.round_trips() == round_trips).count();
-        let [two, three, four] = [2, 3, 4].map(count_with_round_trips);
+        let [runs_with_2, runs_with_3, runs_with_4] = [2, 3, 4].map(count_with_round_trips);
         writeln!(
             table,
-            "{diff_count:>5} differ: {two:>3} in 2 round trips, {three:>3} in 3, {four:>3} in 4, {:>2} in more; {mean} bytes, 90 of 100 under {}, at most {}",
-            100 - two - three - four,
+            "{diff_count:>5} differ: {runs_with_2:>3} in 2 round trips, {runs_with_3:>3} in 3, {runs_with_4:>3} in 4, {:>2} in more; {mean} bytes, 90 of 100 under {}, at most {}",
+            100 - runs_with_2 - runs_with_3 - runs_with_4,
             bytes[90],
             bytes[99]
         )

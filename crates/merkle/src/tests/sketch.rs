@@ -211,8 +211,8 @@ fn overhead() {
         estimate_ratios.sort_unstable_by(f64::total_cmp);
         let mean = |samples: &[f64]| samples.iter().sum::<f64>() / samples.len() as f64;
         // Returns the given percentile of sorted samples.
-        let percentile = |samples: &[f64], percentile: usize| {
-            samples[(samples.len() * percentile).div_ceil(100).min(samples.len()) - 1]
+        let percentile = |samples: &[f64], percent: usize| {
+            samples[(samples.len() * percent).div_ceil(100).min(samples.len()) - 1]
         };
         writeln!(
             table,
