@@ -17,6 +17,7 @@ pub(crate) use self::attributes::{copy_attributes, find_link_or_mount};
 use crate::data_dir::display_path;
 use crate::disk_engine::{DiskEngine, EngineOptions, OpenError};
 use crate::engine::{Engine, EngineError, Space, ValuePart};
+use crate::reserve;
 use crate::small_file::{self, SmallFileError, create_dir_durably, ignore_not_found, sync_parent};
 
 /// The suffix of a replacement directory that is still being built.
@@ -163,8 +164,7 @@ fn verify_all_rows(engine: &dyn Engine) -> Result<bool, EngineError> {
 }
 
 fn check_free_space(dir: &Path, bytes: u64, reason: &str) -> Result<(), OpenError> {
-    let Ok(stats) = rustix::fs::statvfs(dir) else { return Ok(()) };
-    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+    let free = reserve::free_bytes(dir);
     let needed = bytes.saturating_add(HEADROOM_BYTES);
     if free >= needed {
         return Ok(());
