@@ -37,7 +37,7 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
     dir: &Path,
     options: &EngineOptions,
     reason: &str,
-    try_recover: bool,
+    should_recover_data: bool,
 ) -> Result<(), EngineError> {
     let to_error = |error: io::Error| EngineError::io(OPERATION, &error);
     if let Some(obstacle) = find_link_or_mount(dir).map_err(to_error)? {
@@ -49,7 +49,7 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
         path_with_suffix(dir, STAGING_SUFFIX).map_err(to_error)?,
         path_with_suffix(dir, READY_SUFFIX).map_err(to_error)?,
     );
-    let recovery_result = if try_recover {
+    let recovery_result = if should_recover_data {
         recover_into::<E>(dir, &staging, options, reason)
     } else {
         Err(OpenError::Damaged(reason.into()))

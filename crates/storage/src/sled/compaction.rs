@@ -25,11 +25,12 @@ use crate::chunks::{EncodedValue, decode_value};
 use crate::engine::{DiskUsage, MaintenanceContext};
 use crate::reserve::free_bytes;
 
-const SEGMENT: u64 = SEGMENT_BYTES as u64;
+/// The size of a segment in bytes, as a `u64`.
+const SEGMENT_LEN: u64 = SEGMENT_BYTES as u64;
 /// Deletes and compactions append to the log before they free any space. They therefore need headroom on the
 /// disk: the file size divided by this number, plus `HEADROOM_BYTES`.
 const HEADROOM_DIVISOR: u64 = 4;
-const HEADROOM_BYTES: u64 = 5 * SEGMENT;
+const HEADROOM_BYTES: u64 = 5 * SEGMENT_LEN;
 /// A compaction runs only if it makes at least 1/`MIN_RECLAIM_DIVISOR` of the file reusable.
 const MIN_RECLAIM_DIVISOR: u64 = 16;
 /// A compaction can shrink the file only if the live data is at most this large.
@@ -45,7 +46,7 @@ const TRUNCATION_LAG_SEGMENTS: u64 = 3;
 /// Each round of `drain_segments` moves one page per this many bytes of the file.
 const FILE_BYTES_PER_MOVE: u64 = 32 << 10;
 /// A round of moving pages stops early after writing this many bytes.
-const ROUND_BYTES_MAX: u64 = 8 * SEGMENT;
+const ROUND_BYTES_MAX: u64 = 8 * SEGMENT_LEN;
 /// When disk space is low, maintenance moves one page for every this many bytes that other writes have
 /// appended to the log.
 const APPENDED_BYTES_PER_MOVE: u64 = 2 << 10;
@@ -54,7 +55,7 @@ const APPENDED_BYTES_PER_MOVE: u64 = 2 << 10;
 const SPARSE_DIVISOR: u64 = 8;
 /// A compaction stops when the disk has less free space than this. The limit includes one segment, because
 /// sled buffers a whole segment before writing it.
-const FREE_BYTES_MIN: u64 = SEGMENT + CHECK_INTERVAL_BYTES;
+const FREE_BYTES_MIN: u64 = SEGMENT_LEN + CHECK_INTERVAL_BYTES;
 /// The approximate size of a row in a page, excluding its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
 /// The free space is checked each time that the log has advanced by this many bytes.
@@ -184,7 +185,7 @@ impl SledEngine {
         self.last_maintenance_offset.store(self.log.end_offset.load(Ordering::Relaxed), Ordering::Relaxed);
         // The segments that the compaction has drained are truncated during the next few writes.
         let truncation_risk_end = self.log.end_offset.load(Ordering::Relaxed)
-            + ((TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT).cast_signed();
+            + ((TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT_LEN).cast_signed();
         self.log.truncation_risk_end.store(truncation_risk_end, Ordering::Relaxed);
         match result {
             Ok(()) => Ok(true),
@@ -222,20 +223,20 @@ impl SledEngine {
 
     /// Returns the length of the file, rounded up to whole segments.
     fn file_bytes(&self) -> u64 {
-        self.dir.join("db").metadata().map_or(0, |metadata| metadata.len().next_multiple_of(SEGMENT))
+        self.dir.join("db").metadata().map_or(0, |metadata| metadata.len().next_multiple_of(SEGMENT_LEN))
     }
 }
 
 /// Returns an upper bound on the file space that `live` bytes of data occupy after a compaction. After a
 /// compaction, live data fills more than half of every segment.
 fn compacted_bytes_max(live_bytes: u64) -> u64 {
-    2 * live_bytes + (TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT
+    2 * live_bytes + (TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT_LEN
 }
 
 /// Returns how much a compaction may extend the file. Segments start to drain only after half of their pages
 /// have been rewritten.
 fn compaction_growth_bytes(live_bytes: u64) -> u64 {
-    live_bytes / 3 * 2 + TRUNCATION_LAG_SEGMENTS * SEGMENT
+    live_bytes / 3 * 2 + TRUNCATION_LAG_SEGMENTS * SEGMENT_LEN
 }
 
 /// Returns the free disk space that a compaction must leave untouched. That space is for further deletes, and
@@ -300,7 +301,7 @@ impl Compaction<'_> {
             let previous_file_bytes = self.engine.file_bytes();
             self.move_pages(previous_file_bytes / FILE_BYTES_PER_MOVE)?;
             // Pad the log, because sled truncates a freed segment only after the log has advanced far enough.
-            for _ in 0..TRUNCATION_LAG_SEGMENTS * SEGMENT / PADDING_KEY.len() as u64 {
+            for _ in 0..TRUNCATION_LAG_SEGMENTS * SEGMENT_LEN / PADDING_KEY.len() as u64 {
                 log_noop_removal(meta, &PADDING_KEY)?;
                 self.throttle_and_check()?;
             }

@@ -150,8 +150,8 @@ impl FlushState {
     }
 
     /// Raises the flush count to the count that is stored in the engine, if that is higher.
-    pub(super) fn with_recovered_count(mut self, flushes_recovered: u64) -> FlushState {
-        self.flush_count = self.flush_count.max(flushes_recovered);
+    pub(super) fn with_recovered_count(mut self, recovered_count: u64) -> FlushState {
+        self.flush_count = self.flush_count.max(recovered_count);
         self
     }
 

@@ -79,7 +79,7 @@ fn decode_clean_stop(bytes: &[u8]) -> Option<CleanStopMarker> {
         rest = tail;
         Some(u64::from_be_bytes(*number))
     };
-    let keys = read_u64()?;
+    let live_keys = read_u64()?;
     let tombstone_stats = TombstoneStats {
         tombstones: read_u64()?,
         tombstone_bytes: read_u64()?,
@@ -98,10 +98,10 @@ fn decode_clean_stop(bytes: &[u8]) -> Option<CleanStopMarker> {
     let root = RangeDigest { count: entry_count, sum };
     let marker = CleanStopMarker {
         root,
-        stats: EntryStats { live_keys: keys, tombstone_stats },
+        stats: EntryStats { live_keys, tombstone_stats },
         gc_cursor: GcCursor { time: gc_cursor_time, last_key },
     };
-    (keys.checked_add(tombstone_stats.tombstones) == Some(entry_count)).then_some(marker)
+    (live_keys.checked_add(tombstone_stats.tombstones) == Some(entry_count)).then_some(marker)
 }
 
 impl Store {

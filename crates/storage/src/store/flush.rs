@@ -121,7 +121,10 @@ pub(crate) struct IdleSignal {
 
 impl fmt::Debug for IdleSignal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("IdleSignal").field("armed", &self.is_flusher_idle).finish_non_exhaustive()
+        formatter
+            .debug_struct("IdleSignal")
+            .field("is_flusher_idle", &self.is_flusher_idle)
+            .finish_non_exhaustive()
     }
 }
 

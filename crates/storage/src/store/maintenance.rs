@@ -90,14 +90,14 @@ impl Store {
         gc_cursor: &GcCursor,
     ) -> Result<DigestPage, StoreError> {
         let mut digests: Vec<(u64, u128)> = Vec::with_capacity(limit);
-        let (mut next_token, mut found_corrupt_record, mut row_count, mut last_token) =
+        let (mut next_token, mut found_truncated_record, mut row_count, mut last_token) =
             (None, false, 0, None);
         let from = record::token_lower_bound(start_token);
         let mut visit = |key: &[u8], value: &[u8]| {
             let (Some((token, _)), Some(header)) =
                 (record::split_engine_key(key), record::decode_header(value))
             else {
-                found_corrupt_record = true;
+                found_truncated_record = true;
                 return ControlFlow::Break(());
             };
             // A page never ends between two keys that have the same token.
@@ -115,7 +115,7 @@ impl Store {
         let result =
             self.engine.range(Space::Entries, Bound::Included(&from), Bound::Unbounded, part, &mut visit);
         result.map_err(|error| self.stop_for_failure(&format!("entries cannot be read: {error}")))?;
-        if found_corrupt_record {
+        if found_truncated_record {
             return Err(self.stop_for_damage("a record is cut short"));
         }
         Ok((digests, next_token))

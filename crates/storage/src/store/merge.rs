@@ -158,7 +158,7 @@ impl Store {
         // later keys at once, because it shows that they are absent. All counters are therefore loaded before
         // the first read.
         let mut prefetched: Vec<_> =
-            keys.clone().map(|first| (self.record_versions.get(first.token), None)).collect();
+            keys.clone().map(|first| (self.write_counters.get(first.token), None)).collect();
         let mut lookahead = Lookahead::default();
         for (position, (first, (_, loaded))) in (1..).zip(keys.zip(&mut prefetched)) {
             *loaded = self.read_with_lookahead(

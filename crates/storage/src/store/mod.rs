@@ -164,7 +164,7 @@ pub struct Store {
     engine: Arc<dyn Engine>,
     digest_key: DigestKey,
     state: Mutex<StoreState>,
-    record_versions: StripedWriteCounters,
+    write_counters: StripedWriteCounters,
     last_seq: AtomicU64,
     durable_seq: AtomicU64,
     idle_signal: IdleSignal,
@@ -228,10 +228,10 @@ impl Store {
         self.ensure_not_stopped()?;
         let token = key.token().0;
         let engine_key = record::engine_key(token, key.as_bytes());
-        let prefetched_version = self.record_versions.get(token);
+        let write_count_at_prefetch = self.write_counters.get(token);
         let prefetched = self.read_small_record(key, &engine_key)?;
         let mut state = self.lock_for_write()?;
-        let loaded = self.reload_if_stale(key, token, &engine_key, prefetched_version, prefetched)?;
+        let loaded = self.reload_if_stale(key, token, &engine_key, write_count_at_prefetch, prefetched)?;
         let previous = PreviousRecord::new(&loaded, &engine_key, &state.gc_cursor);
         let unchanged = |entry| UpdateOutcome { entry, seq: self.last_assigned_seq(), changed: false };
         let Some(new_entry) = compute_new_entry(loaded.entry).map_err(UpdateError::Rejected)? else {
@@ -380,11 +380,11 @@ impl Store {
         key: &Key,
         token: u64,
         engine_key: &[u8],
-        prefetched_version: WriteCount,
+        write_count_at_prefetch: WriteCount,
         prefetched: Option<LoadedRecord>,
     ) -> Result<LoadedRecord, StoreError> {
         match prefetched {
-            Some(loaded) if prefetched_version == self.record_versions.get(token) => Ok(loaded),
+            Some(loaded) if write_count_at_prefetch == self.write_counters.get(token) => Ok(loaded),
             _ => self.read_record(key, engine_key),
         }
     }

@@ -90,7 +90,7 @@ impl Store {
         progress: &mut dyn FnMut(u64),
         on_loss: Option<LossHandler<'_>>,
     ) -> Result<Store, StoreError> {
-        let (mut scan_result, gc_cursor) = load_records(&*engine, &digest_key, gc_bounds, progress);
+        let (mut scan_result, gc_cursor) = scan_records(&*engine, &digest_key, gc_bounds, progress);
         progress(scan_result.report.intact_record_count);
         scan_result.report.wrong_digest_key = scan_result.has_wrong_digest_key(&*engine, &digest_key);
         if let Some(on_loss) = on_loss.filter(|_| !scan_result.report.wrong_digest_key) {
@@ -114,7 +114,7 @@ impl Store {
         let store = Store {
             engine,
             digest_key,
-            record_versions: StripedWriteCounters::new(),
+            write_counters: StripedWriteCounters::new(),
             state: Mutex::new(StoreState {
                 tree,
                 stats,
@@ -182,7 +182,7 @@ fn estimate_entries(engine: &dyn Engine) -> u64 {
 /// The fast path reads only digests, and requires a clean stop marker. The marker's GC cursor must also be at
 /// or below the watermark (the time up to which tombstones may be garbage-collected). That condition fails
 /// only if an older watermark has been restored.
-fn load_records(
+fn scan_records(
     engine: &dyn Engine,
     digest_key: &DigestKey,
     gc_bounds: GcBounds,

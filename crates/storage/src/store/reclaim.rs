@@ -103,19 +103,19 @@ impl CompactionScheduler {
         self.replaced_bytes = self.replaced_bytes.saturating_add(replaced);
         self.shrunk_bytes = self.shrunk_bytes.saturating_add(replaced).saturating_sub(written);
         self.steps_since_attempt = self.steps_since_attempt.saturating_add(1);
-        let is_done_postponing = replaced == 0 || self.postponed_steps >= POSTPONED_STEPS_MAX;
-        self.postponed_steps = if is_done_postponing { 0 } else { self.postponed_steps + 1 };
+        let may_rewrite_data = replaced == 0 || self.postponed_steps >= POSTPONED_STEPS_MAX;
+        self.postponed_steps = if may_rewrite_data { 0 } else { self.postponed_steps + 1 };
 
         let should_continue = || store.lock_if_open().is_ok();
         let maintenance = MaintenanceContext {
             disk_is_low: disk.is_low,
-            may_rewrite_data: is_done_postponing,
+            may_rewrite_data,
             should_continue: &should_continue,
         };
         let stop_store =
             |error: EngineError| store.stop_for_failure(&format!("background work failed: {error}"));
         store.engine.run_maintenance(&maintenance).map_err(stop_store)?;
-        if !is_done_postponing || !self.is_compaction_due(store.disk_usage().stored, disk) {
+        if !may_rewrite_data || !self.is_compaction_due(store.disk_usage().stored, disk) {
             return Ok(false);
         }
         // Buffered deletes must reach the engine before it can drop the deleted values.

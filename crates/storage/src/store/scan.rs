@@ -131,7 +131,7 @@ pub(super) fn scan_all(
             scan_result.stored_fingerprints = stored_fingerprints
         }
         ScanMessage::ReadFailed(engine_key, error) => {
-            let earliest = read_failure.take().filter(|(earlier_key, _)| *earlier_key <= engine_key);
+            let earliest = read_failure.take().filter(|(previous_key, _)| *previous_key <= engine_key);
             read_failure = Some(earliest.unwrap_or((engine_key, error)));
         }
     };

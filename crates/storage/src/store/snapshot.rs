@@ -215,7 +215,7 @@ impl StoreSnapshot<'_> {
         ReadLimits { part, rows_max, bytes_max }: ReadLimits,
         visit: &mut dyn FnMut(CurrentRow<'_>),
     ) -> Result<u64, SnapshotError> {
-        let (mut row_count, mut bytes, mut current_token, mut last_scanned_token, mut found_corrupt_record) =
+        let (mut row_count, mut bytes, mut current_token, mut last_scanned_token, mut found_truncated_record) =
             (0, 0, None, last_token, false);
         let after_key = after.map(|(token, key)| record::engine_key(token, key));
         let first_key = record::token_lower_bound(first_token);
@@ -226,7 +226,7 @@ impl StoreSnapshot<'_> {
             let (Some((token, key)), Some(header)) =
                 (record::split_engine_key(engine_key), record::decode_header(value))
             else {
-                found_corrupt_record = true;
+                found_truncated_record = true;
                 return ControlFlow::Break(());
             };
             // A page never ends between two keys that have the same token.
@@ -245,7 +245,7 @@ impl StoreSnapshot<'_> {
         };
         let result = self.store.engine.range(Space::Entries, from, to, part, &mut visit);
         match result {
-            Ok(()) if !found_corrupt_record => Ok(last_scanned_token),
+            Ok(()) if !found_truncated_record => Ok(last_scanned_token),
             Ok(()) => Err(self.stop_on_truncated_record()),
             Err(error) => Err(self.stop_on_read_error(&error)),
         }
@@ -519,12 +519,12 @@ impl StoreSnapshot<'_> {
         let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);
         let mut buf = [0; 8];
         let to = record::token_upper_bound(*last, &mut buf);
-        let (mut found_corrupt_record, mut limit_reached) = (false, false);
+        let (mut found_truncated_record, mut limit_reached) = (false, false);
         let mut visit = |engine_key: &[u8], value: &[u8]| {
             let (Some((token, key)), Some(header)) =
                 (record::split_engine_key(engine_key), record::decode_header(value))
             else {
-                found_corrupt_record = true;
+                found_truncated_record = true;
                 return ControlFlow::Break(());
             };
             let digest = (!header.is_collected(engine_key, gc_cursor)).then_some(header.digest);
@@ -537,7 +537,7 @@ impl StoreSnapshot<'_> {
         let part = ValuePart::Prefix(record::HEADER_BYTES);
         let result = self.store.engine.range(Space::Entries, from, to, part, &mut visit);
         match result {
-            Ok(()) if found_corrupt_record => return Err(self.stop_on_truncated_record()),
+            Ok(()) if found_truncated_record => return Err(self.stop_on_truncated_record()),
             Ok(()) => {}
             Err(error) => return Err(self.stop_on_read_error(&error)),
         }

@@ -225,9 +225,9 @@ impl<'a> WriteTxn<'a> {
         self.index_puts.sort_unstable();
         self.index_deletes.sort_unstable();
         let index_writes = self.index_puts.len() + self.index_deletes.len();
-        let write_count = added_keys.len() + self.records.len() + removed_keys.len() + index_writes;
-        let mut batch = Batch::with_capacity(write_count + 1);
-        if let Some(checksum) = checksum.filter(|_| write_count > 0) {
+        let row_count = added_keys.len() + self.records.len() + removed_keys.len() + index_writes;
+        let mut batch = Batch::with_capacity(row_count + 1);
+        if let Some(checksum) = checksum.filter(|_| row_count > 0) {
             checksum.write_checkpoint(&mut batch, self.records.iter().map(|record| record.checksum_delta));
         }
         for key in added_keys {
@@ -274,7 +274,7 @@ impl Store {
         self.churn.add(txn.written_bytes as u64, txn.replaced_bytes as u64);
         for change in &txn.changes {
             let (old_digest, new_digest) = (change.old_state.tree_digest(), change.new_state.tree_digest());
-            self.record_versions.increment(change.token);
+            self.write_counters.increment(change.token);
             state.tree.update(change.token, old_digest, new_digest);
             state.stats.subtract(change.old_state);
             state.stats.add(change.new_state);
@@ -504,21 +504,21 @@ impl<'a> IndexWriter<'a> {
 
     pub(super) fn put(&mut self, space: Space, row: &[u8]) -> Result<(), EngineError> {
         self.batch.put(space, row, Bytes::new());
-        self.apply_batch_if_rows_reach(ROWS_PER_BATCH)
+        self.apply_batch_if_at_least(ROWS_PER_BATCH)
     }
 
     pub(super) fn remove(&mut self, space: Space, row: &[u8]) -> Result<(), EngineError> {
         self.batch.remove(space, row);
-        self.apply_batch_if_rows_reach(ROWS_PER_BATCH)
+        self.apply_batch_if_at_least(ROWS_PER_BATCH)
     }
 
     /// Applies the last batch and returns the total number of rows that were written or removed.
     pub(super) fn finish(mut self) -> Result<u64, EngineError> {
-        self.apply_batch_if_rows_reach(1)?;
+        self.apply_batch_if_at_least(1)?;
         Ok(self.written)
     }
 
-    fn apply_batch_if_rows_reach(&mut self, min_rows: usize) -> Result<(), EngineError> {
+    fn apply_batch_if_at_least(&mut self, min_rows: usize) -> Result<(), EngineError> {
         if self.batch.writes().len() >= min_rows {
             let batch = std::mem::take(&mut self.batch);
             self.engine.apply(&batch)?;

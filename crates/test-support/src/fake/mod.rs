@@ -33,6 +33,8 @@ use service::{
 use sessions::{aborted_session, running_session};
 
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
+/// The fake's fixed reference time, in milliseconds since the Unix epoch.
+const BASE_TIME_MS: u64 = 1_700_000_000_000;
 
 #[derive(Default)]
 pub struct FakeService {
@@ -133,8 +135,8 @@ impl FakeState {
         ttl: Option<Duration>,
     ) -> SiblingData {
         self.clock += 1;
-        let expires_ms = ttl.map(|ttl| 1_700_000_000_000 + self.clock + ttl.as_millis() as u64);
-        let dot = Dot { hlc: Hlc::new(1_700_000_000_000 + self.clock, 0), writer: WriterId(1) };
+        let expires_ms = ttl.map(|ttl| BASE_TIME_MS + self.clock + ttl.as_millis() as u64);
+        let dot = Dot { hlc: Hlc::new(BASE_TIME_MS + self.clock, 0), writer: WriterId(1) };
         SiblingData { value, content_type, etag: format!("e{}", self.clock), dot, expires_ms }
     }
 
@@ -180,7 +182,7 @@ impl FakeState {
                 })?
             }
         };
-        let covered_ms = 1_700_000_000_000 + clock_at_issue;
+        let covered_ms = BASE_TIME_MS + clock_at_issue;
         let siblings = self.entries.entry(key.as_bytes().to_vec()).or_default();
         siblings.retain(|sibling| sibling.dot.hlc.millis() > covered_ms);
         Ok(())
@@ -200,7 +202,7 @@ fn leave_view(state: LeaveState) -> Leave {
 }
 
 fn access_token_view(name: &str, ttl: Option<Duration>) -> AccessToken {
-    let created_ms = 1_700_000_000_000;
+    let created_ms = BASE_TIME_MS;
     AccessToken {
         name: name.to_owned(),
         read: vec!["app/".to_owned()],
@@ -306,7 +308,7 @@ impl DataService for FakeService {
     }
 
     fn majority_sync_time_ms(&self) -> Option<u64> {
-        Some(1_700_000_000_000)
+        Some(BASE_TIME_MS)
     }
 
     fn limits(&self) -> Limits {
@@ -373,7 +375,7 @@ impl AdminService for FakeService {
         self.state.lock().unwrap().repair_requests.push(peer.clone());
         match peer.as_str() {
             "a" => Err(ServiceError::NotAPeer { name: peer }),
-            "b" => Ok(RepairBegun { peer, peer_id: NodeId(2), since_ms: 1_700_000_000_000 }),
+            "b" => Ok(RepairBegun { peer, peer_id: NodeId(2), since_ms: BASE_TIME_MS }),
             "c" => Err(ServiceError::MemberDown { name: peer }),
             _ => Err(ServiceError::NoSuchMember {
                 name: peer,
@@ -407,7 +409,7 @@ impl AdminService for FakeService {
             promised: None,
             needed: None,
             // When the member was last verified in sync.
-            last_identical: Some(UnixMillis(1_700_000_000_000)),
+            last_identical: Some(UnixMillis(BASE_TIME_MS)),
             detail: "The member was removed.".into(),
         })
     }
@@ -444,7 +446,7 @@ impl TelemetryService for FakeService {
         Repairs {
             node: "a".into(),
             node_id: NodeId(1),
-            now_ms: 1_700_000_001_000,
+            now_ms: BASE_TIME_MS + 1_000,
             repairs: vec![running_session(), aborted_session()],
             // The number of sessions that found equal roots.
             checks: 7,
@@ -464,7 +466,7 @@ impl TelemetryService for FakeService {
     }
 
     fn status_history(&self) -> Vec<SampleView> {
-        vec![SampleView { at_ms: 1_700_000_000_000, member_count: 2, ..SampleView::default() }]
+        vec![SampleView { at_ms: BASE_TIME_MS, member_count: 2, ..SampleView::default() }]
     }
 
     fn drills(&self) -> Drills {
@@ -474,7 +476,7 @@ impl TelemetryService for FakeService {
         Drills {
             node: "a".into(),
             allowed: !state.drills_disabled,
-            isolated_until_ms: duration_ms.map(|duration_ms| 1_700_000_000_000 + duration_ms),
+            isolated_until_ms: duration_ms.map(|duration_ms| BASE_TIME_MS + duration_ms),
             remaining_ms: duration_ms,
         }
     }
