@@ -24,8 +24,8 @@ use crate::small_file::{self, SmallFileError, create_dir_durably, ignore_not_fou
 const STAGING_SUFFIX: &str = ".mending";
 /// The suffix of a replacement directory that is complete.
 const READY_SUFFIX: &str = ".mended";
-/// The suffix that the original directory gets after a conversion to another engine. The node deletes any
-/// directory with this suffix, so it is one that operators are unlikely to use.
+/// The suffix that the original directory gets after a conversion to another engine. The node deletes the
+/// directory with this suffix, so the suffix must be one that operators are unlikely to use.
 const PRE_CONVERSION_SUFFIX: &str = ".before-convert";
 /// The free space that recovery needs in addition to the copy of the damaged files. The engine writes a
 /// snapshot and new segments when it opens the copy.
@@ -54,6 +54,7 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
     } else {
         Err(OpenError::Damaged(reason.into()))
     };
+    // The log message below reports what replaced the directory.
     let replacement_description = match recovery_result {
         Ok(()) => "what can be read of it",
         Err(OpenError::Damaged(_)) if options.allow_empty_replacement => {
@@ -116,7 +117,7 @@ pub(crate) fn finish_replacement(dir: &Path) -> io::Result<()> {
         ignore_not_found(fs::remove_dir_all(path_with_suffix(dir, PRE_CONVERSION_SUFFIX)?))?;
     }
     ignore_not_found(fs::remove_dir_all(&ready))?;
-    // While fjall creates a directory, it gives it the temporary suffix `.making`.
+    // The fjall engine creates a new directory under the temporary suffix `.making`.
     ignore_not_found(fs::remove_dir_all(path_with_suffix(dir, &format!("{STAGING_SUFFIX}.making"))?))?;
     ignore_not_found(fs::remove_dir_all(path_with_suffix(dir, STAGING_SUFFIX)?))
 }
@@ -163,12 +164,14 @@ fn verify_all_rows(engine: &dyn Engine) -> Result<bool, EngineError> {
     Ok(rows > 0)
 }
 
+/// Fails unless the disk has space to recover a copy of `bytes` bytes. `reason` describes the damage.
 fn check_free_space(dir: &Path, bytes: u64, reason: &str) -> Result<(), OpenError> {
     let free = reserve::free_bytes(dir);
     let needed = bytes.saturating_add(HEADROOM_BYTES);
     if free >= needed {
         return Ok(());
     }
+    // The runbook quotes this message, in which "mended" means recovered.
     let reason = format!(
         "{reason}; that may be mended on a copy, for which {needed} bytes must be free on the disk, and {free} are"
     );
@@ -211,7 +214,7 @@ pub struct DamagedDir {
 pub(crate) fn move_aside(dir: &Path, reason: &str) -> Result<PathBuf, SmallFileError> {
     let to_error = |source| SmallFileError::Io { path: dir.into(), source };
     let aside_path = unused_damaged_path(dir).map_err(to_error)?;
-    // The reason file is only for operators. A failure is ignored because the problem may be a full disk.
+    // The reason file is only for operators. A failure to write it is ignored, because the disk may be full.
     let _ = fs::write(dir.join(REASON_FILE), reason);
     record_loss(
         dir,
@@ -362,7 +365,7 @@ mod tests {
             listed[0].moved_at_ms == 1_700_000_000_000 && listed[1].moved_at_ms > listed[0].moved_at_ms,
             "{listed:?}"
         );
-        fs::rename(&aside_path, temp_dir.path().join("looked-at")).unwrap();
+        fs::rename(&aside_path, temp_dir.path().join("inspected")).unwrap();
         assert_eq!(list_damaged_dirs(&dir).len(), 1);
     }
 

@@ -1,9 +1,9 @@
 //! Manages the reserve file: preallocated disk space that the node releases if another process fills the
 //! disk.
 //!
-//! A running node releases only half of the reserve, which keeps deletes working. It saves the other half for
-//! its next start. If it released everything, a process that is still filling the disk would leave no space
-//! for a restart.
+//! A running node releases only half of the reserve, which keeps deletes working. The node keeps the other
+//! half for its next start. If the node released everything, a process that is still filling the disk would
+//! leave no space for a restart.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -61,7 +61,7 @@ impl Reserve {
     /// space. Call this periodically.
     pub fn release_or_refill(&self) {
         let missing_bytes = self.size.saturating_sub(self.refresh_allocated());
-        // With zero bytes, this releases half of the reserve only if the disk is already full.
+        // Making space for zero bytes releases half of the reserve only if the disk is already full.
         self.make_space_for(0);
         // Refill only if the free space is within this range. With less, the refill would immediately trigger
         // the next release. With more, the disk needs no reserve.
@@ -82,7 +82,7 @@ impl Reserve {
         self.refresh_allocated();
     }
 
-    /// Releases half of the reserve if a write of this many bytes might not fit.
+    /// Releases half of the reserve if a write of `bytes` bytes might not fit.
     pub(crate) fn make_space_for(&self, bytes: u64) {
         let half = self.size / 2;
         // Do not release twice. File systems round allocations up, so slightly more than half may remain
@@ -107,6 +107,7 @@ impl Reserve {
     /// Updates and returns the allocated size. It is computed from the block count rather than the length,
     /// because a restored backup may contain a sparse copy of the file.
     fn refresh_allocated(&self) -> u64 {
+        // `blocks` counts in units of 512 bytes on every file system.
         let allocated = fs::metadata(self.path()).map_or(0, |metadata| metadata.blocks().saturating_mul(512));
         self.allocated.store(allocated, Ordering::Relaxed);
         allocated

@@ -1,7 +1,7 @@
 //! Schedules scrubbing: a rate-limited pass that verifies all entries, repeated once a day.
 //!
-//! The scheduler performs no I/O. The caller passes in the wall-clock time in milliseconds since the Unix
-//! epoch, which may jump.
+//! The scheduler performs no I/O. The caller passes in the wall-clock time, in milliseconds since the Unix
+//! epoch. That time may jump forwards or backwards.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -91,8 +91,9 @@ impl ScrubScheduler {
     /// Returns the action to perform at `now_ms`.
     pub fn next_action(&mut self, now_ms: u64) -> ScrubAction {
         let delay_ms = self.throttled_until_ms.saturating_sub(now_ms);
-        // An implausibly long delay means that the clock was set back. It is ignored so that scrubbing does
-        // not stall.
+        // An implausibly long delay means that the clock was set back. Such a delay is ignored so that
+        // scrubbing does not stall. The longest plausible delay is that of 1,000 steps, or a minute if that
+        // is longer.
         let delay_max_ms = self.throttle_delay_ms(BYTES_PER_STEP).saturating_mul(1_000).max(60_000);
         if (1..=delay_max_ms).contains(&delay_ms) {
             return ScrubAction::Sleep(Duration::from_millis(delay_ms));
@@ -233,7 +234,11 @@ mod tests {
                 ScrubAction::Sleep(delay) if delay > Duration::from_secs(3_600) => return now,
                 ScrubAction::Sleep(delay) => now += delay.as_millis() as u64,
                 ScrubAction::Read { after, bytes_max } => {
-                    assert_eq!(after, (steps_done > 0).then(|| key(steps_done)), "each entry once, in order");
+                    assert_eq!(
+                        after,
+                        (steps_done > 0).then(|| key(steps_done)),
+                        "reads must not skip or repeat"
+                    );
                     steps_done += 1;
                     let last = (steps_done < steps).then(|| key(steps_done));
                     scheduler.record_batch(now, ScrubBatch { entries: 1, bytes: bytes_max, last_key: last });
@@ -283,7 +288,7 @@ mod tests {
         );
         assert!(matches!(throttled.next_action(START + 30 * DAY), ScrubAction::Sleep(_)));
         assert!(matches!(throttled.next_action(START), ScrubAction::Read { .. }));
-        // A value that exceeds the per-second rate causes a proportionally long delay.
+        // A value that is larger than one second's allowance of bytes causes a proportionally long delay.
         let mut slow = new_scheduler(1_000, None);
         assert_eq!(slow.next_action(START), ScrubAction::Read { after: None, bytes_max: 1_000 });
         slow.record_batch(START, ScrubBatch { entries: 1, bytes: 16 << 20, last_key: Some(key(1)) });
@@ -304,7 +309,7 @@ mod tests {
             let mut corrupted = encoded.clone();
             corrupted[offset] ^= 1;
             assert_eq!(ScrubProgress::decode(&corrupted), None, "byte {offset}");
-            assert_eq!(ScrubProgress::decode(&encoded[..offset]), None, "cut at {offset}");
+            assert_eq!(ScrubProgress::decode(&encoded[..offset]), None, "truncated at {offset}");
         }
         let mut resumed = ScrubScheduler::new(NonZeroU64::new(9).unwrap(), saved, None);
         assert_eq!(resumed.next_action(START), ScrubAction::Read { after: Some(key(9)), bytes_max: 9 });

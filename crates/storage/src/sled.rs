@@ -8,8 +8,8 @@
 //!   neither syncs that file nor replaces it safely. To keep pages below that size, segments are 2 MiB and
 //!   large values are split into chunks. (A leaf page has at most about 20 values, and an inner page about
 //!   320 keys.) If a blob appears anyway, a flush syncs it (see `FlushState`).
-//! - sled assumes that data is durable as soon as it is written. It may therefore overwrite the previous copy
-//!   before the new copy is synced (see `SledLog`).
+//! - sled assumes that data is durable as soon as it is written. sled may therefore overwrite the previous
+//!   copy of a page before the new copy is synced (see `SledLog`).
 //! - sled's cache accounting lags behind its memory use (see `CacheAccounting`).
 //! - sled writes the files `conf` and `snap.*` only while it opens the database, so this module syncs them
 //!   and their directory right afterwards. A crash before that sync can leave partial files, which sled would
@@ -72,7 +72,8 @@ pub struct SledEngine {
     spaces: [Tree; 5],
     /// The chunks of large values (see the `chunks` module).
     chunks: Tree,
-    /// The engine's own metadata, which is the flush count. The store's metadata is in `spaces`.
+    /// The engine's own metadata, which consists of the flush count. The metadata of the `Store` that uses
+    /// this engine is in `spaces`.
     meta: Tree,
     /// Flushes hold this lock while they sync, so writes must never take it.
     flush_state: Mutex<FlushState>,
@@ -84,8 +85,8 @@ pub struct SledEngine {
     live_data_estimate: Mutex<Option<LiveDataEstimate>>,
     /// The net growth of the live data in bytes, since the last compaction pass started.
     live_growth_bytes: AtomicI64,
-    /// The end offset of the log when maintenance last ran. Maintenance works in proportion to the bytes that
-    /// were appended since then.
+    /// The end offset of the log when maintenance last ran. The more bytes were appended since then, the more
+    /// work the next run does.
     last_maintenance_offset: AtomicI64,
 }
 
@@ -184,6 +185,7 @@ impl SledEngine {
                 cache_tracker.record_load(&self.chunks, &key, chunk.len())?;
                 self.log.record_write()?;
             }
+            // IDs start at 1, so this conversion always succeeds.
             let Some(id) = LargeValueId::new(id) else { return Ok(()) };
             self.tree_for(space).insert(key, encode_header(id, value))?
         };
@@ -262,6 +264,7 @@ impl SledEngine {
         Err(damaged_error(OPERATION, "a value was replaced faster than it could be read"))
     }
 
+    /// Assembles a large value. Returns `None` if its chunks are incomplete or do not match `header`.
     fn read_chunks(&self, header: LargeValueHeader<'_>) -> Result<Option<Bytes>, EngineError> {
         let Ok(len) = usize::try_from(header.len) else { return Ok(None) };
         // The preallocation is capped because the length may be corrupt.
@@ -339,7 +342,8 @@ impl DiskEngine for SledEngine {
             .flush_every_ms(None);
         let open = || {
             let db = config.open()?;
-            // These tree names are part of the disk format, so some differ from the variables below.
+            // These tree names are part of the disk format, so some differ from the names of the variables
+            // that hold the trees.
             let names = ["entries", "names", "expiry", "notes", "tombstones", "parts", "meta"];
             let [entries, key_index, expiry, metadata, tombstones, chunks, meta] =
                 names.map(|name| db.open_tree(name));
@@ -513,9 +517,9 @@ fn to_engine_error(operation: &'static str, error: ::sled::Error) -> EngineError
     }
 }
 
-/// Classifies an error from opening the database as damage or as an external failure, such as a full disk. OS
-/// errors are external, except those that indicate a missing file or an invalid offset. The check uses the
-/// error kind because sled discards the OS error code.
+/// Classifies an error from opening the database as damage or as an external failure, such as a full disk.
+/// I/O errors count as external, unless they indicate a missing or malformed file or have the kind `Other`.
+/// The check uses the error kind because sled discards the OS error code.
 fn to_open_error(error: ::sled::Error) -> OpenError {
     use io::ErrorKind::{
         InvalidData, InvalidInput, IsADirectory, NotADirectory, NotFound, Other, UnexpectedEof,

@@ -95,9 +95,9 @@ fn encode(version: u32, contents: &[u8]) -> Vec<u8> {
 
 fn decode(bytes: &[u8]) -> Result<Contents, &'static str> {
     let rest = bytes.strip_prefix(MAGIC).ok_or("it is not a Mangrove file")?;
-    let (version, rest) = rest.split_first_chunk::<4>().ok_or("it is cut short")?;
-    let (len, rest) = rest.split_first_chunk::<8>().ok_or("it is cut short")?;
-    let (contents, hash) = rest.split_last_chunk::<HASH_BYTES>().ok_or("it is cut short")?;
+    let (version, rest) = rest.split_first_chunk::<4>().ok_or("it is truncated")?;
+    let (len, rest) = rest.split_first_chunk::<8>().ok_or("it is truncated")?;
+    let (contents, hash) = rest.split_last_chunk::<HASH_BYTES>().ok_or("it is truncated")?;
     if u64::from_be_bytes(*len) != contents.len() as u64 {
         return Err("its length does not match its header");
     }
@@ -136,7 +136,7 @@ fn owner_only_file(options: &mut OpenOptions) -> &mut OpenOptions {
 /// of inodes as "disk full", which is confusing because `df` still shows free space.
 pub(crate) fn explain_inode_exhaustion(path: &Path, error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::StorageFull && is_out_of_inodes(path) {
-        let reason = "no inodes are left there (see df -i), so no file can be created: remove files";
+        let reason = "no inodes are left there (see df -i), so no file can be created; remove some files";
         return io::Error::new(error.kind(), format!("{error}: {reason}"));
     }
     error

@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
-/// Syncs a log up to monotonically increasing offsets. Dropping it waits for any sync in progress.
+/// Syncs a log up to monotonically increasing offsets. Dropping this handle waits for any sync in progress.
 ///
 /// The log is divided into fixed-size windows. A writer may start window N only after all windows up to N - 2
 /// have been synced, which bounds the amount of unsynced data.

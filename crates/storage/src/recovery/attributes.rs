@@ -36,7 +36,7 @@ fn apply_recursively(
         chown(path, None, Some(template.gid())).map_err(|error| {
             io::Error::new(
                 error.kind(),
-                format!("the new files cannot be given the group {}: {error}", template.gid()),
+                format!("cannot change the group of the new files to {}: {error}", template.gid()),
             )
         })?;
     }
@@ -50,8 +50,8 @@ pub(crate) fn find_link_or_mount(path: &Path) -> io::Result<Option<String>> {
     if metadata.is_symlink() {
         return Ok(Some(format!("{} is a symbolic link", display_path(path).display())));
     }
-    // Only directories are compared, because on an overlay file system a file reports the device of its
-    // layer.
+    // Device IDs are compared only for directories, because on an overlay file system a file reports the
+    // device of its layer.
     let on_other_device = metadata.is_dir() && fs::metadata(path.join(".."))?.dev() != metadata.dev();
     if on_other_device || is_mount_root(path) {
         return Ok(Some(format!("{} is a mount point", display_path(path).display())));

@@ -16,11 +16,11 @@ const VALUES_PER_LEAF: usize = 16;
 /// size.
 ///
 /// To force earlier updates, this type follows each read or write with extra lookups of the same key. Each
-/// lookup counts as an access. Their number is proportional to the bytes loaded, so the memory that sled has
-/// not yet counted stays at about the configured cache size.
+/// lookup counts as an access. The number of lookups is proportional to the bytes loaded, so the memory that
+/// sled has not yet counted stays at about the configured cache size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CacheAccounting {
-    /// One extra lookup is issued per this many loaded bytes.
+    /// The number of loaded bytes that triggers one extra lookup.
     bytes_per_extra_lookup: usize,
 }
 

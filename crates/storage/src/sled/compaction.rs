@@ -43,12 +43,12 @@ const CHANGES_PER_REWRITE: usize = 10;
 const ROWS_PER_REWRITE: usize = 6;
 /// A freed segment is truncated once the log has advanced by this many segments.
 const TRUNCATION_LAG_SEGMENTS: u64 = 3;
-/// Each round of `drain_segments` moves one page per this many bytes of the file.
+/// The number of pages that a round of `drain_segments` moves is the file size divided by this number.
 const FILE_BYTES_PER_MOVE: u64 = 32 << 10;
 /// A round of moving pages stops early after writing this many bytes.
 const ROUND_BYTES_MAX: u64 = 8 * SEGMENT_LEN;
-/// When disk space is low, maintenance moves one page for every this many bytes that other writes have
-/// appended to the log.
+/// When disk space is low, maintenance moves one page each time that other writes have appended this many
+/// bytes to the log.
 const APPENDED_BYTES_PER_MOVE: u64 = 2 << 10;
 /// If at most 1/`SPARSE_DIVISOR` of the file is live, a compaction can run in the file's free segments and
 /// needs no extra disk space.
@@ -177,8 +177,8 @@ impl SledEngine {
         work: impl FnOnce(&mut Compaction<'_>) -> Result<(), CompactionError>,
     ) -> sled::Result<bool> {
         let disk_free_bytes_min = disk_free_bytes_min.max(FREE_BYTES_MIN);
-        // sled may truncate a drained segment before the moved pages are durable. Until the log reaches the
-        // offset below, it therefore syncs all earlier segments before it writes a new one.
+        // sled may truncate a drained segment before the moved pages are durable. Until the log reaches
+        // `truncation_risk_end`, `SledLog` therefore syncs all earlier segments before a new one is written.
         self.log.truncation_risk_end.store(i64::MAX, Ordering::Relaxed);
         let result =
             work(&mut Compaction { engine: self, maintenance, disk_free_bytes_min, last_check_offset: 0 });
@@ -195,7 +195,7 @@ impl SledEngine {
     }
 
     /// Returns the size of the live data. Calls `should_continue` periodically with the running total, and
-    /// returns `None` if it returns false.
+    /// returns `None` as soon as that callback returns false.
     fn count_live_bytes(&self, should_continue: &dyn Fn(u64) -> bool) -> sled::Result<Option<u64>> {
         let (mut live_bytes, mut live_bytes_at_last_check) = (0, 0);
         for tree in self.trees() {
@@ -227,14 +227,14 @@ impl SledEngine {
     }
 }
 
-/// Returns an upper bound on the file space that `live` bytes of data occupy after a compaction. After a
+/// Returns an upper bound on the file space that `live_bytes` of data occupy after a compaction. After a
 /// compaction, live data fills more than half of every segment.
 fn compacted_bytes_max(live_bytes: u64) -> u64 {
     2 * live_bytes + (TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT_LEN
 }
 
-/// Returns how much a compaction may extend the file. Segments start to drain only after half of their pages
-/// have been rewritten.
+/// Returns how much a compaction may extend the file. The file grows at first, because a segment starts to
+/// drain only after half of its pages have been rewritten.
 fn compaction_growth_bytes(live_bytes: u64) -> u64 {
     live_bytes / 3 * 2 + TRUNCATION_LAG_SEGMENTS * SEGMENT_LEN
 }
@@ -248,7 +248,7 @@ fn free_bytes_to_keep(live_bytes: u64) -> u64 {
 struct Compaction<'a> {
     engine: &'a SledEngine,
     maintenance: &'a MaintenanceContext<'a>,
-    /// The compaction stops when less than this is free, so that deletes still fit.
+    /// The compaction stops when the disk has fewer free bytes than this, so that deletes still fit.
     disk_free_bytes_min: u64,
     /// The end of the log at the last check.
     last_check_offset: u64,

@@ -31,8 +31,8 @@ const WRITES_PER_SYNC_CHECK: u64 = 4;
 /// starts, segment N - 1 is synced while writes continue.
 ///
 /// If writes outpace the disk, client writes start to wait when the current segment is half full. They wait
-/// before taking the store's lock ([`crate::Engine::wait_for_write_capacity`]), so reads can continue. The
-/// background threads that write and flush may also wait, but they never hold the store's lock while they do.
+/// before taking the store's lock ([`crate::Engine::wait_for_write_capacity`]), so reads can continue.
+/// Background writes and flushes may also wait for a sync, but never while they hold the store's lock.
 #[derive(Debug)]
 pub(crate) struct SledLog {
     sync_thread: SyncThread,

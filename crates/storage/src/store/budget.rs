@@ -6,7 +6,7 @@ use model::{Entry, Key};
 
 use super::Store;
 
-/// The number of bytes that may still be accepted from peers. Initially there is no limit.
+/// The number of bytes that may still be accepted from peers (other members). Initially there is no limit.
 #[derive(Debug)]
 pub(super) struct PeerBudget(AtomicU64);
 
@@ -22,8 +22,8 @@ impl Store {
         self.peer_data_budget.0.store(bytes, Ordering::Relaxed);
     }
 
-    /// Charges an entry from another member to the budget, and returns whether it fits. A tombstone is always
-    /// admitted.
+    /// Charges an entry from another member to the budget, and returns whether it fits. A tombstone (an entry
+    /// without siblings) is always admitted.
     #[must_use]
     pub fn admit_from_peer(&self, key: &Key, entry: &Entry) -> bool {
         let spend =

@@ -1,4 +1,5 @@
-//! Bulk reads of entries, either for a range of tokens (key hash positions) or for a list of keys.
+//! Bulk reads of entries, either for a range of tokens (key hash positions) or for a list of keys. A *record*
+//! is an entry's encoding on disk, and is stored under an *engine key*: the token followed by the key.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -11,7 +12,7 @@ use crate::store::{Store, StoreError};
 /// A verified entry and its digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredEntry {
-    /// The digest against which the entry was verified.
+    /// The keyed hash of the key and the entry, against which the entry was verified.
     pub digest: u128,
     /// The entry, which may be a tombstone.
     pub entry: Entry,

@@ -6,9 +6,9 @@ use super::{Seq, Store};
 use crate::change_log::ChangedKeys;
 
 impl Store {
-    /// Returns up to `limit` keys whose values changed after `seq`, oldest first. Returns `None` if the
-    /// bounded change log no longer reaches back to `seq`. The log omits writes that changed only an entry's
-    /// causal context. The changes may not be durable yet.
+    /// Returns up to `limit` keys whose values changed after the write with the sequence number `seq`, oldest
+    /// first. Returns `None` if the bounded change log no longer reaches back to `seq`. The log omits writes
+    /// that changed only an entry's causal context. The changes may not be durable yet.
     ///
     /// If `notify_if_empty` is set and the result is empty, the next change invokes the [`Store::on_change`]
     /// callback once.
@@ -35,7 +35,7 @@ impl Store {
     pub(super) fn append_to_change_log(&self, txn: &WriteTxn<'_>, write_count: u64, last_seq: Seq) {
         let base_seq = last_seq.0.saturating_sub(write_count);
         let changed_keys = txn.changes.iter().filter_map(|change| {
-            // Skip the writes that left the siblings unchanged, which have no offset.
+            // A write that left the siblings unchanged has no offset and is not logged.
             let offset = change.change_log_offset?;
             Some((Seq(base_seq + offset + 1), change.key.as_bytes()))
         });

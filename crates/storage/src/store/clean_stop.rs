@@ -1,5 +1,5 @@
-//! A clean stop (an orderly shutdown) saves a marker that summarizes the store's contents. The next start
-//! then need not verify every record.
+//! A clean stop (an orderly shutdown) saves a marker that summarizes the store's contents. The marker lets
+//! the next start skip the verification of every record (stored entry).
 //!
 //! The Merkle tree itself is never saved. It is rebuilt from the digests of all records. The marker is
 //! trusted only if those digests add up to the root that the marker contains. This check detects lost, added
@@ -44,8 +44,11 @@ impl CleanStopMarker {
     /// | bytes | field |
     /// |---|---|
     /// | 8 | magic |
-    /// | 8 each | keys, tombstones, tombstone bytes, garbage-collected tombstones, their bytes, entries in the tree |
-    /// | 16 | sum of the root digest |
+    /// | 8 | number of live keys |
+    /// | 8 + 8 | number and size of the tombstones in the tree |
+    /// | 8 + 8 | number and size of the tombstones that have left the tree but are still on disk |
+    /// | 8 | number of entries in the tree |
+    /// | 16 | sum of the digests of those entries |
     /// | 8 | time of the GC cursor |
     /// | 1 | whether the GC cursor has an engine key |
     /// | variable | that engine key, if any |
@@ -130,8 +133,8 @@ impl Store {
         };
         let mut batch = Batch::new();
         batch.put(Space::Metadata, CLEAN_STOP_KEY, marker.encode(&self.digest_key));
-        // The marker replaces the checksum checkpoint, which detects lost writes after a crash. An older
-        // release that opens this store would not update the checkpoint, and would leave it stale.
+        // The marker replaces the checksum checkpoint, which detects lost writes after a crash. The
+        // checkpoint is removed because an older release that opens this store would not update it.
         checksum::remove_checkpoint(&*self.engine, &mut batch)?;
         self.apply(&batch)?;
         let last_seq = self.last_assigned_seq();

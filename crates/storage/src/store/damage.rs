@@ -1,7 +1,8 @@
 //! Handles damaged records: stops the store, removes the records during recovery, and scrubs for damage.
 //!
-//! A store *stops* when it reads a damaged record: it rejects all further writes. If the engine itself has
-//! not failed, the store can be reopened without the damaged records, which other members then restore.
+//! A *record* is an entry's encoding on disk. A store *stops* when it reads a damaged record: it rejects all
+//! further writes. If the engine itself has not failed, the store can be reopened without the damaged
+//! records, which other members then restore.
 //!
 //! The Merkle tree is not repaired in place. Removing a record from the tree requires the record's original
 //! digest. That digest is stored in the record's header, which may be damaged too. Other records may also be
@@ -45,12 +46,12 @@ pub struct DamagedRecord {
 pub enum DataLoss<'a> {
     /// A batch of damaged records. More batches may follow.
     Damaged(&'a [DamagedRecord]),
-    /// The checksum of all records shows that some are missing. Their keys are unknown.
+    /// Some records are missing, as the checksum over all records shows. Their keys are unknown.
     Gap,
 }
 
 impl DataLoss<'_> {
-    /// The message that describes a gap to operators.
+    /// The message that reports missing records ([`DataLoss::Gap`]) to operators.
     pub const GAP_MESSAGE: &'static str =
         "records are missing: those on disk do not add up to their checksum";
 }

@@ -63,7 +63,7 @@ pub enum UpdateError<E> {
     /// The store failed or is closed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The `decide` callback rejected the update.
+    /// The closure that computes the new entry rejected the update.
     #[error("{0}")]
     Rejected(E),
 }

@@ -129,7 +129,8 @@ impl fmt::Debug for IdleSignal {
 }
 
 impl IdleSignal {
-    /// Records that the write `seq` needs a flush, and wakes the flusher if it is idle.
+    /// Records that the write with the sequence number `seq` needs a flush, and wakes the flusher if it is
+    /// idle.
     pub(super) fn notify_write(&self, seq: Seq) {
         self.flush_due_seq.store(seq.0, Ordering::SeqCst);
         if self.is_flusher_idle.load(Ordering::SeqCst)
@@ -197,7 +198,7 @@ mod tests {
             start_tx.send(()).unwrap();
             if store.try_enter_idle() {
                 idle_count += 1;
-                wake_rx.recv_timeout(Duration::from_secs(20)).expect("slept through a write");
+                wake_rx.recv_timeout(Duration::from_secs(20)).expect("the write did not wake the flusher");
             }
             let last_seq = seq_rx.recv().unwrap();
             assert_eq!(store.last_assigned_seq(), last_seq);

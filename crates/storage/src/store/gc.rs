@@ -85,10 +85,10 @@ impl Store {
     /// Runs the first phase of garbage collection, whose result depends only on the stored entries and
     /// `gc_bounds`.
     ///
-    /// Tombstones whose context is at or below the watermark are collected, but stay on disk. An entry is
-    /// removed if all of its writes have expired at the horizon. Other entries only lose their expired
-    /// siblings. A call processes at most `limit` entries (but at least one) and releases the write lock
-    /// between batches. Repeat the call until the result is `done`.
+    /// A tombstone is collected if the newest timestamp in its causal context is at or below the watermark.
+    /// It stays on disk. An entry is removed if all of its writes have expired at the horizon. Other entries
+    /// only lose their expired siblings. A call processes at most `limit` entries (but at least one) and
+    /// releases the write lock between batches. Repeat the call until the result is `done`.
     ///
     /// The bounds never decrease, so passing lower bounds has no effect. Merges use the new bounds
     /// immediately, even before collection is done (see [`Store::merge`]). A merge may then deliver a
@@ -142,8 +142,8 @@ impl Store {
         Ok(progress)
     }
 
-    /// Returns the current GC bounds. The `decide` callback of [`Store::update`] may call this, and the
-    /// bounds do not change until that callback returns.
+    /// Returns the current GC bounds. The closure that is passed to [`Store::update`] may call this, and the
+    /// bounds do not change until that closure returns.
     #[must_use]
     pub fn gc_bounds(&self) -> GcBounds {
         self.gc_bounds.get()
@@ -165,7 +165,8 @@ impl Store {
         Ok(!self.read_index_rows(Space::Expiry, Bound::Unbounded, now, 1)?.is_empty())
     }
 
-    /// Runs one resize step, because the tree may need to shrink after many entries were removed.
+    /// Runs one step of a Merkle tree resize, because the tree may need to shrink after many entries were
+    /// removed.
     fn lock_and_resize_tree(&self) -> Result<(), StoreError> {
         let mut state = self.lock_if_open()?;
         self.resize_tree_step(&mut state, store::RESIZE_ENTRIES_PER_STEP).map(drop)
@@ -193,7 +194,8 @@ impl Store {
             if loaded.entry.is_fully_expired_at(horizon) {
                 progress.expired += 1;
                 // The change log, which feeds watches, reports an expiry as soon as the local clock reaches
-                // it. If the log has already reported this expiry, it must not report the removal too.
+                // the expiry time. If the log has already reported this expiry, it must not report the
+                // removal too.
                 let already_in_change_log =
                     loaded.entry.siblings().len() == 1 && self.expiry_notifier.is_in_change_log(*time);
                 let previous = if already_in_change_log { previous.without_siblings() } else { *previous };

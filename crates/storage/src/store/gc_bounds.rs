@@ -8,14 +8,14 @@ use model::Hlc;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GcBounds {
     /// The time up to which every member knows every write. A tombstone is no longer needed once all
-    /// timestamps in its context are at or below this time.
+    /// timestamps in its causal context are at or below this time.
     pub watermark: Hlc,
     /// The expiry horizon. All members agree that this time has passed, so values that expire at or before it
     /// can be removed from disk.
     pub horizon: Hlc,
 }
 
-/// GC bounds that can be read without the write lock. They are raised only while that lock is held.
+/// GC bounds that can be read without the store's write lock. They are raised only while that lock is held.
 #[derive(Debug)]
 pub(crate) struct AtomicGcBounds {
     watermark: AtomicU64,

@@ -1,4 +1,5 @@
-//! Defers writes to the key index (the ordered index of live keys), and repairs that index after a crash.
+//! Defers writes to the key index (the ordered index of *live* keys, which have a value), and repairs that
+//! index after a crash.
 //!
 //! A repair session delivers keys in the order of their tokens (hash positions). The index is sorted by key,
 //! so these inserts are random, and writing an index row costs as much as writing its record. When the store
@@ -20,19 +21,22 @@ use super::txn::IndexWriter;
 use super::{Store, StoreError, StoreState, record};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, is_empty_range};
 
-/// The approximate memory limit for deferred index keys. Above it, each merge writes out the excess.
+/// The approximate memory limit for deferred index keys. A merge that exceeds the limit writes the excess
+/// keys to the index.
 pub const DEFERRED_INDEX_BYTES_MAX: usize = 16 << 20;
 /// The number of deferred keys that are written each time the write lock is taken.
 const KEYS_PER_STEP: usize = 256;
 /// The maximum number of buckets in a [`TokenSumDiff`]. Each bucket takes eight bytes.
 const BUCKETS_MAX: u64 = 1 << 20;
 
-/// Most keys fit inline in the B-tree's nodes, so a search does not follow a pointer for each key.
+/// A deferred key. Most keys fit inline in the B-tree's nodes, so a search does not follow a pointer for each
+/// key.
 type IndexKey = SmallVec<[u8; 32]>;
 
 /// Estimates the memory that a key uses in the set, allowing for partly filled B-tree nodes.
 fn memory_cost(index_key: &[u8]) -> usize {
-    48 + index_key.len()
+    const OVERHEAD_BYTES: usize = 48;
+    OVERHEAD_BYTES + index_key.len()
 }
 
 /// The live keys that have not been written to the key index yet. The set is modified only under the store's
@@ -128,8 +132,8 @@ impl Store {
         let keys = self.deferred_index_keys.next_batch();
         let mut batch = Batch::with_capacity(keys.len() + 1);
         if let Some(checksum) = &mut state.checksum {
-            // A checkpoint lists how the batch changes the checksum of all records. This batch changes no
-            // records, so the list is empty.
+            // Each batch starts with a checkpoint, which lists how its writes change the checksum over all
+            // records. This batch changes no records, so the list is empty.
             checksum.write_checkpoint(&mut batch, std::iter::empty());
         }
         for index_key in &keys {

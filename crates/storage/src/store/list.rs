@@ -15,7 +15,7 @@ use super::record;
 use crate::engine::{Batch, Space, ValuePart};
 use crate::store::{Store, StoreError};
 
-/// A page ends once its entries reach this size in bytes. The first entry is always returned.
+/// The size limit for the entries of a page, in bytes. The first entry is always returned.
 pub const LIST_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of keys per read of the key index.
 const KEYS_PER_READ_MAX: usize = 1024;
@@ -251,7 +251,8 @@ impl<'a> ListCursor<'a> {
     }
 
     /// Returns the key at which the next page resumes. `key` is the first key that this page does not
-    /// include. A reverse listing resumes at an exclusive bound, so it returns the last visited key instead.
+    /// include. A reverse listing resumes at an exclusive bound, so in that case the result is the last
+    /// visited key instead.
     fn continuation_key(&self, key: Key) -> Key {
         if self.query.reverse { self.last_visited.clone().unwrap_or(key) } else { key }
     }

@@ -1,4 +1,5 @@
-//! Background work that runs in bounded steps.
+//! The store's background work, which runs in bounded steps: resizing the Merkle tree, and writing deferred
+//! updates to the key index (the ordered list of keys).
 //!
 //! The Merkle tree is resized incrementally to avoid pauses. A resize reads the digests of all entries in the
 //! order of their tokens (hash positions). Each write advances the resize by a few entries, and the node
@@ -32,7 +33,7 @@ impl Store {
     /// node is idle.
     ///
     /// A step either resizes the tree or updates the key index. It takes well under a millisecond if the
-    /// pages are cached.
+    /// engine has the data in its cache.
     ///
     /// When the store merges many entries from a peer, it defers their key index updates to these steps. The
     /// store flushes the merged entries after the last update, or sooner if another write or a waiting caller
@@ -116,7 +117,7 @@ impl Store {
             self.engine.range(Space::Entries, Bound::Included(&from), Bound::Unbounded, part, &mut visit);
         result.map_err(|error| self.stop_for_failure(&format!("entries cannot be read: {error}")))?;
         if found_truncated_record {
-            return Err(self.stop_for_damage("a record is cut short"));
+            return Err(self.stop_for_damage("a record is truncated"));
         }
         Ok((digests, next_token))
     }

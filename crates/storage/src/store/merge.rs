@@ -19,7 +19,7 @@ const BYTES_PER_TXN: usize = 256 << 10;
 /// A batch with at least this many entries defers its updates to the ordered index of keys (see the
 /// `key_index` module).
 const DEFER_KEY_INDEX_ENTRIES_MIN: usize = 256;
-/// The maximum number of misses (reads of absent keys) between two seeks of `Lookahead`.
+/// The maximum number of reads of absent keys that `Lookahead` lets pass before it seeks again.
 const LOOKAHEAD_BACKOFF_MAX: u32 = 64;
 
 /// The result of merging a batch.
@@ -42,10 +42,11 @@ struct IncomingEntry<'a> {
     index: usize,
     /// The key's hash position.
     token: u64,
+    /// The key in the storage engine: the token followed by the key.
     engine_key: Box<[u8]>,
     /// The entry's digest, or `None` if the entry is blank (it contains no write at all).
     digest: Option<u128>,
-    /// The encoded entry, which is written unchanged if the key has no record yet.
+    /// The entry's encoding on disk. It is written unchanged if the key has no record yet.
     record: Bytes,
 }
 
@@ -62,7 +63,8 @@ impl IncomingEntry<'_> {
 }
 
 impl Store {
-    /// Merges a batch of entries from other nodes. The store does not check them against any limits.
+    /// Merges a batch of entries from other nodes. The store does not check the entries against any size or
+    /// sibling limits.
     ///
     /// The batch is split into chunks of about a hundred entries. Each chunk takes the write lock once, and
     /// is merged in the order of its keys' tokens (hash positions). Entries for the same key are merged in
@@ -145,9 +147,9 @@ impl Store {
         Ok(dot_collisions)
     }
 
-    /// Reads the stored record of each key before the lock is taken. Each record comes with the current value
-    /// of its key's write counter. If the counter changes later, the record may be stale. A large record is
-    /// not read, and is returned as `None`.
+    /// Reads the stored record of each key before the lock is taken. `groups` contains the incoming entries,
+    /// grouped by key. Each record comes with the current value of its key's write counter. If the counter
+    /// changes later, the record may be stale. A large record is not read, and is returned as `None`.
     fn prefetch(
         &self,
         groups: &[&[IncomingEntry<'_>]],

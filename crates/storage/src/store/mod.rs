@@ -130,8 +130,8 @@ pub struct UpdateOutcome {
 /// large merge, which writes its key index rows later. After a crash, the next start rebuilds those rows.
 ///
 /// The tree, its sketch (the table that peers use to find differences) and the counts depend only on the
-/// entries and on the progress of [`Store::advance_gc`]. They exclude tombstones whose context is at or below
-/// the watermark, even while the engine still contains those tombstones.
+/// entries and on the progress of [`Store::advance_gc`]. They exclude tombstones that are at or below the
+/// watermark, even while the engine still contains those tombstones.
 ///
 /// # Examples
 ///
@@ -344,7 +344,8 @@ impl Store {
     }
 
     /// Like `read_record`, but returns `None` for a large record. Writers call this before they take the
-    /// lock. If it returned large records, each writer would hold one in memory while it waits for the lock.
+    /// lock. If this method returned large records, each writer would hold one in memory while it waits for
+    /// the lock.
     fn read_small_record(&self, key: &Key, engine_key: &[u8]) -> Result<Option<LoadedRecord>, StoreError> {
         match self.engine.get_inline_or_prefix(Space::Entries, engine_key) {
             // For a large record, the engine returns either a prefix of exactly this length or, if the record

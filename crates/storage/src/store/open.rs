@@ -20,8 +20,9 @@ use crate::checksum::Checksum;
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
 
 /// The number of entries is estimated from the keys whose token (hash position) is at most this value. The
-/// sample covers 1/256 of the token space.
-const SAMPLE_LAST_TOKEN: u64 = u64::MAX >> 8;
+/// sample covers 1/`SAMPLE_DIVISOR` of the token space.
+const SAMPLE_LAST_TOKEN: u64 = u64::MAX / SAMPLE_DIVISOR;
+const SAMPLE_DIVISOR: u64 = 256;
 /// The number of entries per garbage collection step while the store opens.
 const GC_ENTRIES_PER_STEP: usize = 1024;
 /// The digest key is the cluster's secret key for record digests. It is considered wrong if at least this
@@ -38,11 +39,11 @@ impl Store {
     /// Opens the store in `engine` by scanning every record and building the tree. Calls `progress`
     /// periodically with the number of entries read so far.
     ///
-    /// After a clean stop (see [`Store::record_clean_stop`]) the scan reads only the digests, which must add
-    /// up to the saved root. If the engine can silently lose writes, the scan also checks the key index (the
-    /// ordered list of keys). Without a clean stop, or if these checks fail, the scan verifies each record.
-    /// It then compares the sum of the digests with the stored checksum, and checks the indexes against the
-    /// entries.
+    /// After a clean stop (see [`Store::record_clean_stop`]) the scan reads only the digests (record hashes),
+    /// which must add up to the saved Merkle root. If the engine can silently lose writes, the scan also
+    /// checks the key index (the ordered list of keys). Without a clean stop, or if these checks fail, the
+    /// scan verifies each record. It then compares the sum of the digests with the stored checksum, and
+    /// checks the indexes against the entries.
     ///
     /// `gc_bounds` records how far garbage collection has progressed, and must be the value that the node has
     /// persisted. The store opens as if [`Store::advance_gc`] had run up to those bounds: expired values are
@@ -172,12 +173,12 @@ fn estimate_entries(engine: &dyn Engine) -> u64 {
     // Read errors are ignored here because the full scan encounters and reports them.
     let _sample =
         engine.range(Space::Entries, Bound::Unbounded, upper_bound, ValuePart::Prefix(0), &mut visit);
-    sampled.saturating_mul(256)
+    sampled.saturating_mul(SAMPLE_DIVISOR)
 }
 
 /// Scans all records and checks that they match the store's last known contents. Also returns the *GC cursor*
-/// that was used to build the tree. The cursor marks how far garbage collection has progressed, and the
-/// tombstones before it are left out of the tree.
+/// that was used to build the tree. The cursor marks how far garbage collection has progressed. Tombstones
+/// that it has passed are left out of the tree.
 ///
 /// The fast path reads only digests, and requires a clean stop marker. The marker's GC cursor must also be at
 /// or below the watermark (the time up to which tombstones may be garbage-collected). That condition fails
@@ -230,7 +231,7 @@ fn has_matching_identity(engine: &dyn Engine, digest_key: &DigestKey) -> Result<
 impl StartupScanResult {
     /// Returns whether the store was written with a different digest key (see
     /// [`super::OpenReport::wrong_digest_key`]). That is assumed if nearly all records fail their digest
-    /// check. The exception is a store with few records whose identity row matches the digest key. Its
+    /// check. However, if the store has few records and its identity row matches the digest key, the
     /// mismatches count as damage.
     fn has_wrong_digest_key(&self, engine: &dyn Engine, digest_key: &DigestKey) -> bool {
         let mismatches =
@@ -274,7 +275,7 @@ impl StartupScanResult {
         }
         (self.report.key_index_rows_removed, self.report.key_index_rows_added) =
             key_index::rebuild_key_index(engine, digest_key, self.report.intact_record_count)?;
-        // The runbook quotes this message, in which "names" means the key index.
+        // The runbook quotes this message, which means that the key index was repaired.
         tracing::warn!(
             removed = self.report.key_index_rows_removed,
             added = self.report.key_index_rows_added,
@@ -295,6 +296,7 @@ impl StartupScanResult {
         }
         let (removed, added) = txn::rebuild_time_indexes(engine, digest_key)?;
         (self.report.time_index_rows_removed, self.report.time_index_rows_added) = (removed, added);
+        // The runbook quotes this message, which means that the time indexes were repaired.
         tracing::warn!(removed, added, "the indexes by time were put right");
         Ok(())
     }

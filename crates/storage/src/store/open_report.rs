@@ -21,8 +21,8 @@ pub struct OpenReport {
     /// The first `LISTED_DAMAGED_RECORDS_MAX` damaged records. The store rejects writes unless all damaged
     /// records were removed.
     pub damaged_records: Vec<DamagedRecordInfo>,
-    /// The total number of damaged records, including unlisted ones. If the engine fails during the scan, the
-    /// unreadable remainder counts as one record.
+    /// The total number of damaged records, including unlisted ones. If the engine fails during the scan, all
+    /// records that could not be read count as one.
     pub damaged_count: u64,
     /// The number of damaged records that [`super::Store::open_with_recovery`] saved and removed. It removes
     /// either all of them or none.
@@ -97,7 +97,7 @@ impl OpenReport {
         let first = self.damaged_records.first().filter(|_| !self.is_healthy())?;
         Some(match self.damaged_count {
             1 => format!("a record is damaged: {first}"),
-            count => format!("{count} records are damaged, the first is {first}"),
+            count => format!("{count} records are damaged; the first is {first}"),
         })
     }
 

@@ -19,8 +19,8 @@ const SHRUNK_FRACTION_DIVISOR: u64 = 4;
 const SHRUNK_BYTES_MIN: u64 = 16 << 20;
 /// An empty store takes at most this many bytes.
 const EMPTY_STORE_BYTES_MAX: u64 = 4 << 20;
-/// Maintenance waits for a pause in deletes, so that it does not rewrite data that is about to be deleted. It
-/// waits for at most this many steps (calls of `CompactionScheduler::step`).
+/// The scheduler waits for a pause in deletes and overwrites, so that it does not rewrite data that is about
+/// to be deleted. It waits for at most this many steps (calls of `CompactionScheduler::step`).
 const POSTPONED_STEPS_MAX: u32 = 20;
 /// While disk space is low, a compaction that the engine declined is retried after this many steps. The
 /// backoff doubles each time, up to `RETRY_STEPS_MAX`.
@@ -60,8 +60,8 @@ pub struct DiskState {
 pub struct CompactionScheduler {
     /// The bytes that were deleted or replaced since the last compaction.
     replaced_bytes: u64,
-    /// How far the live data has shrunk, in bytes. This is measured from its largest size after the last
-    /// compaction.
+    /// How far the live data has shrunk, in bytes. This is measured from the largest size that the live data
+    /// has had since the last compaction.
     shrunk_bytes: u64,
     postponed_steps: u32,
     /// The free disk space at the last compaction attempt, if the engine declined that attempt. The engine

@@ -1,8 +1,8 @@
 //! Encodes entries for the storage engine. An *engine key* is the key's token (hash position) followed by the
 //! key. A *record* is a fixed-size header followed by the encoded entry.
 //!
-//! The header's digest covers the key and the whole entry, so every full read verifies the record. The header
-//! can also be read alone, which is enough to compare token ranges with a peer.
+//! The header contains a *digest*, a keyed hash of the key and the whole entry, so every full read verifies
+//! the record. The header can also be read alone, which is enough to compare token ranges with a peer.
 
 use std::ops::Bound;
 
@@ -71,21 +71,21 @@ pub(crate) fn decode_header(record: &[u8]) -> Option<RecordHeader> {
 /// Decodes and verifies a record. Returns its digest and entry, or a description of the damage.
 pub(crate) fn decode(key: &Key, record: &[u8], digest_key: &DigestKey) -> Result<(u128, Entry), String> {
     let (Some(header), Some(body)) = (decode_header(record), record.get(HEADER_BYTES..)) else {
-        return Err("it is cut short".to_owned());
+        return Err("it is truncated".to_owned());
     };
     let entry = stored::decode(body).map_err(|error| error.to_string())?;
     if entry.digest(key, digest_key) != header.digest {
         return Err(DIGEST_MISMATCH.to_owned());
     }
     if tombstone_gc_time(&entry) != header.gc_time {
-        return Err("the time in its header does not match its context".to_owned());
+        return Err("the GC time in its header does not match its causal context".to_owned());
     }
     Ok((header.digest, entry))
 }
 
 /// Decodes an engine key and checks that its token matches its key. The error describes the damage.
 pub(crate) fn decode_engine_key(bytes: &[u8]) -> Result<(u64, Key), String> {
-    let (token, key) = split_engine_key(bytes).ok_or("its key is cut short")?;
+    let (token, key) = split_engine_key(bytes).ok_or("its key is truncated")?;
     let key = Key::new(key.to_vec()).map_err(|error| error.to_string())?;
     if key.token().0 == token {
         Ok((token, key))

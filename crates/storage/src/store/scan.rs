@@ -1,4 +1,5 @@
-//! Full scans of an engine.
+//! Full scans of a storage engine. A *record* is an entry's encoding on disk. It is stored under an *engine
+//! key*: the key's token (hash position) followed by the key.
 //!
 //! The startup scan reads all entries and indexes once, on several threads if the engine benefits from that.
 //! It checks each index by comparing two *fingerprints* (order-independent checksums): one of the stored
@@ -17,8 +18,8 @@ use super::{EntryStats, GcCursor, OpenReport, StoreError, record, txn};
 use crate::checksum;
 use crate::engine::{Engine, EngineError, Space, ValuePart};
 
-/// The number of slices into which the space of tokens (key hash positions) is divided. Each reader thread
-/// takes the next unread slice.
+/// The number of slices into which the token space is divided. Each reader thread takes the next unread
+/// slice.
 const SLICE_COUNT: usize = 256;
 /// The maximum number of reader threads. More do not help, because a single thread merges their results.
 const THREADS_MAX: usize = 8;
@@ -96,8 +97,8 @@ struct Scanner<'a> {
 }
 
 /// Scans all entries into the empty Merkle `tree`. `gc_cursor` marks how far garbage collection has
-/// progressed, and the tombstones before it are left out of the tree. Calls `progress` periodically with the
-/// number of entries read so far.
+/// progressed. Tombstones that the cursor has passed are left out of the tree. Calls `progress` periodically
+/// with the number of entries read so far.
 pub(super) fn scan_all(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -138,6 +139,7 @@ pub(super) fn scan_all(
     let cpu_count = || thread::available_parallelism().map_or(1, usize::from);
     let max_threads = engine.max_reader_threads().min(THREADS_MAX);
     match if max_threads > 1 { max_threads.min(cpu_count()) } else { 1 } {
+        // The only reader also fingerprints the indexes.
         0 | 1 => scanner.run(true, &mut |message| {
             handle_message(message);
             Ok(())
@@ -231,8 +233,9 @@ impl Scanner<'_> {
     fn scan_record(&self, engine_key: &[u8], value: &[u8], chunk: &mut ScanChunk) {
         let decoded = match self.mode {
             ScanMode::DigestsOnly => {
+                // This mode does not count bytes, so it passes 0 as the length of the record.
                 record::split_engine_key(engine_key).zip(record::decode_header(value)).map_or_else(
-                    || Err("it is cut short".to_owned()),
+                    || Err("it is truncated".to_owned()),
                     |((token, _), header)| {
                         Ok((
                             token,
@@ -337,7 +340,7 @@ pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key,
             match row {
                 Ok(row) => rows.push(row),
                 Err(reason) => {
-                    first_error = Some(EngineError::Damaged { operation: "reading every entry", reason })
+                    first_error = Some(EngineError::Damaged { operation: "read all entries", reason })
                 }
             }
             if first_error.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

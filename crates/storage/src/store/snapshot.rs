@@ -1,9 +1,9 @@
 //! Point-in-time snapshots of the store, which anti-entropy sessions read while writes continue.
 //!
-//! A snapshot copies no entries. It remembers the old digests of the keys that have changed since it was
-//! taken, and reads overlay those digests on the current data. Entries are read in the order of their tokens
-//! (key hash positions). Reads skip *collected* tombstones, which garbage collection has removed from the
-//! Merkle tree but not yet from disk.
+//! A snapshot copies no entries. It stores the old digests (entry hashes) of the keys that have changed since
+//! it was taken. A read combines those digests with the current data. Entries are read in the order of their
+//! tokens (key hash positions). Reads skip *collected* tombstones, which garbage collection has removed from
+//! the Merkle tree but not yet from disk.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -253,7 +253,7 @@ impl StoreSnapshot<'_> {
 
     /// Stops the store because a record is shorter than its header.
     fn stop_on_truncated_record(&self) -> SnapshotError {
-        SnapshotError::Unreadable(self.store.stop_for_damage("a record is cut short").to_string())
+        SnapshotError::Unreadable(self.store.stop_for_damage("a record is truncated").to_string())
     }
 
     fn stop_on_read_error(&self, error: &EngineError) -> SnapshotError {
@@ -373,8 +373,9 @@ impl SnapshotReader for StoreSnapshot<'_> {
         Ok(())
     }
 
-    /// Returns cells of the sketch (the table that peers use to find differences). The current cells are
-    /// copied under the lock. The changes since the snapshot are rolled back after the lock is released.
+    /// Returns a range of cells (buckets) of the sketch, the invertible Bloom lookup table that peers use to
+    /// find differences. The current cells are copied under the lock. The changes since the snapshot are
+    /// rolled back after the lock is released.
     fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError> {
         Ok(self.with_lock(|state, snapshot| snapshot.cells(&state.tree, from, to))?.roll_back())
     }

@@ -24,8 +24,7 @@ pub(super) enum EntryState {
     Absent,
     /// The entry has at least one sibling.
     Live { digest: u128 },
-    /// The entry has no siblings, and is not garbage-collected yet because some member may not have seen the
-    /// delete.
+    /// The entry has no siblings, and stays in the tree until every member has seen the delete.
     Tombstone { digest: u128, bytes: u64 },
     /// The entry is a tombstone that garbage collection has removed from the tree. It stays on disk until a
     /// grace period ends.
@@ -98,7 +97,7 @@ impl PreviousRecord {
 }
 
 /// Returns a hash that identifies the entry's set of siblings, or 0 if the set is empty. Each sibling's hash
-/// includes its dot.
+/// includes its dot (the unique ID of its write).
 fn hash_siblings(entry: &Entry) -> u64 {
     entry.siblings().iter().fold(0, |sum, sibling| sum.wrapping_add(sibling.hash().prefix_u64()))
 }

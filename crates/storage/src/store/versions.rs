@@ -1,14 +1,15 @@
 //! Striped write counters, which let a writer read a record before it takes the write lock (optimistic
 //! concurrency control).
 //!
-//! Reading a record may wait for the disk and includes verification. It is the slowest part of most writes,
-//! so writers do it in parallel. Each key's token (hash position) selects a counter, which many keys share. A
-//! writer loads the counter, reads the record and takes the lock. It reads the record again only if the
-//! counter has changed.
+//! Reading and verifying the old record is the slowest part of most writes, so writers do it in parallel,
+//! outside the lock. Each key's token (hash position) selects a counter, which many keys share. A writer
+//! loads the counter, reads the record and takes the lock. It reads the record again only if the counter has
+//! changed.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The number of counters. A transaction that merges a batch of entries from a peer changes about 3% of them.
+/// The number of counters. A transaction that merges a batch of entries from a peer changes about 3% of the
+/// counters.
 const STRIPE_COUNT: usize = 4_096;
 
 /// Counts the writes to each stripe of tokens.

@@ -88,6 +88,7 @@ impl FakeService {
     pub async fn apply_batch(&self, request: BatchRequest) -> BatchOutcomes {
         let mut outcomes = Vec::new();
         let write_error = self.state.lock().unwrap().batch_write_error.clone();
+        // Writes are applied even if they then report the injected error.
         let inject_write_error = |outcome| write_error.clone().map_or(Ok(outcome), Err);
         for operation in request.operations {
             outcomes.push(match operation {

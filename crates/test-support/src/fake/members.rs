@@ -50,6 +50,7 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
         }),
         damage: Some(DamageView {
             found_at: Some(UnixMillis(1_700_000_000_000)),
+            // A description of the damage.
             what: "the record of a was damaged: it does not match its digest".into(),
             records: 1,
             // The number of damaged records that were recovered from other members.
@@ -60,6 +61,7 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
             // The file in which the damaged records were saved.
             kept_in: Some("/data/damaged".into()),
         }),
+        // The size of the values that only a removed or restored node had. They are kept but not served.
         quarantine_bytes: 600,
         disk_nearly_full: true,
         removed: vec![RemovedView {
@@ -101,6 +103,7 @@ fn sample_node_view() -> NodeView {
         id: NodeId(1),
         name: "a".into(),
         version: "0.1.0".into(),
+        // The oldest and newest supported versions of the inter-node protocol.
         wire: Some([1; 2]),
         uptime_ms: 5_000,
         http: "127.0.0.1:7710".into(),

@@ -1,5 +1,5 @@
-//! An in-memory `Service` with failure injection. From a client's point of view it follows the same rules as
-//! the real service.
+//! A fake, in-memory implementation of the service traits, with failure injection for tests. From a client's
+//! point of view it follows the same rules as the real service.
 
 mod many;
 mod members;
@@ -56,13 +56,14 @@ pub struct FakeService {
 #[derive(Default)]
 pub struct FakeState {
     pub entries: BTreeMap<Vec<u8>, Vec<SiblingData>>,
+    /// A logical clock, which counts the values that were written.
     clock: u64,
     pub failure: Option<InjectedFailure>,
     /// The options of the last write.
     pub last_write_options: WriteOptions,
     /// The options of the last read.
     pub last_read_options: ReadOptions,
-    /// The `w` (write consistency level) and `timeout` options of the last batch.
+    /// The `w` and `timeout` options of the last batch. `HowMany` is the write consistency level.
     pub last_batch_options: (HowMany, Option<Duration>),
     /// If set, every write in a batch is applied but then reports this error.
     pub batch_write_error: Option<ServiceError>,
@@ -72,6 +73,7 @@ pub struct FakeState {
     pub drill_requests: Vec<Duration>,
     pub drills_disabled: bool,
     pub watch_requests: Vec<WatchRequest>,
+    /// The tracing spans of completed requests.
     pub finished_spans: Vec<TracedRequest>,
 }
 
@@ -405,7 +407,7 @@ impl AdminService for FakeService {
             member,
             member_id: NodeId(2),
             forced: true,
-            // The eviction is forced, so there are no counts of votes received or needed.
+            // The eviction is forced, so there are no counts of votes received (`promised`) or needed.
             promised: None,
             needed: None,
             // When the member was last verified in sync.

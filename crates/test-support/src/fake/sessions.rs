@@ -9,6 +9,7 @@ pub fn running_session() -> RepairSession {
         id: "0000000000000001-9".into(),
         peer: "b".into(),
         peer_id: NodeId(2),
+        // The local node started the session.
         initiated: true,
         started_ms: 1_700_000_000_500,
         elapsed_ms: 500,
@@ -29,7 +30,7 @@ pub fn running_session() -> RepairSession {
         bytes_find: 12_000,
         // The bytes spent on offering and requesting the differing keys.
         bytes_names: 9_000,
-        // The minimum that the repair had to transfer.
+        // The minimum number of bytes that the repair had to transfer.
         bytes_ideal: 30_000,
         round_trips: 2,
         frames: 40,
@@ -67,7 +68,7 @@ pub fn sample_gc_view() -> GcView {
             id: NodeId(2),
             name: "b".into(),
             since: Some(UnixMillis(1_700_000_003_250)),
-            // The latest progress report of `b` is old.
+            // The reason for the wait: the latest progress report of `b` is old.
             why: Some(WaitsWhy::Slow),
         }),
         horizon: None,

@@ -50,13 +50,14 @@ pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a 
 /// Returns a stream of two chunks: the bytes of `prefix`, and then the literal `"rest"`. An error follows if
 /// `fails` is set. If the prefix is `"large"`, the first chunk is instead bigger than a socket's buffers.
 pub fn build_export(prefix: Vec<u8>, fails: bool) -> ExportStream {
-    let prefix = if prefix == b"large" { vec![7; 16 << 20] } else { prefix };
+    let first_chunk = if prefix == b"large" { vec![7; 16 << 20] } else { prefix };
     let failure = fails.then(|| Err(ServiceError::WritesStopped { reason: "the disk".into() }));
-    stream::iter([Ok(prefix.into()), Ok("rest".into())].into_iter().chain(failure)).boxed()
+    stream::iter([Ok(first_chunk.into()), Ok("rest".into())].into_iter().chain(failure)).boxed()
 }
 
 /// Rejects every entry. The response also echoes the request's flags, so that tests can check them. Each flag
-/// becomes a count of 0 or 1: `undelete` in `brought`, `restore` in `restored`, and `dry_run` in `there`.
+/// becomes a count of 0 or 1: `undelete` in `brought` (new values), `restore` in `restored`, and `dry_run` in
+/// `there` (values that were already present).
 pub fn import(request: &ImportRequest) -> Imported {
     let refused =
         request.entries.iter().map(|entry| Refused { key: entry.key.to_percent(), reason: "no".into() });

@@ -9,7 +9,8 @@ use model::{
     context_token, stored,
 };
 
-/// The formats, indexed by the first byte of an input. The remaining bytes are decoded in that format.
+/// The input formats. The first byte of an input is an index into this list, and the remaining bytes are
+/// decoded in that format.
 ///
 /// `"record"` is a member's persisted metadata, `"token"` is a client's context token, and `"alike"` is the
 /// digest check of a quorum read.

@@ -1,5 +1,6 @@
-//! Fuzzes the two components that find the differences between nodes: the decoder of the sketch (a rateless
-//! IBLT), and the diff search protocol. Both receive data from an untrusted peer.
+//! Fuzzes the two components that find the differences between nodes: the sketch decoder and the diff search
+//! protocol. Both receive data from an untrusted peer. The *sketch* is a rateless IBLT (invertible Bloom
+//! lookup table), whose buckets are called *cells*.
 
 use merkle::{
     DecodeStatus, DiffMessage, DiffSearch, DigestWidth, MESSAGE_BYTES_MAX, MethodPreference, NextAction,
@@ -44,14 +45,15 @@ pub fn sketch_decode(data: &[u8]) {
                 DecodeStatus::InProgress => steps += 1,
                 status => break status,
             }
-            // The decoder stops once it has peeled (extracted) more than `cell_count + PEEL_LIMIT_SLACK`
-            // units. The slack is 64, so these bounds use 65.
+            // The decoder stops once it has peeled (extracted) more than `cell_count + 64` units, so it peels
+            // at most `cell_count + 65`. This test allows 40 steps per unit.
             assert!(steps <= 40 * (decoder.cell_count() + 65));
         };
         assert!(decoder.peeled_count() <= decoder.cell_count() + 65);
         let units = decoder.differing_units();
         assert!(units.windows(2).all(|pair| pair[0] < pair[1]));
         assert!(units.iter().all(|unit| u64::from(*unit) < field.prime()));
+        // The estimate is at most 64 units per cell.
         assert!((1..=64 * cells.len() as u64 + 1).contains(&decoder.estimate_unit_count()));
         if status == DecodeStatus::PeelLimitExceeded {
             break;
@@ -96,8 +98,9 @@ pub fn find_message(data: &[u8]) {
     assert!(differing_entries.iter().all(|entry| store.entries.contains(entry)));
 }
 
-/// Creates the search under test. Bits 0 and 1 of `flags` select the side and the method, bit 3 selects
-/// full-width digests, and bit 4 makes the peer claim an impossibly large number of entries.
+/// Creates the search under test. Bits 0 and 1 of `flags` select the role (initiator or responder) and the
+/// search method, bit 3 selects full-width digests, and bit 4 makes the peer claim an impossibly large number
+/// of entries.
 pub fn new_search(store: &FuzzStore, flags: u8) -> DiffSearch {
     let local_summary = store.tree_summary().unwrap();
     let mut remote_summary = local_summary;
