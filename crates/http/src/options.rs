@@ -19,8 +19,8 @@ use thiserror::Error;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::Query;
 
-/// The maximum value of `w` and `r`. These are the numbers of members that must store a write and respond to
-/// a read, respectively.
+/// The maximum value of `w` (the number of members that must store a write) and of `r` (the number that must
+/// respond to a read).
 pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
 
 pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Result<WriteOptions, Problem> {
@@ -54,7 +54,8 @@ pub(crate) fn parse_read_options(
     Ok(ReadOptions { siblings, r, timeout, context, trace })
 }
 
-/// Parses `w` or `r`, which says how many members must take part in the request: a number, `quorum` or `all`.
+/// Parses `w` or `r` into a `HowMany`, which is the consistency level: a number of members, `quorum` or
+/// `all`.
 pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMany, Problem> {
     let Some(bytes) = query.take(name) else { return Ok(HowMany::default()) };
     let replica_count = std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok());
@@ -85,8 +86,8 @@ pub(crate) fn parse_etags(headers: &HeaderMap, name: &HeaderName) -> Result<Opti
         Some(lines) if lines.is_empty() => Ok(None),
         lines => lines.and_then(|lines| lines.join(",").parse().ok()).map(Some).ok_or_else(|| {
             let detail = format!(
-                "{name} must be '*' or a comma-separated list of entity tags in double quotes. Nothing was \
-                 done; send the ETag of a GET unchanged."
+                "{name} must be '*' or a comma-separated list of entity tags in double quotes. Send the \
+                 ETag of a GET unchanged."
             );
             Problem::new(ProblemKind::BadHeader, detail)
         }),
@@ -169,7 +170,7 @@ pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("mangrove-expires
 /// `Mangrove-As-Of`: the response reflects every write that a majority of members had at this time.
 pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
 
-/// `traceparent`: the caller's span, as defined by W3C Trace Context.
+/// `traceparent`: the caller's tracing span, as defined by W3C Trace Context.
 pub(crate) const TRACE_PARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Returns the request's parent span. A malformed header is ignored, as the standard requires.
@@ -177,7 +178,7 @@ pub(crate) fn parse_trace_parent(headers: &HeaderMap) -> Option<TraceParent> {
     headers.get(&TRACE_PARENT)?.to_str().ok()?.parse().ok()
 }
 
-/// Returns the span in `traceparent` if it is sampled.
+/// Returns the span in `traceparent` if the caller has sampled the trace, that is, chosen to record it.
 pub(crate) fn sampled_span(headers: &HeaderMap) -> Option<SpanRef> {
     parse_trace_parent(headers).filter(|parent| parent.sampled).map(|parent| parent.span)
 }
@@ -271,9 +272,9 @@ const DURATION_UNITS: [&str; 6] = ["ms", "s", "m", "h", "d", "w"];
 /// The maximum length of client input that is quoted in an error message.
 const EXCERPT_CHARS_MAX: usize = 64;
 
-/// The error for a string that is not a valid time to live.
+/// The error for a string that [`parse_duration`] cannot parse.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a time to live must be a number with its unit (ms, s, m for minutes, h, d, w), not '{excerpt}'")]
+#[error("a duration must be a number with its unit (ms, s, m for minutes, h, d, w), not '{excerpt}'")]
 pub struct TtlError {
     /// The input, truncated if it is long.
     pub excerpt: String,

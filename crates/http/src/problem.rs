@@ -217,20 +217,20 @@ fn quorum_problem(error: &ServiceError) -> Problem {
             Kind::ClusterTooSmall,
             format!(
                 "The request requires {required} members, but the cluster has {members}. Nothing was \
-                 stored; ask for fewer members, or use 'quorum' or 'all'."
+                 read or stored; ask for fewer members, or use 'quorum' or 'all'."
             ),
         ),
         ServiceError::TooFewMembers { required, live, members } => Problem::retryable(
             Kind::TooFewMembers,
             format!(
                 "The request requires {required} members, but only {live} of {members} are reachable from \
-                 this node. Nothing was stored; try again, or ask for fewer members."
+                 this node. Nothing was read or stored; try again, or ask for fewer members."
             ),
         ),
         ServiceError::TooFewCopies { stored, required } => Problem::retryable(
             Kind::TooFewCopies,
             format!(
-                "The write was stored by {stored} of the {required} members required before the timeout. It \
+                "The write timed out after it was stored by {stored} of the {required} members required. It \
                  is not rolled back, and will reach the others automatically. Read the key before you write \
                  again."
             ),
@@ -239,15 +239,15 @@ fn quorum_problem(error: &ServiceError) -> Problem {
         ServiceError::TooFewResponses { responded, required } => Problem::retryable(
             Kind::TooFewResponses,
             format!(
-                "Only {responded} of the {required} members required for the read responded in time. Try \
-                 again with a longer 'timeout', or ask for fewer members."
+                "The read requires {required} members, but only {responded} responded in time. Try again \
+                 with a longer 'timeout', or ask for fewer members."
             ),
         ),
         _ => Problem::retryable(
             Kind::ContextNotReplicated,
-            "Neither this node nor any reachable member has all writes that the Mangrove-Context covers \
-             yet. Try again with a longer 'timeout', use the node that issued the token, or omit the token \
-             to read this node's current state.",
+            "This node does not yet have all writes that the Mangrove-Context covers, and neither does any \
+             reachable member. Try again with a longer 'timeout', use the node that issued the context \
+             token, or omit the token to read this node's current state.",
         ),
     }
 }
@@ -273,9 +273,9 @@ fn limit_problem(error: &ServiceError) -> Problem {
         ServiceError::ContextTooLarge { limit } => Problem::new(
             Kind::ContextTooLarge,
             format!(
-                "The key was written by {limit} different node incarnations, which is the limit. Its \
-                 history cannot be shortened while garbage collection waits for a member; mangrove status \
-                 shows which one. Write to another key; this one can still be deleted."
+                "The key has reached the limit of {limit} writers (each start of a node is a new writer). \
+                 Its history cannot be shortened while garbage collection waits for a member; `mangrove \
+                 status` shows which member. Write to another key. This key can still be deleted."
             ),
         ),
         ServiceError::TooManyWatches { limit } => Problem::retryable(
@@ -290,8 +290,8 @@ fn limit_problem(error: &ServiceError) -> Problem {
             format!(
                 "This node's disk has {} MiB left, and this write would use part of the {} MiB reserved for \
                  deletes, repair and compaction (--disk-kept-free plus the engine's headroom). Nothing was \
-                 stored. Write to another node, or delete keys or free disk space; the node then accepts \
-                 values again automatically.",
+                 stored. Write to another node, or delete keys or free disk space on this one. It accepts \
+                 values again automatically once there is enough space.",
                 free_bytes >> 20,
                 reserved_bytes >> 20
             ),
@@ -367,8 +367,8 @@ pub(crate) fn key_not_found(key: &Key, message_start: &str) -> Problem {
         key_excerpt.push_str("...");
     }
     let detail = format!(
-        "{message_start} the key {key_excerpt} on this node. PUT a value first, or list the keys: GET \
-         /v1/kv?prefix=."
+        "{message_start} the key {key_excerpt} on this node. PUT a value first, or list the keys with GET \
+         /v1/kv."
     );
     Problem::new(ProblemKind::KeyNotFound, detail)
 }
@@ -386,8 +386,8 @@ pub(crate) fn bad_ttl(reason: &str) -> Problem {
 
 /// Returns the 503 problem for a node that is at capacity.
 pub(crate) fn overloaded() -> Problem {
-    let detail = "This node has reached its limit of concurrent requests. Nothing was stored; try again, or \
-        use another node.";
+    let detail = "This node has reached its limit of concurrent requests. Nothing was read or stored; try \
+        again, or use another node.";
     Problem::retryable(ProblemKind::Overloaded, detail)
 }
 
@@ -485,7 +485,8 @@ kinds! {
         "Correct the parameter as described in `detail`.";
     /// `limit` is not a positive integer, or exceeds the 1,000 rows of a JSON page.
     BadLimit BAD_REQUEST "bad-limit" "Bad limit" NOT_STORED
-        "Follow `next`, or request a stream (`Accept: application/x-ndjson`).";
+        "Use a valid `limit` and follow `next` for more rows, or request a stream \
+         (`Accept: application/x-ndjson`).";
     /// The context token is malformed, or belongs to another key or cluster.
     BadContext BAD_REQUEST "bad-context" "Bad context token" NOT_STORED
         "Send the `Mangrove-Context` of a GET of this key, unchanged.";
@@ -523,7 +524,8 @@ kinds! {
     /// The key starts with `%00mangrove/`, which is reserved for the cluster's internal keys.
     ReservedKey FORBIDDEN "reserved-key" "The key is reserved" NOT_STORED
         "Use another key.";
-    /// The node was not started with `--allow-drills`.
+    /// The request starts a drill (a simulated network partition), but the node was not started with
+    /// `--allow-drills`.
     DrillsNotAllowed FORBIDDEN "drills-not-allowed" "Drills are not allowed here" NOT_STORED
         "Start the node with that flag, in a test cluster.";
     /// The key has no value. If a value was deleted, the response has a `Mangrove-Context`.
@@ -574,14 +576,15 @@ kinds! {
     /// `w` or `r` exceeds the number of members.
     ClusterTooSmall CONFLICT "not-so-many-members" "The cluster has too few members" NOT_STORED
         "Use `quorum` or `all`.";
-    /// The write would leave more than 64 siblings.
+    /// The key would have more than 64 siblings after the write.
     TooManySiblings CONFLICT "too-many-siblings" "Too many siblings" NOT_STORED
-        "GET with `?siblings=true`, merge, and write with its context token.";
+        "GET with `?siblings=true`, merge the values, and write with the context token of the response.";
     /// The key was written by more than 256 node incarnations (each start of a node is a new one), and its
     /// history cannot be shortened yet.
     ContextTooLarge CONFLICT "context-too-large" "The context is too large" NOT_STORED
         "Write to another key. Deletes still work.";
-    /// `If-Match` or, on a write, `If-None-Match` is not met. `ETag` has the current version.
+    /// The `If-Match` of a read or write, or the `If-None-Match` of a write, is not met. `ETag` has the
+    /// current version.
     ConditionFailed PRECONDITION_FAILED "condition-failed" "The precondition failed" NOT_STORED
         "Read the value and decide again.";
     /// The value exceeds the node's limit (`value_bytes_max`). If the request declares its length, the node

@@ -52,13 +52,14 @@ routes! {
     PUT    "/v1/kv/"               KeyAccess      Put         kv::put::<S>, undocumented();
     GET    "/v1/kv/"               KeyAccess      Get         kv::get::<S>, undocumented();
     DELETE "/v1/kv/"               KeyAccess      Delete      kv::delete::<S>, undocumented();
-    // With `?key=`, GET and DELETE operate on a single key, as PUT does.
+    // PUT needs `?key=`. With `?key=`, GET and DELETE operate on that key too, and otherwise on a range.
     PUT    "/v1/kv"                KeyAccess      Put         kv::put::<S>;
     GET    "/v1/kv"                KeyAccess      List        list::list::<S>;
     DELETE "/v1/kv"                KeyAccess      DeleteRange list::delete::<S>;
     POST   "/v1/batch"             KeyAccess      Batch       batch::run_batch::<S>;
     GET    "/v1/watch"             KeyAccess      Watch       watch::watch::<S>;
     GET    "/v1/cluster"           AnyAccessToken Cluster     cluster::cluster::<S>;
+    // `agreement` reports when each pair of members was last in sync.
     GET    "/v1/cluster/agreement" AnyAccessToken Cluster     cluster::agreement::<S>;
     // This GET needs an admin token because it scans all keys.
     GET    "/v1/cluster/leave"     Admin          Cluster     cluster::leave_status::<S>;
@@ -66,6 +67,7 @@ routes! {
     POST   "/v1/cluster/evict"     Admin          Cluster     cluster::evict::<S>;
     GET    "/v1/repairs"           AnyAccessToken Cluster     cluster::repairs::<S>;
     POST   "/v1/repairs"           Admin          Cluster     cluster::start_repair::<S>;
+    // A drill is a simulated network partition.
     GET    "/v1/drills"            AnyAccessToken Cluster     cluster::drills::<S>;
     POST   "/v1/drills"            Admin          Cluster     cluster::isolate::<S>;
     GET    "/v1/tree"              Admin          Cluster     tree::tree::<S>;
@@ -167,10 +169,10 @@ pub(crate) fn build_routes<S: Service>(app: &Arc<App<S>>) -> Router<Arc<App<S>>>
 
 /// Wraps a handler in the middleware.
 ///
-/// For speed, the middleware is a single layer of plain functions. Two of axum's `from_fn_with_state` layers
-/// would be boxed and cloned for each request, and would make routing a GET 25% more expensive. This layer
-/// boxes only the handler's future. That erases the handler's type, so the middleware is compiled once rather
-/// than once per handler.
+/// For speed, the middleware is a single layer of plain functions. Built with axum's `from_fn_with_state`, it
+/// would be two layers that are boxed and cloned for each request, which makes routing a GET 25% more
+/// expensive. This layer boxes only the handler's future. That erases the handler's type, so the middleware
+/// is compiled once rather than once per handler.
 fn with_middleware<S, H, T>(app: &Arc<App<S>>, route: Route, handler: H) -> impl Handler<T, Arc<App<S>>>
 where
     S: Service,

@@ -32,7 +32,8 @@ use crate::connections::{ActiveRequest, ConnectionActivity, Connections};
 use crate::problem::{Problem, ProblemKind};
 use crate::socket::ClientSocket;
 
-/// The size limit of a connection's read buffer. A larger request head gets a 431.
+/// The size limit of a connection's read buffer. If the request line and headers do not fit, the response is
+/// 431.
 const READ_BUFFER_BYTES_MAX: usize = 256 * 1024;
 
 /// The delay after an accept error that is not specific to one connection, such as running out of file
@@ -74,8 +75,9 @@ pub struct ServeOptions {
     /// lose a request just after connecting, or in the short pause between two requests.
     pub idle_time_before_eviction: Duration,
     /// How long the server waits for a complete request head before it closes the connection. The idle time
-    /// between requests counts too. Proxies keep idle connections for a minute or more, and this timeout must
-    /// be longer. Otherwise the server could close a connection that a proxy is about to reuse.
+    /// between requests counts too. The timeout must be longer than the time for which proxies keep idle
+    /// connections, which is a minute or more. Otherwise the server could close a connection that a proxy is
+    /// about to reuse.
     pub header_timeout: Duration,
     /// How long a client may stop reading its response before the connection is closed.
     pub write_timeout: Duration,
@@ -178,7 +180,8 @@ pub async fn serve(
                 rejection_logged_at = Some(Instant::now());
                 tracing::warn!(from = %address.ip(), "an address has reached its connection limit; rejecting further connections");
             }
-            // A TLS client could not read a plain-text response, so its connection is just closed.
+            // Send an error response, unless too many are in progress or the server uses TLS. A TLS client
+            // could not read the plain-text response. In both cases the connection is just closed.
             if let Some(rejection_permit) =
                 Arc::clone(&rejection_permits).try_acquire_owned().ok().filter(|_| options.tls.is_none())
             {
@@ -299,8 +302,8 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         .serve_connection(TokioIo::new(stream), service)
 }
 
-/// A response body that keeps the request active until the body ends. Otherwise the connection of a watch
-/// without events would count as idle and could be evicted.
+/// A response body that keeps the request active until the body ends. Otherwise a connection that streams a
+/// watch would count as idle between events, and could be evicted.
 struct ResponseBody {
     body: Body,
     _active: ActiveRequest,

@@ -1,5 +1,5 @@
-//! A client's TCP socket. A write times out if the client stops reading. The socket also reports each flush
-//! to the connection table, because a connection becomes idle only once its response has been flushed.
+//! A client's TCP socket. A write times out if the client stops reading. The socket also records each flush
+//! in `ConnectionActivity`, because a connection becomes idle only once its response has been flushed.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -29,7 +29,7 @@ impl ClientSocket {
     pub fn new(stream: TcpStream, activity: Arc<ConnectionActivity>, options: &ServeOptions) -> Self {
         // Responses are written in one piece, so Nagle's algorithm would only delay them.
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "TCP_NODELAY");
+            tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
         #[cfg(target_os = "linux")]
         limit_unsent_bytes(&stream);
@@ -75,15 +75,15 @@ impl ClientSocket {
 fn limit_unsent_bytes(stream: &TcpStream) {
     const UNSENT_BYTES_MAX: u32 = 64 * 1024;
     if let Err(error) = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
-        tracing::debug!(%error, "TCP_NOTSENT_LOWAT");
+        tracing::debug!(%error, "failed to set TCP_NOTSENT_LOWAT");
     }
 }
 
 /// Makes the kernel close the connection if data stays unacknowledged for longer than `limit`, or if the
 /// client's receive window stays closed for that long.
 ///
-/// A watch request streams so little data that the send buffer does not fill. Its writes do not block, so the
-/// write timeout cannot detect that the client has vanished.
+/// A watch (a stream of change events) sends so little data that the send buffer does not fill. Its writes do
+/// not block, so the write timeout cannot detect that the client has vanished.
 ///
 /// With `None`, the kernel's default applies: it closes a connection only if the client does not respond at
 /// all.
@@ -91,7 +91,7 @@ fn limit_unsent_bytes(stream: &TcpStream) {
 fn limit_unacknowledged_time(stream: &TcpStream, limit: Option<Duration>) {
     let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX));
     if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(stream, millis) {
-        tracing::debug!(%error, "TCP_USER_TIMEOUT");
+        tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT");
     }
 }
 

@@ -100,7 +100,7 @@ impl Query {
                 return Err(unknown_parameter(&name, allowed));
             };
             if parameters.iter().any(|(existing, _)| existing == name) {
-                let detail = format!("'{name}' is given more than once. Give it once.");
+                let detail = format!("'{name}' appears more than once. Send it once.");
                 return Err(Problem::new(ProblemKind::DuplicateParameter, detail));
             }
             parameters.push((name, percent_decode(value, PlusSign::Space)?));

@@ -54,8 +54,8 @@ pub(crate) async fn import<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     let mut query = Query::parse(request.uri().query(), &["bring_back", "restore", "dry_run"])?;
-    // `bring_back` also imports keys that were deleted after the export. `restore` resets each key to its
-    // exported state.
+    // `bring_back` means undelete: it also imports keys that were deleted after the export. `restore` resets
+    // each key to its exported state.
     let (undelete, restore) = (query.take_bool("bring_back")?, query.take_bool("restore")?);
     let dry_run = query.take_bool("dry_run")?;
     require_export_content_type(request.headers())?;
@@ -81,8 +81,8 @@ fn require_export_content_type(headers: &HeaderMap) -> Result<(), Problem> {
         .with_header(header::ACCEPT, HeaderValue::from_static(EXPORT_MEDIA_TYPE)))
 }
 
-/// The body reader reports any oversized body as a value that is too large. This replaces that error with one
-/// about imports.
+/// Replaces `ValueTooLarge`, which the body reader returns for any oversized body, with an error about
+/// imports.
 fn reword_size_error(problem: Problem) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;

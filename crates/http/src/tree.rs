@@ -45,11 +45,12 @@ pub(crate) mod spec {
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         vec![
-            Endpoint("/v1/tree", Get, tree_operation("tree", "Hash all data on this node")),
+            Endpoint("/v1/tree", Get, tree_operation("tree", "Get the hash of all data on this node")),
             Endpoint(
                 "/v1/tree/{path}",
                 Get,
-                tree_operation("treePart", "Hash a range of tokens").parameters([params::tree_path()]),
+                tree_operation("treePart", "Get the hash of a range of tokens")
+                    .parameters([params::tree_path()]),
             ),
         ]
     }

@@ -81,7 +81,8 @@ pub(crate) fn accepts_event_stream(parts: &Parts) -> bool {
     parts.method == Method::GET && accepts_explicitly(&parts.headers, EVENT_STREAM_TYPE)
 }
 
-/// Converts a 503 problem to a 200 response that contains a single disconnect event.
+/// Converts a 503 problem to a 200 response that contains a single disconnect event. Returns `None` for other
+/// problems.
 ///
 /// An `EventSource` stops permanently after any status other than 200, but reconnects after a stream ends. A
 /// temporary error must therefore be sent as an event.
@@ -95,7 +96,7 @@ pub(crate) fn retry_event_response(problem: &Problem) -> Option<Response> {
 }
 
 /// Parses the ID of the last event that the client received. The header takes precedence over the parameter.
-/// A client that reconnects automatically reuses the original URL, so only its header has the latest ID.
+/// When a client reconnects automatically, it reuses the original URL, so only the header has the latest ID.
 fn parse_last_event_id(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Option<EventId>, Problem> {
     let header = single_header(&parts.headers, &LAST_EVENT_ID)?;
     let (kind, bytes) = match (header, &parameter) {
@@ -201,6 +202,7 @@ fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
             Some(id),
             &WatchInterruption { reason, detail: reset_detail(reason).to_owned() },
         ),
+        // A line that starts with a colon is a comment, so a heartbeat only updates the client's last ID.
         WatchEvent::Heartbeat { id } => format!(": beat\nid: {id}\n\n").into(),
         WatchEvent::Disconnect { reason, detail } => {
             // On the wire, the disconnect event is called `cut`.
@@ -283,8 +285,10 @@ mod tests {
 
     use super::*;
 
+    // An incarnation is one run of a node. Event IDs are valid only within one incarnation.
     const ID: EventId = EventId { incarnation: WriterId(0xab), sequence: 17 };
 
+    /// Returns a sibling, which is one of a key's concurrent values. Its `dot` is the ID of its write.
     fn sibling(value: &'static str) -> SiblingData {
         let dot = Dot { hlc: Hlc::new(1_700_000_000_123, 0), writer: WriterId(1) };
         let content_type = Some("text/plain".to_owned());
@@ -306,6 +310,7 @@ mod tests {
             text(WatchEvent::from_change(ID, &key, &[], true)),
             "event: delete\nid: 00000000000000ab-17\ndata: {\"key\":\"a%20b%0A\"}\n\n"
         );
+        // On the wire, `OtherIncarnation` is called `other-life`.
         assert!(
             text(WatchEvent::Reset { id: ID, reason: ResetReason::OtherIncarnation })
                 .contains("\"reason\":\"other-life\"")

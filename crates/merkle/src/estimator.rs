@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 /// estimate, but each group of four adds seven bytes to the tree summary that starts every session.
 pub(crate) const ESTIMATOR_COUNTERS: usize = 16;
 /// The width of a counter. If the stores differ in very many keys, the counter differences overflow and
-/// become effectively random. The estimate is then about 45 million. That is good enough, because all large
-/// estimates have the same effect on the search for differences. A Merkle tree search starts at the leaves. A
-/// search with the sketch (a rateless IBLT) soon falls back to the tree.
+/// become effectively random. The estimate is then about 45 million. That is good enough, because the search
+/// for differences treats all large estimates alike: it starts at the leaves of the Merkle tree, or, if it
+/// tries the sketch (a rateless IBLT) first, soon falls back to the tree.
 const COUNTER_BITS: u32 = 14;
-/// The number of counters that are packed into a whole number of bytes.
+/// Counters are packed in groups of four, which take exactly seven bytes.
 const COUNTERS_PER_GROUP: usize = 4;
 const GROUP_BYTES: usize = COUNTERS_PER_GROUP * COUNTER_BITS as usize / 8;
 const ENCODED_BYTES: usize = ESTIMATOR_COUNTERS * COUNTER_BITS as usize / 8;
@@ -135,7 +135,10 @@ mod tests {
                 let estimate = a.estimate_diff(&b);
                 good_estimate_count += u32::from(estimate >= diff_count / 3 && estimate <= diff_count * 3);
             }
-            assert!(good_estimate_count >= 18, "{good_estimate_count} of 20 near {diff_count}");
+            assert!(
+                good_estimate_count >= 18,
+                "only {good_estimate_count} of 20 estimates are near {diff_count}"
+            );
         }
     }
 }

@@ -5,8 +5,8 @@
 //! *token* is its `u64` hash position, and its *digest* is a keyed 128-bit hash of the key and everything
 //! stored under it. The crate uses no clock, I/O or randomness.
 //!
-//! * [`Tree`] stores one flat array of [`RangeDigest`] per level, and the [`SketchCells`] of the sketch. The
-//!   store calls [`Tree::update`] whenever an entry changes.
+//! * [`Tree`] stores one flat array of [`RangeDigest`] per level. It also stores the sketch, which is an
+//!   array of *cells* ([`SketchCells`]). The store calls [`Tree::update`] whenever an entry changes.
 //! * [`TreeSnapshot`] is the tree at a point in time. It copies nothing from the tree. Instead it records a
 //!   bounded number of later changes. To answer a read, it reads the live tree and undoes those changes in
 //!   the result.
@@ -15,7 +15,8 @@
 //!   differ.
 //! * [`DiffSearch`] is the pure state machine that both sides of an anti-entropy session run to compute the
 //!   diff.
-//! * [`RootRemainder`] checks at the end of a session that the diff missed nothing.
+//! * [`RootRemainder`] is the root digest without the keys that the diff reported. The sides compare their
+//!   remainders at the end of a session, to check that the diff missed nothing.
 
 mod diff;
 mod estimator;

@@ -2,8 +2,8 @@
 //! Any sufficiently long prefix of the array reveals the differences between two stores.
 //!
 //! The design follows Yang, Gilad and Alizadeh, "Practical Rateless Set Reconciliation" (SIGCOMM 2024). In
-//! the paper, a changed key would be two items, its old and its new version. Here it is one item, whose value
-//! changes.
+//! the paper, a changed key would be two items: the old version and the new one. Here it is one item, whose
+//! value changes.
 //!
 //! More precisely, an item is a *unit*: a small contiguous range of tokens (key hash positions), which
 //! usually contains at most one key. Each unit has a number k and a value v, which is its entry's digest
@@ -159,7 +159,8 @@ impl Sketch {
     }
 
     /// Records a changed digest. While the tree is being resized, `new_chunk` is the chunk that is being
-    /// filled. The caller passes that chunk only if the change must be applied to it too.
+    /// filled. The caller passes that chunk only if the resize has already scanned past `token`, and would
+    /// miss the change.
     pub(crate) fn update(
         &mut self,
         token: u64,

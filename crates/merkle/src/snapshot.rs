@@ -1,8 +1,8 @@
 //! Point-in-time snapshots of the Merkle tree, and the interface through which a diff reads them.
 //!
 //! A snapshot does not copy the tree. It records later changes and undoes them when it is read. A *token* is
-//! a key's hash position, and the *sketch* is a rateless IBLT of all entries. The sketch's cells hold sums
-//! modulo a prime (a *prime field*), and a larger store uses a larger prime.
+//! a key's hash position, and the *sketch* is a rateless IBLT of all entries. The sketch is an array of
+//! *cells*, which hold sums modulo a prime (in a *prime field*). A larger store uses a larger prime.
 
 use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
@@ -34,7 +34,7 @@ pub enum SnapshotError {
     OutOfRange,
     /// The store has grown, and its sketch now uses a different prime field. Everything except the cells is
     /// still readable.
-    #[error("the sketch has switched to another field since the snapshot was taken")]
+    #[error("the sketch has switched to another prime field since the snapshot was taken")]
     SketchFieldChanged,
     /// The store could not read an entry.
     #[error("the store cannot be read: {0}")]
@@ -56,7 +56,8 @@ pub trait SnapshotReader {
         Ok(self.tree_summary()?.root)
     }
 
-    /// Returns the digest of a range. The prefix must not be longer than the summary's `leaf_bits`.
+    /// Returns the digest of the entries whose tokens start with `prefix`. The prefix must not be longer than
+    /// the summary's `leaf_bits`.
     fn range(&self, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError>;
 
     /// Returns the digest of each range, like [`SnapshotReader::range`]. Override this to read them all under
@@ -68,7 +69,8 @@ pub trait SnapshotReader {
     /// Returns cells `from..to` of the sketch, which has three cells per leaf.
     ///
     /// # Errors
-    /// Also returns an error if the cells do not exist, or if the sketch has switched to another prime field.
+    /// Returns an error if the snapshot is unreadable, if the cells do not exist, or if the sketch has
+    /// switched to another prime field.
     fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError>;
 
     /// Returns up to `limit` entries with tokens in `first..=last`, in (token, key) order, starting after
@@ -86,7 +88,7 @@ pub trait SnapshotReader {
     /// entries for each one that it reports.
     ///
     /// # Errors
-    /// Some entries may have been visited before an error.
+    /// Returns an error if the snapshot is unreadable. Some entries may already have been visited by then.
     fn scan(
         &self,
         first: u64,
@@ -137,7 +139,7 @@ pub trait SnapshotReader {
     fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError>;
 }
 
-/// The average key length that a snapshot allows for. The tracked keys can take up to
+/// The number of key bytes that a snapshot budgets for each changed key. The tracked keys can take up to
 /// `changes_max * KEY_BYTES_PER_CHANGE + KEY_BYTES_SLACK` bytes in total.
 const KEY_BYTES_PER_CHANGE: usize = 64;
 /// Leaves space for one key of the maximum length, even if `changes_max` is small.

@@ -1,4 +1,6 @@
 //! The OpenAPI definitions of request parameters and headers, and the schemas of their values.
+//!
+//! *Siblings* are the concurrent values of one key.
 
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Type};
@@ -70,7 +72,7 @@ pub(crate) fn key_in_query(required: Required) -> Parameter {
 /// Describes the `path` parameter of `/v1/tree/{path}`. It selects a range of tokens, which are the hash
 /// positions of keys.
 pub(crate) fn tree_path() -> Parameter {
-    let description = "The prefix of the token range: up to 16 hexadecimal digits.";
+    let description = "Up to 16 hexadecimal digits. Selects the keys whose token (hash) starts with them.";
     let schema = string().pattern(Some("^[0-9a-fA-F]{1,16}$"));
     parameter(ParameterIn::Path, "path", schema, description).required(Required::True).build()
 }
@@ -176,7 +178,8 @@ pub(crate) fn put_params() -> [Parameter; 2] {
         query(
             "add",
             boolean(),
-            "Add the value as a sibling without replacing any. Cannot be combined with a context token.",
+            "Add the value as a sibling, and keep the existing values. Cannot be combined with a context \
+             token.",
         ),
     ]
 }
@@ -224,7 +227,7 @@ pub(crate) fn list_params() -> [Parameter; 6] {
         query(
             "keys",
             boolean(),
-            "Return only the keys, which is cheapest. Cannot be combined with `values`.",
+            "Return only the keys. This is the cheapest listing. Cannot be combined with `values`.",
         ),
         query(
             "values",
@@ -275,7 +278,7 @@ pub(crate) fn watch_params() -> [Parameter; 4] {
 pub(crate) fn import_params() -> [Parameter; 3] {
     [
         query("bring_back", boolean(), "Also import values whose keys were deleted after the export."),
-        query("restore", boolean(), "Reset each key to its exported state, replacing newer values too."),
+        query("restore", boolean(), "Reset each key to its exported state, even if it has newer values."),
         query("dry_run", boolean(), "Report the outcome without storing anything."),
     ]
 }

@@ -1,6 +1,7 @@
 //! The messages of the diff protocol, with their limits and errors.
 //!
-//! The two sides alternate *turns* of one or more messages. A *token* is a key's hash position. The
+//! The *initiator* opens the session, and the *responder* accepts it. The two sides alternate *turns* of one
+//! or more messages. A *token* is a key's hash position, and a *span* is an interval of tokens. The
 //! *frontier* is the list of token ranges that are still unresolved. A *query* is a list of digests or
 //! fingerprints for the peer to compare with its own. A *fingerprint* is the digest of one entry, usually
 //! truncated.
@@ -49,8 +50,8 @@ pub(crate) enum MessageBody {
         /// The fingerprints, in (token, key) order.
         fingerprints: Blob,
     },
-    /// A reply without a new query. Either the search is finished, or the receiver must send its
-    /// fingerprints.
+    /// A reply without a new query. Either the search is finished, or the receiver of this message must send
+    /// the next fingerprints.
     Mismatches { mismatches: Blob },
     /// The next cells of the responder's sketch.
     Cells { has_more: bool, cells: Blob },
@@ -123,7 +124,7 @@ pub(crate) fn varint_len(number: u64) -> usize {
 #[derive(Clone, Debug)]
 pub(super) enum PendingQuery {
     Digests(ChildRanges),
-    /// Each token interval whose fingerprints were sent, with the number of fingerprints.
+    /// Each span whose fingerprints were sent, with the number of fingerprints.
     Fingerprints(Vec<(TokenSpan, usize)>),
 }
 
@@ -309,7 +310,7 @@ pub(crate) const MESSAGES_PER_TURN_MAX: u32 = 16;
 pub(crate) const HEADER_BYTES: usize = 64;
 
 /// The maximum number of cell requests in a search. A correct peer never reaches it, because its requests
-/// grow quickly. From the third on, each request adds at least 25% more cells or fills a whole turn.
+/// grow quickly. From the third request on, each one adds at least 25% more cells or fills a whole turn.
 pub(crate) const CELL_REQUESTS_MAX: u32 = 64;
 
 /// How far the number of reported units may exceed the number of received cells. The decoder applies the same
@@ -319,7 +320,7 @@ pub(crate) const EXCESS_UNITS_MAX: usize = 64;
 /// The number of units that are peeled in one step, which takes about a millisecond.
 pub(crate) const PEELS_PER_STEP: usize = 1024;
 
-/// The maximum number of token intervals in one page. A page is one read of the snapshot.
+/// The maximum number of spans in one page. A page is one read of the snapshot.
 pub(crate) const SPANS_PER_PAGE: usize = 512;
 
 /// The maximum number of entries in one page.
@@ -381,24 +382,23 @@ pub enum DiffError {
         /// The received depth, as a prefix length.
         bits: u8,
     },
-    /// The length of the peer's digests does not match the ranges in the frontier.
-    #[error("the peer sent {bytes} bytes of digests that do not match the unresolved ranges")]
+    /// The number of the peer's digests does not match the ranges in the frontier.
+    #[error("the peer sent the wrong number of digests ({bytes} bytes) for the unresolved ranges")]
     InvalidDigests {
         /// The length of the received digests.
         bytes: usize,
     },
     /// The number of the peer's fingerprints does not match the counts in its message, or the fingerprints
     /// are not for leaves in the frontier.
-    #[error(
-        "the peer sent {bytes} bytes of fingerprints for {ranges} ranges that do not match the unresolved ranges"
-    )]
+    #[error("the peer sent invalid fingerprints ({bytes} bytes for {ranges} ranges)")]
     InvalidFingerprints {
         /// The length of the received fingerprints.
         bytes: usize,
         /// The number of ranges that the message claimed to cover.
         ranges: usize,
     },
-    /// The peer sent more fingerprints than the entry count in its tree summary.
+    /// The peer sent more fingerprints than it has entries, according to the tree summary that it sent when
+    /// the session opened.
     #[error("the peer sent more fingerprints than the {count} entries in its tree summary")]
     TooManyFingerprints {
         /// The entry count in the peer's tree summary.
@@ -412,14 +412,14 @@ pub enum DiffError {
         bytes: usize,
     },
     /// The peer sent too many cell requests, or it requested cells that were already sent or do not exist.
-    #[error("the peer sent an invalid request for cells up to {cells}")]
+    #[error("the peer sent an invalid request for the cells up to index {cells}")]
     InvalidCellsRequest {
         /// The requested end index.
         cells: u64,
     },
     /// The peer's units are malformed or out of range, or there are too many of them for the number of cells
     /// that this side sent.
-    #[error("the peer sent {bytes} bytes of units that are invalid for the cells that it received")]
+    #[error("the peer sent an invalid list of differing units ({bytes} bytes)")]
     InvalidUnits {
         /// The length of the received units.
         bytes: usize,
@@ -446,7 +446,7 @@ mod tests {
         assert!(!bitmap.get(19) && bitmap.any(1, 3) && !bitmap.any(1, 2) && !bitmap.any(19, 400));
         let bytes = bitmap.into_bytes();
         assert!(Bitmap::from_bytes(bytes.clone(), 19).is_some());
-        assert!(Bitmap::from_bytes(bytes.clone(), 17).is_none(), "bit 18 is set");
+        assert!(Bitmap::from_bytes(bytes.clone(), 17).is_none(), "bit 18 is set, but would be padding");
         assert!(Bitmap::from_bytes(bytes.clone(), 16).is_none());
         assert!(Bitmap::from_bytes(bytes, 25).is_none());
         assert!(Bitmap::from_bytes(vec![], 0).is_some());

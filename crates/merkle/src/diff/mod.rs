@@ -6,11 +6,12 @@
 //! of the leaves, and counters for estimating how many keys differ. The responder uses the summaries to
 //! choose one of two methods. The initiator learns the method from the type of the responder's first message.
 //!
-//! The **sketch** method (a rateless IBLT) is used if at most a fifth of the keys differ. The responder sends
-//! an initial batch of its sketch's cells. The initiator subtracts its own cells and *peels* the result,
-//! which recovers the differences one by one. It requests more cells until it has recovered all of them. It
-//! then sends the *units* (small token ranges) that differ, and each side reports all of its entries in those
-//! units. If the sketch does not decode, the initiator tells the responder, and both fall back to the tree.
+//! The **sketch** method (a rateless IBLT) is used if at most a fifth of the keys differ. A sketch is an
+//! array of *cells*, and the responder sends an initial batch of its own. The initiator subtracts its own
+//! cells and *peels* the result, which recovers the differences one by one. It requests more cells until it
+//! has recovered all differences. It then sends the *units* (small token ranges) that differ, and each side
+//! reports all of its entries in those units. If the sketch does not decode, the initiator tells the
+//! responder, and both fall back to the tree.
 //!
 //! In the **tree** method the two sides take turns of up to 16 messages. Both maintain the same list of
 //! unresolved ranges, the *frontier*. Each turn replies to the peer's last query with a bitmap of the
@@ -18,10 +19,10 @@
 //! sender's truncated digests of the children of those ranges. At the leaves, it contains *fingerprints*
 //! (truncated digests) of the sender's entries instead.
 //!
-//! Each turn of either side moves further down the tree. Compared with a one-sided protocol, in which only
-//! one side sends digests, this halves the number of round trips. It costs about 5% more bytes, because a
-//! query must contain the digests of all children. A one-sided protocol can omit the last child: the receiver
-//! already has the sender's digest of the parent, and derives the missing digest from it.
+//! Both sides send digests, so every turn moves further down the tree. The search therefore needs half as
+//! many round trips as a protocol in which only one side sends digests. The price is about 5% more bytes,
+//! because a query must contain the digests of all children. A one-sided protocol could omit the last child,
+//! because the receiver could derive that digest from the sender's earlier digest of the parent.
 //!
 //! | file | contents |
 //! |---|---|

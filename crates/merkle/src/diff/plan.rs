@@ -1,5 +1,5 @@
 //! Chooses the diff method and its parameters from the two *tree summaries*, which the sides exchange at the
-//! start of a session.
+//! start of a session. The *initiator* opens the session. The *responder* accepts it and chooses the method.
 //!
 //! The tree method compares the digests of ranges of tokens (key hash positions). At the leaves, it compares
 //! *fingerprints*, which are entry digests that are usually truncated. The *depth* of a range is the length
@@ -65,8 +65,8 @@ impl SearchPlan {
 }
 
 /// Returns the depth of the first query. At that depth, there are two to four times as many ranges as
-/// differing keys, so most differing ranges contain just one such key. If the depth is within one bit of the
-/// leaves, returns the leaf depth to save a descent.
+/// differing keys, so most differing ranges contain just one such key. If that depth is within one bit of the
+/// leaves, the function returns the leaf depth instead, to save a descent.
 fn choose_start_bits(diff_count: u64, leaf_bits: u8) -> u8 {
     let ceil_log2 = u64::BITS - diff_count.saturating_sub(1).leading_zeros();
     let bits = (ceil_log2 as u8 + 1).max(DESCENT_BITS_MAX);
@@ -91,7 +91,9 @@ fn fingerprint_sender(local_count: u64, remote_count: u64) -> FingerprintSender 
 /// fingerprints is therefore at most `2 * smaller_entry_count`.
 fn messages_max(smaller_entry_count: u64, leaf_bits: u8, width: DigestWidth) -> u64 {
     let leaves = 1_u64 << leaf_bits;
+    // All levels together have fewer than twice as many ranges as there are leaves.
     let digest_bytes = leaves * 2 * width.digest_bytes() as u64;
+    // Each leaf also needs up to 5 bytes for its number of fingerprints.
     let fingerprint_bytes =
         smaller_entry_count.saturating_mul(2 * width.fingerprint_bytes() as u64).saturating_add(leaves * 5);
     64 + digest_bytes.saturating_add(fingerprint_bytes).saturating_mul(4) / MESSAGE_BYTES_MAX as u64
@@ -141,7 +143,7 @@ pub enum ChoiceReason {
     DecodeFailed,
     /// One side has no entries.
     OneSideEmpty,
-    /// The search uses full-width digests, which only the tree method supports.
+    /// The search uses full-width (untruncated) digests, which only the tree method supports.
     FullWidth,
 }
 
@@ -220,18 +222,18 @@ impl fmt::Display for ChoiceReason {
                 write!(f, "about {estimate} keys differ: cheapest by sketch")
             }
             ChoiceReason::LargeDifference => f.write_str("more than a fifth of the keys differ"),
-            ChoiceReason::Configured => f.write_str("asked for"),
-            ChoiceReason::FieldMismatch => f.write_str("the sketches are in different fields"),
+            ChoiceReason::Configured => f.write_str("requested by the configuration"),
+            ChoiceReason::FieldMismatch => f.write_str("the two sketches use different prime fields"),
             ChoiceReason::DecodeFailed => f.write_str("the sketch did not decode"),
-            ChoiceReason::OneSideEmpty => f.write_str("one side holds nothing"),
-            ChoiceReason::FullWidth => f.write_str("searched once more at full width"),
+            ChoiceReason::OneSideEmpty => f.write_str("one side is empty"),
+            ChoiceReason::FullWidth => f.write_str("the search was repeated with untruncated digests"),
         }
     }
 }
 
 // Decoding n units takes about 1.1n + 2.5√n cells, with some random variation. The constants below aim for
-// few round trips without sending many excess cells. They come from measurements: see the `overhead` snapshot
-// of tests/sketch.rs and the tables of tests/cost.rs.
+// few round trips without sending many excess cells. They come from measurements: see the `overhead` test in
+// tests/sketch.rs and the tests in tests/cost.rs.
 
 /// The minimum number of cells in the responder's first transmission. This is enough to decode one differing
 /// key, and usually two.
@@ -242,9 +244,9 @@ const CELLS_PER_UNIT: f64 = 1.1;
 const CELLS_PER_SQRT_UNITS: f64 = 2.5;
 /// The safety margin above the average cell count, in standard deviations.
 const MARGIN_STD_DEVS: f64 = 3.0;
-/// These two constants cap the safety margin of the first request for more cells. For n units, the cap is
-/// 3.8√n + 0.01n. With hundreds of differences and a poor estimate, an uncapped margin would cost more than
-/// another round trip.
+/// This constant and the next one cap the safety margin of the first request for more cells. For n units, the
+/// cap is 3.8√n + 0.01n. With hundreds of differences and a poor estimate, an uncapped margin would cost more
+/// than another round trip.
 const FIRST_REQUEST_MARGIN_PER_SQRT_UNITS: f64 = 3.8;
 const FIRST_REQUEST_MARGIN_PER_UNIT: f64 = 0.01;
 
@@ -256,6 +258,7 @@ const FIRST_REQUEST_MARGIN_PER_UNIT: f64 = 0.01;
 /// rest.
 pub(super) fn initial_cell_count(estimate: u64, cells_max: usize) -> usize {
     let units_after_first = estimate.saturating_sub(1) as f64;
+    // The two coefficients come from measurements.
     let cell_count =
         INITIAL_CELLS_MIN.saturating_add((units_after_first * 0.58 + 5.5 * units_after_first.sqrt()) as u64);
     cell_count.min(cells_max as u64) as usize
@@ -278,6 +281,7 @@ pub(super) fn next_cell_count(
     let margin = MARGIN_STD_DEVS
         * estimate.unit_count
         * (estimate.relative_error * estimate.relative_error + 1.0 / estimate.unit_count).sqrt();
+    // Each request adds at least `min_increase` cells, in case the estimate is too low.
     let (margin, min_increase) = match request_number {
         1 => (
             margin.min(
@@ -299,8 +303,8 @@ pub(super) fn next_cell_count(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DigestWidth {
     /// Three bytes of a range's sum of digests, and four bytes of an entry's digest. The search then misses
-    /// about one in 16 million differing ranges. The session's final check (`RootRemainder`) detects such a
-    /// miss.
+    /// about one in 16 million differing ranges. The session's final check detects such a miss: it compares
+    /// the roots without the reported keys (see `RootRemainder`).
     Truncated,
     /// The complete sum and count of a range, and the complete digest of an entry. This is used to repeat a
     /// search whose final check failed.
@@ -388,7 +392,7 @@ mod tests {
             for bits in 1..leaf_bits {
                 let next = plan.next_depth(bits);
                 assert!(next > bits && next <= leaf_bits && next - bits <= DESCENT_BITS_MAX);
-                assert!(plan.next_depth(bits - 1) <= next, "deeper ranges go at least as deep");
+                assert!(plan.next_depth(bits - 1) <= next, "a deeper range must not have shallower children");
             }
         }
     }

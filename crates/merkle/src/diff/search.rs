@@ -1,8 +1,8 @@
 //! The state machine that runs one side of a diff, with its frontier and its incremental snapshot reads.
 //!
-//! The two sides alternate *turns* of one or more messages. A *step* is one call into the state machine,
-//! which does a bounded amount of work. A *tree summary* describes one side's tree, and is exchanged before
-//! the diff starts.
+//! The *initiator* opens the session, and the *responder* accepts it. The two sides alternate *turns* of one
+//! or more messages. A *step* is one call into the state machine, which does a bounded amount of work. A
+//! *tree summary* describes one side's tree, and is exchanged before the diff starts.
 //!
 //! A *token* is a key's hash position. A *range* is all tokens with a given prefix, and its *depth* is the
 //! length of that prefix in bits. The *frontier* is the list of ranges that are still unresolved. A *span* is
@@ -10,7 +10,8 @@
 //!
 //! A *query* is a list of range digests or fingerprints for the peer to compare with its own. A *fingerprint*
 //! is the digest of one entry, usually truncated. The sketch (a rateless IBLT) is an array of *cells*. A
-//! *unit* is a small token range that the sketch treats as one item.
+//! *unit* is a small token range that the sketch treats as one item. A *page* is one bounded read of the
+//! snapshot.
 
 use std::collections::VecDeque;
 
@@ -59,11 +60,11 @@ pub struct DiffSearch {
     pub(super) mismatches: Bitmap,
     /// The ranges in the peer's current turn whose digests did not match.
     pub(super) differing_ranges: Vec<Segment>,
-    /// Pending snapshot reads, which run before any other work.
+    /// The snapshot reads that are pending. They run before any other work.
     pub(super) jobs: VecDeque<ScanJob>,
-    /// The depth of the most recent digests in the peer's current turn. Later digests in the turn must not be
-    /// deeper, because the frontier is ordered from deep to shallow ranges. This ensures that the search
-    /// finds differences in token order.
+    /// The depth of the most recent digests in the peer's current turn. The frontier is ordered from deep to
+    /// shallow ranges, so later digests in the turn must not be deeper. Enforcing this rule keeps the
+    /// reported differences in token order.
     pub(super) peer_turn_depth: Option<u8>,
     pub(super) tree_messages_received: u64,
     /// The number of fingerprints that the peer may still send. It may send at most one for each of its
@@ -248,7 +249,7 @@ impl DiffSearch {
     }
 
     /// Runs one step, which reads and reports a bounded number of entries and produces at most one message.
-    /// It is safe to call while waiting for the peer.
+    /// The caller may also call this while it waits for the peer.
     ///
     /// # Errors
     /// Returns an error, which ends the search, if the snapshot is unreadable or inconsistent, or if the
@@ -323,7 +324,7 @@ pub(crate) struct Segment {
 pub(crate) enum FrontierHead {
     /// A segment of `len` ranges at `depth`, whose digests did not match.
     Ranges { depth: u8, len: usize },
-    /// The tokens from `first` onward, which have not been compared yet.
+    /// The tokens from `first_token` onward, which have not been compared yet.
     Unexplored { first_token: u64 },
     /// No ranges remain.
     Empty,
@@ -359,8 +360,8 @@ impl Frontier {
     }
 
     /// Removes the next `count` unexplored ranges at `depth`, which must be in `1..=63`, and returns their
-    /// prefixes. Returns `None`, and removes nothing, if too few ranges remain or the first unexplored token
-    /// is not the start of a range at that depth.
+    /// prefixes. Returns `None`, and removes nothing, if mismatched ranges are still ahead of them, if too
+    /// few ranges remain, or if the first unexplored token does not start a range at that depth.
     pub(crate) fn take_unexplored(&mut self, depth: u8, count: usize) -> Option<Vec<u64>> {
         let first =
             self.first_unexplored_token.filter(|_| self.segments.is_empty() && (1..=63).contains(&depth))?;

@@ -1,7 +1,8 @@
 //! Both sides of the sketch method, which finds differences with a rateless IBLT.
 //!
 //! The sketch is an array of *cells*, which hold sums in a prime field. The items that it sums are *units*:
-//! small ranges of tokens (key hashes). The two sides take *turns*, and send one or more messages in each.
+//! small ranges of tokens (key hashes). The two sides take *turns*, and send one or more messages in each. A
+//! *step* is one call into the state machine, which does a bounded amount of work.
 //!
 //! The responder, which accepted the session, sends the cells of its sketch. The initiator subtracts its own
 //! cells and *peels* the result, which recovers the differing units one by one. The initiator requests more
@@ -245,8 +246,8 @@ impl SketchSender {
         let units = decode_units(&bytes.0, self.next_unit_min, self.field.prime()).ok_or(error.clone())?;
         self.units_received += units.len();
         // Every message of a turn except the last must be at least half full. The number of units is limited
-        // too: decoding yields about one unit per cell at most, so a peer cannot find many more units than
-        // the cells that it was sent.
+        // too: decoding yields about one unit per cell at most, so the peer cannot find many more units than
+        // it has received cells.
         let is_undersized = has_more && bytes.0.len() < MESSAGE_BYTES_MAX / 2;
         if self.units_received > self.cells_sent + EXCESS_UNITS_MAX || is_undersized {
             return Err(error);
@@ -329,7 +330,7 @@ impl DiffSearch {
     }
 }
 
-/// The maximum length of a varint-encoded gap between two units.
+/// The maximum length of a varint-encoded *gap*, which is the number of units between two differing units.
 const GAP_BYTES_MAX: usize = 5;
 
 /// Encodes ascending units, starting at `unit_index`, until `byte_budget` is nearly used up. Each unit is
@@ -389,6 +390,7 @@ impl CollectUnitsJob {
         CollectUnitsJob { field, units, unit_index: 0, reader: PageReader::default() }
     }
 
+    /// Reads one batch of entries. Returns true if the job is finished.
     pub(super) fn step(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -528,6 +530,7 @@ mod tests {
             (MessageBody::CellsRequest { end: 9 }, DiffError::UnexpectedMessage),
             (units_body(LAST, vec![]), DiffError::UnexpectedMessage),
             (MessageBody::TreeFallback, DiffError::UnexpectedMessage),
+            // The encoding adds a header of 7 bytes.
             (
                 cells_body(LAST, vec![0; MESSAGE_BYTES_MAX]),
                 DiffError::MessageTooLong { bytes: MESSAGE_BYTES_MAX + 7 },
@@ -595,6 +598,7 @@ mod tests {
         let steps = deliver(&mut search, &local, cells_body(LAST, vec![3; 90])).unwrap();
         let Some(MessageBody::CellsRequest { end }) = first_sent_body(&steps) else { panic!("{steps:?}") };
         assert!((11..=768).contains(&end));
+        // The first message had 10 cells of 9 bytes. Send one cell fewer than the rest of the request.
         let bytes = 9 * (end as usize - 10) - 9;
         assert_eq!(
             deliver(&mut search, &local, cells_body(LAST, vec![3; bytes])).unwrap_err(),

@@ -1,12 +1,12 @@
 //! Both sides of the tree method, which finds differences by descending the Merkle tree.
 //!
-//! The sides alternate *turns* of one or more messages. Each turn replies to the peer's last *query* and
-//! sends a new one. A query is a list of digests for the peer to compare with its own, and the reply is a
-//! bitmap of the *mismatches*.
+//! The *initiator* opens the session, and the *responder* accepts it. The sides alternate *turns* of one or
+//! more messages. Each turn replies to the peer's last *query* and sends a new one. A query is a list of
+//! digests for the peer to compare with its own, and the reply is a bitmap of the *mismatches*.
 //!
 //! - A *token* is a key's hash position. A range at depth `bits` holds the tokens that share a prefix of that
 //!   many bits.
-//! - The *frontier* is the list of unresolved ranges. Comparing the digests of ranges narrows it down.
+//! - The *frontier* is the list of unresolved ranges. Comparing digests removes the equal ranges from it.
 //! - At the leaves, *fingerprints* (entry digests, usually truncated) identify the differing entries.
 //! - A *span* is the unresolved part of a range, and a *page* is one bounded read of the snapshot.
 //!
@@ -93,7 +93,8 @@ impl DiffSearch {
         messages_in_turn + 1 < MESSAGES_PER_TURN_MAX && self.can_query()
     }
 
-    /// Returns whether this side may send a query about the front of the frontier.
+    /// Returns whether this side may send a query about the front of the frontier. At the leaves, the plan
+    /// may allow only one side to send fingerprints.
     fn can_query(&self) -> bool {
         match self.frontier.head() {
             FrontierHead::Empty => false,
@@ -240,8 +241,7 @@ enum SpanFit {
     Complete,
     /// The entries up to and including this token fit.
     UpTo(u64),
-    /// Nothing fit. The rest of the message is too small even for the entries of the span's first token,
-    /// `token`.
+    /// Nothing fit. The message has no space even for the entries at `token`, the lowest token in the span.
     Nothing {
         token: u64,
     },
@@ -611,11 +611,13 @@ mod tests {
         search
     }
 
+    /// Returns a query at depth `bits`, filled with zeros. The lengths are in bytes, and a digest takes 3.
     fn digests_message(bits: u8, has_more: bool, bitmap_len: usize, digests_len: usize) -> DiffMessage {
         let (mismatches, digests) = (Blob(vec![0; bitmap_len]), Blob(vec![0; digests_len]));
         DiffMessage(MessageBody::Digests { depth: Depth::new(bits, has_more), mismatches, digests })
     }
 
+    /// Returns a query filled with zeros. `fingerprints_len` is in bytes, and a fingerprint takes 4.
     fn fingerprints_message(counts: &[u32], last_token: Option<u64>, fingerprints_len: usize) -> DiffMessage {
         let (mismatches, fingerprints) = (Blob(Vec::new()), Blob(vec![0; fingerprints_len]));
         DiffMessage(MessageBody::Fingerprints {
@@ -721,7 +723,7 @@ mod tests {
     #[test]
     fn rejects_fingerprints_that_do_not_match_unresolved_leaves() {
         let local = local_store();
-        // The peer claims to have few entries, so it must send the fingerprints and this side only replies.
+        // The peer claims to have few entries, so the peer must send the fingerprints.
         let cases = [
             (fingerprints_message(&[], None, 0), DiffError::InvalidFingerprints { bytes: 0, ranges: 0 }),
             (fingerprints_message(&[2], None, 4), DiffError::InvalidFingerprints { bytes: 4, ranges: 1 }),
@@ -823,8 +825,8 @@ mod tests {
             if steps.last().unwrap().next == NextAction::Done {
                 break;
             }
-            // The peer replies to fingerprints with just a bitmap. To digests, it must also reply with a new
-            // query. That query claims that all of the peer's ranges are empty.
+            // The peer replies to fingerprints with just a bitmap. Its reply to digests must also contain a
+            // new query, in which it claims that all of its ranges are empty.
             let mismatches = all_mismatched(&search);
             let sent_fingerprints =
                 matches!(steps.last().unwrap().message, Some(DiffMessage(MessageBody::Fingerprints { .. })));
@@ -854,8 +856,8 @@ mod tests {
     /// The parameters of a random peer message. If `mismatches` is `None`, the message gets a valid bitmap.
     #[derive(Clone, Debug)]
     struct PeerMessageSpec {
-        /// 0 is a reply without a query, 1 and 2 are fingerprints, 3 is digests of a plausible length, and 4
-        /// is digests of a random length.
+        /// The type of the message: a reply without a query (0), fingerprints (1 or 2), digests of a
+        /// plausible length (3), or digests of a random length (4).
         kind: u8,
         bits: u8,
         has_more: bool,

@@ -16,7 +16,7 @@ use super::sequence::IndexSequence;
 /// yields at most one real unit per cell. The slack allows for peeling and undoing a few false units.
 const PEEL_LIMIT_SLACK: usize = 64;
 
-/// Scanning this many cells costs about as much as peeling one unit.
+/// The number of cells to check for purity at a time. Checking them costs about as much as peeling one unit.
 const CELLS_PER_SCAN: usize = 16;
 
 /// The result of a decoder step.
@@ -211,8 +211,8 @@ impl SketchDecoder {
         self.scanned_count = end;
     }
 
-    /// Peels the unit in a cell if the cell is pure. Returns whether the attempt counts against the step's
-    /// budget. It counts if it traversed an index sequence, even if it peeled nothing.
+    /// Peels the unit in a cell if the cell is pure. Returns true if the attempt traversed an index sequence,
+    /// even if nothing was peeled. Only such attempts count against the step's budget.
     fn peel<const P: u64>(&mut self, index: u32) -> bool {
         let Some(moments) = self.cells.get(index as usize).copied().filter(looks_pure::<P>) else {
             return false;
@@ -253,7 +253,7 @@ impl SketchDecoder {
     }
 }
 
-/// Queues a cell for peeling, unless it is already queued or has been peeled twice.
+/// Queues a cell for peeling, unless it is already queued or has been peeled twice since the last `push`.
 ///
 /// A truly pure cell is peeled only once. A cell that merely looks pure yields a false unit, and undoing that
 /// unit makes the cell look pure again. Without the limit, this cycle would repeat forever.
@@ -267,9 +267,9 @@ fn enqueue(cell_states: &mut [CellState], pure_candidates: &mut Vec<u32>, index:
     }
 }
 
-/// Subtracts a unit from a cell and returns the cell's new contents. The caller then does not have to reload
-/// the cell. That reload would be one wide load after three narrow stores, which causes a store-forwarding
-/// stall in the CPU.
+/// Subtracts a unit from a cell and returns the cell's new contents. Returning them saves the caller from
+/// reloading the cell. A reload would be one wide load after three narrow stores, which causes a
+/// store-forwarding stall in the CPU.
 fn subtract_unit<const P: u64>(
     cell: &mut [u32; 3],
     moments: [u32; 3],
@@ -336,9 +336,13 @@ mod tests {
                     .find(|step| *step != DecodeStatus::InProgress);
             }
             let peeled_count = decoder.peeled_count();
-            assert_eq!(status, Some(DecodeStatus::Decoded), "{seed} by {chunk_len}: {peeled_count} peeled");
-            assert_eq!(decoder.differing_units(), units, "{seed} by {chunk_len}");
-            assert!(peeled_count <= 63, "{seed} by {chunk_len}: {peeled_count} peeled");
+            assert_eq!(
+                status,
+                Some(DecodeStatus::Decoded),
+                "seed {seed}, chunks of {chunk_len}: {peeled_count} peeled"
+            );
+            assert_eq!(decoder.differing_units(), units, "seed {seed}, chunks of {chunk_len}");
+            assert!(peeled_count <= 63, "seed {seed}, chunks of {chunk_len}: {peeled_count} peeled");
         }
     }
 }

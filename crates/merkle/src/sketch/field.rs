@@ -1,7 +1,8 @@
 //! The two prime fields that a sketch (a rateless IBLT) can use, and their arithmetic.
 //!
-//! Each field element identifies one *unit*, a small range of key hashes. The sketch finds the units that
-//! differ, so a larger field locates the differing keys more precisely.
+//! A sketch is an array of *cells*, each of which holds three field elements. Each field element also
+//! identifies one *unit*, a small range of key hashes. The sketch finds the units that differ, so a larger
+//! field locates the differing keys more precisely.
 
 use std::fmt;
 
@@ -10,9 +11,9 @@ pub(super) const P24: u64 = (1 << 24) - 3;
 /// The prime of the large field, 2^30 - 35.
 pub(super) const P30: u64 = (1 << 30) - 35;
 
-/// The largest tree that uses the small field has `2^18` leaves, which is about three million keys. In a
-/// larger tree, a unit of the small field would often contain several keys, so a differing unit would include
-/// unchanged keys.
+/// The largest Merkle tree whose sketch uses the small field has `2^18` leaves, which hold about three
+/// million keys. In a larger tree, a unit of the small field would often contain several keys, so a differing
+/// unit would include unchanged keys.
 const SMALL_FIELD_LEAF_BITS_MAX: u8 = 18;
 
 /// The prime field of a sketch, which is determined by the size of the tree.
@@ -119,7 +120,7 @@ mod tests {
         for step in 0..1_000 {
             element = mul::<P>(element, 0x9E_3779) + 1;
             let element = element % P as u32;
-            assert_eq!(mul::<P>(element, inverse::<P>(element).unwrap()), 1, "{element} at {step}");
+            assert_eq!(mul::<P>(element, inverse::<P>(element).unwrap()), 1, "{element} at step {step}");
             assert_eq!(sub::<P>(add::<P>(element, max_element), max_element), element);
             let square = mul::<P>(element, element);
             assert!(square_equals_product::<P>(mul::<P>(element, 7), square, 49));

@@ -1,9 +1,9 @@
 //! Estimates the size of the difference between two sketches (rateless IBLTs), before that difference can be
 //! decoded.
 //!
-//! A sketch contains *units*, which are small ranges of key hashes. A cell of the difference is *empty*,
-//! *pure* (it contains one unit) or *mixed* (it contains several). The estimate is based on the proportions
-//! of these three kinds. The *load* of a cell is the expected number of units in it.
+//! A sketch is an array of *cells* that contain *units*, which are small ranges of key hashes. A cell of the
+//! difference is *empty*, *pure* (it contains one unit) or *mixed* (it contains several). The estimate is
+//! based on the proportions of these three kinds. The *load* of a cell is the expected number of units in it.
 
 use super::sequence::inclusion_probability;
 
@@ -17,7 +17,8 @@ const BISECTION_STEPS: u32 = 14;
 const LOAD_SATURATED: f64 = 24.0;
 /// Below this load, the probability of a mixed cell is so small that rounding errors would dominate it.
 const LOAD_NEGLIGIBLE: f64 = 1e-4;
-/// A lower bound on the Fisher information, which is the reciprocal of the squared relative error.
+/// A lower bound on the Fisher information. The relative error is `1 / sqrt(information)`, so this bound
+/// keeps the error finite.
 const FISHER_INFORMATION_MIN: f64 = 0.3;
 /// The relative step size for the numerical derivative.
 const DERIVATIVE_STEP: f64 = 0.02;
@@ -166,11 +167,11 @@ mod tests {
                         histogram.estimate_with_prior(prior);
                     assert!(
                         (1.0..=64.1 * cell_count.max(1) as f64).contains(&unit_count),
-                        "{cell_count} of {occupancy}: {unit_count}"
+                        "{cell_count} cells with occupancy {occupancy}: estimated {unit_count} units"
                     );
                     assert!(
                         relative_error > 0.0 && relative_error < 2.0,
-                        "{cell_count} of {occupancy}: {relative_error}"
+                        "{cell_count} cells with occupancy {occupancy}: relative error {relative_error}"
                     );
                 }
             }

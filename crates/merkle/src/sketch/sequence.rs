@@ -10,17 +10,18 @@ const MULTIPLIER: u64 = 0xDA94_2042_E4DD_58B5;
 
 /// A cursor over the indices of the cells that a unit is added to. Every sequence starts at index 0.
 ///
-/// A unit is in cell i with probability 1 / (1 + ai), independently of other cells. In the first 64 cells,
-/// the *regular* cells, all units use a = 1/2. In later cells, a fifth of the units are *dense* and use a =
-/// 1/8, while the rest use a = 3/4. With this mix, a large difference needs fewer cells to decode.
+/// A unit is in cell `i` with probability `1 / (1 + a * i)`, independently of other cells. In the first 64
+/// cells, the *regular* cells, all units use `a = 1/2`. In later cells, a fifth of the units are *dense* and
+/// use `a = 1/8`, while the rest use `a = 3/4`. With this mix, a large difference needs fewer cells to
+/// decode.
 ///
 /// The regular cells matter when about a hundred units differ. Two units that share all of their cells cannot
-/// be decoded, and the regular cells make that unlikely. With 32 regular cells, decoding such a difference
-/// would need two cells per differing unit in one case out of fifty. With 64, that happens in about one case
-/// out of a thousand.
+/// be decoded, and the regular cells make that unlikely. With only 32 regular cells, one such difference in
+/// fifty would need as many as two cells per unit to decode. With 64, only about one in a thousand does.
 ///
-/// The gap after index i is sampled directly as (i + o)(u^-a - 1), rounded up, where u is uniform in (0, 1].
-/// The offset o = (1 + 1/a) / 2 fits the continuous distribution to the discrete one.
+/// The *gap* from index `i` to the next index is sampled directly as `(i + offset) * (u^-a - 1)`, rounded up,
+/// where `u` is uniform in (0, 1]. The constant `offset = (1 + 1/a) / 2` fits the continuous distribution to
+/// the discrete one.
 ///
 /// Every machine must compute the same sequence. The code therefore uses only a multiplicative generator and
 /// IEEE 754 square root, multiplication and division, which are correctly rounded. Any change to the sequence
@@ -48,7 +49,8 @@ impl IndexSequence {
     /// Moves to the next index.
     #[inline]
     pub(super) fn advance(&mut self) {
-        // In each call to `index_after_gap`, the last two arguments are o and u^-a (see `IndexSequence`).
+        // In each call to `index_after_gap`, the last two arguments are `offset` and `u^-a` (see
+        // `IndexSequence`).
         if self.index < REGULAR_CELLS - 1 {
             let sqrt = self.next_uniform().sqrt();
             let next = index_after_gap(self.index, 1.5, 1.0 / sqrt);
@@ -77,8 +79,8 @@ impl IndexSequence {
     }
 }
 
-/// Returns `index` plus a gap of `(index + offset) * (gap_factor - 1)`, rounded up. `gap_factor` is u^-a (see
-/// `IndexSequence`).
+/// Returns `index` plus a gap of `(index + offset) * (gap_factor - 1)`, rounded up. `gap_factor` is `u^-a`
+/// (see `IndexSequence`).
 ///
 /// The conversions go through `i64` because a signed conversion takes only one instruction. They cannot
 /// overflow, because the result is far below 2^63 for the index of any real cell.

@@ -68,9 +68,9 @@ fn remove_entries(store: &mut StaticStore, indices: &BTreeSet<usize>) {
     store.entries.retain(|_| !indices.contains(&entry_indices.next().unwrap()));
 }
 
-/// Runs a search with the given method preference, and asserts that it reports every differing entry. It may
-/// also report a few equal entries, because the sketch identifies only small ranges of key hashes, not single
-/// keys.
+/// Runs a search with the given method preference, and asserts that it reports every differing entry. The
+/// search may also report a few equal entries, because the sketch identifies only small ranges of key hashes,
+/// not single keys.
 fn run_checked_search(
     base: &StaticStore,
     diff_count: u64,
@@ -149,12 +149,14 @@ fn format_cost_table(diff_counts: &[u64], seed_count: u64, run: impl Fn(u64, u64
             |run: &&SearchResult| run.choice.is_some_and(|choice| choice.method == DiffMethod::Sketch);
         let method_note = match runs.iter().filter(used_sketch).count() as u64 {
             0 => String::new(),
-            count if count == seed_count => format!(", by sketch, at most {max_bytes}"),
-            count => format!(", {count} of {seed_count} by sketch, at most {max_bytes}"),
+            count if count == seed_count => format!(", by sketch, at most {max_bytes} bytes"),
+            count => format!(", {count} of {seed_count} runs by sketch, at most {max_bytes} bytes"),
         };
         writeln!(
             table,
-            "{diff_count:>6} differ: {round_trips:.1} round trips (at most {max_round_trips}), {messages:>4.1} messages, {mean_bytes:>7.0} bytes, {bytes_per_key:.1} a key{method_note}"
+            "{diff_count:>6} differences: {round_trips:.1} round trips (at most {max_round_trips}), \
+             {messages:>4.1} messages, {mean_bytes:>7.0} bytes \
+             ({bytes_per_key:.1} per difference){method_note}"
         )
         .unwrap();
     }
@@ -283,7 +285,8 @@ fn sketch_cost_distribution_over_100_seeds() {
         let [runs_with_2, runs_with_3, runs_with_4] = [2, 3, 4].map(count_with_round_trips);
         writeln!(
             table,
-            "{diff_count:>5} differ: {runs_with_2:>3} in 2 round trips, {runs_with_3:>3} in 3, {runs_with_4:>3} in 4, {:>2} in more; {mean} bytes, 90 of 100 under {}, at most {}",
+            "{diff_count:>5} differences: {runs_with_2:>3} runs took 2 round trips, {runs_with_3:>3} took 3, \
+             {runs_with_4:>3} took 4, {:>2} took more; bytes: mean {mean}, p90 {}, max {}",
             100 - runs_with_2 - runs_with_3 - runs_with_4,
             bytes[90],
             bytes[99]

@@ -1,6 +1,6 @@
 //! Tests the diff search, which finds the keys that differ between two stores, with malformed messages from a
-//! peer. The search may continue or fail with an error, but must not panic, loop forever or report invalid
-//! entries.
+//! peer. The *initiator* is the side that opened the session, and the *responder* sends the first message.
+//! The search may continue or fail with an error, but must not panic, loop forever or report invalid entries.
 
 use proptest::{collection::vec, prelude::*, sample::Index};
 
@@ -55,7 +55,7 @@ fn corrupt(mut bytes: Vec<u8>, corruption: &Corruption) -> Vec<Vec<u8>> {
 }
 
 /// Delivers the sender's pending messages, and corrupts those whose index is listed in `corruptions`. Returns
-/// the number of delivered messages.
+/// the number of delivered messages, or 0 if a message arrives after the receiver has finished.
 fn deliver(
     sender: &mut SearchDriver<'_, StaticStore>,
     receiver: &mut SearchDriver<'_, StaticStore>,
@@ -101,7 +101,8 @@ proptest! {
         let mut message_index = 0;
         let mut rounds = 0;
         // Each `delivered_to_*` variable holds the number of messages in the last delivery. The loop ends on
-        // an error or when neither side has anything to send.
+        // an error or when neither side has anything to send. The initial `Ok(1)` only makes the first
+        // iteration run.
         let mut delivered_to_initiator = deliver(&mut responder, &mut initiator, &mut message_index, &corruptions);
         let mut delivered_to_responder = Ok(1);
         while matches!((&delivered_to_initiator, &delivered_to_responder), (Ok(_), Ok(_))) && (delivered_to_initiator != Ok(0) || delivered_to_responder != Ok(0)) {

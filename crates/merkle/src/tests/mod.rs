@@ -1,4 +1,5 @@
-//! Tests of the public API. They are unit tests so that they can share `support` with the tests of private code.
+//! Tests of the crate's public API. They are unit tests so that they can share the helpers in `support` with
+//! the tests of private code.
 
 mod cost;
 mod malformed_messages;

@@ -2,7 +2,7 @@
 //! Decoding the difference of two stores' cells must yield exactly the units in which the stores differ.
 //!
 //! The decoder *peels* a unit when it finds a cell that contains only that unit, and subtracts the unit from
-//! all of its cells. Cells hold numbers of a prime *field*, which has one of two sizes.
+//! all of its cells. Cells hold elements of a prime *field*. There is a small field and a large one.
 
 use std::{collections::BTreeSet, fmt::Write};
 
@@ -94,7 +94,7 @@ proptest! {
     ) {
         let field = FIELDS[usize::from(use_large_field)];
         // Unless `is_random` is set, every cell looks *pure*, as if it contained a single unit. Most of these
-        // units are false: the sketch would not map them to that cell.
+        // apparent units are invalid, because the sketch would not add them to that cell.
         let cells: Vec<[u32; 3]> = numbers
             .iter()
             .map(|[a, b, c]| if is_random { [*a, *b, *c] } else { [*a, a * b, a * b * b] })
@@ -117,8 +117,9 @@ proptest! {
 }
 
 /// The old and the new digest of a key can map to the same field element. The sketch then misses the update,
-/// but the root digests still differ. A session notices this in its final check and repeats the search with
-/// the Merkle tree (`Rule::RetryDiffAtFullWidth`).
+/// but the root digests still differ. An anti-entropy session notices this in its final check, and repeats
+/// the search with the Merkle tree and untruncated digests (see `Rule::RetryDiffAtFullWidth` in the gossip
+/// crate).
 #[test]
 fn sketch_misses_update_with_colliding_field_elements_but_root_detects_it() {
     let (old, new) = (1_u128, 1_u128 | 1 << 64);
@@ -181,7 +182,8 @@ fn random_differences(rng: &mut StdRng, diff_count: usize) -> Vec<KeyDifference>
 }
 
 /// Records how many cells decoding needs per differing unit. Also records how well the decoder estimates the
-/// number of differing units when it has too few cells (two for every three units).
+/// number of differing units when it has too few cells (two for every three units), as the ratio of the
+/// estimate to the true number.
 #[test]
 fn overhead() {
     let mut table = String::new();
@@ -216,9 +218,14 @@ fn overhead() {
         };
         writeln!(
             table,
-            "{diff_count:>5} differ: {:.2} cells a unit, {:.2} at most in 90 of 100, {:.2} in 99; told {:.2}, from {:.2} to {:.2} in 90 of 100",
-            mean(&cells_per_unit), percentile(&cells_per_unit, 90), percentile(&cells_per_unit, 99),
-            mean(&estimate_ratios), percentile(&estimate_ratios, 5), percentile(&estimate_ratios, 95),
+            "{diff_count:>5} differences: cells per unit: mean {:.2}, p90 {:.2}, p99 {:.2}; \
+             estimate / actual: mean {:.2}, p5 {:.2}, p95 {:.2}",
+            mean(&cells_per_unit),
+            percentile(&cells_per_unit, 90),
+            percentile(&cells_per_unit, 99),
+            mean(&estimate_ratios),
+            percentile(&estimate_ratios, 5),
+            percentile(&estimate_ratios, 95),
         )
         .unwrap();
     }

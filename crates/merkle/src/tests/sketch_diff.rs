@@ -109,14 +109,14 @@ fn diff_is_exact_when_sketches_have_different_lengths() {
         (build_store((0..2_000).map(|n| (n, 0)), 20_000), build_store((5..2_000).map(|n| (n, 0)), 200));
     assert_exact_diff(&a, &b, MethodPreference::Auto);
     assert_exact_diff(&b, &a, MethodPreference::Auto);
-    // A much larger tree would also use a different prime field for its sketch.
+    // A much larger tree (with 2^19 leaves) would also use a different prime field for its sketch.
     let large_summary = TreeSummary { leaf_bits: 19, ..a.tree_summary().unwrap() };
     assert_ne!(SketchField::for_leaf_bits(large_summary.leaf_bits), SketchField::for_leaf_bits(8));
 }
 
 /// The roots differ, but the sketch decodes to an empty difference, so the search finds nothing. An
 /// anti-entropy session detects the miss in its final check, and retries with full-width (untruncated)
-/// digests. Such a retry always uses the tree (`Rule::RetryDiffAtFullWidth`).
+/// digests. Such a retry always uses the tree (see `Rule::RetryDiffAtFullWidth` in the gossip crate).
 #[test]
 fn retry_with_full_digests_finds_difference_that_sketch_misses() {
     let mut a = build_store((0..1_000).map(|n| (n, 0)), 1_000);
