@@ -126,6 +126,14 @@ impl BufferState {
         }
     }
 
+    fn backlog_reaches_limit(&self) -> bool {
+        self.backlog_reaches_limit_divided_by(1)
+    }
+
+    fn backlog_reaches_half_limit(&self) -> bool {
+        self.backlog_reaches_limit_divided_by(2)
+    }
+
     /// Returns whether the backlog has reached `1 / divisor` of any backpressure limit.
     fn backlog_reaches_limit_divided_by(&self, divisor: usize) -> bool {
         let writes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.batch.writes().len()).sum();
@@ -211,7 +219,7 @@ impl<E: Engine> Shared<E> {
                 state.sealed.pop_front();
                 self.buffered_spaces.store(state.buffered_spaces(), Ordering::Release);
                 // Blocked writers resume once the backlog is below half of every limit.
-                self.full.fetch_and(state.backlog_reaches_limit_divided_by(2), Ordering::Relaxed);
+                self.full.fetch_and(state.backlog_reaches_half_limit(), Ordering::Relaxed);
                 drop(state);
                 self.batch_applied.notify_all();
             }
@@ -325,7 +333,8 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         visit: Visitor<'_>,
     ) -> Result<(), EngineError> {
         let scan = |visit: Visitor<'_>| self.shared.engine.range(space, from, to, part, visit);
-        self.shared.scan_merged(space, (from, to), false, visit, scan)
+        let reverse = false;
+        self.shared.scan_merged(space, (from, to), reverse, visit, scan)
     }
 
     fn range_keys_rev(
@@ -338,7 +347,8 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         let scan = |visit: Visitor<'_>| {
             self.shared.engine.range_keys_rev(space, from, to, &mut |key| visit(key, &[]))
         };
-        self.shared.scan_merged(space, (from, to), true, &mut |key, _| visit(key), scan)
+        let reverse = true;
+        self.shared.scan_merged(space, (from, to), reverse, &mut |key, _| visit(key), scan)
     }
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
@@ -357,7 +367,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         }
         state.seal_active();
         sealed_batch.into_iter().for_each(|sealed_batch| state.push(sealed_batch));
-        self.shared.full.store(state.backlog_reaches_limit_divided_by(1), Ordering::Relaxed);
+        self.shared.full.store(state.backlog_reaches_limit(), Ordering::Relaxed);
         drop(state);
         self.shared.work_available.notify_one();
         Ok(())

@@ -19,6 +19,8 @@ use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
 /// The metadata key of the checkpoint. The value is a batch counter (4 bytes) followed by the sums (8 bytes
 /// each), all big-endian.
 const CHECKSUM_KEY: &[u8] = b"checksum";
+const COUNTER_BYTES: usize = 4;
+const SUM_BYTES: usize = 8;
 
 /// Returns a record's contribution to the sum. `None` represents an absent record.
 pub(crate) fn checksum_term(digest: Option<u128>) -> u64 {
@@ -43,7 +45,7 @@ impl Checksum {
     /// of those records changes the sum, in order.
     pub(crate) fn write_checkpoint(&mut self, batch: &mut Batch, deltas: impl ExactSizeIterator<Item = u64>) {
         self.batch_count = self.batch_count.wrapping_add(1);
-        let mut checkpoint = Vec::with_capacity(12 + 8 * deltas.len());
+        let mut checkpoint = Vec::with_capacity(COUNTER_BYTES + SUM_BYTES * (1 + deltas.len()));
         checkpoint.extend_from_slice(&self.batch_count.to_be_bytes());
         checkpoint.extend_from_slice(&self.sum.to_be_bytes());
         for delta in deltas {
@@ -69,8 +71,9 @@ pub(crate) fn join_batches(batches: impl ExactSizeIterator<Item = Batch>) -> Bat
             {
                 // Skip the batch counter. Also skip the first sum if it repeats the last sum of the previous
                 // checkpoint.
-                let sums = next_checkpoint.get(4..).unwrap_or_default();
-                let last_sum = merged_checkpoint.last_chunk::<8>().map_or(&[][..], |last_sum| last_sum);
+                let sums = next_checkpoint.get(COUNTER_BYTES..).unwrap_or_default();
+                let last_sum =
+                    merged_checkpoint.last_chunk::<SUM_BYTES>().map_or(&[][..], |last_sum| last_sum);
                 let sums = sums.strip_prefix(last_sum).unwrap_or(sums);
                 merged_checkpoint.extend_from_slice(sums);
                 continue;
@@ -92,7 +95,7 @@ pub(crate) fn join_batches(batches: impl ExactSizeIterator<Item = Batch>) -> Bat
 /// checkpoint.
 pub(crate) fn matches_checkpoint(engine: &dyn Engine, sum: u64) -> Result<bool, EngineError> {
     let Some(checkpoint) = engine.get(Space::Metadata, CHECKSUM_KEY)? else { return Ok(true) };
-    let (sums, _) = checkpoint.get(4..).unwrap_or_default().as_chunks::<8>();
+    let (sums, _) = checkpoint.get(COUNTER_BYTES..).unwrap_or_default().as_chunks::<SUM_BYTES>();
     Ok(sums.contains(&sum.to_be_bytes()))
 }
 

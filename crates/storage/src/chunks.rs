@@ -21,6 +21,8 @@ pub(crate) const VALUE_BYTES_MAX: u64 = 4 << 30;
 
 const TAG_INLINE: u8 = 0;
 const TAG_LARGE: u8 = 1;
+/// The size of the fields that precede the prefix in a header: the tag, the ID and the length.
+const HEADER_FIELDS_BYTES: usize = 1 + 8 + 8;
 
 /// The ID that prefixes the keys of a large value's chunks. IDs are not reused while an engine is open.
 pub(crate) type LargeValueId = NonZeroU64;
@@ -57,7 +59,7 @@ pub(crate) const INLINE_TAG_BYTES: usize = 1;
 /// Encodes the header of a large value.
 pub(crate) fn encode_header(id: LargeValueId, value: &[u8]) -> Vec<u8> {
     let prefix = value.get(..INLINE_PREFIX_BYTES).unwrap_or(value);
-    let mut out = Vec::with_capacity(17 + prefix.len());
+    let mut out = Vec::with_capacity(HEADER_FIELDS_BYTES + prefix.len());
     out.push(TAG_LARGE);
     out.extend_from_slice(&id.get().to_be_bytes());
     out.extend_from_slice(&(value.len() as u64).to_be_bytes());

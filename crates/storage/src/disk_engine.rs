@@ -109,7 +109,8 @@ pub(crate) fn open<E: DiskEngine>(
     let created = !dir.exists();
     let opened = match open_retrying_while_locked::<E>(dir, options) {
         Err(OpenError::Damaged(reason)) => {
-            replace_engine_dir::<E>(dir, options, &reason, true)?;
+            let try_recover = true;
+            replace_engine_dir::<E>(dir, options, &reason, try_recover)?;
             open_retrying_while_locked(dir, options)
         }
         opened => opened,

@@ -29,6 +29,8 @@ const TREE_COUNT: usize = 4;
 /// The size of a table's trailer: a magic number (4 bytes), two 1-byte fields, a checksum (16), and the
 /// offset (8) and length (8) of the table of contents.
 const TABLE_TRAILER_BYTES: u64 = 38;
+/// The position within the trailer of the field that holds the offset of the table of contents.
+const TOC_OFFSET_FIELD_POSITION: u64 = 22;
 const JOURNAL_BUFFER_BYTES: usize = 256 << 10;
 /// The number of bytes that `contains_bytes` reads at a time.
 const SEARCH_BUFFER_BYTES: u64 = 1 << 20;
@@ -79,7 +81,7 @@ fn has_valid_section_count(table: &Path) -> io::Result<bool> {
         return Ok(true);
     };
     let mut offset_bytes = [0; 8];
-    file.seek(SeekFrom::Start(trailer_offset + 22))?;
+    file.seek(SeekFrom::Start(trailer_offset + TOC_OFFSET_FIELD_POSITION))?;
     file.read_exact(&mut offset_bytes)?;
     let toc_offset = u64::from_le_bytes(offset_bytes);
     let Some(toc_bytes) = trailer_offset.checked_sub(toc_offset).filter(|toc_bytes| *toc_bytes >= 8) else {
@@ -253,9 +255,9 @@ impl JournalReader<'_> {
                 return Ok(None);
             };
             hasher.update(&header);
-            let lengths = (u16::from_le_bytes([k, l]), u32::from_le_bytes([v, w, x, y]));
+            let (key_len, value_len) = (u16::from_le_bytes([k, l]), u32::from_le_bytes([v, w, x, y]));
             // An item with a 1-byte key and an 8-byte value may be the flush count.
-            if lengths == (1, 8) {
+            if (key_len, value_len) == (1, 8) {
                 let Some(item @ [key, count_bytes @ ..]) = self.read_array::<9>()? else { return Ok(None) };
                 hasher.update(&item);
                 if [key] == FLUSH_COUNT_KEY {
@@ -263,7 +265,7 @@ impl JournalReader<'_> {
                 }
                 continue;
             }
-            let item_len = u64::from(lengths.0) + u64::from(lengths.1);
+            let item_len = u64::from(key_len) + u64::from(value_len);
             let hash = |bytes: &[u8]| {
                 hasher.update(bytes);
                 true

@@ -113,8 +113,8 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
     // and then failed to switch to it.
     let newest_journal_index = scans.iter().rposition(|scan| scan.valid_end > 0).unwrap_or(0);
     for (index, ((number, file), scan)) in file_numbers.iter().zip(&files).zip(&scans).enumerate() {
-        let JournalScan { valid_end: end, trailing_bytes, has_bad_sequence: out_of_order, .. } = *scan;
-        if out_of_order {
+        let JournalScan { valid_end: end, trailing_bytes, has_bad_sequence, .. } = *scan;
+        if has_bad_sequence {
             return Ok(Err(format!(
                 "the journal {number}.jnl is damaged at {end}: a sequence number is out of order"
             )));
@@ -141,9 +141,9 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
 fn check_no_journal_is_lost(dir: &Path, scans: &[JournalScan]) -> fjall::Result<Result<(), String>> {
     let last_missing_flush = check::last_missing_flush(scans);
     let reported_gap_file = small_file::load(&dir.join(REPORTED_GAP_FILE)).ok().flatten();
-    if last_missing_flush
-        <= reported_gap_file.and_then(|file| file.bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
-    {
+    let last_reported_flush =
+        reported_gap_file.and_then(|file| file.bytes.try_into().ok()).map_or(0, u64::from_be_bytes);
+    if last_missing_flush <= last_reported_flush {
         return Ok(Ok(()));
     }
     let last_flush_in_tables = match catch_panic("read the tables", || Ok(check::flush_count_in_tables(dir)))

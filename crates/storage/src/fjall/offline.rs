@@ -32,6 +32,8 @@ const RECLAIMED_SPACE_DIVISOR: u64 = 8;
 const RECLAIMED_BYTES_MIN: u64 = 1 << 20;
 /// The extra space allowed for LSM tombstones and table indexes.
 const MARGIN_BYTES: u64 = 1 << 20;
+/// The unit in which `stat` counts the blocks of a file.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Compacts the directory if the disk is nearly full, the live data fits in the free space, and the
 /// compaction would free enough space. A failure does not change the stored data.
@@ -146,5 +148,5 @@ fn journal_bytes(dir: &Path) -> u64 {
         .into_iter()
         .flatten()
         .filter_map(|number| journal_path(dir, number).metadata().ok());
-    files.map(|metadata| metadata.blocks() * 512).sum()
+    files.map(|metadata| metadata.blocks() * STAT_BLOCK_BYTES).sum()
 }

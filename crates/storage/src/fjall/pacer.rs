@@ -53,7 +53,8 @@ impl WritePacer {
     ) -> io::Result<WritePacer> {
         let (memtable_limit, shutdown) = (memtable_size_limit(cache_bytes), Arc::new(AtomicBool::new(false)));
         let thread_shutdown = Arc::clone(&shutdown);
-        let sync_thread = SyncThread::start(SYNC_WINDOW_BYTES, 0, move |_| {
+        let initial_offset = 0;
+        let sync_thread = SyncThread::start(SYNC_WINDOW_BYTES, initial_offset, move |_| {
             journal.sync().map_err(to_io_error)?;
             // Stop waiting for the backlog if a merge is paused because the disk is full. That merge may
             // never finish, and the deletes that would free space must not wait for it.
