@@ -120,5 +120,6 @@ fn send(runtime: &mut impl Runtime, to: NodeId, frame: &Frame, required_seq: Seq
         Ok(Err(error)) => tracing::warn!(%to, %error, "closing the connection"),
         Err(error) => tracing::error!(%to, %error, "cannot encode a frame; closing the connection"),
     }
-    runtime.disconnect(to, false);
+    let permanent = false;
+    runtime.disconnect(to, permanent);
 }

@@ -14,6 +14,9 @@ const CHART_HEIGHT: u64 = 60;
 /// The minimum width of an incident on the timeline, in SVG units. On a phone, one unit is less than a pixel,
 /// so a short incident would be invisible.
 const INCIDENT_WIDTH_MIN: u64 = 8;
+/// A sample extends a segment of the same severity if it is at most this many SVG units past the segment's
+/// end. This keeps a late sample from leaving a gap in the timeline.
+const SEGMENT_JOIN_DISTANCE: u64 = 3;
 
 /// Renders the cluster's health over the last hour, with the current state at the right edge.
 pub(super) fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u64) -> Markup {
@@ -29,8 +32,9 @@ pub(super) fn render_timeline(history: &[SampleView], current_severity: Severity
     let mut segments: Vec<(Severity, u64, u64)> = Vec::new();
     for (severity, right_x) in past_points.chain([(current_severity, CHART_WIDTH)]) {
         match segments.last_mut() {
-            // Extends the last segment. The tolerance of 3 units keeps a late sample from leaving a gap.
-            Some((last_severity, _, end)) if *last_severity == severity && right_x <= *end + 3 => {
+            Some((last_severity, _, end))
+                if *last_severity == severity && right_x <= *end + SEGMENT_JOIN_DISTANCE =>
+            {
                 *end = right_x
             }
             _ => segments.push((severity, right_x.saturating_sub(1), right_x)),

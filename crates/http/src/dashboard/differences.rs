@@ -43,7 +43,7 @@ fn child_path(path: TreePath, digit: usize) -> String {
 }
 
 fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup {
-    let TreeComparison { peer, path, whole_range: total, subranges, differing_keys } = comparison;
+    let TreeComparison { peer, path, whole_range, subranges, differing_keys } = comparison;
     let link =
         |range: &str| format!("/dashboard/differences?peer={}&range={range}", format::percent_encode(peer));
     let differing_subranges = subranges.iter().filter(|subrange| !subrange.equal).count();
@@ -57,10 +57,10 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
                 }
             }
         }
-        p.outcome.(if total.equal { "same" } else { "differs" }) {
-            @if total.equal { (view.node.name) " and " (peer) " are identical in this range: " (format::pluralize(total.local_entries, "entry", "entries")) "." }
+        p.outcome.(if whole_range.equal { "same" } else { "differs" }) {
+            @if whole_range.equal { (view.node.name) " and " (peer) " are identical in this range: " (format::pluralize(whole_range.local_entries, "entry", "entries")) "." }
             @else {
-                (view.node.name) " has " (format::pluralize(total.local_entries, "entry", "entries")) " in this range, and " (peer) " has " (format::format_count(total.remote_entries))
+                (view.node.name) " has " (format::pluralize(whole_range.local_entries, "entry", "entries")) " in this range, and " (peer) " has " (format::format_count(whole_range.remote_entries))
                 ". " (format::pluralize(differing_subranges as u64, "subrange differs", "subranges differ")) "."
             }
         }
@@ -91,7 +91,7 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
                 p.quiet { "While clients are writing, some keys differ briefly. An entry can also be a tombstone (a deleted key)." }
             }
             Some(_) => {}
-            None if !total.equal => p.quiet { "This range has too many entries to list. Select a subrange that differs." },
+            None if !whole_range.equal => p.quiet { "This range has too many entries to list. Select a subrange that differs." },
             None => {}
         }
     }

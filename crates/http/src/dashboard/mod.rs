@@ -74,7 +74,7 @@ pub(crate) async fn dashboard<S: Service>(
             let main = render_overview(&data, &member_filter);
             return Ok(html_response(
                 StatusCode::OK,
-                render_layout(&data.cluster.node, access, Tab::Overview, true, "Overview", &main),
+                render_layout(&data.cluster.node, access, Tab::Overview, "Overview", &main),
             ));
         }
         "live" => return stream_overview(app, parts, access),
@@ -93,7 +93,7 @@ pub(crate) async fn dashboard<S: Service>(
     };
     Ok(html_response(
         status,
-        render_layout(&app.service.cluster_view(access).await?.node, access, tab, false, &title, &main),
+        render_layout(&app.service.cluster_view(access).await?.node, access, tab, &title, &main),
     ))
 }
 
@@ -238,24 +238,19 @@ fn render_head(title: &str, is_live: bool) -> Markup {
 
 /// Renders a page for an unauthenticated user. It reveals nothing about the node.
 fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
+    let is_live = false;
     html! {
         (DOCTYPE)
         html lang="en" {
-            (render_head(title, false))
+            (render_head(title, is_live))
             body { header { p.name { "Mangrove" } } main #main { (main) } }
         }
     }
 }
 
-/// Renders a complete page with `main` as its main content. If `is_live` is set, the page updates itself.
-fn render_layout(
-    node: &NodeView,
-    access: &Access,
-    tab: Tab,
-    is_live: bool,
-    title: &str,
-    main: &Markup,
-) -> Markup {
+/// Renders a complete page with `main` as its main content. Only the overview updates itself.
+fn render_layout(node: &NodeView, access: &Access, tab: Tab, title: &str, main: &Markup) -> Markup {
+    let is_live = tab == Tab::Overview;
     html! {
         (DOCTYPE)
         html lang="en" {

@@ -85,17 +85,17 @@ impl DamageTracker {
         files: &NodeFiles,
         records: &[DamagedRecord],
     ) -> Result<(), DamagedFileError> {
-        let file = files.save_damaged_records(&Timestamp::now().to_string(), records)?;
+        let saved_path = files.save_damaged_records(&Timestamp::now().to_string(), records)?;
         for DamagedRecord { engine_key: raw_key, key, reason, .. } in records {
             let key = key
                 .as_ref()
                 .map_or_else(|| format!("an invalid key of {} bytes", raw_key.len()), Key::to_string);
-            tracing::error!(%key, why = %reason, kept = %file.display(), "a record is damaged, and taken out of the store");
+            tracing::error!(%key, why = %reason, kept = %saved_path.display(), "a record is damaged, and taken out of the store");
         }
         self.update(|report| {
             report.damaged_record_count += records.len() as u64;
             report.unchecked_keys.extend(records.iter().filter_map(|record| record.key.clone()));
-            report.saved_path = Some(file.display().to_string());
+            report.saved_path = Some(saved_path.display().to_string());
             if let Some(DamagedRecord { key, reason, .. }) = records.first() {
                 let key = key.as_ref().map_or("an invalid key".to_owned(), Key::to_string);
                 report.description = match report.damaged_record_count {

@@ -34,6 +34,9 @@ use crate::driver::telemetry::connectivity::ConnectivityLogger;
 use crate::driver::telemetry::latency::LATENCY_WINDOW;
 use crate::driver::telemetry::traces::ReplicaSpans;
 
+/// The number of `LATENCY_WINDOW` periods between two latency reports of an idle node.
+const IDLE_LATENCY_WINDOWS: u32 = 4;
+
 /// Connects the protocol state machine to the transport, the store and the request handlers.
 pub struct ProtocolDriver {
     pub core: Core,
@@ -119,7 +122,8 @@ impl ProtocolDriver {
                     // `Core` uses the latency of client requests to throttle repair. An idle node, with no
                     // requests and no repair, reports that latency less often.
                     let is_active = window.requests > 0 || self.core.is_repairing();
-                    latency_window_end = Instant::now() + if is_active { LATENCY_WINDOW } else { 4 * LATENCY_WINDOW };
+                    let window_count = if is_active { 1 } else { IDLE_LATENCY_WINDOWS };
+                    latency_window_end = Instant::now() + window_count * LATENCY_WINDOW;
                     Event::ForegroundLoad(window)
                 }
                 message = inbound.next() => match self.handle_inbound(message?) {

@@ -61,7 +61,7 @@ impl CredentialReloader {
             (None, Some(path)) => SecretSource::File(path.clone()),
             (None, None) => return Ok(None),
         };
-        let certificates = match (&settings.tls_cert, &settings.tls_key, &settings.tls_ca) {
+        let tls_files = match (&settings.tls_cert, &settings.tls_key, &settings.tls_ca) {
             (Some(cert), Some(key), Some(ca)) => {
                 Some(TlsFiles { cert: cert.clone(), key: key.clone(), ca: ca.clone() })
             }
@@ -69,7 +69,7 @@ impl CredentialReloader {
         };
         // The port may still be 0 here. That does not matter, because only the host of this address is used.
         let address = settings.advertised_gossip_address(settings.gossip);
-        let source = CredentialSource { node, address, secrets, tls_files: certificates };
+        let source = CredentialSource { node, address, secrets, tls_files };
         let loaded = reload::load(|| source.read(), |credentials| source.build_keys(credentials)).await;
         let (current, keys) = loaded.map_err(FatalError::InvalidSettings)?;
         // A certificate outside its validity period does not prevent startup, because it may become valid or

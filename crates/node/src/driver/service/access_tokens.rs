@@ -117,9 +117,9 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
     let entry = result.map_err(|error| to_service_error(&error))?.ok_or_else(unknown_token_error)?;
     let visible = coordinator::visible_siblings(&entry, member.replica.now_for_expiry().now_ms);
     let mut stored_tokens = visible.iter().filter_map(|sibling| StoredAccessToken::decode(sibling));
-    let matching =
+    let (_, rights) =
         stored_tokens.find(|(stored_hash, _)| *stored_hash == hash).ok_or_else(unknown_token_error)?;
-    Ok(Identity { name: access_token.name, rights: matching.1 })
+    Ok(Identity { name: access_token.name, rights })
 }
 
 pub(crate) async fn list(service: &NodeService) -> Result<Vec<service::AccessToken>, ServiceError> {
