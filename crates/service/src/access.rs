@@ -120,7 +120,7 @@ impl Access {
         self.verified_token().map(|verified| verified.identity.name.as_str())
     }
 
-    /// Returns the client's name for logs and error messages.
+    /// Returns the client's name for logs and error messages. An unauthenticated client is called `anybody`.
     pub fn display_name(&self) -> &str {
         self.name().unwrap_or("anybody")
     }
@@ -200,14 +200,15 @@ impl Access {
         Err(self.forbidden("The request needs a token that was created with --admin", "do"))
     }
 
+    /// Builds the error for a missing permission. `verb` completes the phrase "is not allowed to ... that".
     fn forbidden(&self, reason: &str, verb: &str) -> AccessError {
         let name = self.display_name();
         let detail = format!("The access token '{name}' is not allowed to {verb} that. {reason}.");
         AccessError::Forbidden { detail }
     }
 
-    /// Replaces `detail` with a placeholder unless the client is an admin, because the text can name keys,
-    /// members and directories.
+    /// Replaces `detail` with a placeholder unless the client is an admin, because the text can reveal the
+    /// names of keys, members and directories.
     fn redact(&self, detail: &mut String) {
         if !self.is_admin() {
             REDACTED_DETAIL.clone_into(detail);
@@ -242,7 +243,7 @@ impl Access {
         }
         self.redact_warnings(&mut view.node.warnings);
         if let Some(damage) = view.damage.as_mut().filter(|_| !self.is_admin()) {
-            // `what` is the description of the damage.
+            // The field `what` describes the damage, so it is redacted too.
             damage.what = "records were damaged".to_owned();
         }
         view

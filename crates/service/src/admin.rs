@@ -1,4 +1,7 @@
 //! The interface for administration, with its request and response types.
+//!
+//! A *drill* is a simulated network partition, and [`Drills`] lists the active ones. [`Leave`] is the status
+//! of a node's departure from the cluster.
 
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use crate::{
     AccessToken, EvictionView, Identity, NewAccessToken, Rights, ServiceError, TreeComparison, TreePath,
 };
 
-/// The minimum duration of a drill (a simulated network partition).
+/// The minimum duration of a drill.
 pub const DRILL_DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// The maximum duration of a drill.
@@ -90,16 +93,16 @@ pub trait AdminService {
         path: TreePath,
     ) -> impl Future<Output = Result<TreeComparison, ServiceError>> + Send;
 
-    /// Starts a repair session with a peer, given by name or id, and returns without waiting for it. If a
-    /// session with that peer is already running, no new one is started.
+    /// Starts a repair session with a peer, given by name or id, and returns without waiting for the
+    /// session to finish. If a session with that peer is already running, no new one is started.
     ///
     /// # Errors
     /// Returns [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`], [`ServiceError::MemberDown`],
     /// [`ServiceError::NotReady`], [`ServiceError::WritesStopped`] or [`ServiceError::Internal`].
     fn start_repair(&self, peer: String) -> impl Future<Output = Result<RepairBegun, ServiceError>> + Send;
 
-    /// Returns the progress of this node's departure from the cluster, or a preview if the node is not
-    /// leaving. The result reports how much data may exist only on this node.
+    /// Returns the progress of this node's departure from the cluster, including how much data may exist
+    /// only on this node. If the node is not leaving, the result previews a departure.
     ///
     /// # Errors
     /// Returns [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or
@@ -108,8 +111,8 @@ pub trait AdminService {
 
     /// Makes this node leave its cluster. With `force`, it leaves immediately without handing over its data.
     ///
-    /// Returns once the node has left, or after a few seconds if the leave is still in progress. A repeated
-    /// call reports the progress.
+    /// Returns once the node has left, or after a few seconds if the departure is still in progress. A
+    /// repeated call reports the progress.
     ///
     /// # Errors
     /// After [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or [`ServiceError::Internal`],

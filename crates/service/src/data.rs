@@ -2,7 +2,8 @@
 //!
 //! *Siblings* are the concurrent values of one key. A *dot* is the unique ID of a write. The sibling with the
 //! greatest dot is the *winner*, which a plain get returns. A *context token* is a signed list of the writes
-//! to a key that a client has seen; the token *covers* those writes.
+//! to a key that a client has seen; the token *covers* those writes. [`HowMany`] is a consistency level: a
+//! number of members, such as one or a quorum.
 
 use std::time::Duration;
 
@@ -68,7 +69,7 @@ pub trait DataService {
     /// Same as [`Self::get`].
     fn count(&self, range: KeyRange) -> impl Future<Output = Result<u64, ServiceError>> + Send;
 
-    /// Deletes the keys in a range. Each key loses all of its siblings, as in [`Self::delete`] without a
+    /// Deletes the keys in a range. All siblings of each key are deleted, as in [`Self::delete`] without a
     /// context token.
     ///
     /// The call stops after `limit` keys (at least 1) or after a few seconds, and returns once the deletes
@@ -133,7 +134,7 @@ pub struct WriteOptions {
     pub timeout: Option<Duration>,
     /// The preconditions, which are checked against the key's live values atomically with the write.
     pub conditions: Preconditions,
-    /// The request's span, if it is traced.
+    /// The request's tracing span, if the request is traced.
     pub trace: Option<SpanRef>,
 }
 
@@ -149,7 +150,7 @@ pub struct ReadOptions {
     /// The client's context token, not yet verified. The read waits until this node has all writes that the
     /// token covers.
     pub context: Option<String>,
-    /// The request's span, if it is traced.
+    /// The request's tracing span, if the request is traced.
     pub trace: Option<SpanRef>,
 }
 
@@ -179,7 +180,7 @@ pub struct PutRequest {
     /// The client's context token (printable ASCII, not yet verified). Without one, the write replaces all
     /// siblings that the coordinator has.
     pub context: Option<String>,
-    /// Whether to add the value as a sibling without replacing any. If set, `context` is `None`.
+    /// Whether to add the value as a new sibling and keep all existing ones. If set, `context` is `None`.
     pub add_as_sibling: bool,
     /// The time to live, or `None` if the value does not expire. The service must check its range.
     pub ttl: Option<Duration>,
@@ -230,7 +231,7 @@ pub struct SiblingData {
     pub content_type: Option<String>,
     /// The entity tag, without quotes.
     pub etag: String,
-    /// The id of the write.
+    /// The ID of the write that stored this value.
     pub dot: Dot,
     /// The expiry time in Unix milliseconds, if the value has one.
     pub expires_ms: Option<u64>,
@@ -278,8 +279,8 @@ pub struct ListRequest {
 pub struct ListPage {
     /// The rows in the requested order, up to the requested limit.
     pub rows: Vec<ListRow>,
-    /// The [`KeyRange::start`] of the next page, or its [`KeyRange::end`] in a reverse listing. `None` on the
-    /// last page.
+    /// The key to pass as [`KeyRange::start`] to get the next page, or as [`KeyRange::end`] in a reverse
+    /// listing. `None` on the last page.
     pub next_page_key: Option<Key>,
 }
 
@@ -304,7 +305,7 @@ pub struct ListItem {
     pub etag: String,
     /// The media type that the writer sent.
     pub content_type: Option<String>,
-    /// The id of the write.
+    /// The ID of the write that stored this value.
     pub dot: Dot,
     /// The key's number of siblings, at least 1.
     pub sibling_count: usize,
@@ -338,7 +339,7 @@ pub struct BatchRequest {
     /// The time to wait for those members, from 1 ms to [`crate::TIMEOUT_MAX`]. `None` selects the service's
     /// default.
     pub timeout: Option<Duration>,
-    /// The request's span, if it is traced.
+    /// The request's tracing span, if the request is traced.
     pub trace: Option<SpanRef>,
 }
 
@@ -371,7 +372,7 @@ pub struct BatchGetResponse {
     pub winner: Option<SiblingData>,
     /// The key's number of siblings.
     pub sibling_count: usize,
-    /// A context token. It is set only if no sibling is omitted from the response.
+    /// A context token. It is set only if the response includes every sibling.
     pub context: Option<String>,
 }
 

@@ -64,8 +64,8 @@ pub enum ServiceError {
         /// The maximum number of siblings.
         limit: usize,
     },
-    /// The key's context (its version vector) would have too many components after the write. It has one
-    /// component per writer. Nothing was stored.
+    /// The key's context (its version vector) would have too many components after the write. A context has
+    /// one component per writer. Nothing was stored.
     #[error("context of more than {limit} components")]
     ContextTooLarge {
         /// The maximum number of components.
@@ -89,8 +89,7 @@ pub enum ServiceError {
         /// The number of members in the cluster.
         members: usize,
     },
-    /// Too few members stored the write before the timeout. The write is not rolled
-    /// back.
+    /// Too few members stored the write before the timeout. The write is not rolled back.
     #[error("stored by {stored} of {required} members")]
     TooFewCopies {
         /// The number of members known to have stored the write, including this node.
@@ -186,7 +185,7 @@ pub enum ServiceError {
     /// `--allow-drills`.
     #[error("drills are not allowed")]
     DrillsNotAllowed,
-    /// The operation timed out. It may have completed, or may complete shortly.
+    /// The wait for the operation timed out. The operation may have completed, or may complete shortly.
     #[error("timed out: {reason}")]
     Timeout {
         /// A message for the client that names the operation and explains how to check its outcome.

@@ -143,7 +143,7 @@ impl<S: Service> ServiceHandle<S> {
         self.service.delete_range(range, limit).await.map_err(|error| access.redact_error(error))
     }
 
-    /// Runs no operation unless all of them are allowed.
+    /// Rejects the whole batch if the client lacks permission for any of its operations.
     pub async fn batch(&self, access: &Access, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
         access.check_has_any_key_permission()?;
         for operation in &request.operations {
@@ -179,8 +179,8 @@ impl<S: Service> ServiceHandle<S> {
         self.service.watch_key(key).await.map_err(|error| access.redact_error(error))
     }
 
-    /// Returns the time, in Unix milliseconds, as of which this node has every write that a majority of
-    /// members had.
+    /// Returns how current this node's data is, as a time in Unix milliseconds. This node has all writes that
+    /// a majority of the members had at that time.
     pub fn majority_sync_time_ms(&self) -> Option<u64> {
         self.service.majority_sync_time_ms()
     }
@@ -254,6 +254,7 @@ impl<S: Service> ServiceHandle<S> {
         self.service.start_repair(peer).await
     }
 
+    /// Returns the status of this node's departure from the cluster.
     pub async fn leave_status(&self, access: &Access) -> Result<Leave, ServiceError> {
         access.check_admin()?;
         self.service.leave_status().await
@@ -274,6 +275,7 @@ impl<S: Service> ServiceHandle<S> {
         self.service.evict(member, force).await
     }
 
+    /// Starts a drill: a simulated network partition that disconnects this node from its peers.
     pub fn isolate(&self, access: &Access, duration: Duration) -> Result<Drills, ServiceError> {
         access.check_admin()?;
         self.service.isolate(duration)
@@ -287,6 +289,7 @@ impl<S: Service> ServiceHandle<S> {
         Ok(access.redact_cluster_view(self.service.cluster_view().await))
     }
 
+    /// Returns, for each pair of members, when they were last verified to have the same data.
     pub fn member_pairs(&self, access: &Access) -> Result<Vec<PairView>, AccessError> {
         access.check_authenticated()?;
         Ok(self.service.member_pairs())
@@ -322,6 +325,7 @@ impl<S: Service> ServiceHandle<S> {
         access.redact_readiness(self.service.readiness())
     }
 
+    /// Starts a tracing span for a request, or returns `None` if the request is not traced.
     pub fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
         self.service.start_span(parent)
     }

@@ -5,8 +5,8 @@
 //! check the client's [`Access`] (its permissions) before they call the node. Only the handle can create an
 //! `Access`.
 //!
-//! A front end parses requests and maps errors to its protocol. The node assigns write IDs (dots), groups
-//! listed keys by delimiter, evaluates preconditions and enforces limits. A front end therefore needs to know
+//! A front end parses requests and maps errors to its protocol. The node assigns write IDs, groups listed
+//! keys by delimiter, evaluates preconditions and enforces limits. A front end therefore needs to know
 //! nothing about storage or replication.
 
 mod access;
@@ -35,9 +35,9 @@ pub use watch::*;
 
 /// The complete interface of a node.
 ///
-/// Methods are called concurrently. A future may be dropped at any await point if the client disconnects. A
-/// write that was already submitted must still reach a consistent state in that case, whether or not it is
-/// acknowledged.
+/// Methods are called concurrently. A future may be dropped at any await point if the client disconnects. If
+/// that happens after a write was submitted, the write must still leave the node in a consistent state, even
+/// though the client gets no acknowledgement.
 pub trait Service: DataService + AdminService + TelemetryService + Send + Sync + 'static {}
 
 impl<S: DataService + AdminService + TelemetryService + Send + Sync + 'static> Service for S {}

@@ -33,13 +33,14 @@ pub trait TelemetryService {
     /// a hung disk.
     fn write_metrics(&self, encoder: &mut MetricsEncoder) -> impl Future<Output = ()> + Send;
 
-    /// Starts a span for a request, or returns `None` if the request is not traced. This must be cheap.
+    /// Starts a tracing span for a request, or returns `None` if the request is not traced. This must be
+    /// cheap.
     fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef>;
 
     /// Records the outcome of a traced request. This must be cheap.
     fn finish_span(&self, request: TracedRequest);
 
-    /// Completes when the node starts to shut down, so that endless response streams can end.
+    /// Completes when the node starts to shut down, so that long-lived response streams can be closed.
     fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static;
 }
 
@@ -50,13 +51,13 @@ pub struct TracedRequest {
     pub span: SpanRef,
     /// The client's span, or `None` if the request starts a new trace.
     pub parent: Option<SpanRef>,
-    /// The method as the client sent it, which may be any string.
+    /// The HTTP method as the client sent it, which may be any string.
     pub method: String,
     /// The route template, such as `/v1/kv/{key}`, so that traces do not reveal keys. Empty if no route
     /// matched.
     pub route: &'static str,
     /// The time from the start of the request until the start of the response.
     pub duration: Duration,
-    /// The status, or `None` if the client disconnected before the response.
+    /// The HTTP status code, or `None` if the client disconnected before the response.
     pub status: Option<u16>,
 }

@@ -1,5 +1,5 @@
 //! Status types for a node and its cluster. Most are the types of the `api` crate, instantiated with numeric
-//! timestamps so that ages can be computed.
+//! timestamps so that ages can be computed. The module also decides when two members count as in sync.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub type DamageView = api::DamageView<UnixMillis>;
 pub type Warning = api::Warning<UnixMillis>;
 /// The result of an eviction.
 pub type EvictionView = api::Evicted<UnixMillis>;
-/// The progress of tombstone garbage collection.
+/// The progress of tombstone garbage collection, which the HTTP API calls *forgetting*.
 pub type GcView = api::Forgetting<UnixMillis>;
 /// A member that garbage collection is waiting for.
 pub type GcBlockerView = api::WaitsFor<UnixMillis>;
@@ -71,7 +71,7 @@ const DIVERGENCE_GRACE_BASE_MS: u64 = 60_000;
 const DIVERGENCE_GRACE_PER_MEMBER_MS: u64 = 10_000;
 const DIVERGENCE_GRACE_MAX_MS: u64 = 15 * 60_000;
 
-/// Returns how long members may differ in a healthy cluster of this size.
+/// Returns the grace period for a cluster of this size.
 pub fn divergence_grace_ms(member_count: usize) -> u64 {
     (DIVERGENCE_GRACE_BASE_MS + DIVERGENCE_GRACE_PER_MEMBER_MS * member_count as u64)
         .min(DIVERGENCE_GRACE_MAX_MS)
@@ -89,9 +89,9 @@ pub fn in_sync_until(member: &MemberView, local: &MemberView) -> Option<UnixMill
 
 /// Returns whether `member` may have different data than this node.
 ///
-/// Equal root hashes are not enough to rule that out. A member's root is learned only in anti-entropy
-/// sessions, so it goes stale if sessions fail while heartbeats still succeed. The two nodes must therefore
-/// also have been verified in sync within the grace period.
+/// Equal Merkle roots do not prove that the data is equal now. This node learns a member's root only in
+/// anti-entropy sessions, so the root goes stale if sessions fail while heartbeats still succeed. To count as
+/// equal, the two nodes must therefore also have been verified in sync within the grace period.
 pub fn may_differ(member: &MemberView, local: &MemberView, member_count: usize, now_ms: u64) -> bool {
     let is_stale = |time: UnixMillis| time.age_ms(now_ms) > divergence_grace_ms(member_count);
     // `refused` is set if the member persistently refuses connections from this node.

@@ -1,4 +1,4 @@
-//! Watch requests and their events.
+//! Requests and events of watches. A *watch* streams the changes under a key prefix to a client.
 
 use std::fmt;
 use std::str::FromStr;
@@ -61,9 +61,9 @@ impl<'a> WatchEvent<'a> {
 }
 
 /// The wire format in which a front end, such as the HTTP server, sends events.
+///
 /// The node, not the front end, calls the encoder. The node can then encode a change once for all watches
 /// with the same format, and can limit each watch's queue by its actual size in bytes.
-/// watches with the same format, and it can limit each watch's queue by the actual number of bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct EventEncoder {
     /// The name of the format. Encoders with the same name must produce the same bytes.
@@ -83,7 +83,7 @@ impl Eq for EventEncoder {}
 /// A position in a node's change log. The watch has reported all changes up to this position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
-    /// The node's incarnation, which changes with every restart.
+    /// The ID of the node's incarnation (one run of the node). It changes with every restart.
     pub incarnation: WriterId,
     /// The sequence number of the change within that incarnation.
     pub sequence: u64,

@@ -7,7 +7,7 @@
 //! batches, and applies the result on the flushing thread.
 //!
 //! Reads check the buffered batches first and then the engine. A batch leaves the buffer only after it has
-//! been applied to the engine, so no read misses it.
+//! been applied to the engine, so no read misses it. A *space* is one of the engine's keyspaces.
 
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow, RangeBounds};
@@ -29,8 +29,9 @@ const SEAL_WRITES_MIN: usize = 64;
 const SEAL_BYTES_MIN: usize = 64 << 10;
 /// The backpressure limits on the backlog of sealed batches: the number of batches, of writes and of value
 /// bytes. Once a limit is reached, writers block until the backlog is below half of every limit. Without this
-/// hysteresis, a repair would take all freed capacity before other writers got any. The limits also bound how
-/// long a flush waits for earlier writes, typically to a few milliseconds.
+/// hysteresis, a repair would take all freed capacity before other writers got any.
+///
+/// The limits also bound how long a flush waits for earlier writes, typically to a few milliseconds.
 const SEALED_BATCHES_MAX: usize = 64;
 const SEALED_WRITES_MAX: usize = 1024;
 const SEALED_BYTES_MAX: usize = 4 << 20;
@@ -45,8 +46,8 @@ pub(crate) struct WriteBuffer<E: Engine + 'static> {
 struct Shared<E> {
     engine: E,
     state: Mutex<BufferState>,
-    /// A mask with the [`space_bit`] of each space (keyspace) that has buffered writes. Reads of other spaces
-    /// skip the lock.
+    /// A mask with the [`space_bit`] of each space that has buffered writes. Reads of other spaces skip the
+    /// lock.
     buffered_spaces: AtomicU8,
     /// Whether writers must block because of backpressure. Always false once the engine has failed. It is
     /// modified only while `state` is locked.
@@ -233,8 +234,8 @@ impl<E: Engine> Shared<E> {
         result.map(|()| true)
     }
 
-    /// Releases reserved disk space if needed. This must happen before the write, because a single failed
-    /// write stops the store.
+    /// Releases reserved disk space if a write of `bytes` needs it. This must happen before the write,
+    /// because the store accepts no more writes once one has failed.
     fn free_disk_space_for(&self, bytes: usize) {
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes as u64);
@@ -443,8 +444,8 @@ struct ActiveBatches {
     bytes: usize,
 }
 
-/// Returns the first eight bytes of a key, or 0 for a shorter key. For a record, these bytes are the key's
-/// hash position, so they rarely collide.
+/// Returns the first eight bytes of a key, or 0 for a shorter key. The engine key of a record starts with an
+/// 8-byte hash of the client's key, so these prefixes rarely collide.
 fn key_prefix(key: &[u8]) -> u64 {
     key.first_chunk().map_or(0, |prefix| u64::from_ne_bytes(*prefix))
 }
@@ -782,10 +783,11 @@ mod tests {
     fn crash_within_joined_batch_loses_only_trailing_writes() {
         let open =
             |engine| Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
+        // Try every crash point, until all writes survive.
         for surviving_writes in 0.. {
             let buffer = Arc::new(WriteBuffer::new(MemoryEngine::with_out_of_order_write_loss()));
             let (store, engine) = (open(buffer.clone()), &buffer.shared.engine);
-            // These writes create, replace and delete keys.
+            // These writes create, replace and delete keys. A dot is the unique ID of a write.
             for timestamp in 1..12 {
                 let dot = Dot { hlc: Hlc::new(timestamp, 0), writer: WriterId(1) };
                 let value = (timestamp % 5 != 0).then(|| Sibling::new(dot, "v".into(), None, Expiry::NEVER));
@@ -800,6 +802,7 @@ mod tests {
             let write_count = engine.unflushed_count();
             engine.crash_keeping(surviving_writes);
             let reopened = open(Arc::new(engine.durable_copy()));
+            // `gap` would be set if the store's checksum had detected lost records.
             assert_eq!(
                 (reopened.open_report().gap, reopened.stop_reason()),
                 (None, None),

@@ -1,4 +1,4 @@
-//! A checksum over the digests of all records, for engines that can silently lose writes
+//! A checksum over the digests (hashes) of all records, for engines that can silently lose writes
 //! ([`Engine::may_lose_writes_out_of_order`]).
 //!
 //! A record's digest verifies that record, but cannot reveal that a record is missing or has reverted to an
@@ -10,9 +10,8 @@
 //! that a crash cannot explain. Batches that are written together share one checkpoint (see
 //! [`join_batches`]).
 //!
-//! A clean stop deletes the checkpoint and writes the clean stop marker instead. This makes downgrades safe:
-//! an older Mangrove release does not update the checkpoint, so its writes would make a remaining checkpoint
-//! stale.
+//! A clean stop (an orderly shutdown) deletes the checkpoint, which makes downgrades safe. An older Mangrove
+//! release does not update the checkpoint, so its writes would make a leftover checkpoint stale.
 
 use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
 
@@ -30,8 +29,8 @@ pub(crate) fn checksum_term(digest: Option<u128>) -> u64 {
 /// The running checksum of an open store.
 pub(crate) struct Checksum {
     sum: u64,
-    /// Makes each checkpoint differ from the previous one, because sled does not log a write that leaves a
-    /// value unchanged.
+    /// The batch counter. It makes each checkpoint differ from the previous one, because sled does not log a
+    /// write that leaves a value unchanged.
     batch_count: u32,
 }
 

@@ -1,10 +1,10 @@
 //! Encodes values for a disk engine. A small value is stored inline under its key. A large value is split
 //! into numbered chunks, and its key holds only a header.
 //!
-//! Chunking works around sled, which stores several values per page. sled moves an oversized page to a
-//! separate file that it never syncs, and rewrites the whole page when any of its keys is written. Chunking
-//! keeps pages small regardless of the size of the values. The fjall engine uses the same header, but stores
-//! a large value in one piece.
+//! Chunking works around two problems in sled, which stores several values per page. First, sled moves an
+//! oversized page to a separate file that it never syncs. Second, it rewrites the whole page when any key in
+//! the page is written. Chunking keeps pages small regardless of the size of the values. The fjall engine
+//! uses the same header, but stores a large value in one piece.
 
 use std::num::NonZeroU64;
 

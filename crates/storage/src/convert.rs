@@ -78,8 +78,8 @@ fn copy_rows(
     progress: &mut dyn FnMut(ConversionProgress),
 ) -> Result<ConversionProgress, EngineError> {
     let mut totals = ConversionProgress::default();
-    // The entries take the longest and are copied last. They are sorted by token (the key's hash position),
-    // so the last copied token measures the progress.
+    // The entries take the longest and are copied last. They are sorted by token (the hash of the key).
+    // Tokens are uniformly distributed, so the top 32 bits of the last copied token measure the progress.
     for space in Space::ALL.into_iter().rev() {
         let mut after: Option<Box<[u8]>> = None;
         loop {

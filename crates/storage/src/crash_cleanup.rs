@@ -53,10 +53,10 @@ pub(crate) fn sync_log_after_crash(log: &File, failure_flag: &WriteFailureFlag) 
     handle_sync_result(log.sync_data(), failure_flag, || drop_page_cache(log))
 }
 
-/// Drops the page cache if this sync or an earlier write failed.
+/// Drops the page cache if `sync_result` is an error or an earlier write failed. Returns `sync_result`.
 ///
 /// The OS reports a writeback error only once, and continues to serve the unwritten data from the page cache.
-/// The flag therefore stays set until the cache has been dropped.
+/// `failure_flag` therefore stays set until the cache has been dropped.
 fn handle_sync_result(
     sync_result: io::Result<()>,
     failure_flag: &WriteFailureFlag,

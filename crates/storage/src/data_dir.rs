@@ -16,7 +16,7 @@ use crate::disk_engine::EngineKind;
 use crate::small_file::{create_dir_durably, explain_inode_exhaustion, ignore_not_found, sync_dir};
 
 const ENGINE_DIR: &str = "engine";
-/// The owner of the data is the owner of the first of these files that exists.
+/// The files that determine which user owns the data. The first one that exists decides.
 const OWNERSHIP_FILES: [&str; 2] = ["member", "node"];
 const ROOT_UID: u32 = 0;
 
@@ -82,9 +82,9 @@ impl DataDir {
     /// A full disk is not an error if the directory contains a store, because opening the store may free
     /// space. Call [`DataDir::check_writable`] after opening the store.
     ///
-    /// If the data belongs to another user, this function refuses to run as root, because the owner could not
-    /// use files that root creates. For all other users, only the file permissions apply. The reason is that
-    /// container platforms may change the user and grant access through a group.
+    /// Fails if the process runs as root and the data belongs to another user, who could not use files that
+    /// root creates. Any other user needs only the file permissions, because container platforms may change
+    /// the user and grant access through a group.
     pub fn lock(path: &Path) -> Result<DataDir, DataDirError> {
         Self::lock_with_owner_check(path, |uid| uid == ROOT_UID)
     }
@@ -125,12 +125,12 @@ impl DataDir {
         if let Some(metadata) = other_owner_metadata {
             // If another process holds the lock, report that instead. The lock file is not created here,
             // because it would belong to the wrong user.
-            return Err(match take_lock(false) {
+            return Err(match take_lock(/* create */ false) {
                 Err(in_use @ DataDirError::InUse { .. }) => in_use,
                 _ => DataDirError::OtherOwner { path: path.into(), uid: metadata.uid(), gid: metadata.gid() },
             });
         }
-        let mut lock = take_lock(true)?;
+        let mut lock = take_lock(/* create */ true)?;
         match write_pid(&mut lock).and_then(|()| check_writable(dir)) {
             Err(error) if is_disk_full(&error) && EngineKind::has_data(&dir.join(ENGINE_DIR)) => {}
             result => result.map_err(not_writable)?,
@@ -254,10 +254,12 @@ fn check_writable(dir: &Path) -> io::Result<()> {
 // directory. The link count drops to 1 if the directory is deleted, but stays 2 if it is moved. Markers are
 // best effort, and nothing else depends on them.
 
-/// The contents of the marker for a mount point.
+/// The contents of the marker for a mount point. Existing markers are recognized by these exact bytes, so the
+/// text is part of the on-disk format.
 const MOUNT_MARKER_TEXT: &[u8] = b"The data directory of a Mangrove node is on a disk that belongs here. Delete this file to begin an empty one.\n";
 
-/// Writes the location markers for a data directory that contains the file `file_name`.
+/// Writes the location markers for the data directory `dir`. If a hard link is used as the marker, it links
+/// to the file `file_name` in `dir`.
 ///
 /// # Errors
 /// Returns an error with the marker's path if a marker cannot be written. A later startup may then mistake an
@@ -298,9 +300,9 @@ fn is_mount_marker(marker: &Path) -> bool {
     same_length && fs::read(marker).is_ok_and(|text| text == MOUNT_MARKER_TEXT)
 }
 
-/// Checks whether the node's data is missing from `dir` but exists elsewhere, because the volume is not
-/// mounted or the directory was moved. If so, returns the path of the marker that shows this. A move is
-/// reported only if `detect_move` is set. Returns `None` if `dir` contains `file_name`.
+/// Returns the path of a location marker that shows that the node's data exists somewhere other than `dir`.
+/// That is the case if the volume is not mounted or the directory was moved. A move is reported only if
+/// `detect_move` is set. Returns `None` if `dir` contains `file_name`.
 pub fn find_missing_data_marker(dir: &Path, file_name: &str, detect_move: bool) -> Option<PathBuf> {
     let markers = MarkerPaths::for_dir(dir).filter(|_| !dir.join(file_name).exists())?;
     let grandparent_marker = markers

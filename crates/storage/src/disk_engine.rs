@@ -62,8 +62,8 @@ pub struct OpenedEngine<E> {
     /// The engine. It is empty if the previous contents were unreadable.
     pub engine: E,
     /// A description of any data loss that was detected now or on an earlier open. Every open reports the
-    /// loss until [`crate::remove_loss_marker`] is called. A node with such a loss must reject clients until it has
-    /// caught up with its peers.
+    /// loss until [`crate::remove_loss_marker`] is called. A node with such a loss must reject clients until
+    /// it has caught up with its peers.
     pub loss_description: Option<String>,
     /// Whether the directory had to be created. If the node has run before, a new directory means that the
     /// node has lost all of its records.
@@ -91,7 +91,7 @@ pub(crate) trait DiskEngine: Engine + Sized + 'static {
 pub(crate) fn describe_rollback(flushes_recovered: u64, flushes_completed: u64) -> Option<String> {
     let lost_flushes =
         flushes_completed.checked_sub(flushes_recovered).filter(|lost_flushes| *lost_flushes > 0)?;
-    Some(format!("the newest records were lost: {lost_flushes} of {flushes_completed} flushes are not there"))
+    Some(format!("the newest records were lost: {lost_flushes} of {flushes_completed} flushes are missing"))
 }
 
 /// Opens or creates the engine in `dir`, which must contain nothing else. A damaged directory is moved aside,
@@ -178,6 +178,7 @@ impl EngineKind {
         // yet.
         let dir = if dir.exists() { dir.to_path_buf() } else { pending_replacement_dir(dir)? };
         let contains_any = |names: &[&str]| names.iter().any(|name| dir.join(name).exists());
+        // fjall is checked first, because a fjall directory also contains `db`.
         if contains_any(&["keyspaces", "version"]) {
             Some(EngineKind::Fjall)
         } else {

@@ -15,12 +15,12 @@ use crate::reserve::Reserve;
 /// A keyspace of an engine. Each space is an independent ordered map from bytes to bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Space {
-    /// All records, keyed by `(token, key)`. A token is the key's hash position.
+    /// All records, keyed by `(token, key)`. A token is a 64-bit hash of the key, as in Cassandra.
     Entries,
     /// The live keys in key order, for listings. The values are empty.
     KeyIndex,
-    /// An index of entries by the time at which their next value expires, keyed by `(time, token, key)`. The
-    /// values are empty.
+    /// An index of entries by their earliest expiry time, keyed by `(time, token, key)`. The index rows have
+    /// empty values.
     Expiry,
     /// A few rows of metadata about the store itself.
     Metadata,
@@ -112,7 +112,7 @@ impl Batch {
         Batch::default()
     }
 
-    /// Creates an empty batch with space for `capacity` writes.
+    /// Creates an empty batch that can hold `capacity` writes without reallocating.
     #[must_use]
     pub fn with_capacity(capacity: usize) -> Batch {
         Batch { writes: Arc::new(Vec::with_capacity(capacity)) }
@@ -177,7 +177,7 @@ pub struct DiskUsage {
 
 /// The inputs to an engine's background maintenance.
 pub struct MaintenanceContext<'a> {
-    /// Whether the disk is nearly full, so that the node rejects new values.
+    /// Whether the disk is nearly full, in which case the node rejects new values.
     pub disk_is_low: bool,
     /// Whether maintenance that rewrites data may run now. Such work is postponed while deletes are in
     /// progress, but only for a limited time.
@@ -255,7 +255,7 @@ pub trait Engine: Send + Sync {
     fn wait_for_write_capacity(&self) {}
 
     /// Returns whether damaged files can make the engine silently lose some writes while it retains later
-    /// ones. With such an engine, the store maintains its own checksum to detect these gaps.
+    /// ones. With such an engine, the store maintains its own checksum to detect such losses.
     fn may_lose_writes_out_of_order(&self) -> bool {
         false
     }
@@ -276,8 +276,8 @@ pub trait Engine: Send + Sync {
         DiskUsage::default()
     }
 
-    /// Runs any routine background work that is due. Usually none is. Reads and writes continue in the
-    /// meantime.
+    /// Runs any routine background work that is due. Most calls find nothing to do. Reads and writes continue
+    /// in the meantime.
     ///
     /// # Errors
     /// Returns an error if the engine failed. The caller must not write to this engine again.
@@ -285,7 +285,7 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
-    /// Rewrites the live data so that the space of removed values returns to the file system or becomes
+    /// Rewrites the live data, so that the disk space of removed values returns to the file system or becomes
     /// reusable. Reads and writes continue in the meantime. Returns false if the engine gave up, either
     /// because the disk has too little free space or because the compaction would free too little.
     ///
@@ -417,7 +417,7 @@ pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
         .downcast_ref::<&str>()
         .map(|s| (*s).to_owned())
         .or_else(|| payload.downcast_ref::<String>().cloned());
-    message.unwrap_or_else(|| "without a message".to_owned())
+    message.unwrap_or_else(|| "no panic message".to_owned())
 }
 
 pub(crate) fn damaged_error(operation: &'static str, reason: &str) -> EngineError {

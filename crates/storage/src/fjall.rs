@@ -16,9 +16,9 @@
 //! - A key may appear only once in a batch, and keys must not be empty (see [`last_write_per_key`] and
 //!   [`prefixed_key`]).
 //! - fjall cannot read part of a value. Large values are therefore stored in a separate tree, with a header
-//!   under the original key. A snapshot may contain half of a batch, so a header and its value may not match
-//!   (see `OpenDatabase::read_full_value`).
-//! - fjall frees space and drops LSM tombstones only in response to writes (see `compaction`).
+//!   under the original key. A fjall snapshot may contain only part of a batch, so a reader can find a header
+//!   that does not match the value (see `OpenDatabase::read_full_value`).
+//! - fjall frees disk space and drops LSM tombstones only in response to writes (see `compaction`).
 //! - A failed merge stops fjall permanently (see `gate` and `salvage`).
 //! - Closing the database is the only way to cancel a merge or free the journal (see `offline` and `reopen`).
 //! - fjall panics on some corrupt data, so every call catches panics.
@@ -155,6 +155,7 @@ impl OpenDatabase {
         }
     }
 
+    /// Decodes the requested `part` of a row and passes it to `visit`, without the key's space prefix.
     fn visit_encoded(
         &self,
         tree: &Keyspace,
@@ -312,8 +313,8 @@ impl OpenDatabase {
         let gate = MergeGate::new(dir);
         let opened = catch_panic(OPERATION, || Ok(directory::open(dir, options, &gate, threads)));
         let (db, trees) = opened.map_err(OpenError::from_engine_error)?.map_err(to_open_error)?;
-        // Dropping the database waits for its merges, and a paused merge would never finish. Every error
-        // path below therefore disables the gate first.
+        // Dropping the database waits for its merges, and a merge that `gate` has paused would never finish.
+        // Every error path below therefore disables the gate first.
         let recovered = catch_panic(OPERATION, || {
             read_recovered_state(&trees).map_err(|e| to_engine_error(OPERATION, e))
         });
@@ -323,9 +324,9 @@ impl OpenDatabase {
         let marker = FlushMarker::open(&dir.join("mark")).inspect_err(|_| gate.disable());
         let (marker, marker_flush_count) = marker.map_err(to_error)?;
         let journal = Journal::new(&db, dir);
-        // Continue from `recovered_flush_count`, not from the marker's count, which is higher if flushes were
-        // lost. The flush counts in the journal files thus stay contiguous, and a gap proves that a file is
-        // missing.
+        // If flushes were lost, the marker's count is higher than the recovered count. Continue from the
+        // recovered count, so that the counts in the journal files stay contiguous. A skipped count then
+        // proves that a journal file is missing.
         let flush_state = FlushState { marker, flush_count: recovered_flush_count };
         let database = OpenDatabase {
             pacer: WritePacer::start(journal.clone(), trees.clone(), gate.clone(), options.cache_bytes)
@@ -358,8 +359,8 @@ fn read_recovered_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
         min_flush_count = min_flush_count.min(flush_count.unwrap_or_default());
     }
     let mut large_value_rows = trees.large_values.range((Bound::Excluded(FLUSH_COUNT_KEY), Bound::Unbounded));
-    // An unreadable row counts as a large value and not as an error. The damage may affect only an old,
-    // overwritten value, so it must not prevent the database from opening.
+    // If the row is unreadable, assume that a large value exists instead of returning an error. The damage
+    // may affect only an old, overwritten value, so it must not prevent the database from opening.
     Ok((min_flush_count, large_value_rows.next().is_some()))
 }
 
@@ -526,6 +527,7 @@ fn prefixed_bounds(space: Space, from: Bound<&[u8]>, to: Bound<&[u8]>) -> (Bound
         from => from.map(|from| prefixed_key(space, from)),
     };
     let to = match to {
+        // The range ends at the prefix of the next space.
         Bound::Unbounded => Bound::Excluded(vec![space.index() as u8 + 2]),
         to => to.map(|to| prefixed_key(space, to)),
     };
@@ -558,7 +560,8 @@ fn to_engine_error(operation: &'static str, error: fjall::Error) -> EngineError 
             EngineError::InUse { operation, reason: "another process has it open".into() }
         }
         fjall::Error::Poisoned => {
-            let reason = "a background flush or merge failed; the log has its error, and a restart verifies all tables";
+            let reason = "a background flush or merge failed; see the log for the cause; the next start will \
+                          verify all tables";
             EngineError::io(operation, &io::Error::other(reason))
         }
         fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => {

@@ -12,9 +12,9 @@ use tokio::sync::oneshot;
 
 use crate::store::{Seq, Store, StoreError};
 
-/// Roughly how long a write may stay unflushed if no caller waits for it. A large merge defers its updates of
-/// the key index. For such a merge, the delay starts only after [`Store::maintain`] has written those
-/// updates.
+/// Roughly how long a write may stay unflushed if no caller waits for it. When the store merges a large
+/// batch of entries from a peer, it defers the updates of its key index. In that case, the delay starts only
+/// after [`Store::maintain`] has written those updates.
 pub const FLUSH_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A callback that runs when a write is durable, or when its durability can no longer be confirmed.
@@ -59,7 +59,7 @@ impl<T> DurabilityWaiters<T> {
         self.0.is_empty()
     }
 
-    /// Adds a waiter for the write `seq`.
+    /// Adds a waiter for the write with sequence number `seq`.
     pub fn push(&mut self, seq: Seq, waiter: T) {
         self.0.entry(seq).or_default().push(waiter);
     }
@@ -94,7 +94,7 @@ impl Flusher {
         Ok(Flusher { shared, thread: Some(thread) })
     }
 
-    /// Calls `callback` once the write `seq` is durable, or with an error if it may never be.
+    /// Calls `callback` once the write `seq` is durable, or with an error if durability cannot be confirmed.
     ///
     /// If the outcome is already known, the callback runs immediately on the calling thread. Otherwise it
     /// runs on the flusher thread, so it must not block.

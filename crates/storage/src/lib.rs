@@ -5,13 +5,12 @@
 //!   tests. One test suite runs against all three.
 //! * [`Store`] holds the entries, an index of live keys and the Merkle tree, and updates them in one critical
 //!   section. It provides snapshots for anti-entropy sessions. After a failed write, a failed flush or a
-//!   damaged record, the store permanently stops writing and reports the reason instead of hiding the
-//!   failure. [`Store::open_with_recovery`] reopens the same engine without the damaged records.
+//!   damaged record, the store permanently stops writing and reports the reason.
+//!   [`Store::open_with_recovery`] reopens the same engine without the damaged records.
 //! * [`Flusher`] implements group commit.
 //! * [`ChangedKeys`] lists recently changed keys, which watch requests read from the change log.
-//! * [`QuarantineWriter`] saves values to a separate file. It is used for values that this node still has,
-//!   but
-//!   that the rest of the cluster may have deleted.
+//! * [`QuarantineWriter`] saves values that this node still has, but that the rest of the cluster may have
+//!   deleted, to a separate file.
 //! * [`save_damaged_records`] saves the bytes of damaged records for operators to inspect.
 //! * [`small_file`] and [`DataDir`] manage the node's other files.
 //!
@@ -25,8 +24,10 @@
 //! | `sled`, `fjall` | the disk engines |
 //! | `buffer` | the write buffer in front of a disk engine |
 //! | `chunks` | the splitting of large values into chunks |
-//! | `flusher`, `sync_thread`, `marker` | group commit, background log syncs, and the flush counter that detects lost writes |
-//! | `disk_engine`, `crash_cleanup`, `recovery` | opening an engine directory, cleaning it up after a crash, and replacing a damaged one |
+//! | `flusher`, `sync_thread` | group commit, and background syncs of the engine's log |
+//! | `marker` | the flush counter that detects lost writes |
+//! | `disk_engine`, `crash_cleanup` | opening an engine directory, and cleaning it up after a crash |
+//! | `recovery` | replacing a damaged engine directory |
 //! | `convert` | conversion from one engine to another |
 //! | `memory` | the in-memory engine for tests |
 //! | `store` | entries, indexes and the Merkle tree |
@@ -35,7 +36,8 @@
 //! | `reserve` | disk space that is reserved for when the disk fills up |
 //! | `scrub` | the scheduling of background verification |
 //! | `quarantine`, `damaged_file` | files for operators to inspect |
-//! | `data_dir`, `small_file` | the data directory, its marker files, and small files that are replaced atomically |
+//! | `data_dir` | the data directory and its marker files |
+//! | `small_file` | small files that are replaced atomically |
 
 mod buffer;
 mod change_log;
@@ -93,5 +95,6 @@ pub use store::{
 
 pub use crate::damaged_file::{DAMAGED_FILE_BYTES_MAX, save_damaged_records};
 
+// Golden-file tests of the on-disk formats.
 #[cfg(test)]
 mod frozen;

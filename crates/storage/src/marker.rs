@@ -9,6 +9,7 @@ use std::path::Path;
 use crate::data_dir::with_path;
 
 const MAGIC: &[u8; 8] = b"MGVMARK1";
+/// The size of the encoded flush count: the magic number, the count and a checksum, of 8 bytes each.
 const ENCODED_BYTES: usize = 24;
 
 /// This byte is appended after the flush count if a write or a sync of the engine's log has failed.
@@ -18,8 +19,8 @@ const WRITE_FAILURE_FLAG: &[u8] = b"!";
 ///
 /// The engine also stores this count, and the marker is updated only after the engine's count is durable. A
 /// marker with a higher count than the engine therefore proves that data was lost. The marker itself is not
-/// synced on each flush. After a power failure it may be stale, which can hide a loss but never reports a
-/// false one.
+/// synced on each flush. After a power failure the marker may be stale. A stale marker can hide a loss, but
+/// it never causes a false alarm.
 #[derive(Debug)]
 pub(crate) struct FlushMarker {
     file: File,

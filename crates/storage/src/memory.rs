@@ -28,6 +28,7 @@ struct MemoryState {
     tables: [MemoryTable; 5],
     /// The undo log, which holds the previous value for each write since the last flush.
     undo_log: Vec<UndoRecord>,
+    /// If set, the next `apply` fails after this many writes of its batch.
     fail_apply_after: Option<usize>,
     fail_flush: bool,
     fail_reads: bool,
@@ -50,8 +51,8 @@ impl MemoryEngine {
         MemoryEngine::default()
     }
 
-    /// Creates an empty engine that declares that it can lose a write while later writes survive. Use
-    /// [`MemoryEngine::crash_torn`] to simulate such a loss.
+    /// Creates an empty engine for which [`Engine::may_lose_writes_out_of_order`] returns true. Use
+    /// [`MemoryEngine::crash_torn`] to simulate the loss of a write while later writes survive.
     #[must_use]
     pub fn with_out_of_order_write_loss() -> MemoryEngine {
         MemoryEngine { may_lose_writes_out_of_order: true, ..MemoryEngine::default() }
@@ -320,7 +321,7 @@ struct ValueWithPrefix {
 }
 
 /// The ordered map of one space (keyspace). The B-tree's nodes store short keys and value prefixes inline,
-/// which saves a pointer dereference in scans that need nothing else.
+/// which saves a pointer dereference in scans that read only keys and value prefixes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemoryTable {
     rows: BTreeMap<CompactKey, ValueWithPrefix>,

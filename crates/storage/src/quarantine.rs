@@ -2,7 +2,7 @@
 //!
 //! A node can miss writes or deletes, for example if it is restored from a backup. If it then has a value
 //! that its peers lack, a client may have deleted that value. The node saves such values in this file for an
-//! operator to inspect. It never merges them back automatically.
+//! operator to inspect, and never merges them back automatically.
 //!
 //! The file has the following format, with sizes in bytes:
 //!
@@ -10,8 +10,11 @@
 //! file    "MGVQUAR2", cluster ID (16), BLAKE3 of both (32), then any number of frames
 //! frame   body length (4, big endian), body, BLAKE3 (32) of the cluster ID, frame offset (8) and body
 //! body    entry:  0, time in ms since the Unix epoch (8), key length (2), key, encoded entry
-//!         commit: 1, number of entries in the append that this frame ends (4)
+//!         commit: 1, number of entries since the previous commit frame (4)
 //! ```
+//!
+//! Each append writes one frame per entry, followed by a commit frame.
+//!
 //! If the file is truncated or corrupt, the reader returns the entries before the damage and then reports the
 //! offset of the damage. Truncation exactly at the end of an append is undetectable, because the result is an
 //! earlier valid state of the file.

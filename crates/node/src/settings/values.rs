@@ -174,12 +174,12 @@ pub(crate) fn format_millionths(millionths: u32) -> String {
     (f64::from(millionths) / 1e6).to_string()
 }
 
-// Path expansion. A shell removes quotes and expands `~/`. That does not happen in an environment file, in
-// TOML, or after the `=` of a flag, so the functions below do it instead.
+// Path expansion. No shell removes quotes or expands `~/` in an environment file or in TOML, and a shell
+// does not expand `~/` after the `=` of a flag. The functions below therefore do both.
 
 /// The description of a valid path, for error messages.
-pub(crate) const PATH_EXPECTED: &str = "a literal path to a file or directory: a leading '~/' and surrounding quotes are handled as \
-                               in a shell, but '~NAME', '$NAME' and an unpaired quote are not";
+pub(crate) const PATH_EXPECTED: &str = "a path to a file or directory; a leading '~/' and surrounding \
+    quotes are supported, but '~NAME', '$NAME' and an unpaired quote are not";
 
 const QUOTES: [char; 2] = ['"', '\''];
 

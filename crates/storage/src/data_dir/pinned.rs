@@ -16,7 +16,7 @@ const PROC_FD_DIR: &str = "/proc/self/fd";
 /// An open directory. Paths under `path()` stay valid until the `PinnedDir` is dropped.
 #[derive(Debug)]
 pub(crate) struct PinnedDir {
-    /// The ordinary path, which the node would open again after a restart.
+    /// The ordinary path (not through `/proc`), which the node would open again after a restart.
     original_path: PathBuf,
     /// The path through `/proc/self/fd`, or the ordinary path if that is unavailable.
     pinned_path: PathBuf,

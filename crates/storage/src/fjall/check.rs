@@ -90,6 +90,7 @@ fn has_valid_section_count(table: &Path) -> io::Result<bool> {
     let mut toc_header = [0; 8];
     file.seek(SeekFrom::Start(toc_offset))?;
     file.read_exact(&mut toc_header)?;
+    // The table of contents starts with a magic number and the number of sections (bytes `a` to `d`).
     let [magic @ .., a, b, c, d] = toc_header;
     Ok(magic != *b"TOC!" || u64::from(u32::from_le_bytes([a, b, c, d])) <= toc_bytes)
 }
@@ -171,7 +172,7 @@ pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
 ///
 /// fjall removes a journal once the tables contain all of its writes, so missing flushes are normal. However,
 /// fjall does not notice if a journal is lost before its writes have reached the tables. The caller therefore
-/// checks that the tables contain the returned flush.
+/// checks that the tables contain all writes up to the returned flush.
 pub(super) fn last_missing_flush(scans: &[JournalScan]) -> u64 {
     let (mut last_missing, mut expected_flush) = (0, 0);
     for (first, last) in scans.iter().filter_map(|scan| scan.flush_range) {
@@ -243,14 +244,14 @@ impl JournalReader<'_> {
 
     /// Reads the next batch. Returns `None` if it is incomplete or invalid.
     fn read_batch(&mut self) -> io::Result<Option<JournalBatch>> {
-        // A batch starts with the tag 1, the number of items and the sequence number.
+        // A batch starts with the tag 1, the number of items (bytes `a` to `d`) and the sequence number.
         let Some([1, a, b, c, d, sequence @ ..]) = self.read_array::<13>()? else { return Ok(None) };
         let (mut hasher, mut flush_count) = (Xxh3Default::new(), None);
         for _ in 0..u32::from_le_bytes([a, b, c, d]) {
             let Some(header) = self.read_array::<21>()? else { return Ok(None) };
-            // An item's header starts with the tag 2. Its third byte is 0 if the value is uncompressed. It
-            // ends with the key length (`k`, `l`) and two value lengths, which are equal for an uncompressed
-            // value.
+            // An item's header starts with the tag 2. Its third byte is 0 if the value is uncompressed. The
+            // header ends with the key length (bytes `k`, `l`) and two value lengths, which are equal for an
+            // uncompressed value. Only the second one (bytes `v` to `y`) is read.
             let [2, _, 0, _, _, _, _, _, _, _, _, k, l, _, _, _, _, v, w, x, y] = header else {
                 return Ok(None);
             };

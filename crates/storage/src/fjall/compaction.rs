@@ -46,8 +46,8 @@ impl OpenDatabase {
     pub(super) fn measure_disk_usage(&self) -> DiskUsage {
         let (table_bytes, memtable_bytes) = (self.current_table_bytes(), self.memtable_bytes());
         let mut headroom = table_bytes + 2 * memtable_bytes + FREE_BYTES_MIN;
-        // A merge in progress has already used part of the headroom. Measuring that requires a directory
-        // listing, which is skipped when there is plenty of free space.
+        // A merge in progress has already used part of the headroom. Measuring that part requires a directory
+        // listing, which is skipped if the free space is at least four times the headroom.
         if free_bytes(&self.dir) / 4 < headroom {
             headroom -=
                 self.all_table_file_bytes().saturating_sub(table_bytes).min(table_bytes + memtable_bytes);
@@ -155,6 +155,7 @@ impl OpenDatabase {
         for tree in trees {
             tree.rotate_memtable()?;
             while tree.sealed_memtable_count() > 0 && (maintenance.should_continue)() {
+                // This call fails if a background thread has failed, which ends the wait.
                 self.db.persist(PersistMode::Buffer)?;
                 thread::sleep(POLL_INTERVAL);
             }
@@ -166,9 +167,9 @@ impl OpenDatabase {
     /// only to those versions, and writes nothing to the disk.
     pub(super) fn release_old_versions(&self) -> fjall::Result<()> {
         let (sequence, snapshots) = (&self.db.supervisor.seqno, &self.db.supervisor.snapshot_tracker);
-        // fjall releases a version once the sequence number of the next version is *safe*, which means that
-        // it may be garbage-collected. The highest safe number is one below the latest published number. So
-        // publish a new number, to make the current one safe.
+        // fjall releases a version once the next version's sequence number is *safe* for garbage collection.
+        // The highest safe number is one below the latest number that was published (made visible to reads).
+        // Publishing a new number therefore makes the current one safe.
         snapshots.publish(sequence.next());
         // Close enough snapshots to make fjall recompute the safe number.
         for _ in 0..SNAPSHOTS_PER_VERSION_GC {

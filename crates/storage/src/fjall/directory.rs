@@ -28,9 +28,9 @@ const TREE_NAMES: [&str; 3] = ["entries", "rows", "large"];
 const STAGING_SUFFIX: &str = ".making";
 /// Once the journals reach this total size, fjall writes the contents of the oldest one to tables.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
-/// fjall's first worker thread only writes memtables to disk. If it receives a merge request, it puts the
-/// request back in the queue, and busy-loops until another worker takes it. One additional worker per tree
-/// prevents that loop.
+/// The number of fjall's worker threads. The first worker only writes memtables to disk. If it receives a
+/// merge request, it puts the request back in the queue, and busy-loops until another worker takes the
+/// request. One additional worker per tree prevents that loop.
 const WORKER_THREADS: usize = 1 + TREE_NAMES.len();
 /// The maximum number of open table files. fjall's default of 900 exceeds the node's budget of file
 /// descriptors.
@@ -61,10 +61,11 @@ pub(super) fn create(dir: &Path) -> fjall::Result<()> {
 
 /// Checks the directory and prepares it for fjall to open. The inner error describes any damage.
 ///
-/// This syncs the journals, and drops their page cache if a write has failed (see `crash_cleanup`). It then
-/// truncates a torn write at the end of the newest journal. A crash cannot tear data that was already synced.
-/// Invalid data is therefore damage, and not a torn write, if it is in an older journal or precedes the last
-/// known flush.
+/// The function syncs the journals, and drops their page cache if a write has failed (see `crash_cleanup`).
+/// It then truncates a torn write at the end of the newest journal.
+///
+/// A crash cannot tear data that was already synced. Invalid data therefore counts as damage if it is in an
+/// older journal or precedes the last known flush.
 ///
 /// The directory lock is held throughout, because another process or a recently dropped engine may still be
 /// writing.
@@ -116,14 +117,14 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
         let JournalScan { valid_end: end, trailing_bytes, has_bad_sequence, .. } = *scan;
         if has_bad_sequence {
             return Ok(Err(format!(
-                "the journal {number}.jnl is damaged at {end}: a sequence number is out of order"
+                "the journal {number}.jnl is damaged at byte {end}: a sequence number is out of order"
             )));
         }
         if trailing_bytes > 0
             && (index < newest_journal_index
                 || check::contains_bytes(file, end, trailing_bytes, &last_flush_bytes)?)
         {
-            return Ok(Err(format!("the journal {number}.jnl is damaged at {end}")));
+            return Ok(Err(format!("the journal {number}.jnl is damaged at byte {end}")));
         }
     }
     if let Err(reason) = check_no_journal_is_lost(dir, &scans)? {
@@ -137,7 +138,7 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
 }
 
 /// Checks that the tables contain every flush that is missing from the journals. fjall deletes a journal only
-/// after writing it to the tables. If a flush is in neither place, a journal was lost.
+/// after the tables contain its writes. If a flush is in neither place, a journal was lost.
 fn check_no_journal_is_lost(dir: &Path, scans: &[JournalScan]) -> fjall::Result<Result<(), String>> {
     let last_missing_flush = check::last_missing_flush(scans);
     let reported_gap_file = small_file::load(&dir.join(REPORTED_GAP_FILE)).ok().flatten();
@@ -155,7 +156,8 @@ fn check_no_journal_is_lost(dir: &Path, scans: &[JournalScan]) -> fjall::Result<
         return Ok(Ok(()));
     }
     Ok(Err(format!(
-        "a journal is missing or incomplete: flush {last_missing_flush} is in no journal, and the tables end at {last_flush_in_tables}"
+        "a journal is missing or incomplete: no journal contains flush {last_missing_flush}, and the last \
+         flush in the tables is {last_flush_in_tables}"
     )))
 }
 
@@ -240,6 +242,7 @@ pub(super) fn open(
 }
 
 fn open_trees(db: &Database) -> fjall::Result<Trees> {
+    // The unlimited size disables automatic memtable rotation. The `pacer` module rotates memtables instead.
     let options =
         || KeyspaceCreateOptions::default().manual_journal_persist(true).max_memtable_size(u64::MAX);
     let [entries, indexes, large_values] = TREE_NAMES.map(|name| db.keyspace(name, options));

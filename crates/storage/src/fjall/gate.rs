@@ -22,7 +22,7 @@ pub(super) const FREE_BYTES_MIN: u64 = 4 << 20;
 /// reserve file so that deletes can run. This threshold exceeds the size of that file, so that a merge does
 /// not resume and use up the released space.
 pub(super) const FREE_BYTES_TO_RESUME_MERGE: u64 = 40 << 20;
-/// A merge checks the free space each time that it has written this many bytes.
+/// The number of bytes that a merge writes between two checks of the free space.
 const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

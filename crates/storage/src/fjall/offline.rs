@@ -1,4 +1,4 @@
-//! Compacts a closed database on a nearly full disk, where fjall's background work would get in the way.
+//! Compacts a database offline, before it is opened for use, if the disk is nearly full.
 //!
 //! fjall starts merging (compacting) its SSTables as soon as it opens. If a delete is only in the memtable, a
 //! merge still copies the deleted value. The merge may therefore run out of space even though the live data
@@ -44,7 +44,7 @@ pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(
     {
         return Ok(());
     }
-    // The journals are removed before the merge, which may need their space.
+    // Flush the memtables, remove the journals, and then merge. The merge may need the journals' disk space.
     let flushed = run_offline(dir, options, OpenDatabase::flush_offline)?;
     if flushed
         && warn_on_error(

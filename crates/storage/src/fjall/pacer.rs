@@ -2,9 +2,9 @@
 //! backpressure to writes. Rotating a memtable seals it and queues it to be written to disk.
 //!
 //! By default, fjall rotates a memtable as soon as it is full, and blocks all writes while it syncs the
-//! journal for the rotation. Here, a background thread first syncs the journal without blocking writers. It
-//! then rotates any full memtable, once earlier memtables have been written out. If writes outpace the disk,
-//! client writes wait before they take the store's lock.
+//! journal for the rotation. Here, a background thread first syncs the journal without blocking writers. The
+//! thread then waits until the backlog of earlier memtables is small enough, and rotates any full memtable.
+//! If writes outpace the disk, client writes wait before they take the store's lock.
 
 use std::fs::{self, File};
 use std::io;
@@ -29,7 +29,7 @@ const MEMTABLE_BYTES_RANGE: std::ops::RangeInclusive<u64> = (4 << 20)..=(64 << 2
 const MEMTABLE_CACHE_DIVISOR: u64 = 16;
 /// Rotation waits while a tree has this many sealed memtables. fjall itself stalls writes at four.
 const SEALED_MEMTABLES_MAX: usize = 2;
-/// Rotation waits while level 0 of a tree has this many runs. fjall itself stalls writes at twenty.
+/// Rotation waits while level 0 of a tree has this many sorted runs. fjall itself stalls writes at twenty.
 const L0_RUNS_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// If the backlog of sealed memtables and level-0 runs does not change for this many polls, the memtable is
@@ -37,6 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// would not help.
 const STALLED_POLLS_MAX: u32 = 400;
 
+/// Owns the background sync thread, and makes writers wait when that thread falls behind.
 pub(super) struct WritePacer {
     sync_thread: SyncThread,
     shutdown: Arc<AtomicBool>,
@@ -67,8 +68,8 @@ impl WritePacer {
         Ok(WritePacer { sync_thread, shutdown, bytes_written: AtomicI64::new(0) })
     }
 
-    /// Counts `bytes` as written. Must be called after each write. Blocks if the background sync lags too
-    /// far.
+    /// Counts `bytes` as written. Must be called after each write. Blocks if the background sync is too far
+    /// behind.
     pub(super) fn record_write(&self, bytes: usize) -> io::Result<()> {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let old_offset = self.bytes_written.fetch_add(bytes, Ordering::Relaxed);

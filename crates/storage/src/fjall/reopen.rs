@@ -59,8 +59,8 @@ impl FjallEngine {
         call(self.database.read().unwrap_or_else(PoisonError::into_inner).as_ref().map_err(Clone::clone)?)
     }
 
-    /// Closes and reopens the database, which runs the offline compaction. All other calls block in the
-    /// meantime. Returns false if the engine never became idle.
+    /// Closes and reopens the database. Opening it runs the offline compaction. All other calls block in the
+    /// meantime. Returns false if other calls kept the database locked for too long.
     fn reopen(&self) -> Result<bool, EngineError> {
         let Some(mut database) = self.lock_exclusively() else { return Ok(false) };
         database.as_ref().map_err(Clone::clone)?.flush()?;
@@ -145,7 +145,7 @@ impl Engine for FjallEngine {
         self.with_database(Engine::flush)
     }
 
-    /// Returns false during a reopen, because this method must not block.
+    /// Returns false during a reopen instead of waiting for the lock, because this method must not block.
     fn has_write_capacity(&self) -> bool {
         self.database
             .try_read()

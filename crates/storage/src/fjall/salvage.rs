@@ -2,9 +2,9 @@
 //!
 //! Unlike a normal read, a merge also reads overwritten and deleted values. If such a value is damaged, fjall
 //! rejects all writes and retries the same merge on every open. fjall reports the cause only in a log
-//! message, so our code cannot tell this failure from others. It therefore creates a marker file after any
-//! failure. The marker makes the next open verify every table (SSTable). If a table is damaged but all live
-//! rows are readable, this module copies these rows to a new directory, and no data is lost.
+//! message, so this failure cannot be distinguished from others. The engine therefore creates a marker file
+//! after any failure. The marker makes the next open verify every table (SSTable). If a table is damaged but
+//! all live rows are readable, this module copies these rows to a new directory, and no data is lost.
 
 use std::fs::{self, File};
 use std::io;
@@ -97,7 +97,7 @@ pub(super) fn copy_live_rows(dir: &Path, target_dir: &Path) -> io::Result<bool> 
     }
 }
 
-/// Copies all rows of one space (a logical table of the engine, such as the entries or the key index).
+/// Copies all rows of one space (a keyspace of the store, such as the entries or the key index).
 fn copy_space(source: &OpenDatabase, target: &OpenDatabase, space: Space) -> Result<(), EngineError> {
     let (mut batch, mut bytes, mut write_result) = (Batch::new(), 0, Ok(()));
     source.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut |key, value| {
