@@ -45,11 +45,13 @@ pub(super) const MAGIC: [u8; 4] = *b"MGS2";
 const BOOT_ID_BYTES: usize = 16;
 const NODE_ID_BYTES: usize = 8;
 const CLOCK_BYTES: usize = 8;
-/// The size of an encoded `Header`. The 4 bytes after the magic number are the key ID.
-const HEADER_BYTES: usize = MAGIC.len() + 4 + BOOT_ID_BYTES + 2 * NODE_ID_BYTES + 2 * CLOCK_BYTES;
+const KEY_ID_BYTES: usize = 4;
+const TAG_BYTES: usize = 16;
+/// The size of an encoded `Header`.
+const HEADER_BYTES: usize = MAGIC.len() + KEY_ID_BYTES + BOOT_ID_BYTES + 2 * NODE_ID_BYTES + 2 * CLOCK_BYTES;
 
 /// The bytes that encryption adds to a payload: the header and the authentication tag.
-pub(super) const OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
+pub(super) const OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 
 /// The maximum difference between a packet's `receiver_clock` and the receiver's actual clock. The window is
 /// far longer than any network delay. It also exceeds the drift between two clocks over a week without
@@ -327,7 +329,7 @@ impl DatagramCipher {
 
 /// The packet header, which is authenticated but not encrypted.
 struct Header {
-    key_id: [u8; 4],
+    key_id: [u8; KEY_ID_BYTES],
     boot_id: BootId,
     from: NodeId,
     to: NodeId,
@@ -552,18 +554,18 @@ mod tests {
     fn replies_reach_sender_even_if_spoofed_copy_arrives_first() {
         let now = Instant::now();
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
-        let (payload, other_address) = (Bytes::from_static(b"payload"), node(9, 9, now).address);
+        let (payload, spoofed_address) = (Bytes::from_static(b"payload"), node(9, 9, now).address);
         b.cipher.seal_one(a.id, a.address, &payload, now).unwrap();
         let clock_request = a.cipher.seal_one(b.id, b.address, &payload, now).unwrap();
-        let replies = b.cipher.open(&clock_request, other_address, now).unwrap().replies;
+        let replies = b.cipher.open(&clock_request, spoofed_address, now).unwrap().replies;
         assert_eq!(b.cipher.open(&clock_request, a.address, now), Err(BadInputKind::Replayed));
         let [(first_destination, _), (second_destination, reply)] = replies.as_slice() else {
             panic!("{replies:?}")
         };
-        assert_eq!((*first_destination, *second_destination), (other_address, a.address));
+        assert_eq!((*first_destination, *second_destination), (spoofed_address, a.address));
         // Node a receives the reply from a spoofed address. It must still send the queued payload to node b's
         // real address.
-        let replies = a.cipher.open(reply, other_address, now).unwrap().replies;
+        let replies = a.cipher.open(reply, spoofed_address, now).unwrap().replies;
         let [(address, queued_packet)] = replies.as_slice() else { panic!("{replies:?}") };
         assert_eq!(*address, b.address);
         assert_eq!(b.cipher.open(queued_packet, a.address, now).unwrap().payload, Some(payload));

@@ -70,7 +70,7 @@ impl DnsCache {
         if let Ok(target) = host_port.parse() {
             return SendPlan { targets: vec![target], should_resolve: false, dropped: false };
         }
-        if !self.hosts.contains_key(host_port) && !self.ensure_capacity() {
+        if !self.hosts.contains_key(host_port) && !self.try_free_slot() {
             return SendPlan { targets: Vec::new(), should_resolve: false, dropped: true };
         }
         let is_below_lookup_limit = self.lookups_in_flight < CONCURRENT_LOOKUPS_MAX;
@@ -133,7 +133,7 @@ impl DnsCache {
 
     /// Returns whether a new host fits. If the cache is full, first evicts the least recently used host.
     /// Hosts with a lookup in progress are never evicted.
-    fn ensure_capacity(&mut self) -> bool {
+    fn try_free_slot(&mut self) -> bool {
         if self.hosts.len() < self.capacity {
             return true;
         }
@@ -146,14 +146,13 @@ impl DnsCache {
 
 impl CachedHost {
     fn new(now: Instant) -> CachedHost {
-        let (addresses, pending) = (Vec::new(), Vec::new());
         CachedHost {
-            addresses,
+            addresses: Vec::new(),
             preferred: None,
             resolved_at: None,
             last_lookup_started_at: None,
             is_resolving: false,
-            pending_datagrams: pending,
+            pending_datagrams: Vec::new(),
             last_used: now,
         }
     }

@@ -133,7 +133,8 @@ impl ClusterKeys {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &authority).map_err(certificate_error)?;
         let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
-        Self::new(node, secrets, vec![certificate.der().clone()], key, roots, true)
+        let identifies_by_node_id = true;
+        Self::new(node, secrets, vec![certificate.der().clone()], key, roots, identifies_by_node_id)
     }
 
     /// Builds a node's keys from certificates provided by the operator. Peers are verified only against the
@@ -172,7 +173,8 @@ impl ClusterKeys {
         for authority in parse_certificates(&files.ca_certificates, "tls_ca")? {
             roots.add(authority).map_err(KeysError::with_context("tls_ca cannot be used"))?;
         }
-        let keys = Self::new(node, secrets, chain.clone(), key, roots, false)?;
+        let identifies_by_node_id = false;
+        let keys = Self::new(node, secrets, chain.clone(), key, roots, identifies_by_node_id)?;
         // Verify the chain as peers will, in both the client and the server role. Use a time within the
         // chain's validity period, so that an expired certificate does not fail this check.
         let time = UnixTime::since_unix_epoch(Duration::from_secs(certificate::nearest_valid_time(

@@ -323,9 +323,10 @@ impl Transport {
     /// long.
     pub fn send_datagram(&self, to: NodeId, address: &str, bytes: Bytes) {
         let overhead = if self.shared.cipher.is_some() { cipher::OVERHEAD_BYTES } else { 0 };
-        let fits = !bytes.is_empty() && bytes.len() + overhead <= self.shared.limits.datagram_bytes_max;
+        let is_valid_length =
+            !bytes.is_empty() && bytes.len() + overhead <= self.shared.limits.datagram_bytes_max;
         let datagram = (address.to_owned(), Datagram { to, bytes });
-        if !fits || self.is_isolated() || self.datagram_queue.try_send(datagram).is_err() {
+        if !is_valid_length || self.is_isolated() || self.datagram_queue.try_send(datagram).is_err() {
             increment(&self.shared.counters.datagrams_dropped);
         }
     }

@@ -234,8 +234,9 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
             }
             Err(error) => handle_dial_error(peer, shared, &mut retry, &address, error).await?,
         }
+        let jitter = rand::random_range(0.5..=1.0);
         tokio::select! {
-            () = sleep(retry.backoff.next_delay(rand::random_range(0.5..=1.0))) => {}
+            () = sleep(retry.backoff.next_delay(jitter)) => {}
             () = wait_for_skip_backoff(peer) => {}
             () = peer.wait_until_connection_unneeded(shared) => break,
         }
@@ -305,9 +306,10 @@ async fn handle_dial_error(
     let dropped = {
         let mut state = lock(&peer.state);
         let oldest_queued_at = state.queue.oldest_queued_at();
-        let overdue = oldest_queued_at.is_some_and(|since| since.elapsed() >= shared.limits.queue_timeout);
+        let has_timed_out =
+            oldest_queued_at.is_some_and(|since| since.elapsed() >= shared.limits.queue_timeout);
         let queue_generation = state.queue.generation();
-        if overdue { state.queue.discard_generation(queue_generation) } else { 0 }
+        if has_timed_out { state.queue.discard_generation(queue_generation) } else { 0 }
     };
     if dropped > 0 {
         increment_by(&shared.counters.frames_dropped, dropped);

@@ -63,7 +63,7 @@ fn refuse_over_limit(shared: &Shared, stream: TcpStream, remote: SocketAddr) {
     else {
         return;
     };
-    let mut framed = Vec::with_capacity(encoded.len() + 4);
+    let mut framed = Vec::with_capacity(size_of::<u32>() + encoded.len());
     framed.put_u32(u32::try_from(encoded.len()).unwrap_or(0));
     framed.put_slice(&encoded);
     if let Ok(mut stream) = stream.into_std() {

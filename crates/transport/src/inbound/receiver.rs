@@ -109,8 +109,9 @@ async fn read_frames(
     loop {
         let frame = match frame_progress.next(reader).await {
             ReadOutcome::Frame(frame) => frame,
-            ReadOutcome::Partial(bytes) => {
-                match shared.send_event(TransportEvent::PartialFrame { peer: link.peer, bytes }).await {
+            ReadOutcome::Partial(byte_count) => {
+                let event = TransportEvent::PartialFrame { peer: link.peer, bytes: byte_count };
+                match shared.send_event(event).await {
                     Ok(()) => continue,
                     Err(InboxClosed) => return DisconnectReason::ShuttingDown,
                 }

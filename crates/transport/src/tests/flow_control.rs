@@ -17,10 +17,10 @@ fn manual_durability_gate() -> (watch::Sender<u64>, DurabilityGate) {
     let gate = DurabilityGate::new(move |seq| {
         let mut durable_watch = durable_watch.clone();
         async move {
-            if seq == to_seq(u64::MAX) {
+            if seq == Seq(u64::MAX) {
                 return Err("the disk is full".to_owned());
             }
-            let result = durable_watch.wait_for(|durable| seq <= to_seq(*durable)).await;
+            let result = durable_watch.wait_for(|durable| seq <= Seq(*durable)).await;
             result.map(|_| ()).map_err(|e| e.to_string())
         }
     });
@@ -63,7 +63,7 @@ async fn frame_waits_until_durable() {
 
 #[tokio::test]
 async fn drops_frame_if_required_seq_cannot_become_durable() {
-    let (_durable, mut a) = start_gated_node(1, Limits::default()).await;
+    let (_durable_seq, mut a) = start_gated_node(1, Limits::default()).await;
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
     a.transport.try_send(NodeId(2), frame_requiring_seq("lost", u64::MAX)).unwrap();
@@ -80,7 +80,7 @@ async fn queue_is_bounded_by_frames_and_bytes() {
     let (durable_seq, a) = start_gated_node(1, limits).await;
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
-    let try_send = |bytes: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; bytes], 1));
+    let try_send = |length: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; length], 1));
     for _ in 0..10 {
         try_send(1).unwrap();
     }
@@ -93,7 +93,7 @@ async fn queue_is_bounded_by_frames_and_bytes() {
     a.wait_for_counters(|counters| counters.frames_out == 10).await;
     let (durable_seq, a) = start_gated_node(3, Limits { queue_bytes_max: 1_000, ..Limits::default() }).await;
     a.add_peer(2, &b);
-    let try_send = |bytes: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; bytes], 1));
+    let try_send = |length: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; length], 1));
     try_send(5_000).expect("a single frame always fits into an empty queue");
     assert_eq!(try_send(1), Err(SendError::QueueFull));
     durable_seq.send_replace(1);
@@ -105,18 +105,19 @@ async fn queue_is_bounded_by_frames_and_bytes() {
 #[tokio::test]
 async fn best_effort_frames_use_at_most_half_of_queue() {
     let limits = Limits { queue_frames_max: 10, queue_bytes_max: 1_000, ..Limits::default() };
-    let (_durable, a) = start_gated_node(1, limits).await;
+    let (_durable_seq, a) = start_gated_node(1, limits).await;
     let b = start_node(2).await;
     a.add_peer(2, &b);
-    let try_send = |bytes: usize, best_effort| {
-        a.transport.try_send(NodeId(2), OutFrame { best_effort, ..frame_requiring_seq(vec![1; bytes], 1) })
+    let try_send = |length: usize, best_effort: bool| {
+        a.transport.try_send(NodeId(2), OutFrame { best_effort, ..frame_requiring_seq(vec![1; length], 1) })
     };
-    // Best-effort frames may use only half of the queue.
-    (0..5).for_each(|_| try_send(1, true).unwrap());
-    assert_eq!(try_send(1, true), Err(SendError::QueueFull));
-    try_send(400, false).unwrap();
-    try_send(400, false).unwrap();
-    assert_eq!((try_send(1, true), try_send(1, false)), (Err(SendError::QueueFull), Ok(())));
+    let send_best_effort = |length: usize| try_send(length, true);
+    let send_regular = |length: usize| try_send(length, false);
+    (0..5).for_each(|_| send_best_effort(1).unwrap());
+    assert_eq!(send_best_effort(1), Err(SendError::QueueFull));
+    send_regular(400).unwrap();
+    send_regular(400).unwrap();
+    assert_eq!((send_best_effort(1), send_regular(1)), (Err(SendError::QueueFull), Ok(())));
 }
 
 #[tokio::test]

@@ -14,18 +14,17 @@ impl TestNode {
 
 #[tokio::test]
 async fn join_succeeds_before_node_identity_is_set() {
-    let seed = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+    let mut seed = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     let joiner = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     let address = format!("localhost:{}", seed.transport.local_address().port());
-    let mut seed_node = seed;
     let responding = async {
-        let (request, reply) = seed_node.next_join_request().await;
+        let (request, reply) = seed.next_join_request().await;
         assert_eq!(request, "may I?");
         reply.send(vec![5; 1 << 20].into());
     };
     let (result, ()) = tokio::join!(joiner.transport.join(&address, "may I?".into()), responding);
     assert_eq!(result.unwrap().len(), 1 << 20);
-    assert_eq!(seed_node.counters().joins, 1);
+    assert_eq!(seed.counters().joins, 1);
 }
 
 #[tokio::test]

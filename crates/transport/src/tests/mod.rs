@@ -81,14 +81,10 @@ fn frame(bytes: impl Into<Bytes>) -> OutFrame {
 fn frame_requiring_seq(bytes: impl Into<Bytes>, seq: u64) -> OutFrame {
     OutFrame {
         bytes: bytes.into(),
-        required_seq: to_seq(seq),
+        required_seq: Seq(seq),
         required_capabilities: Capabilities::NONE,
         best_effort: false,
     }
-}
-
-fn to_seq(seq: u64) -> Seq {
-    Seq(seq)
 }
 
 impl TestNode {
@@ -213,14 +209,14 @@ impl RawPeer {
 
 /// Returns the hello of an older release, which advertises no capabilities (optional protocol features).
 fn hello(id: u64, incarnation: u64) -> Hello {
-    let local = identity(id, incarnation);
+    let sender = identity(id, incarnation);
     Hello {
-        cluster: local.cluster,
-        from: local.node,
+        cluster: sender.cluster,
+        from: sender.node,
         to: None,
-        incarnation: local.incarnation,
-        name: local.name,
-        contact: local.contact,
+        incarnation: sender.incarnation,
+        name: sender.name,
+        contact: sender.contact,
         capabilities: None,
     }
 }
