@@ -1,9 +1,9 @@
 //! Digest reads, the fast path of a quorum read.
 //!
 //! The coordinator sends the digest of its own entry to enough peers to form a quorum. If all of them have
-//! the same entry, the coordinator returns that entry. Otherwise it runs a *full read* in the protocol core,
-//! which fetches and merges the members' entries. A digest read changes no state, so both sides run it
-//! outside the core.
+//! the same entry, the coordinator returns that entry. Otherwise it runs a *full read* in the protocol state
+//! machine (the *core*). A full read fetches and merges the members' entries. A digest read changes no state,
+//! so both sides run it outside the core.
 
 use bytes::Bytes;
 use model::{DigestKey, NodeId};
@@ -31,6 +31,7 @@ pub enum DigestReadProgress {
     Waiting,
     /// The coordinator's entry is the result of the read.
     Matched,
+    /// The digest read cannot confirm the entry, so the coordinator must run a full read.
     NeedsFullRead,
 }
 
@@ -104,8 +105,8 @@ impl DigestResponder {
     }
 }
 
-/// Returns whether this node's data can count towards a read quorum. It cannot if the node is still catching
-/// up, if it has lost records, or if its store has stopped.
+/// Returns whether this node's data can count towards a read quorum. The data does not count if the node is
+/// still catching up, has lost records, or has a stopped store.
 fn counts_towards_read_quorum(status: &Status) -> bool {
     status.has_complete_data && matches!(status.serving, ServingState::Ready | ServingState::Leaving)
 }

@@ -5,8 +5,10 @@ use model::{ClusterId, DigestKey, WriterId};
 use crate::rules::{Rule, Rules};
 
 /// The writer IDs that a node has used before. A *writer ID* identifies one incarnation (one run) of a node,
-/// and is part of the dot of each write. A new incarnation reuses an ID only if the simulator has disabled a
-/// safety rule.
+/// and is part of each write's unique ID (its *dot*).
+///
+/// A new incarnation normally gets a new ID. It reuses one only if the simulator has disabled a safety rule,
+/// to check that the resulting bug is detected.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PreviousWriters {
     /// The ID of the previous incarnation, if that incarnation ended because it found a damaged record.
@@ -26,7 +28,7 @@ pub fn writer_id(previous: PreviousWriters, rules: Rules, generate: impl FnOnce(
     previous.stored.filter(|_| !rules.is_enabled(Rule::NoDotReuse)).unwrap_or(generated)
 }
 
-/// Returns the ID to use if this node founds a cluster.
+/// Returns the ID to use if this node creates a new cluster.
 pub fn cluster_id(random: [u8; 16], rules: Rules) -> ClusterId {
     // With the rule disabled, all clusters get the same ID, as if it were derived from a shared name.
     ClusterId(if rules.is_enabled(Rule::RandomClusterId) { random } else { [1; 16] })

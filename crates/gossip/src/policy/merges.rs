@@ -4,11 +4,11 @@
 //! In the *exchange* phase of an anti-entropy session, two nodes send each other the entries that differ. The
 //! merges of those entries may finish in any order, because merging is commutative and the Merkle tree's
 //! hashes are sums. The core therefore handles further exchange frames without waiting. Most other events and
-//! actions wait until the merges are in the store. Examples are closing the session, handling a rumor and
-//! advancing garbage collection.
+//! actions wait until the merges are in the store. Examples are closing the session, handling a rumor (a
+//! gossiped write) and advancing garbage collection.
 //!
-//! The core may therefore read the store before a requested merge has been applied. This is safe because the
-//! core relies on merged entries only after [`Event::Stored`].
+//! During the exchange, the core may read the store before a requested merge has been applied. This is safe
+//! because the core relies on merged entries only after [`Event::Stored`].
 
 use crate::core::{Action, Event};
 use crate::session::SessionFrame;

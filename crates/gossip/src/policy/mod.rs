@@ -4,9 +4,9 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`connections`] | accepting a hello, and choosing which of two connections to a peer to keep |
+//! | [`connections`] | accepting a handshake, and choosing which of two connections to a peer to keep |
 //! | [`digest_reads`] | the fast path of a quorum read, which compares digests |
-//! | [`identity`] | choosing the writer ID, the cluster ID and the digest key |
+//! | [`identity`] | choosing the IDs of a cluster and of each run of a node, and the digest key |
 //! | [`merges`] | ordering events and actions with respect to concurrent merges |
 //! | [`written_keys`] | batching notifications of client writes for the core |
 //! | [`startup`] | opening the store and initializing the clock |

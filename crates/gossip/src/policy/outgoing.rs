@@ -4,8 +4,8 @@
 //! closed, because anti-entropy sessions cannot tolerate a dropped frame, and blocking would stall the
 //! protocol. The sessions restart on the next connection and transfer only the remaining differences.
 //!
-//! Best-effort frames, such as rumors (gossiped writes) and key requests, may fill at most half of the queue.
-//! Further best-effort frames are dropped, so they never cause a disconnect.
+//! Best-effort frames, such as rumors (gossiped writes) and requests for single keys, may fill at most half
+//! of the queue. Further best-effort frames are dropped, so they never cause a disconnect.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -172,8 +172,8 @@ impl<T: Copy> SendQueue<T> {
                 continue;
             }
             let fits_batch = length <= SMALL_FRAME_BYTES && batch.bytes + length <= BATCH_BYTES;
-            // A node sends only durable data. Otherwise a peer could receive a write that this node then
-            // loses in a crash.
+            // A node sends only durable data (part of `Rule::NoDotReuse`). Otherwise a peer could receive a
+            // write that this node then loses in a crash.
             let must_wait = frame.required_seq > durable_seq && rules.is_enabled(Rule::NoDotReuse);
             if must_wait || !(batch.frames.is_empty() || fits_batch) {
                 break;

@@ -9,7 +9,7 @@ use model::{ClientContext, Entry, Hlc, Sibling, SiblingSelection};
 use crate::coordinator::visible_siblings;
 use crate::rules::{Rule, Rules};
 
-/// Makes the decisions of a read at one point in time.
+/// Plans a read and selects its result. All expiry checks use the same point in time.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadCoordinator {
     /// The current time for expiry checks (see [`crate::clock::ExpiryTime`]).
@@ -33,7 +33,8 @@ pub enum ReadPlan {
 /// The part of an entry that a client receives.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ReadOutcome<'a> {
-    /// The selected siblings in descending dot order. Empty if the key was deleted or has expired.
+    /// The selected siblings in descending order of their dots (write IDs), so the newest is first. Empty if
+    /// the key was deleted or has expired.
     pub siblings: Vec<&'a Sibling>,
     /// The number of unexpired siblings, including those that were not selected.
     pub sibling_count: usize,
@@ -68,7 +69,7 @@ impl ReadCoordinator {
     ///
     /// A write that presents the context token replaces every sibling of the entry. The client therefore gets
     /// a token only if it receives the values of all siblings. This includes siblings that this node hides as
-    /// expired: its clock may be fast, and other nodes may still return them.
+    /// expired, because this node's clock may be fast and other nodes may still return them.
     pub fn select<'a>(&self, entry: &'a Entry, selection: SiblingSelection) -> ReadOutcome<'a> {
         let mut siblings = visible_siblings(entry, self.now_ms);
         siblings.reverse();

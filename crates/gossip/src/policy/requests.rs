@@ -3,7 +3,8 @@
 //!
 //! [`WriteCoordinator::write`] makes one attempt to update the stored entry under the store's lock. The
 //! attempt fails if the clock has reached its persisted upper bound (its *reservation*). The caller then
-//! persists a higher bound and retries. On success the write is neither durable nor replicated yet.
+//! persists a higher bound and retries. After a successful attempt, the caller must still make the write
+//! durable and replicate it.
 
 use std::time::Duration;
 
@@ -68,11 +69,13 @@ pub struct TooFewMembers {
     pub members: usize,
 }
 
-/// Returns the number of members that must take part in a request, including this node.
+/// Returns the number of members that must take part in a request, including this node. `HowMany` is a
+/// consistency level: a fixed number of members, a quorum, or all members.
 ///
 /// # Errors
 /// Returns an error if too few members are live to reach that number.
 pub fn required_members(status: &Status, consistency_level: HowMany) -> Result<usize, TooFewMembers> {
+    // The default level requires only this node.
     if consistency_level == HowMany::default() {
         return Ok(1);
     }
@@ -107,7 +110,7 @@ pub struct WriteCoordinator<'a> {
     pub clock: &'a dyn TimeSource,
     /// Returns the current time.
     pub now: &'a dyn Fn() -> Now,
-    /// The node's incarnation, which becomes the writer in the new dot.
+    /// The ID of this run of the node. Together with a timestamp, it forms the write's unique ID (its *dot*).
     pub incarnation: WriterId,
     pub limits: &'a WriteLimits,
     pub snapshot: ServingSnapshot,
@@ -195,7 +198,8 @@ impl WriteCoordinator<'_> {
     }
 }
 
-/// Decides whether the response to a write includes a context token for `entry`.
+/// Decides whether the response to a write includes a *context token* for `entry`: a signed record of the
+/// writes that the client has seen.
 ///
 /// A write with the context token replaces every sibling, so the client must know them all. The client knows
 /// only the values that it has just written. `own_sibling_count` is their number: 1 after a put, and 0 after

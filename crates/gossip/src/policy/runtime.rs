@@ -35,12 +35,12 @@ pub trait Runtime {
     /// Merges entries into the store. See [`Action::Merge`] and [`store::merge`]. An error is fatal to the
     /// node.
     fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), RuntimeError>;
-    /// Removes quarantined entries from the store. See [`Action::Quarantine`] and
-    /// [`store::remove_quarantined`].
+    /// Moves entries from the store to the quarantine file, where an operator can inspect them. See
+    /// [`Action::Quarantine`] and [`store::remove_quarantined`].
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]);
     /// Runs `step` against the store and delivers the resulting event, if any, to the core.
     fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>);
-    /// See [`Action::AwaitDurable`].
+    /// Produces an event once the store is durable up to `seq`. See [`Action::AwaitDurable`].
     fn await_durable(&mut self, op: u64, seq: Seq);
     /// Writes the node's metadata to disk.
     fn save_meta(&mut self, meta: Box<Meta>) -> io::Result<()>;
@@ -50,9 +50,10 @@ pub trait Runtime {
     /// Queues `encoded`, the encoding of `frame`. A frame for a peer with no known address is silently
     /// dropped.
     fn send(&mut self, to: NodeId, frame: &Frame, encoded: OutFrame) -> Result<(), QueueFull>;
-    /// See [`Action::SetAddress`].
+    /// Sets the address at which `peer` is dialed. See [`Action::SetAddress`].
     fn set_address(&mut self, peer: NodeId, address: String);
-    /// See [`Action::Disconnect`].
+    /// Closes the connections to `peer`, and also forgets the peer if `permanent` is true. See
+    /// [`Action::Disconnect`].
     fn disconnect(&mut self, peer: NodeId, permanent: bool);
 
     /// Sends the response to a join request.
@@ -61,7 +62,7 @@ pub trait Runtime {
     fn respond(&mut self, reply: ReplyId, response: CoreResponse);
     /// Replaces the status that the node reports.
     fn update_status(&mut self, status: Status);
-    /// See [`Action::CloseWrites`].
+    /// Stops accepting client writes. See [`Action::CloseWrites`].
     fn close_writes(&mut self);
     /// Reports that this node has left the cluster. See [`Action::NotifyLeft`].
     fn notify_left(&mut self);
@@ -107,8 +108,8 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
 
 /// Encodes and queues a frame, which is sent once the store is durable up to `required_seq`.
 ///
-/// A session cannot tolerate a missing frame, so a failure closes the connection. That aborts the
-/// connection's sessions on both sides. A best-effort frame is simply dropped if the queue is full.
+/// An anti-entropy session cannot tolerate a missing frame, so a failure closes the connection. That aborts
+/// the connection's sessions on both sides. A best-effort frame is simply dropped if the queue is full.
 fn send(runtime: &mut impl Runtime, to: NodeId, frame: &Frame, required_seq: Seq) {
     let (best_effort, required_capabilities) = (frame.is_best_effort(), frame.required_capabilities());
     let to_out_frame = |bytes| OutFrame { bytes, required_seq, required_capabilities, best_effort };

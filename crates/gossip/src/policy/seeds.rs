@@ -11,12 +11,12 @@
 //! | **all** seeds are in other clusters, and the node has just restarted with data | the node exits; an operator must fix the seeds or the data directory |
 //! | a seed is in another cluster (any other case) | the node warns the operator and continues |
 //!
-//! A seed in another cluster is called *foreign*. Two kinds of foreign seed never cause an exit:
+//! To *dissolve* a cluster is to delete its metadata and its empty store. A seed in another cluster is called
+//! *foreign*. Two kinds of foreign seed never cause an exit:
 //!
 //! * A seed that will dissolve its own cluster and join this one.
 //! * A seed that is alone in its cluster and has the address of a member of this cluster. That member has
-//!   lost
-//!   its disk, and created a new cluster while the others were down.
+//!   lost its disk, and created a new cluster while the others were down.
 //!
 //! The node also keeps running if any seed is unreachable, because that seed may be in this cluster. If the
 //! seed list includes the node's own address, the node ignores that address.
@@ -52,8 +52,8 @@ pub struct SeedRound {
     pub memberships: Vec<Box<Membership>>,
     /// The address and cluster summary of each seed that is in another cluster.
     pub foreign_seeds: Vec<(String, ClusterSummary)>,
-    /// Whether any seed responded from this cluster, or any seed's cluster is unknown. This node itself does
-    /// not count.
+    /// Whether at least one seed is in this cluster, or might be because its cluster is unknown. This node
+    /// itself does not count.
     any_seed_may_be_in_cluster: bool,
 }
 

@@ -51,8 +51,9 @@ pub fn open_store<E: Error + Send + Sync + 'static>(
     Store::open_with_recovery(engine, digest_key, gc_bounds, on_progress, &mut handle_loss)
 }
 
-/// Returns the first timestamp of a new incarnation. The timestamp is later than both the time at which the
-/// node joined and the time at which it last updated its addresses (`Rule::ClockStartsAboveWatermark`).
+/// Returns the first timestamp of a new incarnation (one run of the node). The timestamp is later than both
+/// the time at which the node joined and the time at which it last updated its addresses
+/// (`Rule::ClockStartsAboveWatermark`).
 ///
 /// The clock issues timestamps only up to a limit that is saved on disk. Returns `None` if a higher limit
 /// must be saved first.

@@ -1,5 +1,5 @@
-//! Executes the protocol core's store actions ([`crate::core::Action`]) and converts their results into
-//! events. `op` is the action's operation ID, which the event repeats.
+//! Executes the store actions of the protocol state machine ([`crate::core::Action`]) and converts their
+//! results into events. `op` is the action's operation ID, which the event repeats.
 
 use model::{Entry, Hlc, Key};
 use storage::{GcBounds, Store, StoreError};
@@ -30,8 +30,8 @@ pub fn advance_gc(store: &Store, op: u64, gc_bounds: GcBounds, rows_max: usize) 
         .map_or_else(store_stopped_event, |step| Event::GcAdvanced { op, done: step.done })
 }
 
-/// Performs one step of deleting tombstones from disk. It deletes only garbage-collected tombstones that are
-/// no newer than `watermark`.
+/// Performs one step of deleting tombstones from disk. Garbage collection only hides a tombstone from the
+/// Merkle tree. This step deletes the collected tombstones whose timestamps are at most `watermark`.
 pub fn purge(store: &Store, op: u64, watermark: Hlc, rows_max: usize) -> Event {
     store
         .purge_tombstones(watermark, rows_max)

@@ -1,9 +1,9 @@
-//! Batches the keys that clients have written before passing them to the protocol core, which spreads them as
-//! rumors.
+//! Batches the keys that clients have written before passing them to the protocol state machine (the *core*).
+//! The core pushes the writes to other members as *rumors*.
 //!
-//! Waking the core's thread for every write would add half to the cost of the write. The keys are therefore
-//! delivered at most once per round of rumors. Under load, a batch contains a few dozen keys. When the node
-//! is otherwise idle, a key is delivered immediately.
+//! Waking the core's thread for every write would make each write about 50% more expensive. The keys are
+//! therefore delivered at most once per round of rumors. Under load, a batch contains a few dozen keys. When
+//! the node is otherwise idle, a key is delivered immediately.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! The page that compares this node with another member.
 //!
-//! It shows a row of token ranges, where a *token* is a key's hash position. A range is identified by its
-//! *path*: the leading hex digits of its tokens. The user clicks a range to see its 16 subranges, and
-//! eventually the keys that differ.
+//! It shows a row of ranges of the key hash space. A range is identified by its *path*: the leading hex
+//! digits that all hashes in the range share. The user clicks a range to see its 16 subranges, and eventually
+//! the keys that differ.
 
 use maud::{Markup, html};
 use service::{ClusterView, RangeComparison, TreeComparison, TreePath};

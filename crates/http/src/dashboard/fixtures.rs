@@ -1,11 +1,15 @@
-//! Sample views of a cluster, for the tests of the dashboard and the metrics.
+//! Sample views of a cluster, for the tests of the dashboard and the metrics. The field names are those of
+//! the JSON API.
 
 use api::{Liveness, RepairMethod, RepairPhase, RepairSession, Repairs};
 use model::{ClusterId, NodeId};
 use service::{ClusterView, GcView, MemberView, NodeView, UnixMillis};
 
+/// The current time in all samples, in Unix milliseconds.
 pub(crate) const NOW: u64 = 1_700_000_000_000;
 
+/// Returns a member that was last verified in sync `sync_age_ms` ago (`last_identical`), and has all writes
+/// up to that time (`holds_until`).
 pub(crate) fn member(id: u64, liveness: Liveness, sync_age_ms: u64) -> MemberView {
     MemberView {
         id: NodeId(id),
@@ -24,6 +28,8 @@ pub(crate) fn member(id: u64, liveness: Liveness, sync_age_ms: u64) -> MemberVie
     }
 }
 
+/// Returns the view of node n1. The members last converged `converged_age_ms` ago. If `has_differences` is
+/// true, they have differed since then.
 pub(crate) fn cluster_view(
     members: Vec<MemberView>,
     converged_age_ms: u64,
@@ -49,6 +55,7 @@ pub(crate) fn cluster_view(
         keys: 7,
         tombstones: 0,
         tree_bytes: 0,
+        // The state of tombstone garbage collection.
         forgetting: GcView::default(),
         scrub: None,
         damage: None,
@@ -69,10 +76,12 @@ pub(crate) fn repairs_view(running: Option<RepairSession>) -> Repairs {
         outcomes: Default::default(),
         failures: Default::default(),
         totals: Default::default(),
+        // The state of the throttle for repair traffic.
         governor: None,
     }
 }
 
+/// Returns a repair session with n3 that has exchanged some of about 3,000 differing keys.
 pub(crate) fn running_session() -> RepairSession {
     RepairSession {
         id: "a-1".into(),
@@ -93,6 +102,8 @@ pub(crate) fn running_session() -> RepairSession {
         received: 34,
         bytes_sent: 1 << 20,
         bytes_received: 1 << 10,
+        // The bytes used to find the differences, the bytes used to list the differing keys, and the
+        // theoretical minimum of the transfer.
         bytes_find: 0,
         bytes_names: 0,
         bytes_ideal: 0,

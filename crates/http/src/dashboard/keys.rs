@@ -1,7 +1,8 @@
 //! The key browser: a page that lists keys, and a page that shows and edits one key with its siblings.
 //!
 //! The `data-*` attributes are read by `script.js`. Elements with `data-script` need JavaScript, and stay
-//! hidden until the script reveals them. The script submits forms with `data-writes` through the HTTP API.
+//! hidden until the script reveals them. If a form has the attribute `data-writes`, the script submits it
+//! through the HTTP API.
 
 use maud::{Markup, html};
 use model::Key;
@@ -112,6 +113,7 @@ pub(super) fn render_key(key: &Key, entry: Option<&GetResponse>, now_ms: u64) ->
             h1 { bdi { (format::display_key(key)) } }
             @match siblings {
                 [] => p { @if entry.is_some() { "This key was deleted." } @else { "Nothing is stored under this key." } },
+                // A single value is always the winner.
                 [only] => (render_sibling(only, key, now_ms, true)),
                 concurrent_siblings => {
                     p.note.differs {
@@ -220,8 +222,8 @@ struct WritePrecondition<'a> {
     /// The context token, which records the writes that the page has seen.
     context: Option<&'a str>,
     /// The ETags of the displayed siblings, formatted for `If-Match`. The page uses them only if the read
-    /// returned no context token, which happens if some siblings have expired. If both fields are `None`, the
-    /// key had no value.
+    /// returned no context token, which happens if some siblings have expired. If `context` and `etags` are
+    /// both `None`, the key had no value.
     etags: Option<String>,
 }
 
@@ -269,10 +271,11 @@ fn render_write_form(
             }
             label for="type" { "Type" }
             input #type name="type" value=[content_type] maxlength="256" autocomplete="off" spellcheck="false";
+            // The script shows this checkbox if the edited value has an expiry time.
             label.keeps hidden { input type="checkbox" name="keeps" checked; " Keep the current expiry: " span {} }
             button { "Write" }
             output role="status" {}
         }
-        noscript { p.quiet { "Writing from here needs JavaScript. In a terminal: " code { "mangrove put KEY VALUE" } "." } }
+        noscript { p.quiet { "Writing from here needs JavaScript. In a terminal, run " code { "mangrove put KEY VALUE" } "." } }
     }
 }

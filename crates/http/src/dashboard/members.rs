@@ -1,5 +1,8 @@
 //! The overview's member table, and its sync matrix, which shows when each pair of members was last verified
-//! to be in sync (`last_identical`). `holds_until` is the time up to which a member has every member's writes.
+//! to be in sync.
+//!
+//! In the JSON API's field names, `last_identical` is the time of that verification, and `holds_until` is the
+//! time up to which a member has every member's writes.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +33,8 @@ pub(super) fn render_members(view: &ClusterView, now_ms: u64, member_filter: &st
         .collect();
     let is_large_cluster = view.members.len() > MEMBER_ROWS_MAX;
     if is_large_cluster {
+        // Unreachable members come first, then suspect ones. Within each group, the member that lags most is
+        // first.
         matching.sort_by_key(|member| {
             (!is_unreachable(member), member.liveness == Liveness::Alive, member.holds_until)
         });
@@ -48,7 +53,7 @@ pub(super) fn render_members(view: &ClusterView, now_ms: u64, member_filter: &st
                     button { "Find" }
                 }
             }
-            @if matching.is_empty() { p { "No member name matches." } }
+            @if matching.is_empty() { p { "No member matches this search." } }
             div.scrolls {
                 table {
                     thead { tr { th { "name" } th { "state" } th { "has all writes up to" } th { "last in sync with " (view.node.name) } } }
@@ -56,7 +61,7 @@ pub(super) fn render_members(view: &ClusterView, now_ms: u64, member_filter: &st
                 }
             }
             @if matching.len() > MEMBER_ROWS_MAX {
-                p.quiet { (pluralize((matching.len() - MEMBER_ROWS_MAX) as u64, "more is", "more are")) " not shown." }
+                p.quiet { (pluralize((matching.len() - MEMBER_ROWS_MAX) as u64, "more member is", "more members are")) " not shown." }
             }
         }
     }
@@ -178,6 +183,7 @@ fn render_matrix_table(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> M
 
 fn render_matrix_cell(pair: [&MemberView; 2], sync_times: &PairSyncTimes<'_>, now_ms: u64) -> Markup {
     let verified_at = sync_times.get(&pair.map(|member| member.name.as_str())).copied().flatten();
+    // All clusters that are shown as a table use the same maximum age, that of the largest such cluster.
     html! {
         td.(pair_css_class(pair, verified_at, MATRIX_TABLE_MEMBERS_MAX, now_ms)) {
             @if let Some(verified_at) = verified_at { (duration(verified_at.age_ms(now_ms))) } @else { "never" }

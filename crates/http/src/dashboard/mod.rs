@@ -3,7 +3,8 @@
 //! | module | contents |
 //! |---|---|
 //! | this file | routing, the page layout, static assets and security headers |
-//! | `overview` | the home page: status summary, members, charts and garbage collection |
+//! | `overview` | the home page, including its sections on repairs and garbage collection |
+//! | `summary`, `members`, `charts` | the home page's status summary, member tables and charts |
 //! | `differences` | the comparison of this node with another member |
 //! | `keys` | the key browser and editor |
 //! | `sign_in` | the sign-in form, for nodes that require access tokens |
@@ -126,7 +127,7 @@ fn parse_member_filter(parts: &Parts) -> Result<String, Problem> {
 fn take_member_name(query: &mut Query, parameter: &str) -> Result<String, Problem> {
     let name = query.take(parameter).unwrap_or_default();
     if name.len() > NAME_BYTES_MAX {
-        let detail = format!("A member's name has at most {NAME_BYTES_MAX} bytes. Use a shorter one.");
+        let detail = format!("A member name is limited to {NAME_BYTES_MAX} bytes. Use a shorter one.");
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     Ok(String::from_utf8_lossy(&name).into_owned())
@@ -173,7 +174,7 @@ async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
     let mut query = Query::parse(parts.uri.query(), &["prefix", "start"])?;
     let (prefix, start) = (query.take("prefix").unwrap_or_default(), query.take("start"));
     if prefix.len() > KEY_BYTES_MAX || start.as_ref().is_some_and(|start| start.len() > KEY_BYTES_MAX) {
-        let detail = format!("A key or prefix has at most {KEY_BYTES_MAX} bytes.");
+        let detail = format!("A key or prefix is limited to {KEY_BYTES_MAX} bytes.");
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     let request = ListRequest {
@@ -216,6 +217,7 @@ enum Tab {
     Keys,
 }
 
+/// The navigation bar: each tab with its URL path and its label.
 const TABS: [(Tab, &str, &str); 3] = [
     (Tab::Overview, "/", "Overview"),
     (Tab::Differences, "/dashboard/differences", "Differences"),
@@ -278,7 +280,7 @@ fn render_layout(node: &NodeView, access: &Access, tab: Tab, title: &str, main: 
 /// Returns the URL of an asset. It includes a hash of the content, so that browsers can cache the asset
 /// indefinitely.
 fn asset_url(name: &str, content: &str) -> String {
-    // FNV-1a.
+    // This is the 64-bit FNV-1a hash.
     let hash = content.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });

@@ -24,8 +24,8 @@ pub(super) struct OverviewData {
     pub pairs: Vec<PairView>,
     pub repairs: Repairs,
     pub history: Vec<SampleView>,
-    /// If an operator has isolated this node on purpose (a *drill*), the time at which that ends, in Unix
-    /// milliseconds.
+    /// If an operator has isolated this node on purpose (a *drill*), the time at which the isolation ends, in
+    /// Unix milliseconds.
     pub isolated_until_ms: Option<u64>,
 }
 
@@ -38,7 +38,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
             h1 { (summary.title) }
             @for sentence in &summary.detail { p { (sentence) } }
             @if let Some(until) = data.isolated_until_ms {
-                p { strong { "A drill is isolating " (view.node.name) " from the other members until " (utc_time(until, now_ms)) "." } }
+                p { strong { "A partition drill is isolating " (view.node.name) " from the other members until " (utc_time(until, now_ms)) "." } }
             }
             (render_timeline(&data.history, summary.severity, now_ms))
         }
@@ -70,6 +70,7 @@ fn render_repairs(view: &Repairs) -> Markup {
                 }
             }
             @if running.is_empty() {
+                // A check is an anti-entropy session that found equal Merkle roots.
                 p.quiet { "No repair is running. Since this node started, " (pluralize(view.checks, "check", "checks")) " found no differences." }
             }
             // The governor throttles repair traffic, and `brake` is its reason for doing so.
@@ -121,7 +122,7 @@ fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
                 div { dt { "uptime" } dd { (duration(node.uptime_ms)) } }
                 div { dt { "version" } dd { (node.version) } }
                 @if let Some(age) = view.scrub.as_ref().and_then(|scrub| scrub.oldest_unverified_age_ms) {
-                    div { dt { "all data scrubbed within" } dd { (duration(age)) } }
+                    div { dt { "all data scrubbed in the last" } dd { (duration(age)) } }
                 }
                 // The quarantine file holds values that the node removed from its store, so that an operator
                 // can recover them.
@@ -144,8 +145,8 @@ fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
     }
 }
 
-/// If the watermark lags by more than this, the page names the member that blocks it. A shorter lag is
-/// normal.
+/// The largest normal lag of the watermark. If the lag is larger, the page names the member that holds the
+/// watermark back.
 ///
 /// The *watermark* is the time up to which every member has every write. Tombstones up to that time are
 /// garbage-collected.
@@ -183,7 +184,7 @@ fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
                 (render_gc_blocker(blocker, now_ms))
             }
             @if let Some(watermark) = gc.watermark.filter(|_| gc.on) {
-                p.quiet { "Tombstones of deletes up to " (time_ago(watermark.0, now_ms)) " have been collected." }
+                p.quiet { "Tombstones created up to " (time_ago(watermark.0, now_ms)) " have been garbage-collected." }
             }
         }
     }
@@ -196,16 +197,17 @@ fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Markup {
             "Garbage collection is waiting for " strong { (name) }
             @if let Some(since) = blocker.since { ", last heard from " (time_ago(since.0, now_ms)) }
             ": "
+            // `WaitsWhy` is the reason why garbage collection is waiting for the member.
             @match blocker.why {
                 Some(WaitsWhy::Down) => {
                     "it is unreachable. If it will never return, run " code { "mangrove evict " (name) } "."
                 }
                 Some(WaitsWhy::Wire) => { "it uses an incompatible wire version. Run the same version on all members." }
-                Some(WaitsWhy::Behind) => { "it is behind and must catch up first." }
+                Some(WaitsWhy::Behind) => { "it may lack data and must catch up first." }
                 Some(WaitsWhy::Silent) => { "it is reachable, but has not yet reported which writes it has." }
                 Some(WaitsWhy::Started) => { "it has restarted and must first sync with another member." }
                 Some(WaitsWhy::Slow) => { "its last report is old. Check its clock." }
-                Some(WaitsWhy::Apart | WaitsWhy::Unknown) | None => { "it has not been verified in sync with one of the members since then." }
+                Some(WaitsWhy::Apart | WaitsWhy::Unknown) | None => { "it is not yet known to have another member's recent writes." }
             }
         }
     }

@@ -115,7 +115,7 @@ fn render_form(error: Option<&str>) -> Markup {
     html! {
         section #sign-in {
             h1 { "Sign in" }
-            p { "This node needs an access token. " code { "mangrove token operator SECRET-FILE" } " prints the first one, and " code { "mangrove token new" } " creates more." }
+            p { "This node needs an access token. " code { "mangrove token operator SECRET-FILE" } " prints the built-in admin token, and " code { "mangrove token new" } " creates more." }
             @if let Some(error) = error { p.note.differs role="alert" { (error) } }
             form.write method="post" action="/dashboard/sign-in" {
                 label for="token" { "Access token" }

@@ -9,6 +9,7 @@
 //! | `difference_age_ms` | How long the members' data has differed |
 //! | `last_identical` | When two members were last verified in sync |
 //! | `refused` | Why a member rejects connections from this node |
+//! | `converged_at` | The time up to which all writes are known to be on every member |
 
 use api::{Liveness, RepairPhase, RepairSession, Repairs};
 use service::{ClusterView, MemberView, divergence_grace_ms, may_differ};
@@ -161,9 +162,11 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
     }
 }
 
-/// Returns the members whose last reported Merkle root equals this node's, but is too old to show that they
-/// are still in sync. The list also includes members that reject connections from this node. It is empty if
-/// any remaining member has a different root.
+/// Returns the members that have not been compared recently. Such a member either rejects connections from
+/// this node, or reported the same Merkle root as this node too long ago to count as in sync.
+///
+/// Returns an empty list if a member that accepts connections has a different root, because the members are
+/// then known to differ.
 fn members_with_stale_root(view: &ClusterView, now_ms: u64) -> Vec<&str> {
     let member_count = view.members.len();
     let Some(local) = view.own() else { return Vec::new() };

@@ -104,7 +104,8 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         return Ok(());
     }
     // The transport delays outgoing frames until their writes are durable, so it needs `NodeState` to reach
-    // the store. `NodeState` in turn needs the transport's bound address. The cell breaks this cycle.
+    // the store. `NodeState` in turn needs the transport's bound address. `node_state_cell` is filled in
+    // later, which breaks this cycle.
     let node_state_cell: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
     let acquire =
         NodeResources::acquire(&settings, startup::resources::durability_gate(Arc::clone(&node_state_cell)));
@@ -131,6 +132,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         settings.advertised_gossip_address(bound_gossip_address),
         settings.advertised_http_address(bound_http_address, bound_gossip_address),
     );
+    // A *drill* is a simulated partition: an operator isolates this node for a limited time.
     let drills = service::drill::DrillController::new(name.clone(), settings.allow_drills, transport.clone());
     let node_identity = NodeIdentity {
         node: node_id,
@@ -262,8 +264,8 @@ impl Node {
         // Limit how much data the store accepts from peers, so that replication cannot fill the disk.
         disk::disk_space::init_peer_budget(&store, &self.files.engine_dir(), self.settings.disk_kept_free);
         let clock = IncarnationClock::new(&self.clock);
-        // This can fail, because the clock must persist an upper bound (its *reservation*) before it issues
-        // timestamps.
+        // Issuing the first timestamp can fail, because the clock must persist an upper bound (its
+        // *reservation*) before it issues timestamps.
         let start_timestamp = first_timestamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
             .ok_or_else(|| self.files.unusable_dir_error("the clock's reservation cannot be written"))?;
         // The contact record announces this node's addresses to the other members.
@@ -406,11 +408,12 @@ impl Node {
             ..SessionConfig::default()
         };
         let fanout = if settings.rumors { settings.fanout } else { 0 };
-        // The governor throttles repair traffic.
+        // The *governor* is the component that throttles repair traffic.
         let governor = GovernorConfig {
             max_bytes_per_second: settings.repair_max_bytes_per_second,
             adaptive: settings.repair_governor,
         };
+        // The `forget_*` settings control the garbage collection of tombstones.
         let (gc_enabled, purge_grace) = (settings.forget_deletes, settings.forget_grace);
         CoreConfig { fanout, sessions, governor, gc_enabled, purge_grace, ..CoreConfig::default() }
     }

@@ -1,6 +1,6 @@
 //! The local copy of the data, with everything that is needed to read it.
 //!
-//! Local reads, listings, watches, exports and tree reads use only a `Replica`. It tracks neither the
+//! Local reads, listings, watches, exports and Merkle tree reads use only a `Replica`. It tracks neither the
 //! membership nor the gossip protocol, so it can also exist on a node that is not a member.
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub struct Replica {
     pub cluster: ClusterId,
     /// The cluster-wide key for the hashes of the Merkle tree.
     pub digest_key: DigestKey,
-    /// The cluster-wide key that signs context tokens.
+    /// The cluster-wide key that signs *context tokens*, which record the writes that a client has seen.
     pub context_token_key: ContextTokenKey,
     pub store: Arc<Store>,
     /// Runs store operations, which may block on the disk, without stalling all of the runtime's worker
@@ -40,7 +40,7 @@ pub struct Replica {
     /// Whether the replica may serve watches. It is false if the store has stopped, or if the node is behind
     /// (may lack data and answers 503). Dropping the sender ends all watches.
     pub serving: watch::Receiver<bool>,
-    /// Supplies the time that decides which values have expired. See `expiry_time`.
+    /// Supplies the time that decides which values have expired. See `now_for_expiry`.
     pub clock: Arc<dyn TimeSource + Send + Sync>,
     /// Supplies the monotonic time that `clock` needs.
     pub monotonic_clock: MonotonicClock,
@@ -63,8 +63,11 @@ impl Replica {
     }
 
     /// Returns the current time for deciding whether values have expired. This is normally the wall-clock
-    /// time. The cluster has already removed the values that expired before its *expiry horizon*. A wall
-    /// clock that is far earlier than the horizon must be wrong, so the returned time is then corrected.
+    /// time.
+    ///
+    /// The *expiry horizon* is the time up to which the cluster has already removed expired values. If the
+    /// wall clock is far behind the horizon, the wall clock must be wrong, and this method returns a
+    /// corrected time.
     pub fn now_for_expiry(&self) -> ExpiryTime {
         self.clock.expiry_time(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
     }

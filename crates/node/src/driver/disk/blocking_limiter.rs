@@ -18,9 +18,9 @@ use tokio::task::block_in_place;
 /// The maximum number of concurrent store operations. Each may need one of the 512 threads in Tokio's
 /// blocking pool.
 const CONCURRENCY_MAX: usize = 256;
-/// How many times an operation yields while it waits for an inline slot. Even on an otherwise idle thread,
-/// this many yields take longer than an in-memory write. If no slot is free after that, the running
-/// operations may be blocked on the disk.
+/// How many times an operation yields while it waits for an inline slot. The number is large enough that the
+/// yields outlast an in-memory write, even on an otherwise idle thread. If no slot is free after that, the
+/// running operations may be blocked on the disk.
 const YIELDS_MAX: usize = 24;
 
 /// Limits the concurrency of operations that may block on the disk.
@@ -70,8 +70,8 @@ impl BlockingLimiter {
     }
 
     /// Runs a write. Concurrent writes are limited to the number of inline slots, because additional writers
-    /// would only wait for the store's lock. Each would also need a new thread, and the allocator retains
-    /// megabytes for every thread that has performed a write.
+    /// would only wait for the store's lock. Each additional writer would also need a new thread, and the
+    /// allocator retains megabytes for every thread that has performed a write.
     pub async fn run_write<T>(&self, work: impl FnOnce() -> T) -> T {
         let _write_permit = self.write_permits.acquire().await;
         self.run(work).await

@@ -28,8 +28,8 @@ use crate::exit::FatalError;
 pub struct DamageTracker {
     /// The damage found since the process started.
     report: Mutex<Option<DamageReport>>,
-    /// The damaged engine directories that this or an earlier process moved aside. They remain until an
-    /// operator removes them.
+    /// The damaged engine directories that this or an earlier process moved aside. The directories remain on
+    /// disk until an operator removes them.
     damaged_dirs: Mutex<Arc<[DamagedDir]>>,
 }
 
@@ -112,13 +112,12 @@ impl DamageTracker {
         self.lock().as_ref().filter(|report| !report.resolved).map(|report| report.description.clone())
     }
 
-    /// Returns the damage report for the status API.
+    /// Returns the damage report for the status API. In the API, `held_again` counts the recovered records
+    /// and `held_by_none` the unrecoverable ones. `healed` means that recovery is complete.
     pub fn view(&self) -> Option<DamageView> {
         self.lock().clone().map(|report| DamageView {
             found_at: Some(UnixMillis(report.detected_at_ms)),
             what: report.description,
-            // The public field names mean: `held_again` is recovered, `held_by_none` is unrecoverable,
-            // `healed` is resolved, and `kept_in` is the file with the saved bytes.
             records: report.damaged_record_count,
             held_again: report.recovered_count,
             held_by_none: report.unrecoverable_count,
@@ -154,7 +153,7 @@ impl DamageTracker {
                 Ok(Some(_)) => recovered += 1,
                 Ok(None) => {
                     unrecoverable += 1;
-                    tracing::warn!(%key, "no other member has an entry for the key of a lost record");
+                    tracing::warn!(%key, "cannot recover a lost record: no other member has an entry for its key");
                 }
                 // The store has stopped again. The keys are put back for the next incarnation to check.
                 Err(_) => return self.update(|report| report.unchecked_keys.extend(keys.iter().cloned())),
@@ -179,6 +178,7 @@ impl DamageTracker {
             }
             _ => "healed",
         };
+        // In the log line, `found` describes the damage, and "healed" means that recovery is complete.
         tracing::warn!(found = %report.description, held_again = recovered, held_by_none = unrecoverable, "{outcome}");
     }
 }
@@ -216,7 +216,7 @@ pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
         let engine = store.engine_for_recovery().filter(|_| store.open_report().is_healthy())?;
         // The engine may have buffered writes that can still fail, so flush it before reusing it.
         let flushed =
-            engine.flush().inspect_err(|error| tracing::error!(%error, "the engine has failed, too"));
+            engine.flush().inspect_err(|error| tracing::error!(%error, "cannot flush the storage engine"));
         flushed.is_ok().then_some(engine)
     };
     if let Ok(Some(engine)) = tokio::task::spawn_blocking(take_reusable_engine).await {

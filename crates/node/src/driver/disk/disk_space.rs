@@ -10,7 +10,8 @@
 //! - The engine's *headroom* is the free space that the engine needs for compaction.
 //!
 //! Values from other members have a lower threshold, because a node that rejects them diverges from its
-//! peers. The node rejects these values only once half of the headroom is used up. It always accepts deletes.
+//! peers. The node rejects these values only when little more than half of the headroom is free. Deletes are
+//! always accepted.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,11 +32,11 @@ use crate::settings::Settings;
 /// `DiskSpace::client_budget`.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// By default, `min_free` is the disk size divided by this, but at most `DEFAULT_MIN_FREE_CAP_BYTES`.
+/// By default, `min_free` is the disk size divided by this number, but at most `DEFAULT_MIN_FREE_CAP_BYTES`.
 const MIN_FREE_DIVISOR: u64 = 20;
 const DEFAULT_MIN_FREE_CAP_BYTES: u64 = 256 << 20;
 /// If `disk_kept_free` is set, the headroom is capped at this size. That is enough for the compactions that
-/// fjall starts on its own.
+/// the fjall engine starts on its own.
 const HEADROOM_BYTES_MAX: u64 = 4 << 30;
 /// Once free space is low, client writes resume only when it exceeds the threshold by
 /// `min_free / HYSTERESIS_DIVISOR`.
@@ -63,7 +64,7 @@ pub struct DiskSpace {
     client_budget: AtomicU64,
     /// The bytes charged to the budget since the last measurement.
     spent: AtomicU64,
-    /// Whether a write exceeded the budget. Compaction then runs as if the disk were low.
+    /// Whether a write exceeded the budget. Compaction then runs as if free space were low.
     was_over_budget: AtomicBool,
     measurement_request: Notify,
 }
@@ -168,9 +169,9 @@ impl DiskSpace {
         let was_low = self.is_low.load(Ordering::Relaxed);
         let is_low =
             usable < threshold.saturating_add(if was_low { min_free / HYSTERESIS_DIVISOR } else { 0 });
-        // The budget lets clients write until the usable space is `min_free / 2` below the threshold. An
-        // ordinary write therefore does not fail on the budget. It fails only after a measurement has set
-        // `is_low`.
+        // The budget lets clients write until the usable space is `min_free / 2` below the threshold. With
+        // this margin, a measurement normally sets `is_low` before the budget runs out. Only very large or
+        // very fast writes exceed the budget.
         let budget = usable.saturating_sub(threshold).saturating_add(min_free / 2).min(free);
         self.free.store(free, Ordering::Relaxed);
         self.threshold.store(threshold, Ordering::Relaxed);
@@ -210,7 +211,7 @@ pub fn spawn_monitor(
         .name("reclaim".into())
         .spawn(move || run_compaction_loop(&weak_node_state, &measured_rx))
     {
-        tracing::error!(%error, "cannot start the compaction thread: the space of deleted values is not reclaimed");
+        tracing::error!(%error, "cannot start the compaction thread: the space of deleted values will not be reclaimed");
     }
     tokio::spawn(async move {
         let space = &monitor.node_state.disk_space;

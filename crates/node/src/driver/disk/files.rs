@@ -30,7 +30,7 @@ pub struct DamagedFileError {
 ///
 /// | file | contents |
 /// |---|---|
-/// | `node` | the node ID, from the first start on |
+/// | `node` | the node ID, which is generated at the first start |
 /// | `member` | the member's metadata (`Meta`) |
 /// | `clock` | an upper bound on the timestamps that the clock has issued |
 /// | `engine/` | the store |
@@ -80,7 +80,7 @@ impl NodeFiles {
     /// cluster hashes records with its own secret key, so the old records would fail verification.
     pub fn check_can_found_cluster(&self) -> Result<(), FatalError> {
         if self.has_engine_data() {
-            let reason = "the file `member` is missing, and a new cluster could not read the store".into();
+            let reason = "the file `member` is missing, and the store cannot be read without it".into();
             return Err(FatalError::IdentityMismatch { path: self.path(), reason });
         }
         Ok(())
@@ -95,7 +95,8 @@ impl NodeFiles {
         FatalError::DataDirUnusable { path: self.path(), reason: reason.to_string(), is_transient: false }
     }
 
-    /// Converts the error for a file that is unreadable or damaged.
+    /// Converts an error from reading a file. A damaged file makes the data directory corrupt, and any other
+    /// error makes it unusable.
     fn convert_read_error(&self, error: SmallFileError) -> FatalError {
         match error {
             SmallFileError::Damaged { .. } => self.corrupt_dir_error(error),
@@ -278,10 +279,10 @@ mod tests {
         };
         quarantine_key("a");
         quarantine_key("b");
-        std::fs::rename(dir.path().join("quarantine"), dir.path().join("looked-at")).unwrap();
+        std::fs::rename(dir.path().join("quarantine"), dir.path().join("inspected")).unwrap();
         quarantine_key("c");
         assert_eq!(
-            (keys_in_file("looked-at"), keys_in_file("quarantine")),
+            (keys_in_file("inspected"), keys_in_file("quarantine")),
             (vec!["a".into(), "b".into()], vec!["c".into()])
         );
         assert!(files.quarantine_bytes() > 0);

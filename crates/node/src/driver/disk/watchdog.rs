@@ -31,7 +31,7 @@ impl DiskOperation {
 
     fn description(self) -> &'static str {
         match self {
-            Self::Flush => "a sync of the store",
+            Self::Flush => "a flush of the store",
             Self::ClockSave => "a write to the clock file",
             Self::ProtocolStep => "a read or write for replication",
             Self::DataDirOpen => "the opening of the data directory",
@@ -167,7 +167,7 @@ mod tests {
         }
         flushes.start();
         assert!((0..HANG_THRESHOLD_CHECKS).all(|_| check().is_none()));
-        assert!(check().unwrap().starts_with("the disk of /data hangs: a sync of the store"));
+        assert!(check().unwrap().starts_with("the disk of /data hangs: a flush of the store"));
         flushes.finish();
         assert_eq!(check(), None);
     }

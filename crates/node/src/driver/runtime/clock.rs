@@ -160,8 +160,8 @@ impl SharedClock {
         }
     }
 
-    /// Makes all future timestamps greater than `timestamp`, which this node may have sent to peers before it
-    /// restarted.
+    /// Makes all future timestamps greater than `timestamp`. This is for timestamps that the node may have
+    /// sent to peers before it restarted.
     pub fn advance_past(&self, timestamp: Hlc) {
         self.lock().advance_past(timestamp);
     }
@@ -237,7 +237,7 @@ fn run_renewal_loop(clock: &Weak<SharedClock>) {
         if needs_renewal {
             match clock.renew() {
                 Err(error) if last_logged.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL) => {
-                    tracing::error!(%error, "the clock's reservation cannot be written: writes are rejected until it can");
+                    tracing::error!(%error, "the clock's reservation cannot be written: writes are rejected until a retry succeeds");
                     last_logged = Some(Instant::now());
                 }
                 Ok(()) if last_logged.take().is_some() => {
@@ -274,7 +274,7 @@ mod tests {
         assert!(!clock.recently_used.load(Ordering::Relaxed), "the clock should be idle");
         let start = std::time::Instant::now();
         while clock.lock().reservation() <= initial_reservation {
-            assert!(start.elapsed() < Duration::from_secs(30), "never renewed");
+            assert!(start.elapsed() < Duration::from_secs(30), "the reservation was never renewed");
             let _ = clock.try_tick_after(Hlc::ZERO);
             thread::sleep(Duration::from_millis(20));
         }

@@ -14,8 +14,8 @@ use model::{NodeId, WriterId};
 use transport::{Inbox, TransportEvent};
 
 /// Frames in this size range are decoded on another thread. Decoding a smaller frame takes less time than
-/// waking a thread. A larger frame is also cheap to decode, because it stays packed until its repair session
-/// has accepted it.
+/// waking a thread. A frame above the range is also cheap to decode, because it is not unpacked until its
+/// repair session has accepted it.
 const OFFLOADED_FRAME_BYTES: RangeInclusive<usize> = 32 << 10..=wire::EAGER_UNPACK_BYTES_MAX;
 /// The maximum number of messages that were read from the inbox but are not handled yet. It is small because
 /// the inbox's memory limit counts only packed bytes, and an unpacked frame is much larger.

@@ -17,8 +17,8 @@ use tokio::sync::mpsc::UnboundedSender;
 /// The maximum number of workers. More would only contend for the store's write lock.
 const THREADS_MAX: usize = 2;
 /// The maximum number of merges queued or running per worker. Two merges are enough to keep a worker busy.
-/// More would delay incoming heartbeats, because the protocol thread handles those only after all merges have
-/// finished.
+/// More would delay incoming heartbeats, because the protocol thread handles a heartbeat only after all
+/// merges have finished.
 const MERGES_PER_WORKER_MAX: usize = 2;
 /// The minimum number of entries in a batch that goes to a worker. A smaller batch is merged on the calling
 /// thread, which is faster than waking a worker.
@@ -97,7 +97,8 @@ impl Drop for MergePool {
 impl Merger {
     fn merge(&self, op: u64, entries: &[(Key, Entry)]) {
         let (event, dot_collisions) = gossip::policy::store::merge(&self.store, op, entries);
-        // A dot identifies one write. A collision means that two different values have the same dot.
+        // A dot identifies one write. A collision means that two different values have the same dot, which is
+        // what "two contents" means in the log line.
         if dot_collisions > 0 {
             tracing::error!(
                 dots = dot_collisions,

@@ -87,7 +87,8 @@ impl PendingRequests {
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
         if self.pending.lock().remove(&self.reply_id).is_some() {
-            // If the channel is full, the protocol times the request out on its own a little later.
+            // If the channel is full, the cancellation is lost. That is harmless, because the request soon
+            // times out in the protocol thread as well.
             let _ = self.events.try_send(Event::Cancel { reply: self.reply_id });
         }
     }

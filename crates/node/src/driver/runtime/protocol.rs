@@ -1,6 +1,6 @@
 //! The event loop of the protocol thread. It passes events to the protocol state machine (`Core`) one at a
-//! time and executes the resulting actions in order. Only merges run concurrently: they write the entries
-//! that a repair session has received to the store.
+//! time and executes the resulting actions in order. The exception is merges, which store the entries
+//! received in a repair session. They run concurrently on other threads.
 //!
 //! The protocol has a dedicated thread because `Core` reads from and merges into the store, which may block
 //! on the disk. Client requests are served in the meantime.
@@ -312,7 +312,7 @@ impl Runtime for NodeRuntime<'_> {
 
     fn update_status(&mut self, status: Status) {
         // Update `serving` before `status`. A client's request to watch keys checks both. In the other order,
-        // it could pass the check of `status` and then be rejected because `serving` is still false.
+        // the request could pass the check of `status` and then be rejected because `serving` is still false.
         let is_serving = matches!(status.serving, ServingState::Ready | ServingState::Leaving);
         self.driver.serving.send_if_modified(|serving| std::mem::replace(serving, is_serving) != is_serving);
         self.driver.status.send_replace(status);

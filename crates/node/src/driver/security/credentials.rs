@@ -76,7 +76,7 @@ impl CredentialReloader {
         // be replaced.
         if let Some(reason) = keys.validity_error() {
             tracing::error!(
-                "the certificate of tls_cert {reason}: other nodes refuse this node until that changes"
+                "the certificate of tls_cert {reason}: other nodes reject this node until it has a valid certificate"
             );
         }
         source.log_credentials_in_use(&current, "members authenticate with the cluster secret");
@@ -92,6 +92,7 @@ impl CredentialReloader {
                 return Err(format!("the certificate of tls_cert {reason}"));
             }
             transport.set_keys(keys);
+            // This message means that the credentials were reloaded. The docs tell operators to wait for it.
             source.log_credentials_in_use(credentials, "what proves members was read anew");
             Ok(())
         };
@@ -151,6 +152,7 @@ impl CredentialSource {
     /// Logs the credentials in use. Each secret appears only as an ID that reveals nothing about the secret.
     fn log_credentials_in_use(&self, Credentials { secrets, certificates }: &Credentials, message: &str) {
         let accepted: Vec<String> = secrets.accepted().map(|secret| secret.id().to_string()).collect();
+        // True if the operator supplied the certificates. Otherwise they are derived from the cluster secret.
         let own_certificates = certificates.is_some();
         tracing::info!(used = %secrets.primary().id(), accepted = %accepted.join(","), own_certificates, "{message}");
         self.warn_on_loose_permissions();

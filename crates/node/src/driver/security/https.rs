@@ -63,7 +63,7 @@ impl CertificateResolver {
             // The advertised host is the first name in the setting `http_names`.
             let host = &self.host;
             tracing::warn!(
-                "the certificate of http_cert does not name {host}, the host that this node advertises: see http_names"
+                "the certificate of http_cert is not valid for {host}, the host that this node advertises; check the setting http_names"
             );
         }
     }
@@ -95,7 +95,7 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
     // A certificate outside its validity period does not prevent startup, because a client can choose to
     // accept it.
     if let Some(reason) = certified_key.cert.first().and_then(certificate::validity_error) {
-        tracing::error!("the certificate of http_cert {reason}: clients refuse it");
+        tracing::error!("the certificate of http_cert {reason}: clients will reject it");
     }
     let advertised = settings.advertised_http_address(settings.http, settings.gossip);
     let address = advertised.trim_start_matches("https://");

@@ -1,15 +1,17 @@
 //! Loads and reloads files that may change while the node runs, such as secrets and certificates.
 //!
 //! The node polls the files every second. It does not reload them on SIGHUP, because closing a terminal also
-//! sends that signal. A poll may see a partially written file. For example, during `cat old new > secret` the
-//! file briefly contains only one of the two secrets.
+//! sends that signal.
+//!
+//! A poll may see a partially written file. For example, during `cat old new > secret` the file briefly
+//! contains only one of the two secrets. A change therefore takes effect only once two consecutive reads
+//! agree, which also avoids loading a new certificate together with the old key.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// The interval between two reads. A change takes effect only once two consecutive reads agree. This avoids
-/// loading a partially written file, or a new certificate together with the old key.
+/// The interval between two reads.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of reads at startup if the files are invalid and keep changing.
@@ -88,7 +90,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn load_retries_while_files_are_being_replaced() {
         let parse_pair =
-            |pair: &(i32, i32)| (pair.0 == pair.1).then_some(pair.0).ok_or_else(|| "no pair".to_owned());
+            |pair: &(i32, i32)| (pair.0 == pair.1).then_some(pair.0).ok_or_else(|| "mismatch".to_owned());
         let attempts = Cell::new(0);
         let load_from = |results: &'static [Result<(i32, i32), &'static str>]| {
             attempts.set(0);
@@ -100,7 +102,7 @@ mod tests {
         };
         assert_eq!(load_from(&[Ok((1, 1))]).await, Ok(((1, 1), 1)));
         assert_eq!(load_from(&[Err("not there"), Ok((2, 1)), Ok((2, 2))]).await, Ok(((2, 2), 2)));
-        assert_eq!((load_from(&[Ok((2, 1))]).await, attempts.get()), (Err("no pair".to_owned()), 2));
+        assert_eq!((load_from(&[Ok((2, 1))]).await, attempts.get()), (Err("mismatch".to_owned()), 2));
         assert_eq!(
             (load_from(&[Err("a"), Err("b")]).await, attempts.get()),
             (Err("b".to_owned()), LOAD_ATTEMPTS_MAX)

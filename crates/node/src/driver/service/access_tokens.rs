@@ -28,6 +28,7 @@ use crate::access_token::{AccessToken, OPERATOR_NAME};
 
 use crate::driver::replica::Replica;
 
+/// The number of keys that are read from the store at a time when listing tokens.
 const PAGE_ROWS: usize = 1_000;
 
 /// How long a revocation waits for other members.
@@ -171,7 +172,8 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
     let key = storage_key(name).ok_or_else(no_such_token_error)?;
     let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
     let single_node_options = WriteOptions { conditions, ..WriteOptions::default() };
-    // Use a quorum if enough members are reachable, so that the revocation survives the loss of any node.
+    // Use a quorum if enough members are reachable, so that the revocation survives the loss of any node. `w`
+    // is the consistency level of the write.
     let quorum_options =
         WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..single_node_options.clone() };
     let result = match service.write(&key, None, &quorum_options, &WriteOp::Delete).await {

@@ -1,4 +1,5 @@
-//! Implements `AdminService`: access tokens, exports, imports, repairs and membership changes.
+//! Implements `AdminService`: access tokens, exports, imports, Merkle tree comparisons, repairs, membership
+//! changes and simulated partitions.
 
 use std::sync::Arc;
 use std::time::Duration;
