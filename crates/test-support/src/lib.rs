@@ -1,4 +1,5 @@
-//! Helpers shared by the tests of several crates and by the fuzz targets. Use this crate only as a dev-dependency.
+//! Helpers shared by the tests of several crates and by the fuzz targets. Use this crate only as a
+//! dev-dependency.
 //!
 //! | module | feature | contents |
 //! |---|---|---|

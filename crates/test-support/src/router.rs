@@ -13,6 +13,7 @@ use crate::fake::FakeService;
 
 /// The router backed by a `FakeService`. Requests do not go through a socket.
 pub struct TestApi {
+    /// The in-memory service behind the router, which tests can inspect.
     pub fake: Arc<FakeService>,
     pub router: Router,
 }
@@ -43,6 +44,7 @@ impl TestApi {
         TestApi { fake, router }
     }
 
+    /// Sends a request and reads the whole response. Adds a `Host` header if the request has none.
     pub async fn send(&self, mut request: Request<Body>) -> TestResponse {
         request.headers_mut().entry(header::HOST).or_insert(HeaderValue::from_static("localhost"));
         let response = self.router.clone().oneshot(request).await.unwrap();
@@ -114,7 +116,7 @@ impl TestResponse {
     }
 }
 
-/// Asserts that a problem document is complete and has the given status and type.
+/// Asserts that a problem document has the given status and type, a title, and a full sentence as its detail.
 pub fn assert_problem_document(document: &serde_json::Value, status: u16, problem_type: &str) {
     assert_eq!(document["type"], format!("urn:mangrove:problem:{problem_type}"));
     assert_eq!(document["status"], status);

@@ -1,9 +1,9 @@
 //! Access tokens, which authenticate HTTP clients. Nodes store only a hash of each token's secret.
 //!
-//! The *operator token* is a built-in token with full access. It is derived from the cluster secret, so an
-//! operator can use it before any other token exists. Every node accepts it, even a disconnected node, until
-//! the secret is replaced. Deriving it from the secret is safe, because anyone with the secret can already
-//! join the cluster and read and write all data.
+//! The *operator token* is a built-in token with full access. It is derived from the cluster secret (the key
+//! that all members share), so an operator can use it before any other token exists. Every node accepts the
+//! operator token, even while disconnected, until the cluster secret is replaced. The derivation is safe,
+//! because anyone with the cluster secret can already join the cluster and read and write all data.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Binds the gossip port, which carries both frames (TCP) and heartbeats (UDP).
+//! Binds the gossip port, which carries both protocol messages (TCP) and heartbeats (UDP).
 
 use std::io;
 use std::net::SocketAddr;
@@ -50,6 +50,7 @@ pub(super) struct Sockets {
     pub address: SocketAddr,
 }
 
+/// Binds TCP and UDP to the same port. For port 0, retries until it finds a port that is free for both.
 pub(super) async fn bind(requested: SocketAddr) -> Result<Sockets, BindError> {
     let mut attempt = 0;
     loop {

@@ -114,6 +114,7 @@ mod tests {
             params.self_signed(&key).unwrap().der().clone()
         };
         let (expired, not_yet_valid) = (new_certificate(1999, 2000), new_certificate(2998, 2999));
+        // 946_684_800 is 2000-01-01 in Unix seconds.
         assert_eq!(
             (expires_at(&expired), validity_error(&expired)),
             (Some(946_684_800), Some("has expired"))
@@ -126,7 +127,7 @@ mod tests {
         assert_eq!(
             nearest(&[new_certificate(2100, 2999), new_certificate(2200, 2999)]),
             7_258_118_400,
-            "the later start time applies"
+            "the chain becomes valid at the later start time, 2200-01-01"
         );
         assert!(
             is_valid_for_host(&expired, "a.example")

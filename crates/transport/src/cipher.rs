@@ -9,10 +9,10 @@
 //!
 //! - `sender_clock` is the sender's clock, which strictly increases. The receiver rejects a packet unless
 //!   this value is higher than all earlier values from the same boot ID.
-//! - `receiver_clock` is the sender's estimate of the receiver's clock. The sender extrapolates it from the
-//!   receiver's last packet. A packet is *fresh* if the estimate is within [`FRESHNESS_WINDOW`] of the actual
-//!   clock, and *stale* otherwise. A restart gives the receiver a new random clock, which makes all earlier
-//!   packets stale.
+//! - `receiver_clock` is the sender's estimate of the receiver's clock. The sender extrapolates the estimate
+//!   from the receiver's last packet. A packet is *fresh* if the estimate is within [`FRESHNESS_WINDOW`] of
+//!   the actual clock, and *stale* otherwise. A restart gives the receiver a new random clock, which makes
+//!   all earlier packets stale.
 //!
 //! If the sender does not know the receiver's clock, it queues the payload and sends an empty packet, called
 //! a *clock request*. A node answers a clock request or a stale packet with an empty packet that carries its
@@ -60,8 +60,9 @@ const FRESHNESS_WINDOW: Duration = Duration::from_secs(30);
 /// How long to keep the replay state of a boot ID after its last packet. After this time, the freshness check
 /// alone rejects any replayed packet from that boot ID.
 const REPLAY_STATE_TTL: Duration = Duration::from_secs(120);
-/// The maximum number of boot IDs with replay state. This allows several boot IDs per member in the largest
-/// cluster. Only authentic packets add a boot ID, so an attacker without the secret cannot fill the table.
+/// The maximum number of boot IDs with replay state. The limit allows several boot IDs per member in the
+/// largest cluster. Only authentic packets add a boot ID, so an attacker without the secret cannot fill the
+/// table.
 const BOOT_IDS_MAX: usize = 4_096;
 /// The maximum number of peers whose clocks are tracked.
 const PEERS_MAX: usize = 2_048;
@@ -93,6 +94,7 @@ impl fmt::Debug for DatagramCipher {
     }
 }
 
+/// The highest `sender_clock` received from one boot ID, and the time at which it arrived.
 struct ReplayState {
     highest_clock: u64,
     last_seen: Instant,
@@ -131,8 +133,8 @@ impl DatagramCipher {
         initial_clock: u64,
         now: Instant,
     ) -> DatagramCipher {
-        // Keep the clock far from overflow. Also keep it far from zero, because a `receiver_clock` of zero
-        // marks a clock request.
+        // Start the clock between 2^62 and 2^63. It must stay far from overflow, and also far from zero,
+        // because a `receiver_clock` of zero marks a clock request.
         let initial_clock = (initial_clock >> 2) | (1 << 62);
         let (replay_state, peers) = (BTreeMap::new(), BTreeMap::new());
         DatagramCipher {
@@ -155,7 +157,7 @@ impl DatagramCipher {
     /// Encrypts `payload` for the node `to` and returns one packet for each of that node's candidate
     /// addresses.
     ///
-    /// If the node's clock is unknown, queues the payload and returns clock requests instead. Returns no
+    /// If the receiver's clock is unknown, queues the payload and returns clock requests instead. Returns no
     /// packets if the cipher has no keys.
     pub(super) fn seal(
         &mut self,
@@ -302,6 +304,7 @@ impl DatagramCipher {
         Some(packet)
     }
 
+    /// Returns the value of this process's monotonic clock at `now`.
     fn clock(&self, now: Instant) -> u64 {
         self.initial_clock.saturating_add(micros(now.saturating_duration_since(self.started_at)))
     }
@@ -368,6 +371,7 @@ impl Header {
     }
 }
 
+/// Extrapolates a peer's clock from the value that it had at `observed_at`.
 fn estimate_clock(clock: u64, observed_at: Instant, now: Instant) -> u64 {
     clock.saturating_add(micros(now.saturating_duration_since(observed_at)))
 }
@@ -500,7 +504,7 @@ mod tests {
         assert_eq!(
             a.cipher.open(&captured, b.address, now),
             Err(BadInputKind::Replayed),
-            "sent back to its sender"
+            "a packet that is reflected to its sender counts as a replay"
         );
         // A delayed packet is stale once the freshness window has passed.
         let later = now + FRESHNESS_WINDOW + 10 * MS;
@@ -542,8 +546,8 @@ mod tests {
         let packet_for_c = a.cipher.seal_one(c.id, c.address, &payload, now).unwrap();
         let opened = b.cipher.open(&packet_for_c, a.address, now).unwrap();
         assert_eq!(opened, OpenedPacket { stale: true, ..OpenedPacket::default() }, "b must not reply");
-        // Node b's packet arrives with node c's source address. Node a must not take it as a report of c's
-        // clock.
+        // Node b's packet arrives with node c's source address. Node a must not mistake the packet's clock
+        // for node c's.
         let packet_from_b = b.cipher.seal_one(a.id, a.address, &payload, now).unwrap();
         assert_eq!(a.cipher.open(&packet_from_b, c.address, now).unwrap().payload, Some(payload.clone()));
         let next_packet_for_c = a.cipher.seal_one(c.id, c.address, &payload, now).unwrap();

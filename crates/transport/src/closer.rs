@@ -15,7 +15,7 @@ pub(super) struct Closer {
 
 impl Closer {
     /// Creates a closer. Cancelling `parent` also closes the connection. The transport cancels `parent` when
-    /// this node's current incarnation (its run as a member) ends.
+    /// this node's *incarnation* (its current run) ends.
     pub(super) fn new(parent: &CancellationToken) -> Closer {
         Closer { cancellation: parent.child_token(), reason: OnceLock::new() }
     }

@@ -2,6 +2,8 @@
 //!
 //! The `bad_*` counters count invalid input. Their names, without the prefix, are public metric labels and
 //! must not change. `record_bad_input` maps each `BadInputKind` to its counter.
+//!
+//! A *frame* is a length-prefixed protocol message on a TCP connection. A *datagram* is a UDP heartbeat.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -64,7 +66,7 @@ counters! {
     /// Connections closed because a length prefix exceeded the frame limit, which is typical of other
     /// protocols' traffic.
     bad_too_long,
-    /// Connections that closed in the middle of a frame.
+    /// Connections that were cut off in the middle of a frame.
     bad_cut,
     /// Connections closed because their first frame was not a valid handshake.
     bad_first_frame,
@@ -76,7 +78,7 @@ counters! {
     bad_target,
     /// Connections closed because the handshake timed out.
     bad_hello_timeout,
-    /// Connections closed by the idle timeout.
+    /// Connections closed because the peer was silent for the whole idle timeout.
     bad_silent,
     /// Connections refused because of a connection limit.
     bad_too_many,
@@ -93,7 +95,8 @@ counters! {
     bad_certificate,
     /// Connections closed because of a TLS protocol error.
     bad_tls,
-    /// Datagrams that could not be decrypted because they used another secret or were altered.
+    /// Encrypted (sealed) datagrams that could not be decrypted, because they used another secret or were
+    /// altered.
     bad_seal,
     /// Datagrams rejected as replays.
     bad_replayed,

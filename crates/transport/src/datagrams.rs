@@ -91,7 +91,8 @@ async fn extract_payload(
     let Some(cipher) = &shared.cipher else {
         // Every encrypted datagram starts with `MAGIC`.
         if bytes.starts_with(&MAGIC) {
-            let reason = "an encrypted heartbeat, but this node has no cluster secret: pass it the sender's secret with --secret-file";
+            let reason = "received an encrypted heartbeat, but this node has no cluster secret: start this \
+                          node with the sender's --secret-file";
             shared.report_bad_input(from, BadInputKind::UnexpectedlyEncrypted, reason);
             return None;
         }
@@ -100,8 +101,8 @@ async fn extract_payload(
     let opened = lock(cipher).open(bytes, from, std::time::Instant::now());
     match opened {
         Ok(OpenedPacket { payload, replies, stale }) => {
-            // A stale packet is too old, or was meant for another node or for an earlier process of this
-            // node.
+            // A stale packet is too old, was addressed to another node, or was addressed to this node before
+            // its last restart.
             if stale {
                 increment(&shared.counters.datagrams_stale);
             }
@@ -112,12 +113,17 @@ async fn extract_payload(
             payload
         }
         Err(kind) => {
-            shared.report_bad_input(from, kind, match kind {
-                BadInputKind::Unencrypted => "an unencrypted heartbeat: pass this node's cluster secret to the sender with --secret-file",
-                BadInputKind::DecryptionFailed => "a heartbeat sealed by another secret, or altered: compare --secret-file on both nodes",
-                BadInputKind::Replayed => "a heartbeat that was sent before",
+            let reason = match kind {
+                BadInputKind::Unencrypted => {
+                    "received an unencrypted heartbeat: start the sender with this node's --secret-file"
+                }
+                BadInputKind::DecryptionFailed => {
+                    "a heartbeat sealed by another secret, or altered: compare --secret-file on both nodes"
+                }
+                BadInputKind::Replayed => "a heartbeat that was sent before was received again",
                 _ => "too many distinct heartbeat senders",
-            });
+            };
+            shared.report_bad_input(from, kind, reason);
             None
         }
     }
@@ -164,6 +170,7 @@ struct DatagramSender {
 }
 
 impl DatagramSender {
+    /// Sends the datagram to the cached addresses of `host_port`, and starts a DNS lookup if one is due.
     async fn dispatch(&self, host_port: String, datagram: Datagram) {
         let plan = lock(&self.shared.dns_cache).plan_send(&host_port, &datagram, Instant::now());
         if plan.dropped {
@@ -187,6 +194,7 @@ impl DatagramSender {
         });
     }
 
+    /// Caches the result of a DNS lookup, and sends the datagrams that were waiting for it.
     async fn handle_resolved(&self, host_port: &str, addresses: &[SocketAddr]) {
         let (targets, pending) =
             lock(&self.shared.dns_cache).handle_resolved(host_port, addresses, Instant::now());

@@ -1,5 +1,6 @@
 //! Opens outbound connections: resolves the host name, tries each address, and performs the TLS and Mangrove
-//! handshakes.
+//! handshakes. In the Mangrove handshake, this node identifies itself with a `Hello`, and the peer responds
+//! with a `Welcome` or a refusal.
 
 use std::io;
 use std::net::SocketAddr;
@@ -39,6 +40,7 @@ pub(super) enum DialError {
     Untrusted { remote: SocketAddr, tls_error: TlsError },
     #[error("{remote} sent an invalid response: {reason}")]
     BadResponse { remote: SocketAddr, reason: String },
+    /// This node is simulating a network partition (a *drill*).
     #[error("this node is isolated by a drill")]
     Isolated,
 }
@@ -149,13 +151,14 @@ async fn dial_address(
     let (reader, writer, auth, response) = connect_and_handshake(params, remote).await?;
     match response {
         HandshakeResponse::Welcome { welcome, .. } if welcome.from != peer => {
-            Err(bad_response(format!("it is node {}", welcome.from)))
+            Err(bad_response(format!("expected node {peer}, but reached node {}", welcome.from)))
         }
         HandshakeResponse::Welcome { transport_version, .. }
             if transport_version < limits.transport_version_min
                 || transport_version > limits.transport_version_max =>
         {
-            Err(bad_response(format!("wire version {transport_version}")))
+            // Messages for operators call the transport version the "wire version".
+            Err(bad_response(format!("unsupported wire version {transport_version}")))
         }
         HandshakeResponse::Welcome { transport_version, welcome } => {
             let capabilities = limits.negotiate_capabilities(welcome.capabilities, transport_version);

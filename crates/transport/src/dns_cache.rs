@@ -40,7 +40,8 @@ struct CachedHost {
     addresses: Vec<SocketAddr>,
     /// The preferred address, and the number of datagrams sent to it since its last response.
     preferred: Option<(SocketAddr, u32)>,
-    /// The time of the last successful lookup, or `None` if there was none or the entry was invalidated.
+    /// The time of the last successful lookup, or `None` if no lookup has succeeded yet or the entry was
+    /// invalidated.
     resolved_at: Option<Instant>,
     last_lookup_started_at: Option<Instant>,
     is_resolving: bool,
@@ -131,7 +132,7 @@ impl DnsCache {
         }
     }
 
-    /// Returns whether a new host fits. If the cache is full, first evicts the least recently used host.
+    /// Evicts the least recently used host if the cache is full, and returns whether a new host now fits.
     /// Hosts with a lookup in progress are never evicted.
     fn try_free_slot(&mut self) -> bool {
         if self.hosts.len() < self.capacity {
@@ -207,7 +208,7 @@ mod tests {
         assert_eq!(
             (&expired.targets, expired.should_resolve),
             (&resolved, true),
-            "sent to the known address meanwhile"
+            "an expired entry stays in use during the new lookup"
         );
         cache.handle_resolved("a:1", &[], at(5_003));
         let after_failure = cache.plan_send("a:1", &datagram, at(5_500));
@@ -244,7 +245,7 @@ mod tests {
             assert_eq!(
                 cache.plan_send("a:1", &datagram, at(3)).targets,
                 all,
-                "the preferred address is silent"
+                "all addresses are used once the preferred address stops responding"
             );
         }
         cache.record_source(all[2]);
@@ -252,7 +253,7 @@ mod tests {
         assert_eq!(
             cache.plan_send("a:1", &datagram, at(5)).targets,
             all[..2],
-            "the preferred address was removed"
+            "a preferred address is discarded once DNS no longer returns it"
         );
     }
 

@@ -1,19 +1,19 @@
 //! Detects duplicate nodes: two processes with the same node ID, typically started from copies of one data
 //! directory.
 //!
-//! Each process has its own incarnation ID. When a new incarnation of a peer connects, a member first probes
-//! the old incarnation. If the old incarnation still responds, the member refuses the new one. Without this
-//! check, two processes would write as one member, and the cluster would wrongly assume that each process
-//! stores all of that member's writes.
+//! Each process is a separate *incarnation* (run) of the node, and has its own incarnation ID. When a new
+//! incarnation of a peer connects, a member first probes the old incarnation. If the old incarnation still
+//! responds, the member refuses the new one. Without this check, two processes would write as one member, and
+//! the cluster would wrongly assume that each process stores all of that member's writes.
 //!
 //! If two duplicates start at the same time, some members may accept the first and some the second. The
 //! member with the lowest node ID breaks the tie. Whichever process that member accepted continues, and the
 //! other process exits.
 //!
-//! One member may refuse the first process while another member refuses the second. At least one process must
-//! survive this. A refused process therefore *isolates* itself: it closes its connections and stops
-//! responding. It then asks the refusing member again, and exits only if the other process still responds to
-//! that member's probe. An isolated process does not respond, so at most one of the two is refused again.
+//! Both processes may be refused, each by a different member, but at least one must keep running. A refused
+//! process therefore *isolates* itself: it closes its connections and stops responding. It then asks the
+//! refusing member again, and exits only if the other process still responds to that member's probe. An
+//! isolated process does not respond, so at most one of the two is refused again.
 
 use std::time::Duration;
 
@@ -44,9 +44,9 @@ const RECHECK_ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_ISOLATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Shared {
-    /// Checks whether the sender of `hello` duplicates a running process. If this node is connected to
-    /// another incarnation with the same node ID, probes that incarnation. Returns its address if it
-    /// responds.
+    /// Checks whether the sender of `hello` (a handshake request) duplicates a running process. If this node
+    /// is connected to another incarnation with the same node ID, probes that incarnation. Returns its
+    /// address if it responds.
     pub(super) async fn find_live_duplicate(&self, identity: &Identity, hello: &Hello) -> Option<String> {
         let existing_connection = self
             .inbound_links
@@ -101,7 +101,7 @@ impl Transport {
     /// Isolates this process and repeats the duplicate check with the member that refused it.
     ///
     /// If the member refuses again, returns the refusal. This process must then exit. It stays isolated until
-    /// then, because peers would attribute its messages to the other process.
+    /// it exits, because peers would otherwise attribute its messages to the other process.
     ///
     /// Otherwise, ends the isolation and returns `None`.
     pub async fn isolate_and_recheck_duplicate(&self, refused_by: NodeId) -> Option<Refusal> {

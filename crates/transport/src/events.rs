@@ -1,5 +1,7 @@
 //! The transport's events, and the bounded inbox that delivers them to the driver (the code that runs the
 //! protocol).
+//!
+//! A *frame* is a length-prefixed protocol message on a TCP connection. A *datagram* is a UDP heartbeat.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -39,7 +41,7 @@ pub enum TransportEvent {
         /// The source address of the connection.
         remote: SocketAddr,
     },
-    /// This node has connected to a peer and starts to write the queued frames.
+    /// This node has connected to a peer and will now write the queued frames.
     Dialed {
         /// The peer that was dialed.
         peer: NodeId,
@@ -172,6 +174,7 @@ impl fmt::Display for DisconnectReason {
             DisconnectReason::Unreachable => "cannot be reached",
             DisconnectReason::NotDurable => "a write cannot be made durable",
             DisconnectReason::CertificateRejected => "the peer's certificate is no longer accepted",
+            // A drill is a simulated network partition.
             DisconnectReason::Isolated => "this node is isolated by a drill",
             DisconnectReason::ShuttingDown => "this node is stopping",
         })

@@ -1,4 +1,4 @@
-//! Delays outgoing frames until their data is durable.
+//! Delays outgoing frames (protocol messages) until their data is durable.
 //!
 //! A frame may reveal local writes that are not on disk yet. Such a frame waits for those writes, so that a
 //! peer never learns of a write that this node could lose in a crash.
@@ -20,8 +20,9 @@ pub struct DurabilityGate {
 
 impl DurabilityGate {
     /// Creates a gate from `wait_fn`, which takes a sequence number and returns a future. The future must
-    /// complete when all writes up to and including that number are durable. It must fail if they never will
-    /// be. After a failure, the transport drops the waiting frame and closes the connection.
+    /// complete when all writes up to and including that number are durable. It must fail if those writes
+    /// cannot be made durable. After a failure, the transport drops the waiting frame and closes the
+    /// connection.
     pub fn new<F, R, E>(wait_fn: F) -> DurabilityGate
     where
         F: Fn(Seq) -> R + Send + Sync + 'static,

@@ -11,8 +11,8 @@
 //! protocol features that it supports.
 //!
 //! The caller sends its incarnation (the ID of its current run) once, in the handshake, rather than in each
-//! frame. All frames of a connection therefore belong to one incarnation. This lets the receiver check the
-//! incarnation of every frame, whatever the frame's type.
+//! frame. All frames of a connection therefore belong to one incarnation, and the receiver can check it for
+//! frames of every type.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use gossip::capabilities::Capabilities;
@@ -50,9 +50,11 @@ pub(super) enum ConnectionPurpose {
 pub(super) struct Hello {
     pub cluster: ClusterId,
     pub from: NodeId,
+    /// The node that the caller wants to reach, or `None` if any node will do.
     pub to: Option<NodeId>,
     pub incarnation: WriterId,
     pub name: String,
+    /// The addresses that the caller advertises.
     pub contact: ContactRecord,
     /// The sender's capabilities, or `None` if the sender is an older release that does not advertise any.
     #[serde(skip)]
@@ -95,7 +97,7 @@ pub(super) enum HandshakeResponse {
     JoinResponse(Bytes),
 }
 
-/// An error in encoding or decoding a handshake frame.
+/// An error in encoding or decoding a handshake frame. The messages omit their subject, which is the frame.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(super) enum HandshakeFormatError {
     #[error("does not start with a Mangrove header")]
@@ -201,6 +203,7 @@ fn encode_frame(kind: u8, version_min: u16, version_max: u16, body: &[u8]) -> By
     bytes.freeze()
 }
 
+/// Splits a handshake frame into its kind, its lowest and highest transport version, and its body.
 fn split_frame(mut bytes: Bytes) -> Result<(u8, u16, u16, Bytes), HandshakeFormatError> {
     let body = if bytes.len() < HEADER_BYTES { None } else { Some(bytes.split_off(HEADER_BYTES)) };
     match (bytes.as_ref(), body) {

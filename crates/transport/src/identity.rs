@@ -10,7 +10,7 @@ pub const IDENTITY_FIELD_BYTES_MAX: usize = 255;
 /// The addresses that a node advertises.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContactRecord {
-    /// The `host:port` for frames and heartbeats.
+    /// The `host:port` for traffic between members.
     pub gossip: String,
     /// The `host:port` of the HTTP API.
     pub http: String,
@@ -27,7 +27,8 @@ pub struct Identity {
     pub cluster: ClusterId,
     /// This node's ID.
     pub node: NodeId,
-    /// The ID of this node's current incarnation, which changes whenever the node restarts.
+    /// The ID of this node's current run (its *incarnation*). It changes whenever the node restarts, and also
+    /// identifies the node's writes.
     pub incarnation: WriterId,
     /// The human-readable node name: 1 to 255 bytes without control characters.
     pub name: String,

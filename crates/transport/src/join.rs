@@ -1,4 +1,5 @@
-//! Sends a join request. The request and its response are the only frames on a short-lived connection.
+//! Sends a request to join a cluster. The request and its response are the only frames on a short-lived
+//! connection.
 
 use std::io;
 
@@ -54,7 +55,7 @@ pub enum JoinError {
         reason: String,
     },
     /// The request exceeds the size limit and was not sent.
-    #[error("the join request has {length} bytes, but the limit is {max}")]
+    #[error("the join request is {length} bytes long, but the limit is {max}")]
     TooLong {
         /// The length of the request in bytes.
         length: usize,
@@ -101,8 +102,8 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
 }
 
 impl JoinError {
-    /// Returns whether a Mangrove node responded, but refused the request or failed the TLS handshake. The
-    /// caller then knows that a node is running at that address, and that it may be a cluster member.
+    /// Returns whether a Mangrove node responded, but refused the request or failed the TLS handshake. Either
+    /// error shows that a node is running at that address and may be a cluster member.
     pub fn is_rejection(&self) -> bool {
         matches!(self, JoinError::Refused { .. } | JoinError::Untrusted { .. })
     }

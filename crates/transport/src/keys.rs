@@ -34,8 +34,8 @@ use crate::tls::TlsError;
 const PKCS8_ED25519_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// A DNS name that all members' certificates share, unless the operator provides the certificates. A dialing
-/// node verifies this name if it does not know the remote node's ID, as when it joins through a seed.
+/// A DNS name that every certificate derived from a cluster secret contains. A dialing node verifies this
+/// name if it does not know the remote node's ID, as when it joins through a seed.
 const ANY_MEMBER_DNS_NAME: &str = "member.mangrove.internal";
 
 /// An error in building `ClusterKeys`.
@@ -87,7 +87,8 @@ pub struct ClusterKeys {
     operator_token_hashes: Vec<Hash>,
     client_verifier: Arc<dyn ClientCertVerifier>,
     server_verifier: Arc<WebPkiServerVerifier>,
-    /// Whether certificates identify nodes by node ID rather than by host name.
+    /// True for certificates derived from a secret, which contain the node ID. False for the operator's
+    /// certificates, which contain the host name.
     identifies_by_node_id: bool,
     /// The expiry time of this node's certificate, in Unix seconds.
     expires_at: Option<u64>,
@@ -185,7 +186,7 @@ impl ClusterKeys {
         match keys.verify_client(&chain, time).and_then(|()| verify_as_server()) {
             Ok(()) => Ok(keys),
             Err(error) => Err(KeysError(format!(
-                "other nodes, which reach this one at {address}, would refuse the certificate of tls_cert: {}",
+                "other nodes would reject the certificate in tls_cert when they connect to {address}: {}",
                 TlsError::from_rustls(&error).message
             ))),
         }
@@ -204,7 +205,7 @@ impl ClusterKeys {
         let expires_at = chain.first().filter(|_| !identifies_by_node_id).and_then(certificate::expires_at);
         let validity_error = chain.iter().find_map(certificate::validity_error);
         let authority_error =
-            |error: &dyn fmt::Display| KeysError(format!("the authorities cannot be used: {error}"));
+            |error: &dyn fmt::Display| KeysError(format!("the CA certificates cannot be used: {error}"));
         let client_verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
                 .build()
@@ -359,7 +360,8 @@ mod frozen {
 
     #[test]
     fn values_derived_from_secret_are_frozen() {
-        // The file records the keys, names and access tokens that are derived from `SECRET`.
+        // The file records the keys, names and access tokens that are derived from `SECRET`. The first
+        // argument of each check is the label of an entry in that file.
         let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/proofs.txt"));
         let secrets = Secrets::parse(SECRET).unwrap();
         let secret = secrets.primary();

@@ -22,7 +22,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `peer`, `dial`, `writer`, `join` | Outbound connections and join requests. The send queue is in [`gossip::policy::outgoing`]. |
+//! | `peer`, `dial`, `writer`, `join` | Outbound connections and join requests |
 //! | `bind`, `inbound` | The gossip port and inbound connections |
 //! | `tls` | Plain TCP or TLS streams, and descriptions of TLS errors |
 //! | `handshake`, `identity`, `refusal` | The first exchange on a connection |
@@ -37,6 +37,8 @@
 //! | `shared` | State shared by the transport's tasks |
 //! | `gate` | Delaying a frame until its data is durable |
 //! | `limits`, `counters`, `log_throttle` | Limits and timeouts, counters, and log rate limiting |
+//!
+//! The send queue is in [`gossip::policy::outgoing`].
 
 pub mod access_token;
 mod bind;
@@ -107,7 +109,7 @@ pub struct Transport {
     shared: Arc<Shared>,
     datagram_queue: mpsc::Sender<AddressedDatagram>,
     address: SocketAddr,
-    /// Closes when the last background task has exited.
+    /// A channel that closes when the last background task has exited.
     tasks_done: Arc<tokio::sync::Mutex<mpsc::Receiver<()>>>,
 }
 
@@ -117,6 +119,7 @@ impl Transport {
     ///
     /// Peer connections are refused until [`Transport::set_identity`] is called, but join requests and
     /// datagrams are delivered immediately. If `keys` is set, only authenticated traffic is accepted.
+    /// `durability_gate` delays each outgoing frame until the writes that it depends on are on disk.
     ///
     /// # Errors
     /// Returns [`BindError`] if either socket cannot be bound. Neither socket stays bound in that case.
@@ -145,9 +148,9 @@ impl Transport {
 
     /// Sets this node's identity, which enables dialing and accepting peers.
     ///
-    /// If the cluster, node ID or incarnation changes, all connections are closed and all queued frames are
-    /// dropped. If only the name or the advertised addresses change, existing connections stay open and later
-    /// handshakes carry the new values.
+    /// If the cluster, node ID or incarnation (the ID of this node's current run) changes, all connections
+    /// are closed and all queued frames are dropped. If only the name or the advertised addresses change,
+    /// existing connections stay open and later handshakes carry the new values.
     ///
     /// # Errors
     /// Returns [`IdentityError`], and changes nothing, if peers would reject the name or an address.
@@ -190,8 +193,8 @@ impl Transport {
 
     /// Sets a peer's address, as `host:port`. The host name is resolved again for each connection.
     ///
-    /// An open connection stays open. If a redial is waiting for its backoff, the new address is dialed
-    /// immediately.
+    /// An open connection stays open. If the transport is backing off after a failed dial, it dials the new
+    /// address immediately.
     pub fn set_peer_address(&self, peer: NodeId, address: &str) {
         if self.shared.shutdown_started.is_cancelled() {
             return;

@@ -1,4 +1,6 @@
 //! The transport's configurable limits and timeouts.
+//!
+//! A *frame* is a length-prefixed protocol message on a TCP connection. A *datagram* is a UDP heartbeat.
 
 use std::time::Duration;
 
@@ -6,8 +8,8 @@ use gossip::capabilities::Capabilities;
 use gossip::policy::outgoing;
 
 /// The transport version that introduced `Capabilities::MEMBER_GC`, the garbage collection of removed members
-/// from the membership. A peer with this version supports that feature even if its handshake lists no
-/// capabilities. The wire format is otherwise the same as in version 1.
+/// from the membership. A peer with this version is assumed to support that feature if its handshake has no
+/// list of capabilities (optional protocol features). The wire format is otherwise the same as in version 1.
 const TRANSPORT_VERSION_MEMBER_GC: u16 = 2;
 
 /// Limits on sizes, counts and durations. The defaults are for production; tests lower them.
@@ -15,7 +17,7 @@ const TRANSPORT_VERSION_MEMBER_GC: u16 = 2;
 pub struct Limits {
     /// The maximum frame length in bytes, in both directions. Receiving a longer frame closes the connection.
     pub frame_bytes_max: usize,
-    /// The maximum length in bytes of a handshake message (hello, welcome or refusal).
+    /// The maximum length in bytes of a handshake message (the request or its response).
     pub handshake_bytes_max: usize,
     /// The maximum length of a join request in bytes. The response is limited by `frame_bytes_max`.
     pub join_request_bytes_max: usize,

@@ -9,7 +9,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: usize = 1_024;
 
 /// Tracks when a message about each address was last logged. The table is bounded. While it is full of recent
-/// entries, bad input from other addresses is counted but not logged.
+/// entries, nothing is logged for addresses that are not in the table.
 #[derive(Debug, Default)]
 pub(super) struct LogThrottle {
     last_logged: Mutex<BTreeMap<IpAddr, Instant>>,

@@ -1,4 +1,5 @@
-//! The outbound state for one peer: its address, its send queue, and the task that dials and redials it.
+//! The outbound state for one peer: its address, its queue of frames (protocol messages), and the task that
+//! dials and redials it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -34,7 +35,7 @@ pub enum SendError {
     #[error("no address is known for this peer")]
     NoAddress,
     /// The frame is empty or exceeds the maximum frame length.
-    #[error("a frame must have at least one byte and must not be longer than the limit")]
+    #[error("the frame is empty or exceeds the maximum frame length")]
     InvalidLength,
     /// The transport is shutting down.
     #[error("the transport is stopping")]
@@ -98,7 +99,7 @@ impl Peer {
     pub(super) fn handle_inbound_connection(&self, address: &str) {
         let mut state = lock(&self.state);
         // If the peer advertises a new address, dialing the old one is pointless. The driver (the code that
-        // runs the protocol) will soon set the new address, and that also skips the backoff.
+        // runs the protocol) will soon set the new address, and `set_address` also skips the backoff.
         if state.address == address {
             state.skip_backoff = true;
             self.wake.notify_one();
@@ -134,8 +135,9 @@ impl Peer {
     /// connection.
     pub(super) fn close(&self, shared: &Shared, reason: DisconnectReason) {
         let mut state = lock(&self.state);
-        // Discarding the frames starts a new queue generation. The old connection is bound to the old
-        // generation, so it cannot take frames that are queued later.
+        // Discarding the frames increments the queue's *generation* number. A connection takes frames only
+        // from the generation in which it was opened, so the old connection cannot take frames that are
+        // queued later.
         let queue_generation = state.queue.generation();
         increment_by(&shared.counters.frames_dropped, state.queue.discard_generation(queue_generation));
         state.rpc_client = RpcClient::default();
@@ -144,8 +146,8 @@ impl Peer {
         }
     }
 
-    /// Calls `close` if the new inbound connection `newer` shows that the outbound connection leads to a
-    /// different incarnation of the peer.
+    /// Calls `close` if the outbound connection and the new inbound connection `newer` belong to different
+    /// incarnations of the peer, which means that the peer has restarted.
     pub(super) fn close_if_superseded(&self, shared: &Shared, newer: Connection) {
         let outbound =
             self.connected_incarnation().map(|(incarnation, _)| Connection { dialed: true, incarnation });
@@ -241,8 +243,8 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
             () = peer.wait_until_connection_unneeded(shared) => break,
         }
         // Only an address change resets the backoff to its minimum. An inbound connection merely skips one
-        // wait. If it also reset the backoff, two members that keep closing each other's connections would
-        // barely back off.
+        // wait. If an inbound connection also reset the backoff, two members that keep closing each other's
+        // connections would barely back off.
         if lock(&peer.state).address != address {
             retry.backoff.reset();
         }
@@ -278,6 +280,7 @@ async fn wait_for_skip_backoff(peer: &Peer) {
     }
 }
 
+/// Counts and logs a failed dial. If the oldest queued frame has timed out, drops all queued frames.
 async fn handle_dial_error(
     peer: &Peer,
     shared: &Shared,

@@ -1,11 +1,13 @@
 //! Small request-response calls between peers, on dedicated connections.
 //!
-//! RPCs serve quorum reads. An HTTP client waits for each one, so this path avoids waking other threads. The
-//! connection runs on the requesting task's runtime, and the server handles each request on the task that
-//! reads it. Routing the requests through both nodes' protocol threads made such reads five times slower.
+//! RPCs serve quorum reads. An HTTP client is waiting for each read, so the RPC path avoids the latency of
+//! waking other threads. The connection runs on the requesting task's runtime, and the server handles each
+//! request on the task that reads it. Routing the requests through the threads that run each node's gossip
+//! protocol would make quorum reads five times slower.
 //!
 //! RPCs are only an optimization. If no connection exists or a request gets no response, the caller sends the
-//! request as an ordinary protocol frame instead. Connections are dialed on demand and closed when idle.
+//! request as an ordinary frame (a gossip protocol message) instead. Connections are dialed on demand and
+//! closed when idle.
 //!
 //! RPCs are read-only, so their order relative to protocol events does not matter. If the responses show that
 //! members hold different data, the gossip protocol merges and repairs that data.
@@ -38,8 +40,8 @@ use crate::tls::{DetachedStream, Writer};
 
 const REQUEST_BYTES_MAX: usize = 2 << 10;
 const RESPONSE_BYTES_MAX: usize = 64;
-/// The maximum number of in-flight requests per peer. The responses to this many requests fit into the socket
-/// buffers. The server therefore never blocks on a write, and the two sides cannot deadlock.
+/// The maximum number of in-flight requests per peer. The limit is low enough that all responses fit into the
+/// socket buffers. The server therefore never blocks on a write, and the two sides cannot deadlock.
 const IN_FLIGHT_MAX: usize = 512;
 /// The connection is closed if a request waits this long for its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -155,6 +157,7 @@ async fn run_client(
     mut requests: mpsc::Receiver<RpcRequest>,
 ) -> DisconnectReason {
     reader.decoder_mut().set_max_frame_length(RESPONSE_BYTES_MAX);
+    // Each entry holds the time at which a request was sent, its reply channel and its permit.
     let mut in_flight: VecDeque<(Instant, ReplySender, OwnedSemaphorePermit)> = VecDeque::new();
     let (mut batch, mut buffer) = (Vec::new(), BytesMut::new());
     let mut slow_request_timer = pin!(sleep(SLOW_REQUEST_THRESHOLD));
@@ -270,7 +273,7 @@ pub(super) async fn serve(
     stream: DetachedStream,
 ) -> DisconnectReason {
     let Ok((reader, mut writer)) = stream.attach() else { return DisconnectReason::ConnectionError };
-    // The server's timeout is longer so that the client is the one to close an idle connection.
+    // The server's idle timeout is twice the client's, so that the client closes an idle connection first.
     let idle_timeout = shared.limits.idle_timeout * 2;
     let mut requests = FramedRead::new(ReadTimeout::new(reader, idle_timeout), codec(REQUEST_BYTES_MAX));
     let mut queued_responses: VecDeque<(Bytes, Seq)> = VecDeque::new();

@@ -134,6 +134,7 @@ impl Secrets {
         for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().starts_with('#')) {
             // `cat` joins two secrets without a separator if the first file has no trailing newline.
             let line = line.replace(PREFIX, &format!(" {PREFIX}"));
+            // `BOM` is the byte order mark, which some editors put at the start of a file.
             let words = line.split(|character: char| {
                 character.is_whitespace() || character == ',' || BOM.contains(character)
             });

@@ -28,7 +28,8 @@ use crate::isolation::Isolation;
 use crate::rpc::RpcHandler;
 use crate::tls::PeerAuth;
 
-/// This node's current identity, and a cancellation token for the connections that were opened under it.
+/// This node's current *incarnation* (run): its identity, and a token that cancels the connections opened
+/// with that identity.
 #[derive(Debug)]
 pub(super) struct LocalIncarnation {
     pub identity: Identity,
@@ -41,7 +42,7 @@ pub(super) struct Shared {
     pub limits: Limits,
     pub counters: Counters,
     pub log_throttle: LogThrottle,
-    /// Delays an outgoing frame until the store writes that it depends on are durable.
+    /// Delays an outgoing frame (protocol message) until the store writes that it depends on are durable.
     pub durability_gate: DurabilityGate,
     pub event_sender: EventSender,
     pub rpc_handler: OnceLock<RpcHandler>,
@@ -52,6 +53,7 @@ pub(super) struct Shared {
     pub peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     /// The resolved addresses of datagram destinations.
     pub dns_cache: Mutex<DnsCache>,
+    /// `None` until the node's identity is set.
     pub local_incarnation: watch::Sender<Option<Arc<LocalIncarnation>>>,
     /// The current TLS credentials and heartbeat keys. Always `None` if the transport was started without
     /// them.
@@ -77,13 +79,8 @@ impl Shared {
         let (task_guard, tasks_done) = mpsc::channel(1);
         let cipher = keys.as_ref().map(|keys| {
             let heartbeat_keys = keys.heartbeat_keys.clone();
-            Mutex::new(DatagramCipher::new(
-                keys.node,
-                heartbeat_keys,
-                rand::random(),
-                rand::random(),
-                Instant::now(),
-            ))
+            let (boot_id, initial_clock) = (rand::random(), rand::random());
+            Mutex::new(DatagramCipher::new(keys.node, heartbeat_keys, boot_id, initial_clock, Instant::now()))
         });
         let dns_cache = Mutex::new(DnsCache::new(limits.dns_cache_entries_max, limits.dns_ttl));
         let shared = Shared {

@@ -1,4 +1,5 @@
-//! Reads and writes length-prefixed frames, with timeouts that fire only when no bytes are transferred.
+//! Reads and writes length-prefixed frames, with idle timeouts. A slow transfer does not time out as long as
+//! it makes progress.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -121,6 +122,7 @@ pub(super) fn classify_read_error(error: &io::Error) -> (DisconnectReason, Optio
         return (DisconnectReason::BadInput, Some(tls_error.kind));
     }
     match error.kind() {
+        // The codec returns this error if a length prefix exceeds the frame limit.
         io::ErrorKind::InvalidData => (DisconnectReason::BadInput, Some(BadInputKind::TooLong)),
         io::ErrorKind::TimedOut => (DisconnectReason::IdleTimeout, Some(BadInputKind::IdleTimeout)),
         // The codec returns these errors if the stream ends in the middle of a frame.

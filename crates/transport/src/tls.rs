@@ -141,16 +141,23 @@ impl TlsError {
 
     pub(super) fn from_rustls(error: &Error) -> TlsError {
         let (kind, message) = match error {
-            Error::InvalidCertificate(error) => (BadInputKind::CertificateRejected, describe_certificate_error(error)),
-            Error::NoCertificatesPresented => (BadInputKind::CertificateRejected, "it presented no certificate".to_owned()),
+            Error::InvalidCertificate(error) => {
+                (BadInputKind::CertificateRejected, describe_certificate_error(error))
+            }
+            Error::NoCertificatesPresented => {
+                (BadInputKind::CertificateRejected, "it presented no certificate".to_owned())
+            }
             Error::AlertReceived(alert) => match describe_certificate_alert(*alert) {
-                Some(reason) => (BadInputKind::CertificateRejected, format!("it refuses this node's certificate: {reason}")),
+                Some(reason) => (
+                    BadInputKind::CertificateRejected,
+                    format!("it rejected this node's certificate: {reason}"),
+                ),
                 None => (BadInputKind::TlsProtocol, format!("it ended the TLS handshake: {alert:?}")),
             },
             Error::InvalidMessage(InvalidMessage::InvalidContentType) => (
                 BadInputKind::Unencrypted,
-                "it answers without TLS: it has no cluster secret, but this node has one; pass it the same secret with \
-                 --secret-file"
+                "it answers without TLS, so it has no cluster secret; start it with the same \
+                 --secret-file as this node"
                     .to_owned(),
             ),
             other => (BadInputKind::TlsProtocol, format!("TLS 1.3 protocol error: {other}")),
@@ -159,7 +166,8 @@ impl TlsError {
     }
 }
 
-const UNTRUSTED_ISSUER_HINT: &str = "made from another secret, or by an authority that is not trusted; compare --secret-file (or --tls-ca) on both nodes";
+const UNTRUSTED_ISSUER_HINT: &str = "made from another secret, or by an authority that is not trusted; \
+                                     compare --secret-file (or --tls-ca) on both nodes";
 
 fn describe_certificate_error(error: &CertificateError) -> String {
     match error {
@@ -167,39 +175,38 @@ fn describe_certificate_error(error: &CertificateError) -> String {
             "its certificate has expired".to_owned()
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "its certificate is not valid yet, by this machine's clock".to_owned()
+            "its certificate is not valid yet according to this machine's clock".to_owned()
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             format!("its certificate was {UNTRUSTED_ISSUER_HINT}")
         }
-        other => format!("its certificate is refused: {other}"),
+        other => format!("its certificate is invalid: {other}"),
     }
 }
 
-/// Describes why the peer rejected this node's certificate. In the description, "it" refers to the
-/// certificate. Returns `None` if the alert is not about a certificate.
+/// Describes why the peer rejected this node's certificate. Returns `None` if the alert is not about a
+/// certificate.
 fn describe_certificate_alert(alert: AlertDescription) -> Option<String> {
     match alert {
         // TLS uses the same alert for expired and not yet valid certificates.
         AlertDescription::CertificateExpired => {
-            Some("it has expired or is not valid yet, by that machine's clock".to_owned())
+            Some("the certificate has expired or is not valid yet according to the peer's clock".to_owned())
         }
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-            Some(format!("it was {UNTRUSTED_ISSUER_HINT}"))
+            Some(format!("the certificate was {UNTRUSTED_ISSUER_HINT}"))
         }
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateRevoked
         | AlertDescription::CertificateUnknown
         | AlertDescription::CertificateRequired
-        | AlertDescription::AccessDenied => Some(format!("{alert:?}; see its log for details")),
+        | AlertDescription::AccessDenied => Some(format!("{alert:?}; see the peer's log for details")),
         _ => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

@@ -1,5 +1,6 @@
-//! Writes a peer's queued frames to the outbound connection, in order. Each frame waits until the store
-//! writes that it depends on are durable.
+//! Writes a peer's queued frames (protocol messages) to the outbound connection, in order. A frame may depend
+//! on local writes, and then waits until the store has made them durable. Its *required sequence number* is
+//! that of the last such write.
 //!
 //! The send queue starts a new *generation* after each disconnect. A connection is bound to one generation,
 //! so it never takes frames that were queued for the next connection.
@@ -166,6 +167,7 @@ impl<'a> FrameSender<'a> {
     }
 }
 
+/// The next action on the connection.
 enum SendStep {
     /// Write these frames.
     Batch(FrameBatch),
@@ -200,6 +202,7 @@ impl BatchSource<'_> {
                             self.queue_generation,
                             durable_seq,
                             self.capabilities,
+                            // Enforce all safety rules. Only the simulator disables any.
                             Rules::default(),
                         );
                         increment_by(&self.shared.counters.frames_dropped, batch.dropped_count);
@@ -235,9 +238,9 @@ impl BatchSource<'_> {
         }
     }
 
-    /// Returns the sequence number that the whole next batch requires, if that number is above `durable_seq`
-    /// and is already durable. Otherwise returns `durable_seq`. This lets small frames that waited for the
-    /// same disk flush go out together.
+    /// Checks, without waiting, whether all writes that the next batch requires are durable. If so, advances
+    /// `durable_seq` to cover them, so that small frames that waited for the same disk flush are sent
+    /// together. Returns the resulting `durable_seq`.
     fn advance_durable_seq_without_waiting(&mut self, durable_seq: Seq) -> Seq {
         let batch_required_seq = lock(&self.peer.state).queue.batch_required_seq(self.queue_generation);
         match batch_required_seq {

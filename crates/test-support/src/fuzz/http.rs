@@ -13,8 +13,8 @@ use crate::router::TestApi;
 /// no real time passes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Parses `data` as a request and sends it. Asserts that the request either succeeds, or stores nothing and
-/// is rejected with an `application/problem+json` response.
+/// Parses `data` as a request and sends it. Asserts that the status is never 500, and that a rejected request
+/// stores nothing and gets an `application/problem+json` response.
 ///
 /// The input consists of a line `METHOD TARGET`, one line per header, an empty line and the body.
 pub fn fuzz_request(data: &[u8]) {

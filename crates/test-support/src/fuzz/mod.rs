@@ -1,6 +1,8 @@
-//! The entry points of the fuzz targets. Each accepts arbitrary bytes, always terminates, and panics if an invariant is violated.
+//! The entry points of the fuzz targets. Each accepts arbitrary bytes, always terminates, and panics if an
+//! invariant is violated.
 //!
-//! The targets in `fuzz/` call them with generated input, and the regular tests call them with the files in `fuzz/seeds/`.
+//! The targets in `fuzz/` call them with generated input, and the regular tests call them with the files in
+//! `fuzz/seeds/`.
 
 #[cfg(feature = "gossip")]
 pub mod decoders;

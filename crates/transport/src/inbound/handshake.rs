@@ -1,6 +1,8 @@
 //! Performs the handshake of an inbound connection. The *caller* (the node that dialed) requests one of three
 //! things: to join the cluster, to send RPCs, or to send one-way protocol frames. For RPCs and frames, the
 //! caller identifies itself in a *hello*, and this node responds with a *welcome* or a refusal.
+//!
+//! An *incarnation* is one run of a node. `LocalIncarnation` holds the identity of this node's current run.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -94,9 +96,9 @@ async fn accept_tls(shared: &Shared, stream: TcpStream, remote: SocketAddr) -> O
 }
 
 impl InboundConnection {
-    /// Performs the handshake. A join request or a frame connection is then served to its end, and the result
-    /// is `None`. For an RPC connection, returns the caller, so that the connection can move to another
-    /// runtime.
+    /// Performs the handshake. For a join request or a frame connection, serves the connection until it
+    /// closes and returns `None`. For an RPC connection, returns the caller, so that the connection can move
+    /// to another runtime.
     async fn handshake_and_serve(&mut self, permit: ConnectionPermit) -> Option<RpcCaller> {
         let shared = Arc::clone(&self.shared);
         let first_frame = tokio::select! {
@@ -107,7 +109,8 @@ impl InboundConnection {
         let FirstFrame { transport_version_min: remote_min, transport_version_max: remote_max, request } =
             first_frame?;
         if matches!(self.auth, PeerAuth::Missing) {
-            let reason = "this node has a cluster secret, and the caller speaks without one: pass the caller the same secret with --secret-file";
+            let reason = "this node has a cluster secret, and the caller speaks without one: start the \
+                          caller with the same --secret-file";
             self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::Unencrypted), reason).await;
             return None;
         }
@@ -141,7 +144,8 @@ impl InboundConnection {
             // The caller closed without sending anything, as a port probe does.
             Ok(None) => return None,
             Ok(Some(Err(_))) if self.is_unexpected_tls() => {
-                let reason = "the caller has a cluster secret, but this node has none: pass this node the same secret with --secret-file";
+                let reason = "the caller has a cluster secret, but this node has none: start this node with \
+                              the same --secret-file";
                 self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::UnexpectedlyEncrypted), reason)
                     .await;
                 return None;
@@ -191,6 +195,7 @@ impl InboundConnection {
             response = shared.isolation.run_unless_isolated(response) => response,
             () = wait_for_close(&mut self.reader) => None,
         };
+        // `None` means that the caller has disconnected, or that this node is simulating a partition.
         let Some(response) = response else { return };
         match response {
             Ok(Some(response)) if response.len() <= shared.limits.frame_bytes_max => {
@@ -231,8 +236,10 @@ impl InboundConnection {
             self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::CertificateRejected), reason).await;
             return None;
         }
+        // Refuse the caller if another running process has the same node ID.
         if let Some(address) = self.shared.find_live_duplicate(&local_incarnation.identity, &hello).await {
-            let reason = format!("{} runs already, at {address}, and that process is the member", hello.name);
+            let reason =
+                format!("{} runs already, at {address}, and that process takes precedence", hello.name);
             self.refuse(RefusalCode::DuplicateNode, None, reason).await;
             return None;
         }
@@ -342,7 +349,7 @@ fn find_refusal_reason(
             (RefusalCode::SelfConnection, None, "the node has connected to itself".to_owned())
         }
         HelloRejection::WrongNode => {
-            let reason = format!("this is node {} ({:?})", identity.node, identity.name);
+            let reason = format!("this address belongs to node {} ({:?})", identity.node, identity.name);
             (RefusalCode::WrongNode, Some(BadInputKind::WrongNode), reason)
         }
     })

@@ -23,6 +23,7 @@ pub(super) struct ConnectionPermit {
     handshake_slot: Option<HandshakeSlot>,
 }
 
+/// Counts as one unfinished handshake from `address` until it is dropped.
 #[derive(Debug)]
 struct HandshakeSlot {
     address: IpAddr,
@@ -38,6 +39,7 @@ impl ConnectionLimiter {
         }
     }
 
+    /// Returns a permit for a connection from `address`, or `None` if either limit has been reached.
     pub(super) fn try_acquire(&self, address: IpAddr) -> Option<ConnectionPermit> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
         let mut counts = lock(&self.handshake_counts);

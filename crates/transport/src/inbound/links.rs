@@ -1,4 +1,5 @@
-//! The table of links. A *link* is the connection on which this node currently receives a peer's frames.
+//! The table of links. A *link* is the connection on which this node currently receives a peer's frames
+//! (protocol messages). An *incarnation* is one run of a node.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +26,7 @@ pub(super) struct InboundLink {
     pub peer: NodeId,
     pub incarnation: WriterId,
     pub remote_address: SocketAddr,
-    /// The gossip address that the peer advertised in its hello.
+    /// The gossip address that the peer advertised in its `Hello` (handshake request).
     pub advertised_address: String,
     pub closer: Closer,
     /// A one-shot signal. It fires (is cancelled) after this connection's `Disconnected` event has been sent
@@ -114,6 +115,8 @@ impl Drop for LinkGuard<'_> {
 }
 
 impl InboundLink {
+    /// Describes this link for `Connection::superseded_by`, which decides whether one connection replaces
+    /// another.
     pub(super) fn connection(&self) -> Connection {
         Connection { dialed: false, incarnation: self.incarnation }
     }

@@ -37,7 +37,7 @@ pub(crate) async fn run(listener: TcpListener, shared: Arc<Shared>) {
             }
         };
         if shared.isolation.is_active() {
-            // An operator has isolated this node to rehearse a partition, so drop the connection.
+            // This node is simulating a network partition, so drop the connection.
             continue;
         }
         match limiter.try_acquire(remote.ip()) {

@@ -1,4 +1,5 @@
-//! Forwards the frames of an inbound connection to the driver (the code that runs the protocol).
+//! Forwards the frames (protocol messages) of an inbound connection to the driver (the code that runs the
+//! protocol).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ impl InboundConnection {
         let _guard = shared.inbound_links.unregister_on_drop(&link);
         if let Some(peer) = shared.peer(hello.from) {
             peer.handle_inbound_connection(&link.advertised_address);
-            // Close the outbound connection if it leads to a different incarnation of the peer.
+            // Close the outbound connection if it leads to a different incarnation (run) of the peer.
             peer.close_if_superseded(&shared, link.connection());
         }
         if let Some(previous_link) = previous_link {

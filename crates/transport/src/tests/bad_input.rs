@@ -4,7 +4,9 @@
 //! node. The last two arguments of `encode` are the lowest and the highest transport version that the sender
 //! supports.
 //!
-//! The `bad_*` counters count rejected connections by cause.
+//! A `RawPeer` is a TCP connection on which the test sends arbitrary bytes. `next_frame` returns (sender,
+//! incarnation, payload), and `next_disconnect` returns (peer, incarnation, direction, reason). The `bad_*`
+//! counters count rejected connections by cause.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -46,6 +48,7 @@ async fn invalid_first_frame_closes_connection() {
     }
     let mut raw = RawPeer::connect(&a).await;
     let mut oversized_hello = hello(2, 200).encode(ConnectionPurpose::Frames, 1, 1).unwrap().to_vec();
+    // This is one byte more than `Limits::handshake_bytes_max`.
     oversized_hello.resize(2_049, 0);
     raw.send_frame(&oversized_hello).await;
     raw.assert_closed().await;
@@ -61,6 +64,7 @@ async fn rejects_oversized_length_before_reading_body() {
     raw.assert_closed().await;
     assert_eq!(a.counters().bad_too_long, 1);
     let mut raw = RawPeer::connect_as(&a, 2, 200).await;
+    // After the handshake, the frame limit is 4 MiB.
     raw.send_bytes(&((4_u32 << 20) + 1).to_be_bytes()).await;
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Inbound, DisconnectReason::BadInput));
     raw.assert_closed().await;
@@ -195,6 +199,7 @@ async fn disconnects_peer_that_sends_invalid_response() {
     let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
     a.transport.set_peer_address(NodeId(2), &listener.local_addr().unwrap().to_string());
     a.send(2, "x");
+    // Respond with an oversized length, a frame without a header, a truncated length and nothing at all.
     for bytes in [&[0xff; 100][..], &[0, 0, 0, 2, 1, 2], &[0, 0, 1], &[]] {
         let (stream, _) = listener.accept().await.unwrap();
         RawPeer(stream).send_bytes(bytes).await;

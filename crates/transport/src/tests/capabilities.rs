@@ -1,5 +1,8 @@
 //! Tests of capability negotiation. A capability is an optional protocol feature, and a frame that requires
 //! one must not reach a peer that lacks it.
+//!
+//! The tests use `MEMBER_GC` (garbage collection of removed members), which transport version 2 implies.
+//! `next_frame` returns (sender, incarnation ID, payload).
 
 use tokio::net::TcpListener;
 
@@ -14,8 +17,8 @@ fn send_frames_with_and_without_capability(node: &TestNode, to: u64) {
 }
 
 /// Sends a hello (the first handshake message) without capabilities, followed by the raw bytes `appended`.
-/// Capabilities come at the end of a hello, so these bytes can supply them. Returns the capabilities in the
-/// node's `Accepted` event.
+/// The node parses `appended` as the capabilities, because they are the last field of a hello. Returns the
+/// capabilities in the node's `Accepted` event.
 async fn negotiate(transport_version: u16, appended: &[u8]) -> Capabilities {
     let mut node = start_node(2).await;
     let mut raw = RawPeer::connect(&node).await;

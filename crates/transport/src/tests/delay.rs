@@ -1,4 +1,6 @@
 //! Tests of the artificial latency set by `Limits::send_delay`.
+//!
+//! `next_frame` returns (sender, incarnation ID, payload).
 
 use tokio::time::Instant;
 

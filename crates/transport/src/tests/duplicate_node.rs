@@ -1,4 +1,5 @@
-//! Tests of two processes, called *duplicates*, that run with the same node ID.
+//! Tests of two processes, called *duplicates*, that run with the same node ID. Each process has its own
+//! *incarnation* ID, here 201 and 202.
 //!
 //! When a member refuses a duplicate, that process isolates itself and *rechecks*: it asks the member once
 //! more. If the member refuses again, the process must exit.

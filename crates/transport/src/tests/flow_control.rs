@@ -1,8 +1,8 @@
 //! Tests of queue limits, backpressure and the durability gate, which delays a frame until its data is
 //! durable. The *driver* is the code that reads the transport's inbox; here, the test plays that role.
 //!
-//! Test node N has the incarnation N * 100. `next_frame` returns (sender, incarnation, bytes), and
-//! `next_disconnect` returns (peer, incarnation, direction, reason).
+//! Test node N has the incarnation ID N * 100, which identifies its current run. `next_frame` returns
+//! (sender, incarnation, bytes), and `next_disconnect` returns (peer, incarnation, direction, reason).
 
 use std::sync::Arc;
 

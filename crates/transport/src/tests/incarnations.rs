@@ -1,8 +1,9 @@
 //! Tests of idle timeouts, and of reconnecting after a restart, an address change or a new incarnation.
 //!
 //! An *incarnation* identifies one run of a node. A test node starts with the incarnation `id * 100`.
-//! `next_dialed` returns `(peer ID, incarnation)`, and `next_frame` returns
-//! `(peer ID, incarnation, payload)`.
+//! `next_dialed` returns (peer, incarnation), `next_frame` returns (sender, incarnation, payload), and
+//! `next_disconnect` returns (peer, incarnation, direction, reason). A `RawPeer` is a TCP connection on which
+//! the test plays the peer.
 
 use super::*;
 

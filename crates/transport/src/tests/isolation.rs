@@ -1,4 +1,4 @@
-//! Tests of `Transport::isolate`, which simulates a partition.
+//! Tests of `Transport::isolate`, which simulates a network partition. Error messages call this a *drill*.
 
 use super::*;
 
@@ -10,7 +10,7 @@ async fn blocks_all_traffic_until_isolation_expires() {
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     let start = tokio::time::Instant::now();
     a.transport.isolate(Some(ISOLATION_DURATION));
-    // A disconnect is a tuple of the peer, its incarnation, the direction and the reason.
+    // A disconnect is a tuple of the peer, its incarnation (run) ID, the direction and the reason.
     let mut disconnects = [a.next_disconnect().await, a.next_disconnect().await];
     disconnects.sort_by_key(|disconnect| disconnect.2 == Direction::Outbound);
     assert_eq!(

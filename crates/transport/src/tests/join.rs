@@ -1,4 +1,4 @@
-//! Tests of join requests and their errors.
+//! Tests of requests to join a cluster, which a *joiner* sends to a *seed* node, and of their errors.
 
 use super::*;
 

@@ -1,4 +1,7 @@
 //! Tests of the transport over real loopback sockets, and their shared helpers.
+//!
+//! A *frame* is a length-prefixed protocol message. An *incarnation* is one run of a node. A *hello* is the
+//! handshake request with which a dialing node identifies itself.
 
 mod bad_input;
 mod capabilities;
@@ -124,6 +127,7 @@ impl TestNode {
         }
     }
 
+    /// Returns the peer and incarnation of the next `Dialed` event, skipping other events.
     async fn next_dialed(&mut self) -> (u64, u64) {
         loop {
             if let TransportEvent::Dialed { peer, incarnation, .. } = self.next_event().await {

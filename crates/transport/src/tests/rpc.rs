@@ -105,7 +105,7 @@ async fn response_waits_until_durable() {
     durable_sender.send_replace(1);
     assert_eq!(await_response(first).await.unwrap(), "1");
     let Ok(RpcReply::Pending(mut pending)) = timeout(TEST_TIMEOUT, second).await.unwrap() else {
-        panic!("not durable yet")
+        panic!("expected a pending reply, because sequence number 2 is not durable yet")
     };
     assert!(timeout(QUIET_PERIOD, &mut pending).await.is_err());
     durable_sender.send_replace(2);
@@ -121,8 +121,8 @@ async fn disconnect_fails_pending_requests_and_client_reconnects() {
     assert_eq!(call(&a, "and again").await.unwrap(), "1 and again");
     assert_eq!(a.counters().dialed, 3);
     b.transport.set_identity(identity(2, 201)).unwrap();
-    // Node b's new incarnation closes the connection. This request may be lost, because node a may not have
-    // noticed yet.
+    // The new incarnation ID simulates a restart of node b, which closes the connection. This request may be
+    // lost, because node a may not have noticed yet.
     let _ = call(&a, "lost").await;
     assert_eq!(call(&a, "restarted").await.unwrap(), "1 restarted");
     b.add_peer(1, &a);
@@ -152,9 +152,11 @@ async fn non_member_or_oversized_request_closes_connection() {
     non_member.add_peer(2, &b);
     assert_eq!(call(&non_member, "?").await, None);
     assert_eq!(b.counters().bad_frame, 1);
+    // Open an RPC connection by hand, as node 1 with transport version 1.
     let mut raw = RawPeer::connect(&b).await;
     raw.send_frame(&hello(1, 100).encode(ConnectionPurpose::Rpc, 1, 1).unwrap()).await;
     assert!(matches!(raw.read_response().await, Some(HandshakeResponse::Welcome { .. })));
+    // Requests are limited to 2 KiB.
     raw.send_frame(&[1; 3 << 10]).await;
     raw.assert_closed().await;
 }

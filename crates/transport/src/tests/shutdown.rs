@@ -61,6 +61,7 @@ async fn shutdown_respects_timeout() {
     let start = std::time::Instant::now();
     a.transport.shutdown(Duration::from_millis(300)).await;
     assert!(start.elapsed() < TEST_TIMEOUT);
+    // A second shutdown is harmless.
     a.transport.shutdown(Duration::from_millis(300)).await;
 }
 
@@ -69,11 +70,13 @@ async fn idle_node_shuts_down_promptly_and_frees_port() {
     let (mut a, mut b) = (start_node(1).await, start_node(2).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     a.transport.set_keep_connected(NodeId(2), true);
+    // Node 3 is unreachable. The attempt to dial it must not delay the shutdown.
     a.transport.set_peer_address(NodeId(3), "192.0.2.1:7711");
     a.transport.set_keep_connected(NodeId(3), true);
     let address = a.transport.local_address();
     let start = std::time::Instant::now();
     a.transport.shutdown(TEST_TIMEOUT).await;
     assert!(start.elapsed() < TEST_TIMEOUT, "{:?}", start.elapsed());
+    // Binding the same address again succeeds only if the port was freed.
     start_without_identity(address, Limits::default(), DurabilityGate::always_open()).await;
 }

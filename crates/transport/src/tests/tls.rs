@@ -1,9 +1,8 @@
 //! Tests of authentication with matching, different and missing cluster secrets, and with certificates that
 //! the operator provides.
 //!
-//! The names of some counters are metric labels: `bad_cut` counts truncated frames, `bad_seal` counts
-//! datagrams that cannot be decrypted, `bad_plain` counts unexpected plaintext, and `bad_encrypted` counts
-//! unexpected encryption.
+//! `bad_cut` counts truncated frames, `bad_seal` counts datagrams that cannot be decrypted, `bad_plain`
+//! counts unexpected plaintext, and `bad_encrypted` counts unexpected encryption.
 
 use super::super::handshake::encode_join;
 use super::super::keys::{Certificates, ClusterKeys};
@@ -128,6 +127,7 @@ async fn rejects_node_with_different_secret() {
 async fn rejects_node_id_that_does_not_match_certificate() {
     let secret = Secret::random();
     let a = start_with_secret(1, &secret).await;
+    // The impostor claims to be node 2, but has node 3's certificate.
     let mut impostor = start_with_keys(2, node_keys(3, &[&secret])).await;
     a.add_peer(2, &impostor);
     impostor.add_peer(1, &a);
@@ -156,8 +156,8 @@ async fn rotates_and_revokes_secret_on_live_connections() {
         assert_ping_pong(&mut a, 1, &mut b, 2).await;
     }
     assert_eq!((a.counters().dialed, b.counters().dialed), (2, 2), "existing connections stay open");
-    // The connections were authenticated with the old secret. They close once it is removed, and are redialed
-    // with the new secret.
+    // The connections were authenticated with the old secret. They close once that secret is removed, and are
+    // redialed with the new secret.
     a.transport.set_keys(node_keys(1, &[&new]));
     for _ in 0..2 {
         assert_eq!(a.next_disconnect().await.3, DisconnectReason::CertificateRejected);
@@ -224,6 +224,7 @@ async fn verifies_issuer_and_host_name_of_operator_certificates() {
         ClusterKeys::from_certificates(&secrets, files, NodeId(id), &format!("{host}:7711"))
     };
     let localhost_keys = |id, files: &Certificates| keys_for_host(id, "127.0.0.1", files);
+    // Certificates that expire in the year 4096 are valid, and those that expire in 2001 are not.
     let valid_files = issue_certificates(&our_ca, "127.0.0.1", 4096, &our_ca);
     let (mut a, mut b) = (
         start_with_keys(1, localhost_keys(1, &valid_files).unwrap()).await,
