@@ -71,11 +71,11 @@ impl ActiveMember {
         let membership_version = status.membership_version;
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
         let required = required_members(&status, consistency_level).map_err(
-            |TooFewMembers { required: needed, live, members }| {
-                if needed > members {
-                    ServiceError::ClusterTooSmall { required: needed, members }
+            |TooFewMembers { required, live, members }| {
+                if required > members {
+                    ServiceError::ClusterTooSmall { required, members }
                 } else {
-                    ServiceError::TooFewMembers { required: needed, live, members }
+                    ServiceError::TooFewMembers { required, live, members }
                 }
             },
         )?;

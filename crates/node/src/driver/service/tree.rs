@@ -58,7 +58,7 @@ pub async fn read_tree_range(
     // A `TreePart` is the count and hash of a range. The first value describes the whole range, and `parts`
     // describes its subranges.
     let (TreePart { count, hash }, parts, entries) = to_hashed_range(
-        read_range(replica, to_prefix(path)?, CLIENT_LISTED_ENTRIES_MAX, permits).await?,
+        summarize_local_range(replica, to_token_prefix(path)?, CLIENT_LISTED_ENTRIES_MAX, permits).await?,
         &digest_key.0,
     );
     Ok(TreeRange { cluster, node_id, node: node_name, path: path.to_hex(), count, hash, parts, entries })
@@ -71,7 +71,7 @@ pub async fn compare(
     path: TreePath,
     permits: &Arc<Semaphore>,
 ) -> Result<TreeComparison, ServiceError> {
-    let range = to_prefix(path)?;
+    let range = to_token_prefix(path)?;
     let (peer_id, peer) = member.find_live_peer(peer)?;
     let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: range });
     let response = member.pending_requests.request(&member.events, PEER_TIMEOUT, request).await;
@@ -80,7 +80,8 @@ pub async fn compare(
             reason: format!("{peer} did not return a summary of the range"),
         });
     };
-    let local = read_range(Arc::clone(&member.replica), range, LISTED_ENTRIES_MAX, permits).await?;
+    let local =
+        summarize_local_range(Arc::clone(&member.replica), range, LISTED_ENTRIES_MAX, permits).await?;
     Ok(build_comparison(peer, path, local, *remote))
 }
 
@@ -113,13 +114,13 @@ fn build_comparison(
     TreeComparison { peer, path, whole_range, subranges, differing_keys: differences }
 }
 
-fn to_prefix(path: TreePath) -> Result<TokenPrefix, ServiceError> {
+fn to_token_prefix(path: TreePath) -> Result<TokenPrefix, ServiceError> {
     let range = TokenPrefix::new(path.digit_count.saturating_mul(HEX_DIGIT_BITS), path.value);
     range.ok_or_else(|| ServiceError::Internal { reason: format!("invalid range {path:?}") })
 }
 
 /// Summarizes a range of the local store on a blocking thread.
-async fn read_range(
+async fn summarize_local_range(
     replica: Arc<Replica>,
     range: TokenPrefix,
     entries_max: u64,

@@ -124,8 +124,8 @@ pub(crate) async fn apply_write(
 }
 
 pub(crate) fn to_put_op(request: PutRequest) -> WriteOp {
-    let PutRequest { value, content_type, add_as_sibling: add, ttl, .. } = request;
-    WriteOp::Put { value, content_type, ttl, add_as_sibling: add }
+    let PutRequest { value, content_type, add_as_sibling, ttl, .. } = request;
+    WriteOp::Put { value, content_type, ttl, add_as_sibling }
 }
 
 /// Persists a new clock reservation (an upper bound for the timestamps that the clock may issue) on a

@@ -267,11 +267,11 @@ async fn handle_seed_round(
             seed_cluster: remote.cluster.to_string(),
         }),
         SeedDecision::Continue => {
-            let previous = member.foreign_seeds.replace(&round.foreign_seeds);
+            let previous_foreign_seeds = member.foreign_seeds.replace(&round.foreign_seeds);
             for (seed, remote) in round
                 .foreign_seeds
                 .iter()
-                .filter(|(seed, remote)| previous.get(seed) != Some(&remote.cluster))
+                .filter(|(seed, remote)| previous_foreign_seeds.get(seed) != Some(&remote.cluster))
             {
                 tracing::error!(%seed, ours = %local_cluster, theirs = %remote.cluster, "the seed is of another cluster; the two never merge: correct --join on one of them");
             }

@@ -23,8 +23,8 @@ pub struct ConnectionLimits {
 
 /// Returns the configured limits, with the number of connections capped by the limit on open files.
 pub fn from_settings(settings: &Settings) -> ConnectionLimits {
-    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    compute_limits(settings, parse_open_files_limit(&limits))
+    let proc_limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
+    compute_limits(settings, parse_open_files_limit(&proc_limits))
 }
 
 /// Computes the limits. By default, watches may use half of the connections, which leaves the rest for short
@@ -48,8 +48,8 @@ fn cap_connections(file_limit: usize, configured: usize) -> usize {
 }
 
 /// Parses the soft limit on open files from the contents of `/proc/self/limits`.
-pub fn parse_open_files_limit(limits: &str) -> Option<usize> {
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+pub fn parse_open_files_limit(proc_limits: &str) -> Option<usize> {
+    let line = proc_limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     line.split_whitespace().next()?.parse().ok()
 }
 

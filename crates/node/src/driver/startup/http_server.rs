@@ -37,16 +37,15 @@ impl Node {
         let access_policy =
             if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
         let service = NodeService::new_handle(Arc::clone(&self.node_state), access_policy, draining.clone());
-        let options = RouterOptions {
+        let router_options = RouterOptions {
             allowed_hosts: settings.allowed_hosts(),
-
             ready_when_isolated: settings.ready_isolated,
             https: tls.is_some(),
             requests_max: settings.requests_max,
             body_budget_bytes: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
             ..RouterOptions::default()
         };
-        let router = http_api::router(service, options);
+        let router = http_api::router(service, router_options);
         let options = serve_options(settings, &limits);
         let server = http_api::serve(
             listener,

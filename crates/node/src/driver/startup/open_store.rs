@@ -232,9 +232,9 @@ impl StoreOpener {
         let store = result.map_err(|error| self.transient_error(error))?;
         let report = store.open_report();
         if report.wrong_digest_key {
-            let (corrupt, total) = (report.damaged_count, report.damaged_count + report.intact_record_count);
+            let (damaged, total) = (report.damaged_count, report.damaged_count + report.intact_record_count);
             let reason =
-                format!("{corrupt} of its {total} records do not match the digest key in the file `member`");
+                format!("{damaged} of its {total} records do not match the digest key in the file `member`");
             return Err(FatalError::IdentityMismatch { path: self.files.path(), reason });
         }
         Ok(store)

@@ -136,8 +136,8 @@ fn build_pair_views(status: &Status) -> Vec<PairView> {
 }
 
 fn removed_view(removed: &RemovedStatus) -> RemovedView {
-    let RemovedStatus { id, name, removed_at: at, removed_by: by } = removed.clone();
-    RemovedView { id, name, at: Some(UnixMillis(at.millis())), by }
+    let RemovedStatus { id, name, removed_at, removed_by } = removed.clone();
+    RemovedView { id, name, at: Some(UnixMillis(removed_at.millis())), by: removed_by }
 }
 
 /// Describes the garbage collection of tombstones.

@@ -134,7 +134,7 @@ impl WatchReader {
                 }
                 continue;
             }
-            let Some(replica) = self.replica.upgrade() else { return Some(self.finish_not_serving()) };
+            let Some(replica) = self.replica.upgrade() else { return Some(self.disconnect_not_serving()) };
             self.read_change_log(&replica);
         }
     }
@@ -172,7 +172,7 @@ impl WatchReader {
         // Checking after subscribing avoids a race with `disconnect_all`: either that call sees this
         // subscriber, or this check sees the new state.
         if closed || !replica.is_serving() {
-            self.pending_chunk = Some(self.finish_not_serving());
+            self.pending_chunk = Some(self.disconnect_not_serving());
         }
     }
 
@@ -183,7 +183,7 @@ impl WatchReader {
         let registry = watches.lock_for_subscribing(&replica.store);
         let Some(changes) = replica.store.changes_after(self.position, REPLAY_BATCH_MAX, false) else {
             drop(registry);
-            return self.handle_log_overflow(replica);
+            return self.handle_truncated_log(replica);
         };
         // Read no further than the dispatcher has scanned, because the dispatcher delivers all later changes.
         // If the batch is full, it may end before the dispatcher's position.
@@ -211,7 +211,7 @@ impl WatchReader {
 
     /// Handles a position that the change log no longer contains. A resuming client gets a reset event, and a
     /// slow client is disconnected.
-    fn handle_log_overflow(&mut self, replica: &Replica) {
+    fn handle_truncated_log(&mut self, replica: &Replica) {
         if !self.was_subscribed {
             return self.subscribe_from_now(replica, Some(ResetReason::TooOld));
         }
@@ -221,7 +221,7 @@ impl WatchReader {
     }
 
     async fn replay_backlog(&mut self) -> Bytes {
-        let Some(replica) = self.replica.upgrade() else { return self.finish_not_serving() };
+        let Some(replica) = self.replica.upgrade() else { return self.disconnect_not_serving() };
         match render_backlog(&replica, self.backlog.make_contiguous(), self.format, CHUNK_BYTES_MAX).await {
             Ok((chunk, count)) => {
                 self.backlog.drain(..count.min(self.backlog.len()));
@@ -234,7 +234,7 @@ impl WatchReader {
         }
     }
 
-    fn finish_not_serving(&mut self) -> Bytes {
+    fn disconnect_not_serving(&mut self) -> Bytes {
         let detail =
             "This node no longer serves clients. List the keys on another node, then watch that node.";
         self.disconnect(DisconnectReason::NotReady, detail)
@@ -340,7 +340,7 @@ async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> 
     if replica.acknowledges_before_flush && !changes.is_empty() {
         sleep(FLUSH_DELAY).await;
     }
-    let (mut events, mut bytes) = (Vec::with_capacity(changes.len()), 0);
+    let (mut events, mut value_event_bytes) = (Vec::with_capacity(changes.len()), 0);
     for (index, WatchedChange { seq, key, formats }) in changes.into_iter().enumerate() {
         if index % READS_PER_YIELD == READS_PER_YIELD - 1 {
             tokio::task::yield_now().await;
@@ -351,13 +351,13 @@ async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> 
         let mut rendered = Vec::with_capacity(formats.len());
         for format in formats {
             let event = format.encode(&WatchEvent::from_change(id, &key, &siblings, format.with_values));
-            bytes += if format.with_values { event.len() } else { 0 };
+            value_event_bytes += if format.with_values { event.len() } else { 0 };
             rendered.push((format, event));
         }
         events.push(RenderedChange { seq, key, events: rendered });
-        if bytes > DISPATCH_BYTES_MAX {
+        if value_event_bytes > DISPATCH_BYTES_MAX {
             deliver_when_durable(replica, &std::mem::take(&mut events), seq).await?;
-            bytes = 0;
+            value_event_bytes = 0;
         }
     }
     deliver_when_durable(replica, &events, end_seq).await?;

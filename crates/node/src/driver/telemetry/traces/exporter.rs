@@ -180,8 +180,8 @@ impl SpanExporter {
     /// Waits for spans and adds them to the batch. Returns false if the batch was already full, or if the
     /// channel is closed and empty.
     async fn receive_into_batch(&mut self) -> bool {
-        let capacity = BATCH_SPANS_MAX.saturating_sub(self.batch.len());
-        self.spans.recv_many(&mut self.batch, capacity).await > 0
+        let remaining_capacity = BATCH_SPANS_MAX.saturating_sub(self.batch.len());
+        self.spans.recv_many(&mut self.batch, remaining_capacity).await > 0
     }
 
     /// Waits for the first span, and then up to `BATCH_DELAY` for more. This method is cancel safe.
@@ -377,7 +377,7 @@ fn unix_nanos(timestamp: SystemTime) -> u64 {
 struct ProtoMessage(Vec<u8>);
 
 impl ProtoMessage {
-    fn varint(&mut self, mut number: u64) {
+    fn write_varint(&mut self, mut number: u64) {
         while number >= 0x80 {
             self.0.push((number as u8) | 0x80);
             number >>= 7;
@@ -385,21 +385,21 @@ impl ProtoMessage {
         self.0.push(number as u8);
     }
 
-    fn uint64(mut self, field: u64, uint64: u64) -> Self {
-        self.varint(field << 3);
-        self.varint(uint64);
+    fn uint64(mut self, field: u64, number: u64) -> Self {
+        self.write_varint(field << 3);
+        self.write_varint(number);
         self
     }
 
     fn fixed64(mut self, field: u64, number: u64) -> Self {
-        self.varint((field << 3) | 1);
+        self.write_varint((field << 3) | 1);
         self.0.extend(number.to_le_bytes());
         self
     }
 
     fn bytes(mut self, field: u64, bytes: &[u8]) -> Self {
-        self.varint((field << 3) | 2);
-        self.varint(bytes.len() as u64);
+        self.write_varint((field << 3) | 2);
+        self.write_varint(bytes.len() as u64);
         self.0.extend(bytes);
         self
     }
@@ -409,7 +409,7 @@ impl ProtoMessage {
     }
 
     fn fixed32(mut self, field: u64, number: u32) -> Self {
-        self.varint((field << 3) | 5);
+        self.write_varint((field << 3) | 5);
         self.0.extend(number.to_le_bytes());
         self
     }

@@ -31,7 +31,7 @@ use crate::driver::state::ActiveMember;
 use crate::driver::telemetry::traces::exporter::{Attribute, SpanKind, number_attribute, text_attribute};
 
 /// The `trace_ratio` setting is stored in parts per million.
-const MILLION: u64 = 1_000_000;
+const PARTS_PER_MILLION: u64 = 1_000_000;
 
 /// Makes sampling decisions, and queues finished spans for the exporter.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl Tracer {
         }
         let (trace, span): (std::num::NonZeroU128, _) = (rand::random(), rand::random());
         // The trace ID is random, so it also serves as the random number for the sampling decision.
-        ((trace.get() as u64) % MILLION < self.sample_ratio_ppm).then_some(SpanRef { trace, span })
+        ((trace.get() as u64) % PARTS_PER_MILLION < self.sample_ratio_ppm).then_some(SpanRef { trace, span })
     }
 
     /// Records the span of a request that has completed, or whose client has disconnected.
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn follows_parent_sampling_decision_or_sample_ratio() {
-        let (always, _spans) = test_tracer(MILLION, 1);
+        let (always, _spans) = test_tracer(PARTS_PER_MILLION, 1);
         let (never, _spans) = test_tracer(0, 1);
         let parent: TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".parse().unwrap();
         let child = never.start_request_span(Some(parent)).unwrap();
@@ -320,14 +320,14 @@ mod tests {
         assert_ne!(child.span, parent.span.span);
         assert_eq!(always.start_request_span(Some(TraceParent { sampled: false, ..parent })), None);
         assert!(always.start_request_span(None).is_some() && never.start_request_span(None).is_none());
-        let (quarter, _spans) = test_tracer(MILLION / 4, 1);
+        let (quarter, _spans) = test_tracer(PARTS_PER_MILLION / 4, 1);
         let sampled = (0..4_000).filter(|_| quarter.start_request_span(None).is_some()).count();
         assert!((800..1_200).contains(&sampled), "{sampled} of 4,000");
     }
 
     #[test]
     fn counts_spans_lost_to_full_queue() {
-        let (tracer, mut spans) = test_tracer(MILLION, 1);
+        let (tracer, mut spans) = test_tracer(PARTS_PER_MILLION, 1);
         for _ in 0..3 {
             tracer.record_request(TracedRequest {
                 span: tracer.start_request_span(None).unwrap(),
