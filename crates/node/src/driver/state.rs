@@ -34,20 +34,22 @@ use super::telemetry::latency::LatencyTracker;
 use super::telemetry::metrics::MetricsCollector;
 use super::telemetry::traces::Tracer;
 
-/// The state that request handlers need. Each incarnation (one run of the node as a member) has its own.
+/// This node's state as a cluster member, which request handlers use. Each incarnation (one run of the node
+/// as a member) has its own instance.
 pub struct ActiveMember {
     /// The local copy of the data. A request that only reads local data needs no other field.
     pub replica: Arc<Replica>,
-    /// The random writer ID of this incarnation. Every write that this node coordinates has it in its dot
-    /// (the write's unique ID).
+    /// The random writer ID of this incarnation. It is part of the ID of every write that this node
+    /// coordinates.
     pub incarnation: WriterId,
     /// The limits on client writes.
     pub limits: WriteLimits,
+    /// The hybrid logical clock that timestamps writes.
     pub clock: Arc<IncarnationClock>,
     pub transport: Transport,
-    /// Sends events to the protocol thread.
+    /// Sends events to the protocol thread, which runs the gossip state machine.
     pub events: mpsc::Sender<Event>,
-    /// The keys that clients have written. They wait here until the protocol sends them as rumors.
+    /// The keys that clients have written. They wait here until the protocol pushes them to the peers.
     pub written_keys: WrittenKeyQueue,
     /// Supplies the protocol's monotonic time.
     pub monotonic_clock: MonotonicClock,
@@ -60,10 +62,10 @@ pub struct ActiveMember {
     pub scrubber: Scrubber,
     /// The peers that refuse connections from this node.
     pub peer_refusals: PeerRefusals,
-    /// Seeds that belong to another cluster.
+    /// The seeds (the addresses in `--join`) that belong to another cluster.
     pub foreign_seeds: ForeignSeeds,
-    /// The clock saves an upper bound on its timestamps to disk. Client writes wait for that save, so the
-    /// watchdog times it with this tracker.
+    /// Lets the disk watchdog detect a hang while the clock saves the upper bound on its timestamps. Client
+    /// writes wait for that save.
     pub clock_save_tracker: OperationTracker,
     pub files: Arc<NodeFiles>,
 }
@@ -179,6 +181,7 @@ pub struct NodeIdentity {
 }
 
 enum Phase {
+    /// The text describes the current startup step.
     Starting(String),
     Member(Arc<ActiveMember>),
 }
@@ -217,7 +220,7 @@ impl NodeState {
         }
     }
 
-    /// Returns the hashes of the operator tokens. These are access tokens that are derived from the cluster
+    /// Returns the hashes of the operator tokens, which are the access tokens derived from the cluster
     /// secrets.
     pub fn operator_token_hashes(&self) -> Vec<Hash> {
         self.transport.keys().map(|keys| keys.operator_token_hashes().to_vec()).unwrap_or_default()
@@ -257,7 +260,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         cluster: meta.cluster,
         node: meta.node,
         name: meta.name.clone(),
-        // The node may lack data, so it answers 503.
+        // `Behind` means that the node may lack data, so it answers 503.
         serving: ServingState::Behind,
         membership_version: meta.membership.member_set_hash(),
         members: Vec::new(),

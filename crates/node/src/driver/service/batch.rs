@@ -31,6 +31,7 @@ pub(crate) const REPLICATIONS_MAX: usize = 512;
 /// The maximum number of keys that one batch replicates concurrently.
 const REPLICATIONS_PER_BATCH_MAX: usize = 128;
 
+/// The results of the operations that a batch has run so far.
 #[derive(Default)]
 struct BatchProgress {
     outcomes: BatchOutcomes,
@@ -38,12 +39,14 @@ struct BatchProgress {
     successful_writes: Vec<(usize, Key)>,
     /// For each written key, the entry after its last write, and whether any of the writes changed the entry.
     written_entries: BTreeMap<Key, (Entry, bool)>,
+    /// The store's sequence number for the latest write of the batch.
     last_seq: Option<Seq>,
+    /// The total size of the values read so far.
     response_bytes: usize,
 }
 
-/// Writes that have not been sent to peers yet. Dropping this value queues the changed keys to be sent as
-/// rumors.
+/// Writes that have not been sent to peers yet. Dropping this value queues the changed keys, so that the
+/// gossip protocol pushes them to the peers.
 struct UnsentWrites {
     member: Arc<ActiveMember>,
     written_entries: BTreeMap<Key, (Entry, bool)>,
@@ -199,7 +202,8 @@ impl BatchProgress {
     /// earlier writes to the key.
     async fn replicate(&mut self, service: &NodeService, quorum: Quorum, mut unsent: UnsentWrites) {
         let member = Arc::clone(&unsent.member);
-        // A delete of a key that was never written leaves an empty entry, which needs no replication.
+        // A delete of a key that was never written leaves a blank entry (no values and no causal context),
+        // which needs no replication.
         let mut entries: Vec<(Key, Entry)> =
             unsent.written_entries.iter().map(|(key, (entry, _))| (key.clone(), entry.clone())).collect();
         entries.retain(|(_, entry)| !entry.is_blank());

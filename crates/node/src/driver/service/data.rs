@@ -26,8 +26,8 @@ impl DataService for NodeService {
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
-        // The watermark is the time up to which every member has every write. `member` is this node's state
-        // as a cluster member.
+        // `member` is this node's state as a cluster member. `watermark` is the time up to which every member
+        // has every write.
         let (member, ServingSnapshot { watermark, .. }) = self.member_for_access(AccessKind::Read)?;
         let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
@@ -35,7 +35,7 @@ impl DataService for NodeService {
             member.replica.read_local(&key, options.context.as_deref(), watermark, quorum.required).await?;
         drop(timer);
         // A read that involves other members may go through the thread that runs the gossip protocol. That
-        // thread blocks if the local disk hangs, so reject the read immediately.
+        // thread blocks if the local disk hangs, so such a read is rejected while the disk is hung.
         if plan != ReadPlan::Local
             && let Some(reason) = self.node_state.watchdog.hang_reason()
         {
@@ -44,8 +44,8 @@ impl DataService for NodeService {
         let entry = match plan {
             ReadPlan::Local => local_entry,
             ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
-            // The client's context token shows writes that the local entry lacks. Fetch them from peers
-            // through the gossip protocol.
+            // The client's causal context includes writes that the local entry lacks. Fetch those writes from
+            // peers through the gossip protocol.
             ReadPlan::CatchUp => member.quorum_read_via_protocol(quorum, key.clone(), client_context).await?,
         };
         let membership_version = member.membership_version();

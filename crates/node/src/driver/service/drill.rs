@@ -12,6 +12,7 @@ use crate::driver::runtime::clock::wall_ms;
 /// Starts drills and reports their state.
 pub struct DrillController {
     node_name: String,
+    /// Whether the node's settings allow drills.
     allowed: bool,
     transport: Transport,
     isolated_until_ms: Arc<Mutex<u64>>,
@@ -33,7 +34,7 @@ impl DrillController {
         }
         // The HTTP layer has already validated the duration.
         if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&duration) {
-            return Err(ServiceError::Internal { reason: format!("no drill may last {duration:?}") });
+            return Err(ServiceError::Internal { reason: format!("invalid drill duration: {duration:?}") });
         }
         let mut until_ms = self.isolated_until_ms.lock().unwrap_or_else(PoisonError::into_inner);
         self.transport.isolate(Some(duration));

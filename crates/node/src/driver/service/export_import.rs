@@ -83,8 +83,8 @@ impl<'a> Exporter<'a> {
             } else {
                 self.read_in_key_order(&mut cursor)?
             };
-            // The store stops when it finds a damaged record, and may have removed that record. The export
-            // could then be incomplete, so it fails.
+            // When the store finds a damaged record, it may remove the record, and it stops accepting writes.
+            // Fail the export in that case, because it could be incomplete.
             if let Some(reason) = self.store.stop_reason() {
                 return Err(StoreError::Stopped(reason.into()));
             }
@@ -98,6 +98,7 @@ impl<'a> Exporter<'a> {
             }
         }
         let hash = |digest: &RangeDigest| digest.root_hash(self.digest_key);
+        // Only a full export includes the hashes of the token ranges.
         let range_hashes: Vec<_> =
             self.range_digests.iter().filter(|_| self.prefix.is_empty()).map(hash).collect();
         let mut trailer = Vec::new();
@@ -121,7 +122,7 @@ impl<'a> Exporter<'a> {
     /// read.
     fn read_in_key_order(&mut self, cursor: &mut Option<Key>) -> Result<bool, StoreError> {
         let start = cursor.as_ref().map(|key| key.as_bytes().to_vec());
-        // The query leaves its current time (`now`) at zero, so it also lists expired entries that are still
+        // The query's `now` field defaults to zero, so the listing includes expired entries that are still
         // stored. The export needs them because they contribute to the root hash.
         let query = ListingQuery {
             prefix: self.prefix.clone(),
@@ -140,6 +141,7 @@ impl<'a> Exporter<'a> {
         Ok(cursor.is_some())
     }
 
+    /// Writes an entry to the buffer and adds it to the digests. Skips tombstones.
     fn append_entry(&mut self, key: &Key, entry: &Entry, digest: u128) {
         if entry.siblings().is_empty() {
             return;
@@ -196,7 +198,7 @@ enum ImportWriteError {
 }
 
 /// Adds each of `siblings` to `entry` as a separate write. If `replace` is set, the first write replaces the
-/// existing values; otherwise they remain as siblings.
+/// existing values. Otherwise the existing values remain as siblings.
 fn write_siblings<'a>(
     member: &ActiveMember,
     watermark: Hlc,
@@ -215,7 +217,7 @@ fn write_siblings<'a>(
             expiry: sibling.expiry(),
         };
         let (dot, empty_context) = (Dot { hlc, writer: member.incarnation }, Context::default());
-        // A write without a context replaces all values. A write with an empty context replaces none.
+        // A write without a causal context replaces all values. A write with an empty context replaces none.
         let context = if replace && index == 0 { None } else { Some(&empty_context) };
         let result = coordinator::put(entry, context, dot, new_value, watermark, &member.limits);
         entry = result.map_err(ImportWriteError::LimitExceeded)?;
@@ -226,6 +228,7 @@ fn write_siblings<'a>(
 struct Importer<'a> {
     member: &'a Arc<ActiveMember>,
     watermark: Hlc,
+    /// Whether the export was taken from this cluster.
     is_same_cluster: bool,
     /// Whether to import values that have been deleted since the export.
     undelete: bool,
@@ -299,8 +302,8 @@ impl Importer<'_> {
         statuses: &mut Vec<ImportStatus>,
     ) -> Result<Option<Entry>, ImportWriteError> {
         let member = self.member;
+        // The horizon is the time up to which expired values may be garbage-collected.
         let gc_bounds =
-            // The horizon is the time up to which expired values may be garbage-collected.
             GcBounds { watermark: self.watermark, horizon: member.replica.store.gc_bounds().horizon };
         let import_params = ImportParams {
             is_same_cluster: self.is_same_cluster,
@@ -337,7 +340,8 @@ impl Importer<'_> {
     fn count_sibling(&mut self, status: ImportStatus) {
         let report = &mut self.report;
         // In the public report, `brought` means imported, `brought_back` means undeleted, and `there` means
-        // already present. `deleted`, `newer` and `expired` count skipped values.
+        // already present. `deleted`, `newer` and `expired` count the values that were skipped because they
+        // have been deleted, have been overwritten or have expired.
         let counter = match status {
             ImportStatus::Missing => &mut report.brought,
             ImportStatus::Deleted if self.undelete => &mut report.brought_back,
@@ -354,6 +358,7 @@ impl Importer<'_> {
     fn record_dry_run_change(&mut self, key: &Key, statuses: &[ImportStatus]) {
         let Some(status) = statuses.iter().find(|status| self.should_import(**status)) else { return };
         if self.dry_run && self.report.changes.len() < DRY_RUN_CHANGES_MAX {
+            // These public labels mean: overwritten by the exported value, undeleted, and imported.
             let change = match status {
                 ImportStatus::Superseded => "restored",
                 ImportStatus::Deleted => "brought_back",
@@ -374,7 +379,8 @@ impl Importer<'_> {
         }
         let stored_count = self.changed_keys.len();
         let reason = format!(
-            "the import failed after storing {stored_count} entries: {error}; repeating it is safe and stores no duplicates"
+            "the import failed after storing {stored_count} entries: {error}; repeating the import is safe \
+             and stores no duplicates"
         );
         ServiceError::Timeout { reason }
     }

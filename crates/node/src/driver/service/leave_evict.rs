@@ -1,7 +1,7 @@
 //! Handles operators' requests to make this node leave the cluster, or to evict another member.
 //!
-//! The protocol makes the decisions. This module turns its responses into messages that explain which data is
-//! at risk and what to do next.
+//! The gossip protocol makes the decisions. This module turns its responses into messages that explain which
+//! data is at risk and what to do next.
 //!
 //! A value is *unreplicated* if no other member is known to have it. A removed node moves such values to a
 //! *quarantine file*, from which an operator can recover them.
@@ -44,7 +44,7 @@ impl ActiveMember {
     }
 
     /// Starts or continues to leave the cluster. Returns once the node has left, or after
-    /// `LEAVE_WAIT_TIMEOUT`.
+    /// `LEAVE_WAIT_TIMEOUT`. With `force`, the node leaves without handing over its data.
     pub async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
         // Count the keys before leaving, because a node that has left no longer knows what its peers store.
         let replicated_bound = self.status.borrow().replicated_bound;
@@ -107,11 +107,12 @@ impl ActiveMember {
         let result =
             tokio::task::spawn_blocking(move || scan_unreplicated_keys(&store, replicated_bound)).await;
         let result = result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
-        // A stopped store cannot be scanned, but that must not prevent the node from leaving.
+        // A store that has stopped after an error cannot be scanned, but that must not prevent the node from
+        // leaving.
         Ok(result.ok())
     }
 
-    /// Permanently removes the member with this name or ID.
+    /// Permanently removes the member with this name or ID. With `force`, the other members do not vote.
     pub async fn evict(&self, name_or_id: &str, force: bool) -> Result<service::EvictionView, ServiceError> {
         if self.status.borrow().serving == ServingState::Removed {
             return Err(self.leave_error(LeaveError::NotAMember));
@@ -123,8 +124,8 @@ impl ActiveMember {
             Ok(CoreResponse::Evict(Err(EvictError::TargetIsSelf))) => {
                 Err(self.self_eviction_error(&name).await?)
             }
-            // The member was removed concurrently. The lookup uses its ID, because a new member may have
-            // taken its name.
+            // The member was removed concurrently. Look up the removal by ID, because a new member may have
+            // taken the name.
             Ok(CoreResponse::Evict(Err(EvictError::NotAMember))) => {
                 Err(no_such_member_error(&self.status.borrow(), &target.to_string()))
             }
@@ -359,8 +360,10 @@ fn eviction_view(
         member: name,
         member_id: target,
         forced,
+        // The number of members that voted for the eviction.
         promised: vote_counts.map(|votes| votes.promised as u64),
         needed: vote_counts.map(|votes| votes.needed as u64),
+        // The time at which the evicted member was last verified in sync.
         last_identical: eviction.last_in_sync_ms.map(UnixMillis),
     }
 }

@@ -18,7 +18,7 @@ use crate::driver::replica::Replica;
 
 /// The number of keys counted per page. If the request is cancelled, counting stops after the current page.
 const COUNT_PAGE_KEYS: usize = 16 * 1024;
-/// The number of keys deleted per flush.
+/// The number of keys deleted per page. A range delete waits for the disk once per page.
 const DELETE_PAGE_KEYS: usize = 1_024;
 /// How long a range delete may run. It then stops and returns the key at which to continue.
 const DELETE_TIME_BUDGET: Duration = Duration::from_secs(5);
@@ -28,6 +28,7 @@ pub(crate) const WRITES_PER_YIELD: usize = 32;
 pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<ListPage, ServiceError> {
     let ListRequest { range, reverse, delimiter, show, limit } = request;
     let expiry_time = replica.now_for_expiry();
+    // The maximum logical counter makes the timestamp cover the whole current millisecond.
     let now = Hlc::new(expiry_time.now_ms, u16::MAX);
     let query = ListingQuery {
         reverse,
@@ -98,10 +99,10 @@ pub(crate) async fn delete_range(
     }
 }
 
-/// Deletes the first page of a listing with a single flush.
+/// Deletes the first page of a listing and waits once for the disk.
 ///
-/// Returns the number of deleted keys that had a visible value, the number of keys scanned, and the first key
-/// of the next page.
+/// Returns the number of deleted keys that had an unexpired value, the number of keys scanned, and the first
+/// key of the next page.
 async fn delete_page(
     service: &NodeService,
     query: &ListingQuery,
@@ -146,7 +147,7 @@ async fn delete_page(
     if let Some(seq) = last_seq {
         member.wait_until_acknowledgeable(seq).await.map_err(|error| member.handle_write_error(&error))?;
     }
-    // Queue the deleted keys, so that they are sent to the peers as rumors.
+    // Queue the deleted keys, so that the gossip protocol pushes them to the peers.
     changed_keys.into_iter().for_each(|key| member.written_keys.push(key.clone()));
     Ok((deleted_count, scanned as u64, next))
 }
@@ -180,6 +181,7 @@ fn to_list_item(entry: &Entry, expiry_time: ExpiryTime, show: Show) -> Option<Li
         value: (show == Show::Values).then(|| winner.value().clone()),
         etag: winner.etag(),
         content_type: winner.content_type().map(str::to_owned),
+        // The dot is the ID of the write that stored the value.
         dot: winner.dot(),
         sibling_count: visible.len(),
         expires_ms: expiry_time.to_wall_ms(winner.expiry()),

@@ -1,8 +1,8 @@
 //! Implements the traits of the `service` crate. Front ends, such as the HTTP API, use them to read, write
 //! and inspect this node.
 //!
-//! `data`, `admin` and `telemetry` implement one trait each, and this file decides whether the node can serve
-//! a request. Permissions are not checked here but in `ServiceHandle`.
+//! The modules `data`, `admin` and `telemetry` implement one trait each. This file decides whether the node
+//! can serve a request. `ServiceHandle` checks permissions before a request gets here.
 
 pub(super) mod access_tokens;
 mod admin;
@@ -47,8 +47,8 @@ pub struct NodeService {
     pub(crate) replication_permits: Arc<Semaphore>,
 }
 
-/// This node's state as a cluster member, and a snapshot of its serving state. The snapshot is taken when the
-/// request is admitted.
+/// This node's state as a cluster member, and a snapshot of the protocol state that a request needs. The
+/// snapshot is taken when the request is admitted.
 pub(crate) type ServingMember = (Arc<ActiveMember>, ServingSnapshot);
 
 impl NodeService {
@@ -73,17 +73,17 @@ impl NodeService {
         ServiceHandle::new(Arc::new(service), policy)
     }
 
-    /// Returns the replica, or an error if the node cannot serve reads.
+    /// Returns this node's copy of the data, or an error if the node cannot serve reads.
     fn replica_for_read(&self) -> Result<Arc<Replica>, ServiceError> {
         Ok(Arc::clone(&self.member_for_read()?.replica))
     }
 
-    /// Returns the active member, or an error if the node cannot serve reads.
+    /// Returns this node's member state, or an error if the node cannot serve reads.
     pub(crate) fn member_for_read(&self) -> Result<Arc<ActiveMember>, ServiceError> {
         Ok(self.member_for_access(AccessKind::Read)?.0)
     }
 
-    /// Returns the active member, or an error if the node cannot accept writes.
+    /// Returns this node's member state, or an error if the node cannot accept writes.
     pub(crate) fn member_for_write(&self) -> Result<ServingMember, ServiceError> {
         if let Some(reason) = self.node_state.watchdog.hang_reason() {
             return Err(ServiceError::NotReady { reason });
@@ -112,8 +112,8 @@ impl NodeService {
         snapshot.map(|snapshot| (member, snapshot)).ok_or_else(|| self.not_ready_error())
     }
 
-    /// Returns an error if the disk is too full for client writes. Deletes and repair skip this check and use
-    /// the free space that is reserved for them.
+    /// Returns an error if the disk is too full for client writes. Deletes and repairs skip this check,
+    /// because free space is reserved for them.
     pub(crate) fn check_disk_space(&self) -> Result<(), ServiceError> {
         self.node_state.disk_space.check_free_space()
     }

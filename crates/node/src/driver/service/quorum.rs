@@ -35,7 +35,7 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 pub struct Quorum {
     /// The number of members, including this node. At least 1.
     pub required: usize,
-    /// The client's `r` or `w` parameter (the consistency level).
+    /// The client's `r` or `w` parameter. `HowMany` is the public name of the consistency level.
     consistency_level: HowMany,
     /// The membership version from which `required` was computed.
     membership_version: MembershipVersion,
@@ -56,7 +56,7 @@ impl Quorum {
 }
 
 impl ActiveMember {
-    /// Converts the client's `r` or `w` parameter to a number of members.
+    /// Converts a consistency level (the client's `r` or `w` parameter) to a number of members.
     ///
     /// # Errors
     /// Returns [`ServiceError::ClusterTooSmall`] if the cluster has fewer members than required, and
@@ -200,7 +200,7 @@ impl ActiveMember {
     }
 
     /// Reads a key through the protocol. Returns the merged entry once a quorum has responded and the entry
-    /// includes all writes in `client_context`.
+    /// includes all writes in `client_context`, the client's causal context.
     ///
     /// # Errors
     /// Returns [`ServiceError::TooFewResponses`] or [`ServiceError::ContextNotReplicated`] if either
@@ -247,8 +247,10 @@ pub fn digest_request_handler(node_state: &Arc<NodeState>) -> RpcHandler {
     })
 }
 
-/// Returns the response and a store sequence number. The response may be sent only once the store is durable
-/// up to that number. Returns `None` if the sender is not a member or the payload is not a digest request.
+/// Handles a peer's digest request.
+///
+/// Returns the response and a store sequence number. The response may be sent only once all writes up to that
+/// number are durable. Returns `None` if the sender is not a member or the payload is not a digest request.
 fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -> Option<(Bytes, Seq)> {
     let received_at = Instant::now();
     let member = node_state.member()?;

@@ -1,4 +1,5 @@
-//! Reports repair sessions, and starts a session at an operator's request.
+//! Reports repair sessions, and starts one at an operator's request. A session is one round of anti-entropy
+//! between two members.
 
 use std::time::Duration;
 
@@ -21,11 +22,12 @@ impl NodeState {
             node_id: self.node,
             now_ms: wall_ms(),
             repairs: Vec::new(),
-            // The number of sessions that only compared roots and found them equal.
+            // `checks` counts the sessions that only compared Merkle roots and found them equal.
             checks: 0,
             outcomes: Default::default(),
             failures: Default::default(),
             totals: Default::default(),
+            // The governor is the rate limiter for repair traffic.
             governor: None,
         };
         if let Some(member) = self.member() {
@@ -47,9 +49,11 @@ impl ActiveMember {
     /// Requests a repair session with the member that has this name or ID.
     pub async fn start_repair(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
         let (peer_id, peer_name) = self.find_live_peer(name_or_id)?;
+        // `since_ms` is the time of this request. The session starts afterwards, unless one is already
+        // running.
         let response = RepairBegun { peer: peer_name, peer_id, since_ms: wall_ms() };
-        // The event queue is full only briefly and under load, because the protocol thread drains it
-        // continuously.
+        // Sending waits if the protocol thread's event queue is full. The wait is normally short, because
+        // that thread drains the queue continuously.
         let send = self.events.send(Event::RepairRequest { peer: peer_id });
         match tokio::time::timeout(Duration::from_secs(5), send).await {
             Ok(Ok(())) => Ok(response),
@@ -78,7 +82,8 @@ impl ActiveMember {
     }
 }
 
-/// Describes the governor, which throttles repair traffic. `brake` is the reason for the current rate limit.
+/// Describes the rate limiter for repair traffic. `brake` is the cause of the current limit, and `reason` is
+/// the same cause as text.
 fn governor_view(status: &GovernorStatus) -> Governor {
     Governor {
         limit_bytes_per_second: status.limit_bytes_per_second,

@@ -2,7 +2,7 @@
 //!
 //! A *context token* is a signed string that records which writes a client has seen. A write with a context
 //! token replaces all values that the token covers. A response therefore includes a token only if the client
-//! has seen those values.
+//! has seen all of the values that it covers.
 
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
@@ -14,8 +14,8 @@ use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, Servic
 use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
-/// Returns the unexpired siblings of an entry, ordered by descending dot (the ID of the write), so the latest
-/// comes first.
+/// Returns the unexpired siblings of an entry, latest first. The order is that of their dots (write IDs,
+/// which start with a timestamp).
 pub(crate) fn visible_sibling_data(entry: &Entry, time: ExpiryTime) -> Vec<SiblingData> {
     coordinator::visible_siblings(entry, time.now_ms)
         .into_iter()
@@ -73,7 +73,7 @@ impl Replica {
 }
 
 impl ActiveMember {
-    /// Returns the current membership version, which context tokens record.
+    /// Returns the current membership version (a hash of the membership). Each context token includes it.
     pub(crate) fn membership_version(&self) -> MembershipVersion {
         self.status.borrow().membership_version
     }
@@ -81,8 +81,8 @@ impl ActiveMember {
     /// Builds the response to a PUT that resulted in `entry`.
     pub(crate) fn build_put_response(&self, key: &Key, created: bool, entry: &Entry) -> PutResponse {
         let time = self.replica.now_for_expiry();
-        // Each incarnation (run) of a node has its own writer ID. This PUT wrote the latest sibling with the
-        // current ID.
+        // Find the sibling that this PUT wrote: the latest one with this node's current writer ID. That ID is
+        // called `incarnation`, because each run of a node has a new one.
         let written_sibling = entry
             .siblings()
             .iter()

@@ -10,12 +10,14 @@ use super::NodeService;
 
 impl TelemetryService for NodeService {
     async fn cluster_view(&self) -> ClusterView {
+        // Once the node is a member, building the view reads the store and may block.
         match self.node_state.member() {
             Some(member) => member.replica.blocking_limiter.run(|| self.node_state.cluster_view()).await,
             None => self.node_state.cluster_view(),
         }
     }
 
+    /// Returns, for each pair of members, the time at which they were last verified in sync.
     fn member_pairs(&self) -> Vec<PairView> {
         self.node_state.pair_views()
     }
@@ -28,6 +30,7 @@ impl TelemetryService for NodeService {
         self.node_state.history.samples()
     }
 
+    /// Returns the state of drills, which isolate this node from its peers to rehearse a network partition.
     fn drills(&self) -> Drills {
         self.node_state.drills.view()
     }

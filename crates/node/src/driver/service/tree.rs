@@ -1,11 +1,11 @@
 //! Inspects a range of tokens (key hashes) in the Merkle tree, and compares a range with a peer.
 //!
-//! Responses contain counts and keyed hashes, but never raw digests. A client that knew the digests could
-//! construct different data with the same root.
+//! Responses contain counts and keyed hashes, but never raw digests. A raw digest is the sum of the hashes of
+//! its entries, so a client that knew the digests could construct different data with the same root.
 //!
 //! Each response is read from one snapshot. A response depends only on the entries and on how far garbage
-//! collection has advanced, not on the depth of this node's tree. The digests of ranges below the leaves are
-//! computed from the entries.
+//! collection has advanced, not on the depth of this node's tree. For a range that is smaller than a leaf of
+//! the tree, the digest is computed from the entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -114,6 +114,7 @@ fn build_comparison(
     TreeComparison { peer, path, whole_range, subranges, differing_keys: differences }
 }
 
+/// Converts a path, whose hex digits are the leading digits of a token, to the range that it denotes.
 fn to_token_prefix(path: TreePath) -> Result<TokenPrefix, ServiceError> {
     let range = TokenPrefix::new(path.digit_count.saturating_mul(HEX_DIGIT_BITS), path.value);
     range.ok_or_else(|| ServiceError::Internal { reason: format!("invalid range {path:?}") })
@@ -162,8 +163,8 @@ fn to_hashed_range(summary: RangeSummary, digest_key: &[u8; 32]) -> HashedRange 
     (to_tree_part(summary.total), summary.subranges.into_iter().map(to_tree_part).collect(), entries)
 }
 
-/// Returns the keyed hash of an entry, which is safe to show to clients. It equals the hash of a range that
-/// contains only that entry.
+/// Returns the keyed hash of an entry, which is safe to show to clients (hence `ShownHash`). It equals the
+/// hash of a range that contains only that entry.
 pub fn entry_hash(digest: u128, digest_key: &[u8; 32]) -> ShownHash {
     RangeDigest::from_entry(digest).root_hash(digest_key)
 }
@@ -218,7 +219,7 @@ mod tests {
             let (total, child_parts, entries) =
                 read_hashed_range(&store, digits, token >> (64 - 4 * u32::from(digits)));
             let digit = (token >> (64 - 4 * u32::from(digits))) & 0xf;
-            assert_eq!(parts[digit as usize], total, "{digits}");
+            assert_eq!(parts[digit as usize], total, "at {digits} digits");
             assert_eq!(
                 child_parts.iter().map(|part| part.count).sum::<u64>(),
                 if digits == 16 { 0 } else { total.count }

@@ -1,7 +1,7 @@
-//! The path of a client's write.
+//! Executes a client's put or delete.
 //!
 //! A write is applied under the store's write lock, acknowledged once it is durable, and then passed to the
-//! gossip protocol, which spreads it as a rumor.
+//! gossip protocol, which pushes it to the other members as a *rumor*.
 
 use std::sync::Arc;
 
@@ -58,7 +58,8 @@ impl NodeService {
             member.written_keys.push(key.clone());
         }
         // The local write is complete. Stop counting it as in flight before waiting for the replicas. Also
-        // stop the timer, because a high latency makes the node look busy and throttles its repairs.
+        // stop the timer, because the node throttles repairs when the measured latency is high, and waiting
+        // for replicas is not local load.
         drop((write_permit, latency_timer));
         // Deleting an absent key yields a blank entry (no siblings and no context), which needs no
         // replication.
@@ -70,7 +71,8 @@ impl NodeService {
 }
 
 impl ActiveMember {
-    /// Converts a write error. If the error has stopped the store, also notifies the protocol.
+    /// Converts a store error to a service error. If the store has stopped accepting writes, also notifies
+    /// the protocol thread.
     pub(crate) fn handle_write_error(&self, error: &StoreError) -> ServiceError {
         if let Some(reason) = self.replica.store.stop_reason() {
             let _ = self.events.try_send(Event::StoreStopped { reason });
@@ -81,7 +83,7 @@ impl ActiveMember {
 
 /// Applies a client's write to the store, without waiting for the disk or notifying peers.
 ///
-/// The returned flag is true if the key had no visible value before.
+/// The returned flag is true if the key had no unexpired value before the write.
 pub(crate) async fn apply_write(
     serving_member: &ServingMember,
     key: &Key,

@@ -1,4 +1,4 @@
-//! Queries the seeds (the addresses in `--join`).
+//! Finds this node's cluster by querying the seeds (the addresses in `--join`).
 //!
 //! A node without a cluster uses the seeds to join a cluster, or to decide to found (create) one. The state
 //! machine in [`gossip::bootstrap`] makes those decisions. A node that is already a member checks that its
@@ -50,7 +50,8 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
         seeds: node.settings.join.clone(),
         cluster: identity::cluster_id(random_bytes(), rules),
         digest_key: DigestKey(random_bytes()),
-        // `found` is the `--found` setting, which controls when this node may create a cluster.
+        // The `--found` setting controls when this node may create a cluster. With `Together`, all seeds must
+        // first respond that they have no cluster either.
         require_all_seeds: node.settings.found == FoundingPolicy::Together,
     };
     let mut bootstrap = Bootstrap::new(monotonic_clock.now(), settings, rand::random());
@@ -125,7 +126,7 @@ pub(crate) async fn query_seed(transport: &Transport, seed: &str, request: Bytes
     }
 }
 
-/// Responds to another node's join request while this node has no cluster either.
+/// Responds to another node's join request while this node is itself still looking for a cluster.
 fn handle_join_request(
     incoming: Option<TransportEvent>,
     bootstrap: &mut Bootstrap,
@@ -206,9 +207,10 @@ fn local_cluster_summary(member: &ActiveMember) -> ClusterSummary {
 }
 
 /// Polls the seeds, and returns only if this node must *dissolve* (discard) its own cluster in order to join
-/// the seeds' cluster. Two clusters never merge, so the node cannot keep both. The node dissolves its cluster
-/// only if it is the only member and has no keys. Client writes are already blocked when this function
-/// returns.
+/// the seeds' cluster.
+///
+/// Two clusters never merge, so the node cannot keep both. The node dissolves its cluster only if it is the
+/// only member and has no keys. Client writes are already blocked when this function returns.
 ///
 /// `is_restart` is true if the node was already a member when the process started.
 ///
@@ -314,7 +316,6 @@ async fn decide_on_seed_round(
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

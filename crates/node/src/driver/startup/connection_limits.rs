@@ -1,7 +1,7 @@
 //! Derives the limits on client connections from the settings and the process's limit on open files.
 //!
 //! The store and the connections to peers have priority over clients for file descriptors, because a store
-//! that cannot open a file stops permanently.
+//! that cannot open a file stops accepting writes until the node restarts.
 
 use std::fs;
 
@@ -41,8 +41,8 @@ fn compute_limits(settings: &Settings, file_limit: Option<usize>) -> ConnectionL
     }
 }
 
-/// Caps `configured` so that clients use at most half of the file descriptors and leave
-/// `RESERVED_FILE_DESCRIPTORS` free. The cap is never below 8.
+/// Caps the configured number of connections so that clients use at most half of the file descriptors, and
+/// leave at least `RESERVED_FILE_DESCRIPTORS` free. The cap is never below 8.
 fn cap_connections(file_limit: usize, configured: usize) -> usize {
     configured.min((file_limit / 2).min(file_limit.saturating_sub(RESERVED_FILE_DESCRIPTORS)).max(8))
 }

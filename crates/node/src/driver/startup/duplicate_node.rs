@@ -18,7 +18,8 @@ use crate::exit::FatalError;
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Sets the identity that the transport presents to peers.
+    /// Sets the identity that the transport presents to peers. `incarnation` identifies this run of the node,
+    /// and `contact` holds its advertised addresses.
     ///
     /// After a restart, this first asks the other members whether another process is already running as this
     /// node. The node sends and accepts no data until that check has passed.
@@ -41,6 +42,7 @@ impl Node {
             contact: transport::ContactRecord {
                 gossip: contact.gossip.clone(),
                 http: contact.http.clone(),
+                // The time at which the addresses were last updated.
                 stamp: contact.stamp.as_u64(),
             },
         };
@@ -55,7 +57,8 @@ impl Node {
     }
 
     /// Waits until a member confirms that another process is running as this node, which normally never
-    /// happens. When this returns, the transport is isolated from all peers and the process must exit.
+    /// happens. When this function returns, the transport is isolated from all peers and the process must
+    /// exit.
     pub(crate) async fn wait_until_duplicate_detected(&self, member: &Arc<ActiveMember>) -> FatalError {
         let refusal = loop {
             let reporter = member.peer_refusals.wait_for_duplicate_report().await;

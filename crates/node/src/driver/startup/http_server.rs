@@ -19,11 +19,11 @@ use crate::driver::telemetry::history;
 use crate::settings::Settings;
 
 impl Node {
-    /// Spawns the HTTP server, the sampler of the metrics history, the disk space monitor and the systemd
-    /// notifier.
+    /// Spawns the HTTP server, the task that samples the node's status for the dashboard, the disk space
+    /// monitor and the systemd notifier.
     ///
-    /// All of them run until `draining` is cancelled. The returned task finishes when the last connection has
-    /// closed.
+    /// All of them run until `draining` is cancelled at the start of shutdown. The returned task finishes
+    /// when the last connection has closed.
     pub(crate) fn spawn_http_server(
         &self,
         listener: TcpListener,
@@ -39,6 +39,7 @@ impl Node {
         let service = NodeService::new_handle(Arc::clone(&self.node_state), access_policy, draining.clone());
         let router_options = RouterOptions {
             allowed_hosts: settings.allowed_hosts(),
+            // Whether `/readyz` succeeds while the node cannot reach any other member.
             ready_when_isolated: settings.ready_isolated,
             https: tls.is_some(),
             requests_max: settings.requests_max,

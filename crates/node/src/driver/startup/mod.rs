@@ -1,4 +1,5 @@
-//! The steps that a node takes before it runs as a member.
+//! The steps of a node's startup: acquiring its data directory and ports, finding its cluster, opening its
+//! store and starting the HTTP server.
 
 pub(super) mod bootstrap;
 pub(super) mod connection_limits;

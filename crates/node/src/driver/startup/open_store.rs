@@ -27,8 +27,8 @@ use crate::driver::wall_ms;
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
-/// An open store and the member's metadata. If opening found data loss, the metadata records that and is
-/// already saved.
+/// An open store and the member's metadata. If data loss was found while opening the store, the metadata
+/// records the loss and has been saved.
 pub struct OpenedStore {
     pub store: Arc<Store>,
     pub meta: Meta,
@@ -51,7 +51,7 @@ impl Node {
     /// as the `start_wait` setting allows.
     ///
     /// When a running store finds damaged records, the node reopens it. In that case, `reusable_engine` is
-    /// the previous store's engine, which is still open.
+    /// the previous store's storage engine (sled or fjall), which is still open.
     ///
     /// Returns `None` if shutdown is requested first. The engine's log replay cannot be interrupted, so the
     /// opening thread is abandoned and dies with the process. This is as safe as a crash: the next start can
@@ -120,23 +120,23 @@ impl StoreOpener {
 
     /// Opens the store in the engine directory.
     ///
-    /// If the directory is unreadable, it is replaced by a copy of its readable records. If that fails too,
-    /// it is replaced by an empty directory, which the other members refill. A node with no other members
-    /// leaves the directory in place, and its store rejects writes.
+    /// If the directory is damaged, it is replaced by a copy of its readable records. If the copy is unusable
+    /// too, it is replaced by an empty directory, which the other members refill. A node with no other
+    /// members leaves the directory in place, and its store rejects writes.
     fn open(&mut self) -> Result<Store, FatalError> {
         // The directory may be replaced below, so suspend the periodic check that it has not moved.
         self.files.dir().unwatch_engine_dir();
         let dir = self.files.engine_dir();
         if dir.is_symlink() && !dir.exists() {
-            return Err(self.transient_error("engine is a symbolic link whose target is missing"));
+            return Err(self.transient_error("`engine` is a symbolic link whose target is missing"));
         }
         let kind = self.engine_kind()?;
         tracing::info!(engine = %kind.name(), "opening the store");
         // The loss is recorded before the engine recreates its directory, so that a node killed in between
         // still knows that it is behind.
         if !self.files.has_engine_data() {
-            // A node that has just joined or created its cluster has never had an engine directory. The
-            // condition excludes both cases, so that operators see no false report of a loss.
+            // Report a loss to operators only if the node had data. A node that has just joined is not
+            // `caught_up`. For a node that has just created its cluster, `should_record_data_loss` is false.
             if self.meta.caught_up && self.meta.should_record_data_loss() {
                 self.node_state.damage.record_bulk_loss("the engine directory was missing");
             }
@@ -212,7 +212,7 @@ impl StoreOpener {
         };
         let mut persist_behind_state = |meta: &mut Meta| record_data_loss(files, meta);
         let mut report_damage = |loss: DataLoss<'_>| match loss {
-            // Records are missing, and their keys are unknown.
+            // A gap means that records are missing and their keys are unknown.
             DataLoss::Gap => {
                 node_state.damage.record_bulk_loss(DataLoss::GAP_MESSAGE);
                 Ok(())
@@ -231,6 +231,8 @@ impl StoreOpener {
         );
         let store = result.map_err(|error| self.transient_error(error))?;
         let report = store.open_report();
+        // Records are verified with the cluster's digest key (the key of the keyed hash). A wrong key means
+        // that the store and the metadata file do not belong together.
         if report.wrong_digest_key {
             let (damaged, total) = (report.damaged_count, report.damaged_count + report.intact_record_count);
             let reason =
@@ -268,8 +270,9 @@ fn unreadable_reason(store: &Store) -> Option<String> {
 
 const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits while the data directory is empty and a marker file shows that its data is elsewhere, for example on
-/// a volume that is not mounted yet. Returns false if shutdown is requested first.
+/// Waits until the data directory is available. It is unavailable if it is empty and a marker file shows that
+/// its data is elsewhere, for example on a volume that is not mounted yet. Returns false if shutdown is
+/// requested first.
 ///
 /// If the directory was moved away, the node waits only if it has no seeds (the addresses in the `join`
 /// setting). A node with seeds can refill an empty directory from the cluster. For such a node, moving the

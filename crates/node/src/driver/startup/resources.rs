@@ -21,7 +21,7 @@ use crate::driver::state::NodeState;
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
-/// The exclusive resources of a node.
+/// The resources that a node holds exclusively.
 pub struct NodeResources {
     pub files: Arc<NodeFiles>,
     /// The node's persisted metadata, such as its cluster ID and membership, if the data directory has any.
@@ -31,6 +31,7 @@ pub struct NodeResources {
     pub runtime: TransportRuntime,
     pub http: TcpListener,
     pub transport: Transport,
+    /// Receives the messages and connection events from the transport.
     pub inbox: Inbox,
 }
 
@@ -52,8 +53,8 @@ impl NodeResources {
         let node = files.load_or_create_node_id(meta.as_ref())?;
         let (reloader, keys) = CredentialReloader::load(settings, node).await?.unzip();
         let runtime = TransportRuntime::new()?;
-        // If the gossip port is unavailable, the HTTP port is released until the next attempt. Otherwise
-        // clients would hang on an open HTTP port that nothing serves yet.
+        // If the gossip port is unavailable, the HTTP port is released until the next attempt, so that
+        // clients do not hang on an open HTTP port that nothing serves yet.
         let bind_ports = async || {
             let http = TcpListener::bind(settings.http).await;
             let http =
@@ -72,9 +73,9 @@ impl NodeResources {
 /// How often the node checks that the configured path still leads to the data directory that it locked.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Calls `run_node` with a cancellation token that fires on `shutdown`. The token also fires if the
-/// configured path no longer leads to the locked data directory, for example after a move. Otherwise the node
-/// would keep writing to a directory that it would not find after a restart.
+/// Calls `run_node` with a token that is cancelled when `shutdown` is. The token is also cancelled if the
+/// configured path no longer leads to the locked data directory, for example after a move. Without this
+/// check, the node would keep writing to a directory that it would not find after a restart.
 ///
 /// # Errors
 /// Returns an error if the path no longer leads to the locked directory, or if `run_node` failed.
@@ -115,7 +116,7 @@ async fn watch_path(files: Arc<NodeFiles>, stop: CancellationToken) -> Option<St
 }
 
 /// A dedicated runtime for the transport, so that a client request that blocks on the disk never delays a
-/// heartbeat or a frame. Dropping this value shuts the runtime down.
+/// heartbeat or another message to a peer. Dropping this value shuts the runtime down.
 pub struct TransportRuntime {
     runtime: Option<Runtime>,
     shutdown: CancellationToken,
@@ -163,8 +164,9 @@ impl Drop for TransportRuntime {
     }
 }
 
-/// Returns the transport's durability gate. The gate delays each outgoing frame until the writes in that
-/// frame are durable in the local store.
+/// Returns the transport's durability gate. The gate delays each outgoing message until the writes in that
+/// message are durable in the local store. `node_state_cell` is filled later, because the node state is
+/// created after the transport.
 pub fn durability_gate(node_state_cell: Arc<OnceLock<Arc<NodeState>>>) -> DurabilityGate {
     DurabilityGate::new(move |seq| {
         let member = node_state_cell.get().and_then(|node_state| node_state.member());

@@ -1,7 +1,7 @@
 //! Retries startup steps that fail for a transient reason.
 //!
-//! For example, the previous process may still hold the data directory or a port, a network address may be
-//! assigned shortly after boot, or an operator may free disk space.
+//! For example, the previous process may still hold the data directory or a port, a network address may not
+//! be assigned yet after boot, or the disk may be full.
 
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ pub struct Retry {
     first_failure_at: Option<Instant>,
     /// The start time of the current attempt.
     attempt_started_at: Instant,
+    /// The error message that was last logged, and the time at which it was logged.
     last_logged: Option<(String, Instant)>,
 }
 
@@ -35,8 +36,7 @@ impl Retry {
 
     /// Calls `attempt` until it succeeds.
     ///
-    /// # Errors
-    /// Returns the last error if it is not transient or the timeout has expired.
+    /// # Errors Returns the last error if that error is permanent or the timeout has expired.
     pub async fn run<T>(
         &mut self,
         mut attempt: impl AsyncFnMut() -> Result<T, FatalError>,

@@ -20,15 +20,16 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node that is shutting down asks the service manager to extend the stop timeout.
 const TIMEOUT_EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
+/// The additional time that each extension requests, in microseconds.
 const TIMEOUT_EXTENSION_US: u32 = 30_000_000;
 /// The number of extensions is limited, so that a hung disk cannot block the machine's shutdown forever.
 const TIMEOUT_EXTENSIONS_MAX: u32 = 60;
 
 /// Spawns a task that reports the node's status until `draining` is cancelled, and then reports the shutdown.
 ///
-/// The node reports `READY=1` as soon as its ports are open, without waiting for its peers. Otherwise the
-/// service manager could kill the node at the start timeout. Peers that wait for this node would then never
-/// become ready either.
+/// The node reports `READY=1` as soon as its ports are open, without waiting for its peers. If it waited, the
+/// service manager could kill it when the start timeout expires, and peers that are waiting for this node
+/// would never become ready either.
 pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) {
     if std::env::var_os(SOCKET_ENV_VAR).is_none() {
         return;
@@ -51,7 +52,7 @@ pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) 
         }
         notify("STOPPING=1");
         drop(node_state);
-        // The exit of the process normally ends this loop.
+        // The process normally exits long before this loop ends.
         for _ in 0..TIMEOUT_EXTENSIONS_MAX {
             notify(&format!("EXTEND_TIMEOUT_USEC={TIMEOUT_EXTENSION_US}"));
             tokio::time::sleep(TIMEOUT_EXTENSION_INTERVAL).await;

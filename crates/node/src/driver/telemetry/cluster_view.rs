@@ -1,5 +1,5 @@
-//! Builds the JSON views of this node and its cluster. Each request reads the latest status that the protocol
-//! has published.
+//! Builds the JSON views of this node and its cluster. Each request reads the latest status that the gossip
+//! protocol has published.
 
 use std::collections::BTreeMap;
 
@@ -94,9 +94,9 @@ impl NodeState {
     }
 }
 
-/// Returns two values. The first is the time at which all members were last verified in sync. The second is
-/// an upper bound on how long their data has differed, and is `None` if they are in sync now. A single node
-/// is always in sync.
+/// Returns the *convergence time*, at which all members were last verified in sync, and the *difference age*,
+/// an upper bound on how long their data has differed. The age is `None` if they are in sync now. A single
+/// node is always in sync.
 fn convergence_time_and_difference_age(
     status: &Status,
     members: &[MemberView],
@@ -154,8 +154,9 @@ fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusa
         id: blocker.member,
         name: name(blocker.member).unwrap_or_else(|| blocker.member.to_string()),
         since: to_time(blocker.stuck_at),
-        // Why the blocker holds the watermark back. `Wire` means that it has no protocol version in common
-        // with this node. `Apart` means that it is not known to have another member's recent writes.
+        // `WaitsWhy` is the reason why the blocker holds the watermark back. `Wire` means that the blocker
+        // has no protocol version in common with this node. `Apart` means that the blocker is not known to
+        // have another member's recent writes.
         why: Some(match refusals.version_refusal_reason(blocker.member) {
             Some(_) => WaitsWhy::Wire,
             None => gc.blocker_reason.unwrap_or(WaitsWhy::Apart),
@@ -169,7 +170,7 @@ fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusa
         watermark_lag_ms: active_watermark.map(|watermark| watermark.age_ms(now_ms)),
         waits_for,
         horizon: to_time(gc.horizon),
-        // The reason why this node is behind (may lack data and answers 503), if it is.
+        // Set if this node is behind, which means that it may lack data and answers 503.
         behind: gc.behind_reason.map(|cause| cause.to_string()),
         resurrections_blocked: gc.resurrections_blocked,
         quarantined: gc.quarantined,
@@ -198,13 +199,14 @@ fn member_view(
         leaving: member.leaving,
         joined: member.joined_ms.map(UnixMillis),
         root: if is_local { Some(local_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) },
-        // The time of the last verified sync with this node. A node is always in sync with itself.
+        // `last_identical` is the time of the last verified sync with this node. A node is always in sync
+        // with itself.
         last_identical: if is_local { Some(wall_ms()) } else { member.last_identical_ms }.map(UnixMillis),
-        // The member is known to have all members' data up to this time.
+        // `holds_until` is the time up to which the member is known to have every member's data.
         holds_until: member.has_all_data_until_ms.map(UnixMillis),
         clock_ahead_ms: member.skew_ms,
         repair: member.session.map(|_| "running".to_owned()),
-        // The reason why the member refuses this node's connections, if it does.
+        // Set if the member refuses this node's connections because they share no protocol version.
         refused: refusals.version_refusal_reason(member.id),
         http: member.http.clone(),
         gossip: member.gossip.clone(),
@@ -263,7 +265,7 @@ mod tests {
             (Some(UnixMillis(verified_ms)), Some(300_000))
         );
         let mut with_refusal = views;
-        with_refusal[2].refused = Some("the two speak no common wire version".into());
+        with_refusal[2].refused = Some("no common protocol version".into());
         assert_eq!(
             convergence_time_and_difference_age(&status, &with_refusal, NOW),
             (Some(UnixMillis(verified_ms)), Some(300_000))
@@ -282,7 +284,7 @@ mod tests {
         assert_eq!(
             convergence_time_and_difference_age(&status, &views[..1], NOW),
             (Some(UnixMillis(NOW)), None),
-            "a single node"
+            "a single node is always in sync"
         );
     }
 
@@ -300,7 +302,7 @@ mod tests {
         );
         status.gc.enabled = true;
         status.gc.blocker = Some(WatermarkBlocker { member: NodeId(2), stuck_at: Hlc::ZERO });
-        // `Silent` is an arbitrary reason here. The view must pass it on unchanged.
+        // The view must report the reason unchanged. Any reason would do for this test.
         status.gc.blocker_reason = Some(WaitsWhy::Silent);
         let enabled_view = view(&status);
         assert_eq!(enabled_view.watermark_lag_ms, Some(5_000));

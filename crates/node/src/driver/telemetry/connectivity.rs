@@ -25,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// connection error, and thus the cause, may differ on every attempt.
 const CAUSE_CHANGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The number of members that a message lists by name. The rest are only counted.
+/// The maximum number of items, such as member names, that a message lists. The rest are only counted.
 const LISTED_NAMES_MAX: usize = 3;
 
 /// A period in which this node has exchanged no data with any other member.
@@ -80,6 +80,7 @@ impl NodeState {
     fn receives_heartbeats(&self) -> bool {
         let Some(local_member) = self.member() else { return false };
         let status = local_member.status.borrow();
+        // `connection_only_since` is set if a peer is connected by TCP but its heartbeats do not arrive.
         let sends_heartbeats = |peer: &MemberStatus| {
             peer.id != status.node
                 && peer.state != LivenessState::Down
@@ -151,7 +152,8 @@ impl ConnectivityLogger {
 /// Returns the names of the members that are reachable by TCP but not by heartbeats.
 fn members_without_heartbeats(local_member: &ActiveMember) -> Vec<String> {
     let now = local_member.monotonic_clock.now().mono;
-    // A long repair over a slow link can crowd out heartbeats, which does not indicate a firewall problem.
+    // A long repair session over a slow link can crowd out heartbeats. Such a peer is not reported, because
+    // no firewall is at fault.
     let is_long_session = |session: SessionStatus| {
         u128::from(wall_ms().saturating_sub(session.started_ms)) >= HEARTBEAT_GRACE_PERIOD.as_millis()
     };
@@ -190,6 +192,8 @@ impl PeerConnection {
     }
 }
 
+/// Explains, for each peer, why no data is exchanged with it. In these messages, a *session* is one round of
+/// anti-entropy.
 fn describe_isolation(status: &Status, connection_to: &dyn Fn(NodeId) -> PeerConnection) -> String {
     let peers = status.members.iter().filter(|peer| peer.id != status.node);
     let local = status.members.iter().find(|member| member.id == status.node);
@@ -276,7 +280,8 @@ impl PeerRefusals {
         self.version_refusals.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
     }
 
-    /// Returns the reason that a peer gave, if it is refusing connections.
+    /// Returns the reason that a peer gave, if it refuses connections because of an incompatible wire
+    /// version.
     pub fn version_refusal_reason(&self, peer: NodeId) -> Option<String> {
         self.version_refusals.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).cloned()
     }

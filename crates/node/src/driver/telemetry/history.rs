@@ -1,4 +1,4 @@
-//! An in-memory history of the last hour for the dashboard, with one sample every ten seconds.
+//! Keeps the last hour of the node's status in memory for the dashboard, with one sample every ten seconds.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -87,7 +87,7 @@ impl NodeState {
     }
 }
 
-/// Returns the bytes sent and received by all sessions, both finished and running.
+/// Returns the bytes sent and received by all repair sessions, both finished and running.
 fn total_repair_bytes(status: &Status) -> u64 {
     let running_sessions = status.repairs.iter().filter(|report| report.outcome.is_none());
     let running_bytes: u64 = running_sessions.map(|report| report.bytes_sent + report.bytes_received).sum();
@@ -100,13 +100,15 @@ fn build_sample(
     previous: CumulativeCounters,
     current: CumulativeCounters,
 ) -> SampleView {
-    // The subtraction saturates because the counters reset when the node restarts within this process.
+    // The subtraction saturates because the repair counters reset when the process reopens its store or
+    // rejoins a cluster.
     let rate = |previous: u64, current: u64| current.saturating_sub(previous) / SAMPLE_INTERVAL.as_secs();
     SampleView {
         at_ms: wall_ms(),
         member_count: view.members.len(),
         // The dashboard treats a node that is not serving like a member that is down.
         unreachable_count: down_count + usize::from(view.node.ready != Some(true)),
+        // An upper bound on how long the members' data has differed.
         difference_age_ms: view.difference_age_ms,
         requests_per_second: rate(previous.requests, current.requests),
         repair_bytes_per_second: rate(previous.repair_bytes, current.repair_bytes),

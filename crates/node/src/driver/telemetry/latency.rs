@@ -2,8 +2,8 @@
 //! traffic) uses the result to slow repairs down when clients are affected.
 //!
 //! Recording a request costs two clock reads and one atomic increment. The buckets are log-linear, as in
-//! HdrHistogram (Tene): each power of two of microseconds is divided into 16 buckets, so a percentile is
-//! accurate to 1/16.
+//! HdrHistogram. Latencies are in microseconds, and the range between two consecutive powers of two has 16
+//! buckets, so the relative error of a percentile is at most 1/16.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -70,6 +70,7 @@ impl LatencyTracker {
         self.total_requests.fetch_add(requests, Ordering::Relaxed);
         let requests_above_p99 = requests / 100;
         let mut cumulative = 0;
+        // Search from the slowest bucket down for the one that contains the 99th percentile.
         let index = counts.iter().rposition(|count| {
             cumulative += count;
             cumulative > requests_above_p99
@@ -84,6 +85,7 @@ impl Drop for RequestTimer<'_> {
     }
 }
 
+/// Returns the bucket for a latency. Below 32 microseconds, each value has its own bucket.
 const fn bucket_index(micros: u64) -> usize {
     let power = micros.checked_ilog2();
     match power {
@@ -117,7 +119,7 @@ mod tests {
             assert!(bucket_upper_bound(index) >= micros, "{micros}");
             assert!(
                 bucket_upper_bound(index) - micros <= micros / 16,
-                "{micros} shows as {}",
+                "{micros} is reported as {}",
                 bucket_upper_bound(index)
             );
             assert!(index == 0 || bucket_upper_bound(index - 1) < micros, "{micros}");

@@ -20,8 +20,8 @@ impl NodeState {
 
     fn find_not_ready_reason(&self) -> Option<String> {
         let Some(member) = self.member() else { return Some(self.startup_status()) };
-        // If the node was removed and its store has also stopped, report the removal. That message tells the
-        // operator what happens to the node's data.
+        // If the node was removed and its store has also stopped, report the removal. The removal message
+        // tells the operator what happens to the node's data.
         let status = member.status.borrow().clone();
         if status.serving == ServingState::Removed {
             let has_left = status.leaving.is_some();
@@ -60,7 +60,8 @@ impl NodeState {
 }
 
 /// Explains why the node is behind and what it is waiting for. A node is behind if it may lack data, and it
-/// does not serve clients until it has caught up. `damage` describes its damaged records, if any.
+/// does not serve clients until it has caught up in a *session* (one round of anti-entropy). `damage`
+/// describes its damaged records, if any.
 fn describe_behind(status: &Status, damage: Option<String>) -> String {
     let cause_text = match (status.gc.behind_reason, damage) {
         (None | Some(BehindReason::Joined), _) => "behind (newly joined)".to_owned(),
@@ -79,7 +80,7 @@ fn describe_behind(status: &Status, damage: Option<String>) -> String {
         |member| if is_down(&member) { format!("{} (down)", member.name) } else { member.name.clone() };
     let names: Vec<String> = awaited_members().map(label).collect();
     let mut message = format!(
-        "{cause_text}, and so is every reachable member: waiting for a session with {}",
+        "{cause_text}; every reachable member is behind too: waiting for a session with {}",
         names.join(", ")
     );
     if awaited_members().any(|member| is_down(&member)) {
@@ -138,8 +139,8 @@ impl ActiveMember {
     }
 }
 
-/// Logs an error at startup if the data directory belongs to an evicted node. The node cannot rely on its
-/// peers to tell it of the eviction again.
+/// Logs an error at startup if the data directory belongs to an evicted node. The check uses the saved
+/// metadata, because the peers may never report the eviction again.
 pub(crate) fn log_if_removed(meta: Option<&Meta>) {
     let Some(meta) = meta else { return };
     if let Some(removal) = meta.membership.removal(meta.node).filter(|_| !meta.has_left()) {
@@ -191,7 +192,6 @@ pub(crate) fn pending_quarantine_note(status: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::driver::state::test_status;
 

@@ -1,6 +1,7 @@
 //! Warns if too much time has passed since this node last completed repairs with a majority of the members.
 //!
-//! The warning is based on the symptom, so it also covers causes that no other check detects.
+//! A repair, or *session*, is one round of anti-entropy with one member. The warning depends only on whether
+//! sessions complete, so it also covers causes that no other check detects.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::connectivity::format_truncated_list;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::NodeState;
 
-/// The value of the metric's error label if no session has failed.
+/// The value of the error label of the repair stall metric if no session has failed.
 pub const NO_ERROR_LABEL: &str = "none";
 
 /// An unusually long period in which this node has not completed repairs with a majority of the members.

@@ -1,5 +1,5 @@
-//! Adds a key to the change log when its value expires, according to this node's clock. Watch requests
-//! therefore report the expiry as soon as reads stop returning the value.
+//! Adds a key to the store's change log when its value expires, according to this node's clock. Watches read
+//! that log, so they report the expiry as soon as reads stop returning the value.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,8 +20,8 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Spawns the expiry task, which runs until the node shuts down or the store is dropped.
 pub fn spawn_notifier(replica: &Arc<Replica>, draining: CancellationToken) {
     let (wake_tx, wake_rx) = channel(1);
-    // The store calls this when the next expiry moves to an earlier time. The callback owns the only sender,
-    // so the channel closes when the store is dropped.
+    // The store invokes this callback when the next expiry moves to an earlier time. The callback owns the
+    // only sender, so the channel closes when the store is dropped.
     replica.store.on_earlier_expiry(Box::new(move || _ = wake_tx.try_send(())));
     let replica = Arc::downgrade(replica);
     tokio::spawn(draining.run_until_cancelled_owned(async move { run(&replica, wake_rx).await }));
@@ -34,7 +34,7 @@ async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {
             // The maximum logical counter makes the timestamp cover the whole current millisecond.
             strong_replica.store.log_expired_keys(Hlc::new(strong_replica.now_for_expiry().now_ms, u16::MAX))
         };
-        // An error means that the store has stopped, so there is nothing more to report.
+        // An error means that the store has failed or closed, so there is nothing more to report.
         let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(log_expired_keys).await else { return };
         sleep(SCAN_INTERVAL_MIN).await;
         let wait_for_expiry = async {

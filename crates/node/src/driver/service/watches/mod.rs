@@ -1,4 +1,5 @@
-//! Watches, which stream key changes to clients, whether a change came from a client, a rumor or a repair.
+//! Watches, which stream key changes to clients, whether a change came from a local write, gossip or a
+//! repair.
 //!
 //! | module | contents |
 //! |---|---|
@@ -38,6 +39,7 @@ const CHANGE_BATCH_MAX: usize = 8_192;
 
 /// All watches on a replica. Each incarnation (one run of the node as a member) has a separate instance.
 pub struct Watches {
+    /// Part of every event ID, because sequence numbers are valid only within one incarnation.
     incarnation: WriterId,
     watches_max: usize,
     permits: Arc<Semaphore>,
@@ -47,6 +49,7 @@ pub struct Watches {
     queued_bytes: Arc<AtomicUsize>,
 }
 
+/// The subscribers, and the dispatcher's position in the change log.
 #[derive(Default)]
 struct Registry {
     subscribers: PrefixIndex<Subscriber>,
@@ -72,7 +75,7 @@ enum Interest {
     /// An event for each change under the prefix.
     Events(EventFormat),
     /// A signal whenever one specific key changes. The key is registered as a prefix, which also matches
-    /// longer keys. Comparing their length with `key_len` excludes those keys.
+    /// longer keys. To exclude those, the length of a changed key must equal `key_len`.
     KeyChange { key_len: usize },
 }
 
@@ -206,15 +209,18 @@ impl Watches {
         if registry.subscribers.is_empty() {
             return None;
         }
-        let Some(changes) = store.changes_after(registry.scanned_seq, CHANGE_BATCH_MAX, true) else {
+        let notify_if_empty = true;
+        let Some(changes) = store.changes_after(registry.scanned_seq, CHANGE_BATCH_MAX, notify_if_empty)
+        else {
             // The log has dropped changes that were never scanned. All subscribers get a reset event, which
             // tells their clients that they may have missed changes.
             registry.scanned_seq = store.last_change_seq();
             registry.delivered_seq = registry.scanned_seq;
             let reset =
                 WatchEvent::Reset { id: self.event_id(registry.delivered_seq), reason: ResetReason::TooMany };
-            // `Seq(1)` disconnects a subscriber whose queue is full. Its stream then resumes at the start of
-            // the log, which has already been dropped.
+            // If a subscriber's queue is full, the reset event is dropped and its stream replays the log from
+            // the event's sequence number. `Seq(1)` is no longer in the log, so that subscriber is
+            // disconnected instead of silently missing changes.
             registry
                 .subscribers
                 .iter()

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use storage::Seq;
 use tokio::sync::Notify;
 
-/// The capacity of one queue. An empty queue also accepts a single larger event.
+/// The capacity of one queue. An empty queue accepts one event even if the event exceeds this size.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// The limit on the total size of all queues. An event that several queues share counts once per queue. Above
 /// the limit, only an empty queue accepts an event.
@@ -56,7 +56,8 @@ impl EventQueue {
         Self { state: Mutex::default(), notify: Notify::new(), total_bytes: Arc::clone(total_bytes) }
     }
 
-    /// Appends an event. Once the queue has overflowed, it drops this and all later events.
+    /// Appends the event for the change `seq`. If the event does not fit, the queue overflows: it drops that
+    /// event and all later ones.
     pub fn push(&self, seq: Seq, event: &Bytes) {
         let mut state = self.lock();
         if state.final_event.is_some() || state.overflowed_after.is_some() {
@@ -202,11 +203,11 @@ mod tests {
     async fn close_discards_queued_events() {
         let (queue, total_bytes) = new_queue();
         queue.push(Seq(1), &"a".into());
-        queue.close("cut".into());
+        queue.close("final".into());
         queue.close("other".into());
         queue.push(Seq(2), &"b".into());
         assert_eq!(total_bytes.load(Ordering::Relaxed), 0);
-        assert_eq!(queue.recv().await, QueueItem::Closed("cut".into()));
+        assert_eq!(queue.recv().await, QueueItem::Closed("final".into()));
     }
 
     #[tokio::test]
@@ -217,7 +218,7 @@ mod tests {
         queue.push(Seq(2), &"b".into());
         assert_eq!(queue.recv().await, QueueItem::Events("a".into()));
         assert_eq!(queue.recv().await, QueueItem::Overflowed(Seq(1)));
-        queue.close("cut".into());
+        queue.close("final".into());
         drop(queue);
         assert_eq!(total_bytes.load(Ordering::Relaxed), TOTAL_BYTES_MAX + 1);
     }

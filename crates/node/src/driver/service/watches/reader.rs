@@ -47,8 +47,9 @@ struct WatchReader {
     /// Changed keys that were read from the log but have not been sent yet.
     backlog: VecDeque<(Seq, Key)>,
     subscription: Option<Subscription>,
-    /// Whether this reader has ever subscribed to the dispatcher. If so, a reader that replays the log has a
-    /// slow client. If not, its client is still resuming after a reconnect.
+    /// Whether this reader has ever subscribed to the dispatcher. This shows why the reader is replaying the
+    /// log: true means that its client was too slow, and false means that its client is resuming after a
+    /// reconnect.
     was_subscribed: bool,
     finished: bool,
     _permit: OwnedSemaphorePermit,
@@ -75,6 +76,8 @@ pub fn watch(
         finished: false,
         _permit: permit,
     };
+    // A client can resume only from an event of the current incarnation (run) of this node, because sequence
+    // numbers are not valid across restarts.
     match request.resume_after {
         None => reader.subscribe_from_now(replica, None),
         Some(EventId { incarnation, sequence: last_seq })
@@ -181,7 +184,9 @@ impl WatchReader {
     fn read_change_log(&mut self, replica: &Replica) {
         let watches = Arc::clone(&self.watches);
         let registry = watches.lock_for_subscribing(&replica.store);
-        let Some(changes) = replica.store.changes_after(self.position, REPLAY_BATCH_MAX, false) else {
+        let notify_if_empty = false;
+        let Some(changes) = replica.store.changes_after(self.position, REPLAY_BATCH_MAX, notify_if_empty)
+        else {
             drop(registry);
             return self.handle_truncated_log(replica);
         };
@@ -257,8 +262,8 @@ impl WatchReader {
 /// The minimum time between two batches. An isolated change is dispatched immediately.
 const DISPATCH_DELAY_MIN: Duration = Duration::from_millis(2);
 /// The next batch is delayed by this much for each watched change in the current batch, so that batches grow
-/// under load. Waking a reader costs about half as much as a write, so under load one wakeup should deliver
-/// several events.
+/// under load. Larger batches deliver several events per wakeup, and waking a reader costs about half as much
+/// as a write.
 const DISPATCH_DELAY_PER_CHANGE: Duration = Duration::from_micros(200);
 const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(400);
 /// The number of keys after which the dispatcher yields to other tasks.
@@ -377,7 +382,7 @@ async fn deliver_when_durable(
     Ok(())
 }
 
-/// Returns the visible siblings of a key, newest first.
+/// Returns the unexpired siblings of a key, newest first.
 async fn read_visible_siblings(replica: &Replica, key: &Key) -> Result<Vec<SiblingData>, StoreError> {
     let stored_entry = replica.blocking_limiter.run(|| replica.store.get(key)).await?;
     Ok(stored_entry.map(|entry| visible_sibling_data(&entry, replica.now_for_expiry())).unwrap_or_default())

@@ -30,8 +30,8 @@ pub struct MetricsCollector {
     /// The server certificate, if HTTPS is enabled.
     certificate: Option<Arc<CertificateResolver>>,
     flushes: Arc<FlushMetrics>,
-    /// Allows one read of the disk and process statistics at a time. On a hung disk, each scrape would
-    /// otherwise block another thread.
+    /// Allows one read of the disk and process statistics at a time. Without this limit, each scrape would
+    /// block one more thread while the disk is hung.
     system_stats_permit: Arc<Semaphore>,
 }
 
@@ -130,6 +130,7 @@ impl NodeState {
             collector.flushes.in_progress_duration().unwrap_or_default().as_secs_f64(),
         );
         encoder.write_value(&metric::DISK_HUNG, self.watchdog.hang_reason().is_some());
+        // Repair is stalled if it has not completed with a majority of the members for too long.
         let stall = self.repair_stall();
         let (error_label, stall_duration) = stall
             .as_ref()
@@ -137,6 +138,7 @@ impl NodeState {
         encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
         encoder.write_optional(&metric::DISK_FREE, disk.map(|disk| disk.free));
         encoder.write_optional(&metric::DISK_SIZE, disk.map(|disk| disk.size));
+        // The label `aside` covers damaged and quarantined data that was moved aside for inspection.
         let bytes_by_category = |disk: DiskStats| [(["engine"], disk.engine), (["aside"], disk.moved_aside)];
         encoder.write_series(&metric::DATA_BYTES, disk.into_iter().flat_map(bytes_by_category));
         encode_transport_metrics(encoder, &collector.transport.counters().snapshot());
@@ -172,7 +174,7 @@ fn encode_transport_metrics(encoder: &mut MetricsEncoder, counters: &CounterSnap
     encoder.write_value(&metric::HEARTBEATS_DROPPED, counters.datagrams_dropped);
 }
 
-/// The maximum number of files that are scanned per directory. An engine normally has only a few.
+/// The maximum number of files that are scanned per directory. A storage engine normally has only a few.
 const SCANNED_FILES_MAX: usize = 10_000;
 /// The name prefixes of the files that the node has moved aside for operators to inspect: damaged engine
 /// directories, damaged records, and the quarantine (values that only a removed or restored node had).

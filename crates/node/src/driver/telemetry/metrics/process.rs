@@ -1,4 +1,4 @@
-//! Process metrics from the Linux `/proc` file system.
+//! Reads the metrics of this process from the Linux `/proc` file system.
 
 use std::fs;
 use std::sync::OnceLock;
@@ -8,8 +8,9 @@ use service::MetricsEncoder;
 
 use crate::driver::startup::connection_limits;
 
-/// The process start time, cached on first use. The kernel derives the boot time from the current wall clock,
-/// so without the cache every clock adjustment would look like a restart.
+/// The process start time, cached on first use. The start time is computed from the boot time, which the
+/// kernel derives from the current wall clock. Without the cache, every clock adjustment would look like a
+/// restart.
 static START_TIME: OnceLock<f64> = OnceLock::new();
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

@@ -74,7 +74,7 @@ pub fn start_exporter(
     let invalid_endpoint =
         |reason: &dyn Display| FatalError::InvalidSettings(format!("otlp_endpoint cannot be used: {reason}"));
     let collector: Uri = endpoint.parse().map_err(|error: InvalidUri| invalid_endpoint(&error))?;
-    // `outside` creates a client for a server that is not part of the cluster.
+    // `Http::outside` creates a client for a server that is not part of the cluster.
     let http = Http::outside(&collector, EXPORT_TIMEOUT).map_err(|error| invalid_endpoint(&error))?;
 
     let (queue, spans) = mpsc::channel(QUEUE_CAPACITY);
@@ -95,8 +95,8 @@ pub fn start_exporter(
     Ok(Some((Arc::new(tracer), ExporterHandle { task, stop })))
 }
 
-/// Returns the headers for every request. They include those from `OTEL_EXPORTER_OTLP_HEADERS`, which may
-/// contain secrets.
+/// Returns the headers for every request. They include the headers from `OTEL_EXPORTER_OTLP_HEADERS`, which
+/// may contain secrets.
 fn request_headers() -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
@@ -214,8 +214,8 @@ impl SpanExporter {
         self.is_failing = !self.is_failing;
     }
 
-    /// Sends a batch, and retries after transient errors. Spans that the collector rejects individually are
-    /// not sent again.
+    /// Sends a batch, and retries after transient errors. If the collector accepts only part of the batch,
+    /// returns the number of rejected spans, which are not sent again.
     async fn post_with_retries(&mut self, body: Vec<u8>) -> Result<Option<RejectedSpans>, String> {
         let (body, deadline) = (Bytes::from(body), Instant::now() + EXPORT_TIMEOUT);
         let mut backoff = INITIAL_BACKOFF;
@@ -249,7 +249,7 @@ impl SpanExporter {
         let status = reply.status;
         if !status.is_success() {
             let is_retryable = matches!(status.as_u16(), 429 | 502 | 503 | 504);
-            let mut reason = format!("it responded with {status}");
+            let mut reason = format!("the collector responded with {status}");
             if let Some(retry_after) =
                 response::parse_retry_after(&reply.headers, jiff::Timestamp::now()).filter(|_| is_retryable)
             {
@@ -258,8 +258,8 @@ impl SpanExporter {
             }
             return Err(ExportError { reason, is_retryable });
         }
-        // The spans were accepted. An error in the response body is ignored, because a retry would duplicate
-        // them.
+        // The spans were accepted. An error while reading the response body is ignored, because a retry would
+        // duplicate the spans.
         let mut body = Vec::new();
         while body.len() < RESPONSE_BYTES_MAX
             && let Ok(Some(chunk)) = reply.chunk().await
@@ -372,7 +372,8 @@ fn unix_nanos(timestamp: SystemTime) -> u64 {
     u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A builder for a Protocol Buffers message. Each field is encoded as its number, wire type and value.
+/// A builder for a Protocol Buffers message. Each field is a tag, `(field number << 3) | wire type`, followed
+/// by the value. The wire types are 0 (varint), 1 (64 bits), 2 (length-delimited) and 5 (32 bits).
 #[derive(Default)]
 struct ProtoMessage(Vec<u8>);
 

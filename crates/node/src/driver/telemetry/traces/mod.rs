@@ -1,7 +1,8 @@
-//! OpenTelemetry tracing.
+//! Records OpenTelemetry spans.
 //!
 //! A node records a span for each client request, for each quorum request that it serves as a replica, and
-//! for each repair. Without a configured collector, tracing is off and has no cost.
+//! for each repair session (one round of anti-entropy). Without a configured collector, tracing is off and
+//! has no cost.
 //!
 //! Tracing adds little traffic between members. A quorum request carries the client's span, and both sides of
 //! a repair derive the trace ID from the session ID.
@@ -181,7 +182,7 @@ impl ReplicaSpans {
         };
         if self.0.len() == PENDING_SPANS_MAX {
             // This node never responds to a write that was already superseded, so some spans never finish.
-            // Discard those that are older than the coordinator's timeout.
+            // Discard the spans that are older than the coordinator's timeout.
             self.0.retain(|_, pending| pending.received_at.elapsed() < RESPONSE_TIMEOUT);
         }
         if self.0.len() == PENDING_SPANS_MAX {
@@ -266,7 +267,7 @@ fn repair_span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
     let mut attributes = vec![
         text_attribute("mangrove.peer", report.peer.clone()),
         text_attribute("mangrove.repair.outcome", outcome.name()),
-        // `found` is the number of differing keys.
+        // `report.found` is the number of keys that differed.
         number_attribute("mangrove.repair.keys", report.found),
         number_attribute("mangrove.repair.entries_sent", report.sent),
         number_attribute("mangrove.repair.entries_received", report.received),
@@ -372,7 +373,10 @@ mod tests {
             replica_spans.take_for_response(NodeId(3), &response(7)).is_none(),
             "the request came from a different member"
         );
-        assert!(replica_spans.take_for_response(NodeId(2), &response(8)).is_none(), "not traced");
+        assert!(
+            replica_spans.take_for_response(NodeId(2), &response(8)).is_none(),
+            "request 8 is not traced"
+        );
         let replica_span = replica_spans.take_for_response(NodeId(2), &response(7)).unwrap();
         assert_eq!(
             replica_span.received_at, first_received_at,
