@@ -140,11 +140,11 @@ impl World {
     /// Executes a request from the plan.
     pub(crate) fn execute_op(&mut self, op: Op) {
         let token_count = self.context_tokens.len();
-        let context_token = op
+        let token_index = op
             .context_token_index
             .filter(|_| token_count > 0)
             .map(|age| token_count - 1 - usize::from(age) % token_count);
-        let context_token = context_token.and_then(|index| self.context_tokens.get(index).cloned());
+        let context_token = token_index.and_then(|index| self.context_tokens.get(index).cloned());
         let key = context_token
             .as_ref()
             .map_or_else(|| key(op.key_number), |context_token| context_token.key.clone());
@@ -154,6 +154,7 @@ impl World {
             context_token: context_token.as_ref(),
             options: op.options,
         };
+        let all_siblings = op.kind == OpKind::GetAll;
         let result = match op.kind {
             OpKind::Put(value_number) => {
                 self.put_with_options(request, value_number.to_string().into(), None)
@@ -168,10 +169,9 @@ impl World {
             }
             OpKind::Delete => self.delete_with_options(request),
             OpKind::Get | OpKind::GetAll if op.options.is_some() => {
-                self.get_with_options(request, op.kind == OpKind::GetAll)
+                self.get_with_options(request, all_siblings)
             }
-            OpKind::Get => self.get(op.host, &key, false),
-            OpKind::GetAll => self.get(op.host, &key, true),
+            OpKind::Get | OpKind::GetAll => self.get(op.host, &key, all_siblings),
         };
         self.trace.log(self.now, || format!("client {op:?} {key}: {result}"));
         if let OpResult::Read(_, Some(context_token)) = result {
@@ -286,9 +286,9 @@ impl World {
         };
         let entry = &updated.entry;
         if self.retain_context_tokens_from_writes && should_issue_context_token(entry, usize::from(is_put)) {
-            let own_dots = entry.siblings().iter().map(Sibling::dot).collect();
+            let sibling_dots = entry.siblings().iter().map(Sibling::dot).collect();
             let member = self.hosts.get(&host).and_then(|h| h.member());
-            let context_token = member.map(|member| mint_context_token(member, key, entry, own_dots));
+            let context_token = member.map(|member| mint_context_token(member, key, entry, sibling_dots));
             // `record_write` below gives this write the ID `last_write_id + 1`.
             self.pending_write_tokens
                 .extend(context_token.map(|context_token| (self.last_write_id + 1, context_token)));
@@ -409,7 +409,7 @@ impl World {
         };
         // The GC watermark is the time up to which every member has every write. Peers therefore treat a new
         // write below it as already deleted, so such a write is expected to be lost.
-        let lost = self.is_below_watermark_unknown_to_node(host, dot);
+        let is_loss_expected = self.is_below_watermark_unknown_to_node(host, dot);
         let new_sibling = entry.sibling(dot);
         let (hash, expiry) =
             (new_sibling.map(|sibling| *sibling.hash()), new_sibling.map_or(Expiry::NEVER, Sibling::expiry));
@@ -423,7 +423,7 @@ impl World {
             replaced_by: Vec::new(),
             acknowledged: false,
             lost_a_copy: false,
-            is_loss_expected: lost,
+            is_loss_expected,
             quarantined: false,
             deleted_without_dot: false,
             may_resurrect: false,

@@ -28,12 +28,16 @@ use crate::world::{SimEvent, World};
 
 /// The time that a healthy disk takes to write the member metadata.
 const META_WRITE_MICROS: std::ops::Range<u64> = 200..3_000;
+/// The time that a healthy disk takes to flush the store.
+const FLUSH_MICROS: std::ops::Range<u64> = 60..1_500;
 /// The duration of a merge that runs concurrently with the core.
 const MERGE_MICROS: std::ops::Range<u64> = 1..3_000;
 /// The longest time that a metadata write takes on a slow disk.
 const META_WRITE_TIME_MAX: Duration = Duration::from_secs(3);
 /// The minimum delay of a timer, even if its deadline has already passed.
 const TIMER_DELAY_MIN: Duration = Duration::from_micros(20);
+/// The maximum length of an event's description in the trace log.
+const DESCRIPTION_CHARS_MAX: usize = 300;
 
 /// The `Runtime` that executes the actions of one host's core against the simulated world.
 struct HostRuntime<'a> {
@@ -236,8 +240,9 @@ impl World {
             }
             return false;
         };
-        self.crash(id, surviving, false);
-        self.schedule_restart(id, downtime, false);
+        let (power_loss, new_address) = (false, false);
+        self.crash(id, surviving, power_loss);
+        self.schedule_restart(id, downtime, new_address);
         true
     }
 
@@ -395,7 +400,7 @@ impl World {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let slowdown = host.disk.slowdown.max(1);
-        let micros = host.rng.random_range(60..1_500_u64) * u64::from(slowdown);
+        let micros = host.rng.random_range(FLUSH_MICROS) * u64::from(slowdown);
         let Some(member) = host.member_mut() else { return };
         let flusher = &mut member.flusher;
         flusher.requested_seq = flusher.requested_seq.max(seq);
@@ -503,7 +508,7 @@ fn event_kind(event: &Event) -> &'static str {
 
 fn describe_event(event: &Event) -> String {
     let mut text = format!("{event:?}");
-    if let Some((offset, _)) = text.char_indices().nth(300) {
+    if let Some((offset, _)) = text.char_indices().nth(DESCRIPTION_CHARS_MAX) {
         text.truncate(offset);
     }
     text

@@ -318,7 +318,8 @@ impl World {
                 if let Some(host) = self.hosts.get_mut(host) {
                     host.wire_versions = WireVersions { oldest: *oldest, newest: *newest };
                 }
-                self.schedule_restart(*host, *downtime, false);
+                let new_address = false;
+                self.schedule_restart(*host, *downtime, new_address);
             }
             Fault::Pause { host, duration } => {
                 let until = self.now + *duration;
@@ -408,8 +409,8 @@ impl World {
                 let connections =
                     self.connections.iter().filter(|(_, conn)| connects_pair(conn.dialer, conn.acceptor));
                 let connections: Vec<ConnectionId> = connections.map(|(id, _)| *id).collect();
-                // Neither host closed the connection, and it did not time out.
-                connections.into_iter().for_each(|id| self.break_connection(id, None, false));
+                let (closed_by, timed_out) = (None, false);
+                connections.into_iter().for_each(|id| self.break_connection(id, closed_by, timed_out));
             }
             _ => {}
         }
@@ -495,7 +496,8 @@ impl World {
         };
         host.wire_versions = final_versions;
         self.stop(id);
-        self.schedule_restart(id, Duration::from_millis(500), false);
+        let (downtime, new_address) = (Duration::from_millis(500), false);
+        self.schedule_restart(id, downtime, new_address);
     }
 
     /// Repairs the network and all disks, and restarts the hosts that are down. Clocks are not corrected,

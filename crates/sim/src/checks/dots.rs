@@ -73,9 +73,9 @@ impl World {
             return false;
         };
         let is_above_stored_watermarks = dot.hlc > self.stored_gc_bounds(local_meta.cluster, None).watermark;
-        let is_below_highest_watermark = dot.hlc <= self.max_watermark(local_meta.cluster);
+        let is_at_or_below_max_watermark = dot.hlc <= self.max_watermark(local_meta.cluster);
         self.reuses_published_time(&local_meta, dot)
-            || (is_below_highest_watermark
+            || (is_at_or_below_max_watermark
                 && (is_above_stored_watermarks || self.may_have_stale_watermark(&local_meta)))
     }
 

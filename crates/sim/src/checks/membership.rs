@@ -118,7 +118,7 @@ impl World {
     fn check_pruned_members(
         &mut self,
         host: HostId,
-        removed_nodes: &BTreeSet<NodeId>,
+        previously_removed: &BTreeSet<NodeId>,
         previous: &Meta,
         current: &Meta,
     ) {
@@ -130,7 +130,7 @@ impl World {
             .removals()
             .filter(|(_, removal)| removal.removed_by == GC_SENTINEL)
             .map(|(id, _)| id);
-        let result = match pruned.chain(inferred_removals).find(|id| !removed_nodes.contains(id)) {
+        let result = match pruned.chain(inferred_removals).find(|id| !previously_removed.contains(id)) {
             None => Ok(()),
             Some(node) => Err(format!("{host} dropped {node} from its membership, but no node removed it")),
         };

@@ -234,18 +234,18 @@ impl World {
             // (`Rule::EvictionNeedsEstablishedMajority`). A member is established if all members know of it,
             // which is certain once the watermark has passed its addition.
             let watermark = meta.stability.watermark;
-            let is_added_by_watermark =
+            let is_added_up_to_watermark =
                 |id: &NodeId| meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
             // A member that was added after the watermark can be established too, if repair sessions have
             // shown that all members know it.
             let is_established =
-                |id: &NodeId| is_added_by_watermark(id) || core.established_members().contains(id);
+                |id: &NodeId| is_added_up_to_watermark(id) || core.established_members().contains(id);
             let has_majority = |voters: Vec<NodeId>| {
                 voters.is_empty()
                     || voters.iter().filter(|id| potential_voters.contains(id)).count() > voters.len() / 2
             };
             let can_evict = has_majority(meta.membership.members().collect())
-                && has_majority(meta.membership.members().filter(is_added_by_watermark).collect());
+                && has_majority(meta.membership.members().filter(is_added_up_to_watermark).collect());
             let is_name_in_use = name_owners.iter().any(|owner| members().any(|other| other.node == *owner));
             if is_name_in_use || (!name_owners.is_empty() && !can_evict) {
                 return Ok(());
@@ -605,7 +605,7 @@ mod tests {
             new_address: false,
         });
         assert_eq!(world.convergence(), Err("h3 is down".to_owned()));
-        let (mut world, old_entry) = self::world_with_overwrite();
+        let (mut world, old_entry) = world_with_overwrite();
         let member = world.hosts.get_mut(&HostId(2)).and_then(Host::member_mut).unwrap();
         member.store.merge(&[(key(2), old_entry)]).unwrap();
         assert!(

@@ -78,20 +78,21 @@ impl World {
     /// if all other members had it when the node started.
     pub(crate) fn check_caught_up(&mut self, host: HostId, key: &Key) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
+        let is_write = false;
         // A sole member has no peer to catch up with.
-        if self.refusal_reason(host, false).is_some() || member.core.meta().membership.len() == 1 {
+        if self.refusal_reason(host, is_write).is_some() || member.core.meta().membership.len() == 1 {
             return;
         }
         let Some(required) = member.observed_store.required_dots.get(key) else { return };
         let Ok(entry) = member.store.get(key) else { return };
         let context = context_of(entry.as_ref());
         let covers = |dot| context.covers(dot);
-        let is_obsolete = |dot| self.ledger.is_settled(dot, self.max_watermark(member.cluster), &covers);
+        let is_settled = |dot| self.ledger.is_settled(dot, self.max_watermark(member.cluster), &covers);
         // The required dots come from the members' contexts. A context also covers every dot up to a certain
         // time, even one that the member never received. The required dots can therefore include writes that
         // were lost.
         let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt_from_checks);
-        let missing = required.iter().find(|dot| !covers(**dot) && !is_obsolete(**dot) && !is_exempt(dot));
+        let missing = required.iter().find(|dot| !covers(**dot) && !is_settled(**dot) && !is_exempt(dot));
         let result = missing.map_or(Ok(()), |dot| {
             Err(format!("{host} serves {key} without {dot}, which every member had when it started"))
         });
@@ -123,21 +124,21 @@ pub(crate) struct ReadExpectation {
     dots: Vec<Dot>,
     /// The set of members and the number of data losses at the start of the read. If either changes during
     /// the read, the check is skipped.
-    baseline: Option<RequestStartState>,
+    start_state: Option<RequestStartState>,
 }
 
 impl World {
     /// Computes the expectation for a read that starts now and needs `read_quorum` members.
     pub(crate) fn read_expectation(&self, host: HostId, key: &Key, read_quorum: usize) -> ReadExpectation {
-        let Some(baseline) = self.capture_request_start_state(host) else {
-            return ReadExpectation { dots: Vec::new(), baseline: None };
+        let Some(start_state) = self.capture_request_start_state(host) else {
+            return ReadExpectation { dots: Vec::new(), start_state: None };
         };
         let Some(cluster) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.cluster)
         else {
-            return ReadExpectation { dots: Vec::new(), baseline: None };
+            return ReadExpectation { dots: Vec::new(), start_state: None };
         };
-        let member_count = baseline.membership.len();
-        let entries = self.durable_entries_on_members(host, &baseline.membership, key);
+        let member_count = start_state.membership.len();
+        let entries = self.durable_entries_on_members(host, &start_state.membership, key);
         let is_in_every_read_quorum = |dot: Dot| {
             let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, dot)).count();
             copies + read_quorum > member_count
@@ -146,7 +147,7 @@ impl World {
         // majorities still overlap after one member is added or removed.
         let acked_by_majority = |write: &LedgerWrite| {
             let membership_changes =
-                write.members_at_majority_ack.symmetric_difference(&baseline.membership).count();
+                write.members_at_majority_ack.symmetric_difference(&start_state.membership).count();
             !write.members_at_majority_ack.is_empty()
                 && !write.lost_a_copy
                 && membership_changes <= 1
@@ -156,7 +157,7 @@ impl World {
             .ledger
             .writes_for_key(cluster, key)
             .filter(|(dot, write)| acked_by_majority(write) || is_in_every_read_quorum(*dot));
-        ReadExpectation { dots: dots.map(|(dot, _)| dot).collect(), baseline: Some(baseline) }
+        ReadExpectation { dots: dots.map(|(dot, _)| dot).collect(), start_state: Some(start_state) }
     }
 
     /// Checks the result of a quorum read before it is returned to the client.
@@ -168,7 +169,9 @@ impl World {
         stored_entry: Option<&model::Entry>,
     ) {
         // The guarantee does not apply if the membership changed or data was lost during the read.
-        if expectation.baseline.is_none() || self.capture_request_start_state(host) != expectation.baseline {
+        if expectation.start_state.is_none()
+            || self.capture_request_start_state(host) != expectation.start_state
+        {
             return;
         }
         let context = context_of(stored_entry);

@@ -90,7 +90,8 @@ struct DetectionSim {
     /// start uses a higher epoch.
     epoch: u64,
     liveness: LivenessConfig,
-    datagrams_and_bytes_sent: (u64, u64),
+    datagrams_sent: u64,
+    bytes_sent: u64,
     false_down_verdicts: u64,
     false_positive_periods: u64,
     suspicions: u64,
@@ -100,8 +101,9 @@ struct DetectionSim {
 pub fn measure_detection(config: &DetectionConfig, progress: &mut dyn FnMut(f64)) -> DetectionReport {
     let mut sim = DetectionSim::new(config);
     sim.run_for(WARMUP);
-    (sim.datagrams_and_bytes_sent, sim.false_down_verdicts, sim.false_positive_periods, sim.suspicions) =
-        ((0, 0), 0, 0, 0);
+    // Exclude the warmup from the results.
+    (sim.datagrams_sent, sim.bytes_sent) = (0, 0);
+    (sim.false_down_verdicts, sim.false_positive_periods, sim.suspicions) = (0, 0, 0);
     let progress_steps = 100;
     for step in 0..progress_steps {
         sim.run_for(config.duration / progress_steps);
@@ -113,8 +115,8 @@ pub fn measure_detection(config: &DetectionConfig, progress: &mut dyn FnMut(f64)
         false_positive_periods: sim.false_positive_periods,
         false_down_verdicts: sim.false_down_verdicts,
         suspicions: sim.suspicions,
-        datagram_rate: sim.datagrams_and_bytes_sent.0 as f64 / node_seconds.max(1.0),
-        byte_rate: sim.datagrams_and_bytes_sent.1 as f64 / node_seconds.max(1.0),
+        datagram_rate: sim.datagrams_sent as f64 / node_seconds.max(1.0),
+        byte_rate: sim.bytes_sent as f64 / node_seconds.max(1.0),
         ..DetectionReport::default()
     };
     let (mut first_detection_sum, mut full_detection_sum) = (Duration::ZERO, Duration::ZERO);
@@ -150,7 +152,8 @@ impl DetectionSim {
             rng: rng_source.derive("hearts", [0, 0]),
             epoch: 1,
             liveness: config.liveness.clone(),
-            datagrams_and_bytes_sent: (0, 0),
+            datagrams_sent: 0,
+            bytes_sent: 0,
             false_down_verdicts: 0,
             false_positive_periods: 0,
             suspicions: 0,
@@ -217,8 +220,8 @@ impl DetectionSim {
         let Some(Some(detector)) = self.detectors.get_mut(node) else { return };
         let (output, next_deadline) = (detector.take_output(), detector.next_deadline());
         for (to, bytes) in output.packets {
-            self.datagrams_and_bytes_sent =
-                (self.datagrams_and_bytes_sent.0 + 1, self.datagrams_and_bytes_sent.1 + bytes.len() as u64);
+            self.datagrams_sent += 1;
+            self.bytes_sent += bytes.len() as u64;
             let to = to.0.saturating_sub(1) as usize;
             for delay in self.net.datagram_delays(host_id(node), host_id(to), bytes.len()) {
                 self.event_queue.push(self.now + delay, SimEvent::Datagram { to, bytes: bytes.clone() });

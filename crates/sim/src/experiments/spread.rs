@@ -15,6 +15,12 @@ use crate::client::key;
 use crate::network::{Network, NetworkConfig};
 use crate::world::{EventQueue, RngSource};
 
+// The estimated sizes of encoded messages.
+const RUMOR_HEADER_BYTES: usize = 60;
+const BYTES_PER_WRITE: usize = 80;
+const BYTES_PER_INFORMED_NODE: usize = 9;
+const RESPONSE_BYTES: usize = 40;
+
 /// The parameters of a rumor experiment.
 #[derive(Clone, Debug)]
 pub struct SpreadConfig {
@@ -167,8 +173,9 @@ impl SpreadSim<'_> {
                 Some(self.arrivals.get(node)?.get(write_number)?.hops)
             };
             let hops = push.keys.iter().map(|key| hops_to_sender(key).unwrap_or(0) + 1).collect();
-            // Estimate the size of the encoded rumor.
-            let bytes = 60 + push.keys.len() * 80 + push.informed.len() * 9;
+            let bytes = RUMOR_HEADER_BYTES
+                + push.keys.len() * BYTES_PER_WRITE
+                + push.informed.len() * BYTES_PER_INFORMED_NODE;
             self.send(node, to, bytes, SimEvent::Rumor { from: node, to, push, hops });
         }
         self.schedule_round(node);
@@ -185,7 +192,8 @@ impl SpreadSim<'_> {
             }
         }
         if push.wants_response && !duplicates.is_empty() {
-            self.send(to, from, 40, SimEvent::RumorResponse { to: from, batch: push.batch, duplicates });
+            let response = SimEvent::RumorResponse { to: from, batch: push.batch, duplicates };
+            self.send(to, from, RESPONSE_BYTES, response);
         }
     }
 

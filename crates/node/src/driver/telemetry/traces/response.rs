@@ -13,6 +13,11 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(60 * 60);
 /// The maximum length of a collector's message in the log.
 const MESSAGE_CHARS_MAX: usize = 256;
 
+// The Protocol Buffers field numbers in `ExportTraceServiceResponse` and in its `partial_success` message.
+const PARTIAL_SUCCESS_FIELD: u64 = 1;
+const REJECTED_SPANS_FIELD: u64 = 1;
+const ERROR_MESSAGE_FIELD: u64 = 2;
+
 /// Spans that did not reach the collector's storage.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RejectedSpans {
@@ -33,9 +38,13 @@ pub fn parse_retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration
 
 /// Reads `partial_success` of an `ExportTraceServiceResponse`. Returns `None` if it reports no rejected span.
 pub fn parse_rejected_spans(response: &[u8]) -> Option<RejectedSpans> {
-    let FieldValue::Bytes(partial_success) = find_field(response, 1)? else { return None };
-    let FieldValue::Number(span_count @ 1..) = find_field(partial_success, 1)? else { return None };
-    let message = match find_field(partial_success, 2) {
+    let FieldValue::Bytes(partial_success) = find_field(response, PARTIAL_SUCCESS_FIELD)? else {
+        return None;
+    };
+    let FieldValue::Number(span_count @ 1..) = find_field(partial_success, REJECTED_SPANS_FIELD)? else {
+        return None;
+    };
+    let message = match find_field(partial_success, ERROR_MESSAGE_FIELD) {
         Some(FieldValue::Bytes(message)) => {
             String::from_utf8_lossy(message).chars().take(MESSAGE_CHARS_MAX).collect()
         }
