@@ -43,8 +43,8 @@ pub struct Op {
     pub key_number: u16,
     /// The operation to perform.
     pub kind: OpKind,
-    /// Selects one of the retained context tokens, where 0 is the most recent. A read without options does
-    /// not send the token.
+    /// Selects one of the context tokens that the clients received earlier, where 0 is the most recent. A
+    /// read without options does not send the token.
     pub context_token_index: Option<u8>,
     /// The quorum, timeout and condition. With `None`, the node responds without waiting for other members.
     pub options: Option<RequestOptions>,
@@ -53,7 +53,7 @@ pub struct Op {
 /// The operation of a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpKind {
-    /// Writes the number, formatted in decimal, as the value.
+    /// Writes the given number, formatted in decimal, as the value.
     Put(u64),
     /// Like `Put`, with a time to live.
     PutWithTtl(u64, Duration),
@@ -112,7 +112,7 @@ impl fmt::Display for OpResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Refused(reason) => write!(f, "refused: {reason}"),
-            Self::RequirementUnmet(reason) => write!(f, "refused, and nothing is stored: {reason}"),
+            Self::RequirementUnmet(reason) => write!(f, "requirement not met: {reason}"),
             Self::Read(values, _) => {
                 let suffixes =
                     values.iter().map(|value| value.slice(value.len().saturating_sub(VALUE_SUFFIX_BYTES)..));
@@ -293,7 +293,8 @@ impl World {
             self.pending_write_tokens
                 .extend(context_token.map(|context_token| (self.last_write_id + 1, context_token)));
         }
-        // A write without a context token replaces all siblings that the node had stored.
+        // A write with a context token replaces the siblings that the client read. A write without one
+        // replaces all siblings that the node had stored.
         let client_seen_dots =
             context_token.map_or(previous_dots, |context_token| context_token.returned_dots.clone());
         let mut replaced_dots = client_seen_dots.clone();
@@ -407,8 +408,9 @@ impl World {
         let Some(node) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.node) else {
             return;
         };
-        // The GC watermark is the time up to which every member has every write. Peers therefore treat a new
-        // write below it as already deleted, so such a write is expected to be lost.
+        // The GC watermark is the time up to which every member has every write. Peers treat a new write at
+        // or below the watermark as already replaced. If the node had no way to learn that watermark, the
+        // write is expected to be lost.
         let is_loss_expected = self.is_below_watermark_unknown_to_node(host, dot);
         let new_sibling = entry.sibling(dot);
         let (hash, expiry) =
@@ -459,7 +461,7 @@ pub(crate) fn no_member_running() -> OpResult {
 /// The optional parameters of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestOptions {
-    /// The quorum: `w` for a write, `r` for a read.
+    /// The number of members that must respond: `w` for a write, `r` for a read.
     pub quorum: HowMany,
     /// The maximum time to wait for the quorum.
     pub timeout: Duration,

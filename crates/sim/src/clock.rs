@@ -22,7 +22,7 @@ const START_MS: i64 = 1_700_000_000_000;
 pub(crate) struct WallClock {
     offset_ms: i64,
     drift_ppm: i64,
-    /// The time at which `drift_ppm` was last set.
+    /// The simulated time at which `drift_ppm` was last set.
     drift_since: Duration,
 }
 
@@ -52,10 +52,11 @@ fn to_millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The hybrid logical clock of a running node, shared by its core and its write coordinators.
+/// The hybrid logical clock of a running node, shared by its protocol core and its write coordinators.
 #[derive(Debug)]
 pub(crate) struct NodeClock {
     clock: RefCell<Clock>,
+    /// The clock against which values with a time to live expire.
     expiry_clock: RefCell<ExpiryClock>,
     files: Rc<RefCell<StateFiles>>,
 }

@@ -1,7 +1,9 @@
-//! Carries the RPCs of digest reads, the fast path of a quorum read (see [`gossip::policy::digest_reads`]).
+//! Simulates the RPCs of digest reads, the fast path of a quorum read (see [`gossip::policy::digest_reads`]).
+//! The coordinator sends a hash (digest) of its entry to its peers, and they compare it with their own.
 //!
-//! A digest read falls back to a *full read* in the protocol core if a digest differs or a peer is slow. A
-//! slow digest read continues beside the full read, and the first of the two to finish answers the client.
+//! If a digest differs or a peer is slow, the coordinator falls back to a *full read*, in which the protocol
+//! core fetches the peers' entries. A slow digest read continues in parallel with the full read, and the
+//! first of the two to finish answers the client.
 
 use std::time::Duration;
 
@@ -35,7 +37,8 @@ pub(crate) struct DigestRpc {
     cluster: ClusterId,
     coordinator_node: NodeId,
     pub(crate) coordinator_host: HostId,
-    /// The coordinator drops the response if it has restarted since the request, which changes its epoch.
+    /// The epoch of the coordinator's host, which changes with every restart. The coordinator drops the
+    /// response if the epoch has changed since the request.
     coordinator_epoch: u64,
     peer_node: NodeId,
     pub(crate) peer_host: HostId,
@@ -96,7 +99,8 @@ impl World {
         Some((state, requests))
     }
 
-    /// Compares the digest at the peer. The response waits until the compared entry is durable.
+    /// Handles a request on the peer, which compares the digest with that of its own entry. The peer delays
+    /// its response until the compared entry is durable.
     pub(crate) fn handle_digest_request(&mut self, request: DigestRpc) {
         let Some(member) = self.hosts.get(&request.peer_host).and_then(|host| host.member()) else { return };
         // The transport's handshake would reject a different node at the peer's address.
@@ -137,6 +141,7 @@ impl World {
     fn finish_digest_read(&mut self, host: HostId, reply: ReplyId, local_entry: Option<&Entry>) {
         let Some(PendingOp::Read(read)) = self.pending_ops.remove(&reply) else { return };
         self.trace.log(self.now, || format!("{host} finds that all digests of {} match", read.key));
+        // Cancel the full read if it has already started.
         if read.unstarted_full_read.is_none() {
             self.schedule_core_event(host, Event::Cancel { reply });
         }

@@ -23,8 +23,8 @@ pub(crate) struct StateFiles {
     pub(crate) meta: Option<MetaFile>,
     /// The persisted upper bound of the hybrid logical clock.
     pub(crate) clock_reservation: Hlc,
-    /// The writer ID of the previous incarnation. The next incarnation reuses it if `Rule::NoDotReuse` is
-    /// disabled. A real node has no such file.
+    /// The ID under which the node's previous run made its writes. The next run reuses this ID only if a test
+    /// has disabled the safety rule `Rule::NoDotReuse`. A real node has no such file.
     pub(crate) last_writer: Option<WriterId>,
     /// Whether the disk is full, so that writes fail.
     pub(crate) is_full: bool,
@@ -87,14 +87,16 @@ struct Backup {
 pub enum SurvivingWrites {
     /// No unflushed write survives.
     Nothing,
-    /// The oldest writes survive. The value is their share in thousandths.
+    /// The oldest writes survive. The field is the surviving fraction of the unflushed writes, in
+    /// thousandths.
     Prefix(u16),
-    /// A random subset, chosen with this seed, survives. This models a disk that reorders writes.
+    /// A random subset of the writes survives. The field is the random seed. This models a disk that reorders
+    /// writes.
     Torn(u64),
 }
 
-/// Returns the engine key under which the record of `key` is stored: the key's token (its hash position),
-/// followed by the key.
+/// Returns the engine key under which the record of `key` is stored: the key's token (its 8-byte hash
+/// position), followed by the key.
 pub(crate) fn storage_key(key: &Key) -> Box<[u8]> {
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat().into()
 }
@@ -144,8 +146,8 @@ impl Disk {
         *self.files.borrow_mut() = files.clone();
     }
 
-    /// Selects a record by its position among all records, given in thousandths. Returns its storage key and
-    /// its key, or `None` if there are no records.
+    /// Selects a record by its relative position in storage order, from 0 (first) to 1,000 (last). Returns
+    /// its storage key and its key, or `None` if there are no records.
     pub(crate) fn pick_record(&self, permille: u16) -> Option<(Box<[u8]>, Key)> {
         let storage_keys = list_storage_keys(self.engine.as_ref()?).ok()?;
         let raw_key = storage_keys.get(storage_keys.len() * usize::from(permille.min(999)) / 1_000)?.clone();

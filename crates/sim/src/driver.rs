@@ -1,9 +1,10 @@
-//! Drives a host's protocol core in virtual time: delivers events, executes the resulting actions, and
-//! simulates timers, merges and flushes.
+//! Drives a host's protocol core (the state machine that does no I/O) in simulated time: delivers events,
+//! executes the resulting actions, and simulates timers, merges and flushes.
 //!
 //! A *merge* stores entries that were received from a peer. A host's *epoch* increases whenever its node
 //! starts or stops. Each queued event carries the epoch, so that events from before a restart are dropped.
-//! `op` is the ID with which the core matches an action to its completion event.
+//! `op` is the ID with which the core matches an action to its completion event. `seq` is the store's
+//! sequence number for a write.
 
 use std::io;
 use std::rc::Rc;
@@ -126,9 +127,9 @@ impl Runtime for HostRuntime<'_> {
         }
     }
 
-    /// Reports immediately that client writes are closed and that none is in progress. There is nothing to
-    /// wait for, because simulated writes are applied instantly. The same batch of actions also sets the
-    /// status that rejects new writes.
+    /// Reports immediately that the node has stopped accepting client writes and that none is in progress.
+    /// There is nothing to wait for, because simulated writes are applied instantly. The same batch of
+    /// actions also sets the status that rejects new writes.
     fn close_writes(&mut self) {
         let (host, epoch) = (self.id, self.world.epoch_of(self.id));
         self.world

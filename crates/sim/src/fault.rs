@@ -25,7 +25,7 @@ pub enum Fault {
         host: HostId,
         /// The unflushed writes that survive.
         surviving: SurvivingWrites,
-        /// Whether the whole machine goes down, so that peers are not notified that connections closed.
+        /// Whether the whole machine goes down. Peers are then not notified that their connections closed.
         power_loss: bool,
         /// The time until the restart.
         downtime: Duration,
@@ -164,8 +164,8 @@ pub enum Fault {
         /// The duration of the fault.
         duration: Duration,
     },
-    /// Datagrams are dropped while connections keep working. This fault stays active when the simulator ends
-    /// all other faults.
+    /// Datagrams are dropped while connections keep working. Unlike the other network faults, this one is not
+    /// ended early by `end_all_faults`.
     DropDatagrams {
         /// The affected hosts.
         hosts: Vec<HostId>,
@@ -200,9 +200,9 @@ pub enum Fault {
         host: HostId,
         /// The time until the restart.
         downtime: Duration,
-        /// The oldest wire version that the new binary supports.
+        /// The oldest wire protocol version that the new binary supports.
         oldest: u8,
-        /// The newest wire version that the new binary supports.
+        /// The newest wire protocol version that the new binary supports.
         newest: u8,
     },
     /// The next flush fails, which stops the store until the node is restarted.
@@ -360,7 +360,8 @@ impl World {
             return;
         };
         if force {
-            // The invariant checks read the ledger, so record there that this removal was forced.
+            // The invariant checks read the ledger, the simulator's record of the run. Note there that this
+            // removal was forced.
             self.ledger.forced_removals.insert((requesting_node, target_node));
         }
         let reply = ReplyId(0);

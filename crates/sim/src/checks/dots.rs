@@ -1,5 +1,5 @@
 //! Checks dots and contexts. A dot is the unique id of a write, and an entry's context is the set of dots
-//! that the entry has seen (dotted version vectors).
+//! that the entry has seen (dotted version vectors). A context *covers* the dots in that set.
 //!
 //! The watermark is the time up to which every member knows every write. A context may cover all dots up to
 //! the watermark, so the timestamp of a new write must be above the watermark.
@@ -19,9 +19,9 @@ use crate::host::{HostId, context_of};
 use crate::ledger::{Ledger, LedgerWrite};
 use crate::world::World;
 
-// The `dots` check: dots are unique, and their timestamps increase. This holds for each writer id, and also
-// for each node across its restarts. Contexts and the in-memory collections of the protocol core stay within
-// their size limits.
+// The `dots` check: dots are unique, and their timestamps increase. This holds for each writer id (the id of
+// one run of a node), and also for each node across its restarts. Contexts and the in-memory collections of
+// the protocol core stay within their size limits.
 
 impl World {
     /// Checks the dot that was just assigned to a write.
@@ -66,8 +66,8 @@ impl World {
     /// treat such a write as already replaced, so the checks allow it to be lost.
     ///
     /// This happens if the node was restored from an old backup and its clock is also slow. It also happens
-    /// if every disk that stored the highest watermark was restored from a backup. That watermark still has
-    /// an effect, because clients may hold context tokens from before the restore.
+    /// if every disk that stored the highest watermark was restored from a backup. In the second case, the
+    /// lost watermark still has an effect, because clients may hold context tokens from before the restore.
     pub(crate) fn is_below_watermark_unknown_to_node(&self, host: HostId, dot: Dot) -> bool {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
             return false;
@@ -94,8 +94,8 @@ impl World {
     fn may_have_stale_watermark(&self, local_meta: &Meta) -> bool {
         let is_up_to_date =
             || local_meta.stability.watermark >= self.stored_gc_bounds(local_meta.cluster, None).watermark;
-        // `unvalidated_limit` is set from a node's start until a repair session confirms that its disk is not
-        // an old backup.
+        // `unvalidated_limit` is `Some` from a node's start until an anti-entropy session confirms that its
+        // disk is not an old backup.
         self.ledger.restored_with_stale_watermark.contains(&local_meta.node)
             && (local_meta.stability.unvalidated_limit.is_some() || !is_up_to_date())
     }
@@ -141,8 +141,8 @@ impl World {
 // acknowledged write.
 
 impl World {
-    /// Checks a key that a simulation step may have changed. Also updates `observed`, a copy of the store
-    /// that the simulator keeps for its checks. Call [`World::check_root`] after the step's last key.
+    /// Checks a key that a simulation step may have changed. Also updates `observed_store`, a copy of the
+    /// store that the simulator keeps for its checks. Call [`World::check_root`] after the step's last key.
     pub(crate) fn check_key(&mut self, host: HostId, key: &Key) {
         if self.has_undetected_corruption(host, Some(key)) {
             return;
@@ -203,10 +203,11 @@ impl World {
         self.record_acquired_writes(host, key, &context_of(previous.as_ref()), &context_of(current.as_ref()));
         self.check_purged(host, key, previous.as_ref(), current.as_ref());
         let writer_count = current.as_ref().map_or(0, |entry| entry.context().writer_count());
+        // Only client writes enforce the limit. Merges can exceed it, so the check allows twice as many.
         if writer_count > limits.context_writers_max * 2 {
             self.record_check(
                 "dots",
-                Err(format!("{host} holds a context of {writer_count} components for {key}")),
+                Err(format!("{host} has a context of {writer_count} writer IDs for {key}")),
             );
         }
     }
@@ -220,13 +221,13 @@ pub(crate) fn is_collected_tombstone(entry: &Entry, watermark: Hlc) -> bool {
 
 impl World {
     /// Returns whether a write exists only outside the cluster, so that the members may continue without it.
-    /// No current member may have the value, unless the watermark has advanced without that member (see
-    /// `is_orphan`). In addition, one of the following must be true:
+    /// This requires that no current member has the value. A member is ignored if the watermark has advanced
+    /// without it (see `is_orphan`). In addition, one of the following must be true:
     ///
-    /// - A removed member coordinated the write, or has a copy that the other members lost. That member's
-    ///   disk is retained for operators to inspect.
-    /// - A node that is unknown to `membership` has the write. This happens if a member admitted the node and
-    ///   then lost its disk. The node is removed and must join again (`Rule::RemoveLateAdditions`).
+    /// - A removed member coordinated the write, or still has the write after a fault destroyed another copy.
+    ///   That member's disk is retained for operators to inspect.
+    /// - A node that is unknown to `membership` has the write. This happens if the member that admitted the
+    ///   node then lost its own disk. The node is removed and must join again (`Rule::RemoveLateAdditions`).
     pub(crate) fn exists_only_outside_cluster(
         &self,
         membership: &Membership,
@@ -306,8 +307,9 @@ pub(crate) fn verify_coverage(
             }
             continue;
         }
-        // A write without a hash is a delete. An exempt write may be missing, for example because a fault
-        // destroyed it. A write leaves no trace if it expired, or if its replacement was garbage-collected.
+        // A write without a hash is a delete. An *exempt* write may be missing, for example because a fault
+        // destroyed it. A *settled* write may have left no trace, because it expired or its replacement was
+        // garbage-collected.
         let is_accounted_for = !context.covers(dot)
             || write.value_hash.is_none()
             || write.is_exempt_from_checks()
@@ -317,7 +319,8 @@ pub(crate) fn verify_coverage(
             || is_only_outside_cluster(dot, write);
         if !is_accounted_for {
             return Err(format!(
-                "claims to have seen {dot} of {key}, written at {}, but that write is neither a sibling nor replaced by a write in the context",
+                "claims to have seen {dot} of {key}, written on {}, but that write is neither a sibling nor \
+                 replaced by a write in the context",
                 write.host
             ));
         }

@@ -1,9 +1,9 @@
 //! Checks that no acknowledged write is lost. A write must be on at least as many disks as the client was
-//! told. If the cluster should still serve a write, no node may quarantine it (move it from the store to a
-//! separate file).
+//! told. A node must not quarantine a write (move it from the store to a separate file) that the cluster
+//! should still serve.
 //!
 //! The *ledger* is the simulator's record of every write. If a fault destroys a write, this file marks it as
-//! lost in the ledger, and the checks no longer require it.
+//! lost in the ledger (`is_loss_expected`), and the checks no longer require it.
 //!
 //! - A *dot* is the unique id of a write. An entry's context *covers* the dots that the entry has seen.
 //! - The *watermark* is the time up to which every member knows every write, so older tombstones can be
@@ -39,9 +39,9 @@ pub(crate) type DurableEntries = BTreeMap<Key, Entry>;
 pub(crate) fn durable_entries(host: &Host) -> Result<Option<(ClusterId, DurableEntries)>, String> {
     let (Some(meta), Some(engine)) = (host.stored_meta(), &host.disk.engine) else { return Ok(None) };
     let durable = engine.durable_copy();
-    // A corrupted record counts as lost even before the node detects it. An intact durable record also counts
-    // as lost if its unflushed version is corrupted, because the next flush or a crash could persist that
-    // version.
+    // A corrupted record counts as lost even before the node detects it. So does an intact record whose
+    // newer, unflushed version is corrupted, because the next flush could persist that version, or it could
+    // survive a crash.
     let corrupted =
         host.disk.corrupted_keys_in(&durable).into_iter().chain(host.disk.corrupted_keys_in(engine));
     corrupted.for_each(|raw_key| durable.corrupt(Space::Entries, &raw_key, None));
@@ -77,6 +77,8 @@ fn any_disk_has_value(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: 
 }
 
 impl World {
+    /// Returns the durable entries of all hosts. Skips `except`, and leaving nodes that have handed over
+    /// their data.
     fn entries_on_disks(&self, except: Option<HostId>) -> Result<EntriesByKey, String> {
         let mut disks = EntriesByKey::new();
         for (_, host) in self.hosts.iter().filter(|(id, host)| Some(**id) != except && !host.has_handed_over)
@@ -118,7 +120,7 @@ impl World {
                 if !covers(*dot) && !is_settled() {
                     let (host, key) = (write.host, &write.key);
                     return Err(format!(
-                        "{dot} of {key} was acknowledged at {host} but is no longer on any disk"
+                        "{dot} of {key} was acknowledged by {host} but is no longer on any disk"
                     ));
                 }
             }
@@ -175,9 +177,9 @@ impl World {
         let Some((cluster, node)) = sim_host.stored_meta().map(|meta| (meta.cluster, meta.node)) else {
             return;
         };
-        // A context implicitly covers every dot up to some timestamp. The members' contexts may therefore
-        // cover a write although only a removed node has its value. For such a write, another disk counts as
-        // a copy only if it has the value itself.
+        // A context implicitly covers every dot up to some timestamp, so the members' contexts may cover a
+        // write although only a removed node has its value. If this node is removed and coordinated the
+        // write, another disk therefore counts as a copy only if it has the value itself.
         let is_removed = self.ledger.removed_nodes.contains(&node);
         let mut context = Context::default();
         let entries =
@@ -201,8 +203,8 @@ impl World {
                 write.is_loss_expected |= !is_on_other_disk;
             }
         }
-        // A node that started without its data must regain `required_dots` before it serves clients. Drop
-        // this requirement for the key, because its writes may now be lost.
+        // A node that started without its data must get the writes in `required_dots` back before it serves
+        // clients. Drop this requirement for the key, because its writes may now be lost.
         for member in self.hosts.values_mut().filter_map(Host::member_mut) {
             member.observed_store.required_dots.remove(key);
         }
@@ -299,8 +301,8 @@ impl World {
                 .is_some_and(any_has_applied_write);
             let Some(write) = self.ledger.writes.get_mut(&dot) else { continue };
             // A removed node may have the last copy of a value that the members lost in an earlier fault. The
-            // members continued without the value, so their contexts cover all dots up to a later time,
-            // including this one. `survives` is then true, although no member has the value.
+            // members have since advanced their watermark past the write, so their contexts cover its dot.
+            // `survives` is then true, although no member has the value.
             let was_last_copy = is_removed
                 && write.lost_a_copy
                 && write.value_hash.is_some()
@@ -310,8 +312,8 @@ impl World {
             write.is_loss_expected |= !survives || was_last_copy;
         }
         self.record_gc_bounds_loss(host, &other_disks);
-        // A node that started without its data must regain `required_dots` before it serves clients. Drop
-        // this requirement, because those writes may now be lost.
+        // A node that started without its data must get the writes in `required_dots` back before it serves
+        // clients. Drop this requirement, because those writes may now be lost.
         for host in self.hosts.values_mut() {
             if let Some(member) = host.member_mut() {
                 member.observed_store.required_dots.clear();
@@ -327,6 +329,7 @@ impl World {
 #[derive(Debug)]
 pub(crate) struct ReplicationExpectation {
     dot: Dot,
+    /// The write quorum `w`: a number of members, a majority, or all members.
     quorum: HowMany,
     start_state: RequestStartState,
 }
@@ -364,9 +367,9 @@ impl World {
         self.hosts.values().filter(is_member).filter_map(|host| durable_entry(host, key)).collect()
     }
 
-    /// Returns whether an entry counts as a copy of the write `dot`. It counts if the write was applied to
-    /// it, or if it has the write's value. A coordinator that was restored from a backup may keep the
-    /// replaced values next to that value, and its entry still counts.
+    /// Returns whether an entry counts as a copy of the write `dot`. The entry counts if the write was
+    /// applied to it (see `is_write_applied`), or if it has the write's value. The second case covers a
+    /// coordinator that was restored from a backup, which may keep the replaced values next to the new one.
     pub(crate) fn counts_as_copy(&self, entry: &Entry, dot: Dot) -> bool {
         entry.sibling(dot).is_some() || self.is_write_applied(entry, dot)
     }
@@ -441,7 +444,7 @@ impl World {
             Ok(())
         } else {
             Err(format!(
-                "{host} reported that {reported_copies} members store {dot} of {key}, but {copies} do"
+                "{host} reported that {reported_copies} members store {dot} of {key}, but only {copies} do"
             ))
         };
         self.record_check("copies", result);
@@ -485,7 +488,7 @@ impl World {
         let error = dots().find_map(|dot| {
             let write = self.ledger.writes.get(&dot)?;
             (!self.may_be_quarantined(host, dot, write)).then(|| {
-                format!("{dot} of {}, written at {}, was quarantined at {host}", write.key, write.host)
+                format!("{dot} of {}, written on {}, was quarantined by {host}", write.key, write.host)
             })
         });
         for dot in dots() {
@@ -502,8 +505,8 @@ impl World {
         let is_surviving_write = |dot, successor: &LedgerWrite| {
             (successor.acknowledged || !successor.is_loss_expected) && !self.only_on_removed_members(dot)
         };
-        // A settled write may always be quarantined. If a later write replaced it, every member has already
-        // seen the later write. It then does not matter which nodes still store the later write.
+        // A settled write may always be quarantined. If it is settled because a later write replaced it,
+        // every member has already seen that later write, so it does not matter which nodes still store it.
         let is_settled = || self.ledger.is_settled(dot, self.max_watermark(write.cluster), &|_| false);
         !write.acknowledged
             || write.is_exempt_from_checks()

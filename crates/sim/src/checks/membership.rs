@@ -3,9 +3,10 @@
 //!
 //! The *watermark* is the time up to which every member has every write, so older tombstones can be
 //! garbage-collected. The *horizon* is the time up to which expired values can be removed. A deleted value
-//! that reappears is *resurrected*.
+//! that reappears is *resurrected*. A member's *addition* is the record of its admission, which includes the
+//! time.
 //!
-//! Violations are reported under the check name `roster`, which means the membership.
+//! Violations are reported under the check name `roster` (another word for the membership).
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -30,8 +31,8 @@ impl World {
         }
         let previously_removed = self.ledger.removed_nodes.clone();
         self.ledger.removed_nodes.extend(current.membership.removals().map(|(id, _)| id));
-        // After a start, a node's disk could be a restored backup. The node is *unvalidated* until a repair
-        // session has checked the disk. `unvalidated_limit` is `Some` during that time.
+        // After a start, a node's disk could be a restored backup. The node is *unvalidated* until an
+        // anti-entropy session has checked the disk. `unvalidated_limit` is `Some` during that time.
         let was_unvalidated = previous.is_some_and(|previous| previous.stability.unvalidated_limit.is_some());
         let became_validated = current.stability.unvalidated_limit.is_none() && was_unvalidated;
         if became_validated {
@@ -59,16 +60,17 @@ impl World {
         // An *orphan* is a node whose introducer (the member that admitted it) was later removed. The other
         // members may have advanced the watermark without waiting for the orphan.
         //
-        // A node must not have any deleted values after it is validated or catches up. The same holds after
-        // an orphan learns the cluster's watermark.
+        // A node must have no resurrected values once it is validated or has caught up. The same holds for an
+        // orphan once it has learned the cluster's watermark.
         let orphan_learned_watermark = self.is_orphan(previous, current.stability.watermark);
         if became_validated || (current.caught_up && !previous.caught_up) || orphan_learned_watermark {
             self.check_no_resurrected_keys(host);
         }
         let local_node = current.node;
-        // Record a handover of data only if the node is announcing its own, unforced leave. A node that was
-        // restored from a backup may instead learn that it left earlier. Such a node has not handed over the
-        // writes that it accepted since the restore.
+        // Record that the node has handed over its data only if it is announcing its own, unforced leave. The
+        // ledger stores a forced leave as a forced removal of the node by itself. A node that was restored
+        // from a backup may learn that it has already left, without announcing anything. Such a node has not
+        // handed over the writes that it accepted since the restore.
         let leaving = self.hosts.get(&host).and_then(|host| host.member()?.core.leaving_status());
         if leaving == Some(LeavingStatus::Announcing)
             && previous.membership.contains(local_node)
@@ -123,8 +125,8 @@ impl World {
         current: &Meta,
     ) {
         let pruned = previous.membership.members().filter(|id| current.membership.addition(*id).is_none());
-        // If a peer has garbage-collected an ID from its membership, a node can infer that the member was
-        // removed. The node does not know the remover, so it records the placeholder `GC_SENTINEL`.
+        // If a peer has garbage-collected a member's id, this node infers that the member was removed. It
+        // does not know who removed the member, so it records the placeholder `GC_SENTINEL`.
         let inferred_removals = current
             .membership
             .removals()
@@ -163,8 +165,8 @@ impl World {
         }
     }
 
-    /// Allows deleted values to reappear if all members were behind (possibly lacking data) and this node is
-    /// the first to resume serving. No member then knows which tombstones were garbage-collected, so the
+    /// Allows deleted values to reappear if this node is the first to resume serving after all members were
+    /// *behind* (possibly lacking data). No member then knows which tombstones were garbage-collected, so the
     /// members merge all of their data.
     fn allow_resurrection_if_all_were_behind(&mut self, previous: &Meta, current: &Meta) {
         let is_caught_up_peer = |meta: Rc<Meta>| {
@@ -180,8 +182,8 @@ impl World {
     }
 
     /// Checks that a membership version always identifies the same set of members. Nodes compute the
-    /// watermark from each other's progress reports (publications). They use the version to tell whether a
-    /// report refers to the same members.
+    /// watermark from each other's progress reports. They use the version to tell whether a report refers to
+    /// the same members.
     fn check_membership_version(&mut self, host: HostId, current: &Meta) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         // This reads the core's current state, because the persisted metadata can be slightly older.
@@ -199,7 +201,7 @@ impl World {
         } else {
             Err(format!(
                 "{host} and another node use the same membership version for different sets of members, so \
-                 each misinterprets the other's publications"
+                 each misinterprets the other's progress reports"
             ))
         };
         self.record_check("roster", result);
@@ -234,7 +236,8 @@ impl World {
             && !has_majority_of_known_to_all
         {
             return Err(format!(
-                "removed {target} with promises from only {established_promise_count} of the {} established members",
+                "removed {target} with promises from only {established_promise_count} of the {} \
+                 established members",
                 established.len()
             ));
         }

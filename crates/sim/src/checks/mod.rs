@@ -3,31 +3,32 @@
 //!
 //! The table uses these terms:
 //!
-//! - A *dot* is the unique id of a write. An entry's *context* is the set of dots that the entry has seen.
+//! - A *dot* is the unique id of a write. An entry's *context* is the set of dots that the entry has seen, or
+//!   *covers*.
 //! - A node's *summary vector* has one time per member, and claims that the node has all data that the member
 //!   had at that time. The earliest of these times is the node's *stable time*.
 //! - The *watermark* is the time up to which every member knows every write.
 //! - A *quarantined* write was moved from the store to a separate file.
 //! - A *promise* is a member's persisted vote for an eviction.
 //!
-//! The second column is the name under which a violation is reported. The last column is the number of the
-//! corresponding statement in `docs/internals/correctness.md`.
+//! The second column is the name under which a violation is reported. The last column is the invariant's
+//! number in `docs/internals/correctness.md`.
 //!
-//! | module | check | invariant | statement |
+//! | module | check | invariant | number |
 //! |---|---|---|---|
 //! | `durability` | `acknowledged` | An acknowledged write is on at least one disk. | 2 |
 //! | | `copies` | A write is on as many disks as its client was told. | 8 |
 //! | | `quarantined` | A write that the cluster must still serve is never quarantined. | 1 |
-//! | `dots` | `dots` | Dots are unique, increasing and above every watermark. Contexts stay bounded. | 4, 7 |
-//! | | `covered` | A write that a context covers is present, was replaced, or lost all of its copies. | 1 |
-//! | `tree` | `tree` | The Merkle root and the counts match the data, also after the store is reopened. | 6 |
+//! | `dots` | `dots` | New dots are unique, increasing and above the watermark. Contexts stay bounded. | 4, 7 |
+//! | | `covered` | A write that a context covers is present, was replaced, or was destroyed by faults. | 1 |
+//! | `tree` | `tree` | The Merkle root and the entry counts match the data, including after a restart. | 6 |
 //! | `stability` | `vector` | Every write that a summary vector claims is on the node's disk. | 3 |
-//! | | `watermark` | The watermark never decreases or exceeds the node's stable time, and the node knows every write up to it. | 4 |
+//! | | `watermark` | The watermark never decreases and never exceeds the node's stable time. The node knows every write up to it. | 4 |
 //! | | `purged` | After a tombstone is purged, no up-to-date member has or accepts the values that it deleted. | 5 |
 //! | | `expired` | Values expire at a time that the members agree on, and never before they are written. | 1, 2 |
 //! | `membership` | `roster` | An eviction has the promises of a majority, and member names are unique. | |
-//! | `responses` | `knowing` | A serving node has every write that all members had when that node joined. | |
-//! | | `shown` | A quorum read reflects every write that at least one responder must have. | 9 |
+//! | `responses` | `knowing` | A node catches up before it serves: it has every write that all other members had when it started. | |
+//! | | `shown` | A quorum read reflects every write that is on enough disks to overlap with any read quorum. | 9 |
 //! | | `seen` | A read with a context token returns nothing older than the token. | 10 |
 //! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
 //! | `quiescence` | `quiet` | After the faults end, the members converge and collect their tombstones, and no replaced value has reappeared. | 5 |
@@ -200,7 +201,7 @@ mod tests {
         first_member(&mut world).store.merge(&[(key(1), entry)]).unwrap();
         world.check_key(HOST, &key(1));
         assert!(
-            violation_text(&world).contains(&format!("a context of {} components", limit + 1)),
+            violation_text(&world).contains(&format!("a context of {} writer IDs", limit + 1)),
             "{}",
             violation_text(&world)
         );
@@ -245,8 +246,8 @@ mod tests {
         let mut world = two_member_world();
         world.check_store(HOST);
         assert_eq!(violation_text(&world), "");
-        // `observed` is the checker's copy of the store. Removing the key from it makes the store appear to
-        // have an entry that no step wrote.
+        // `observed_store` is the checker's copy of the store. Removing the key from it makes the store
+        // appear to have an entry that no step wrote.
         first_member(&mut world).observed_store.entries.remove(&key(1));
         world.check_store(HOST);
         assert!(
@@ -275,10 +276,13 @@ mod tests {
     fn detects_fewer_copies_than_acknowledged() {
         let mut world = two_member_world();
         let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
-        let expectation = world.replication_expectation(HOST, dot, HowMany::All, 0).unwrap();
+        // `HowMany` is the size of the write quorum.
+        let data_loss_count = 0;
+        let expectation = world.replication_expectation(HOST, dot, HowMany::All, data_loss_count).unwrap();
         world.check_reported_replica_count(HOST, &key(1), &expectation, Ok(()));
         assert_eq!(violation_text(&world), "");
-        let expectation = world.replication_expectation(HOST, dot, HowMany::default(), 0).unwrap();
+        let expectation =
+            world.replication_expectation(HOST, dot, HowMany::default(), data_loss_count).unwrap();
         world.check_reported_replica_count(HOST, &key(1), &expectation, Err(QuorumError::TooFewResponses(3)));
         assert!(
             violation_text(&world).contains("reported that 3 members store"),

@@ -4,7 +4,7 @@
 //! The *watermark* is the time up to which every member has every write, so older tombstones can be
 //! garbage-collected. A node is *behind* if it may lack data, and it does not serve clients until it has
 //! caught up. A *dot* is the unique ID of a write. The *ledger* is the simulator's record of every write. A
-//! write is *lost* if faults destroyed it.
+//! write is *lost* if faults destroyed it, and a member is *lost* if it will never return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -29,7 +29,7 @@ use crate::world::World;
 pub const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(420);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to keep waiting if a node appears to be blocked permanently. It may still recover, because two
-/// nodes that do not know each other can meet through their seeds.
+/// nodes that do not know each other can meet through their seed nodes.
 const BLOCKED_NODE_WAIT: Duration = Duration::from_secs(90);
 
 /// The extent to which the members have converged.
@@ -138,8 +138,8 @@ impl World {
     }
 
     /// Returns whether the nodes that have exited permanently belong to more than one cluster. A node exits
-    /// if its seeds belong to another cluster. A second cluster arises if the founding node loses its disk
-    /// and founds a new cluster while it is partitioned.
+    /// if its seeds belong to another cluster. A second cluster arises if the node that created the first one
+    /// loses its disk during a partition and creates a cluster again.
     fn have_nodes_of_several_clusters_exited(&self) -> bool {
         let exited_cluster = |host: &Host| {
             host.permanent_exit_reason.as_ref().and(host.stored_meta()).map(|meta| meta.cluster)
@@ -147,8 +147,8 @@ impl World {
         self.hosts.values().filter_map(exited_cluster).collect::<BTreeSet<_>>().len() > 1
     }
 
-    /// Returns whether all remaining members are behind and at least one other member is permanently lost.
-    /// The remaining members then wait until an operator evicts the lost one.
+    /// Returns whether at least one member is lost and all remaining members are behind. The remaining
+    /// members then wait until an operator evicts the lost one.
     fn has_no_repair_source(&self, meta: &Meta) -> bool {
         // A node that exited because its seeds belong to another cluster needs an operator, so it cannot
         // repair its peers.
@@ -184,9 +184,9 @@ impl World {
         meta.membership.members().all(|id| meta.membership.is_leaving(id) || is_lost(id))
     }
 
-    /// Verifies that there is a valid reason why the node has not joined a cluster. For example, a running
-    /// member may already have the node's name. Or a permanently lost member has the name, and too few
-    /// members remain to evict that member.
+    /// Verifies that there is a valid reason why the node has not joined a cluster. For example, the node's
+    /// name may belong to a running member, or to a lost member that the remaining members are too few to
+    /// evict.
     fn verify_reason_for_not_joining(&self, id: HostId, host: &Host) -> Result<(), String> {
         // The node cannot discover a member if all of its seeds have exited or are bootstrapping too.
         let seeds = host.settings.seeds.iter().filter_map(|seed| self.hosts.get(&self.net.resolve(seed)?));
@@ -210,21 +210,21 @@ impl World {
             {
                 return Ok(());
             }
-            // The node was removed from the cluster and then restored from a backup that predates its
-            // admission. It reports that it was removed, and waits for an operator to clear its data
-            // directory.
+            // The node may have been removed from the cluster and then restored from a backup that predates
+            // its admission. Such a node reports that it was removed, and waits for an operator to clear its
+            // data directory.
             let node = host.disk.files.borrow().node_id;
             if node.is_some_and(|node| meta.membership.may_have_been_removed(node)) {
                 return Ok(());
             }
             any_member_running = true;
             let name_owners = meta.membership.all_by_name(&host.settings.name);
-            // Find the members that could vote for an eviction run by `meta.node`. Two kinds of member
-            // cannot:
+            // Find the members that could vote for an eviction that `meta.node` coordinates. Two kinds of
+            // member cannot:
             //
-            // - A member that has promised (durably voted) to evict `meta.node` itself. If the requester of
-            //   that vote has lost its disk, the promise remains until an operator retries the eviction on
-            //   another member.
+            // - A member that has promised (durably voted) to evict `meta.node` itself. If the node that
+            //   requested the vote has lost its disk, the promise remains until an operator retries the
+            //   eviction on another member.
             // - A member that two clusters admitted, and that joined the other cluster.
             let potential_voters = members().filter(|other| {
                 other.cluster == meta.cluster && !other.promises.has_promised_to_remove(meta.node)
@@ -236,8 +236,8 @@ impl World {
             let watermark = meta.stability.watermark;
             let is_added_up_to_watermark =
                 |id: &NodeId| meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
-            // A member that was added after the watermark can be established too, if repair sessions have
-            // shown that all members know it.
+            // A member that was added after the watermark can be established too, if anti-entropy sessions
+            // have shown that all members know it.
             let is_established =
                 |id: &NodeId| is_added_up_to_watermark(id) || core.established_members().contains(id);
             let has_majority = |voters: Vec<NodeId>| {
@@ -273,7 +273,7 @@ impl World {
             if member.status.as_ref().is_none_or(|status| status.serving != ServingState::Ready) {
                 continue;
             }
-            // `observed` is the checker's copy of the member's store.
+            // `observed_store` is the checker's copy of the member's store.
             let entries = &member.observed_store.entries;
             for (dot, write) in &self.ledger.writes {
                 // An exempt write may be missing, for example because a fault destroyed it. A write without a
@@ -310,7 +310,7 @@ impl World {
                     let (dot, key) = (resurrected.dot(), &delete.key);
                     if self.must_stay_deleted(delete) {
                         return Err(format!(
-                            "{dot} of {key} was deleted at {} but is present at {id}",
+                            "{dot} of {key} was deleted on {} but is present at {id}",
                             delete.host
                         ));
                     }
@@ -354,8 +354,9 @@ impl World {
             for (key, sibling) in
                 entries.flat_map(|(key, entry)| entry.siblings().iter().map(move |s| (key, s)))
             {
-                // Skip a value that is marked as lost and has also expired. The client that overwrote it may
-                // have considered it expired already, so the overwrite need not have removed it.
+                // Skip a value that a fault allows to reappear (`may_resurrect`). Also skip a value that is
+                // both lost and expired. The client that overwrote it may have considered it expired already,
+                // so the overwrite need not have removed it.
                 let must_stay_replaced = |write: &&LedgerWrite| {
                     !(write.may_resurrect || write.is_loss_expected && self.ledger.is_expired(write))
                 };
@@ -367,7 +368,8 @@ impl World {
                 {
                     let dot = sibling.dot();
                     return Err(format!(
-                        "{dot} of {key} is present at {id}, although the acknowledged write {replacement} replaced it"
+                        "{dot} of {key} is present at {id}, although the acknowledged write {replacement} \
+                         replaced it"
                     ));
                 }
             }
@@ -428,11 +430,11 @@ impl World {
 }
 
 // Garbage collection: within a bounded time, every member's watermark must pass the time that the slowest
-// clock showed at convergence. Older tombstones must then be removed from the Merkle tree, and from the disk
-// after the grace period.
+// member's clock showed when the members converged. Older tombstones must then be removed from the Merkle
+// tree, and from the disk after the grace period.
 
-/// A hybrid logical clock counts as stalled if it is this far ahead of the node's wall clock. It then stands
-/// still until the wall clock catches up, which the check does not wait for.
+/// A hybrid logical clock counts as stalled if it is this far ahead of the node's wall clock. A stalled clock
+/// does not advance until the wall clock catches up, and the check does not wait that long.
 const STALLED_CLOCK_LEAD_MS: u64 = 30_000;
 /// The check waits for tombstones to be purged only if the grace period is at most this long.
 const AWAITED_PURGE_GRACE_MAX: Duration = Duration::from_secs(30);
@@ -448,9 +450,8 @@ pub(super) struct GcTargets {
 impl World {
     /// Computes the target watermark of each cluster from its slowest clock.
     ///
-    /// The watermark advances in steps of `STEP_MS`, and the target is normally the next step. If a wall
-    /// clock was set back, the hybrid logical clock stalls until the wall clock catches up, so the target is
-    /// the current step.
+    /// The watermark advances in steps of `STEP_MS`, and the target is normally the next step. If a node's
+    /// clock is stalled because its wall clock was set back, the target is the current step.
     pub(super) fn gc_targets(&self) -> GcTargets {
         let mut watermarks = BTreeMap::new();
         for (_, host, member) in self.serving_members() {
@@ -501,14 +502,14 @@ impl World {
     }
 
     /// Returns the clusters whose watermark cannot advance until an operator evicts a member that will never
-    /// serve. That member is permanently lost, or created its own cluster after it was admitted, or was
-    /// admitted by two clusters at the same time.
+    /// serve. Such a member is lost, has created its own cluster after its admission, or was admitted by two
+    /// clusters at the same time.
     fn gc_blocked_clusters(&self) -> BTreeSet<ClusterId> {
         let serving_nodes = self.serving_nodes();
         let is_blocked = |member: &Member| {
             let meta = member.core.meta();
-            // A node that started as the only member may run on an old backup, so it waits to hear from other
-            // members. That wait is longer than this check's timeout.
+            // A node that started as the only member may have been restored from an old backup, so it waits
+            // to hear from other members. That wait is longer than this check's timeout.
             let awaits_other_members = meta.stability.sole_member_since.is_some();
             awaits_other_members
                 || meta.membership.members().any(|id| !serving_nodes.contains(&(member.cluster, id)))

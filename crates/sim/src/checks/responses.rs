@@ -1,12 +1,12 @@
 //! Checks the responses that clients receive: a node serves only after it has caught up, reads return
 //! sufficiently recent data, and only one of several competing conditional writes succeeds.
 //!
-//! A write may legitimately be missing in two cases. It is *obsolete* if it has expired, or if a later write
+//! A write may legitimately be missing in two cases. It is *settled* if it has expired, or if a later write
 //! or garbage collection has removed it. It is *exempt* if a fault destroyed it, a node quarantined it, or a
 //! delete removed it without creating a dot (a write ID) of its own.
 //!
-//! The *ledger* is the simulator's record of all writes. The *watermark* is the time up to which tombstones
-//! have been garbage-collected.
+//! An entry's context *covers* the dots that the entry has seen. The *ledger* is the simulator's record of
+//! all writes. The *watermark* is the time up to which tombstones have been garbage-collected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ use crate::world::World;
 
 // The check named `knowing` verifies that a node has caught up before it serves clients. If a node started
 // without its data, it must first get every write that all other members had when it started. Only then may
-// it serve a read or a delete. The check also verifies that a node has recorded each delete that it
+// it serve a read or a delete. The same check also verifies that a node has recorded each delete that it
 // acknowledges.
 
 impl World {
@@ -42,8 +42,8 @@ impl World {
         let mut inspected_members = BTreeSet::new();
         for (_, other) in self.hosts.iter().filter(|(id, _)| **id != host) {
             let Some(meta) = other.stored_meta() else { continue };
-            // A removed member can still repair this node if neither of them knows of the removal. Members
-            // that only the local membership lists are therefore inspected too.
+            // A removed member can still repair this node if neither of them knows of the removal. A node is
+            // therefore also inspected if it appears only in the host's own membership.
             let may_serve_repair =
                 other_members.contains(&meta.node) || local_meta.membership.contains(meta.node);
             if meta.cluster != local_meta.cluster || !may_serve_repair || !meta.caught_up {
@@ -88,13 +88,13 @@ impl World {
         let context = context_of(entry.as_ref());
         let covers = |dot| context.covers(dot);
         let is_settled = |dot| self.ledger.is_settled(dot, self.max_watermark(member.cluster), &covers);
-        // The required dots come from the members' contexts. A context also covers every dot up to a certain
-        // time, even one that the member never received. The required dots can therefore include writes that
-        // were lost.
+        // The required dots come from the members' contexts. A context implicitly covers every dot up to a
+        // certain time, including dots that the member never received. The required dots can therefore
+        // include writes that were lost.
         let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt_from_checks);
         let missing = required.iter().find(|dot| !covers(**dot) && !is_settled(**dot) && !is_exempt(dot));
         let result = missing.map_or(Ok(()), |dot| {
-            Err(format!("{host} serves {key} without {dot}, which every member had when it started"))
+            Err(format!("{host} serves {key} without {dot}, which all other members had when it started"))
         });
         self.record_check("knowing", result);
     }
@@ -257,7 +257,7 @@ impl World {
 
 // The check named `conditions` verifies that a node accepts only one of several writes with the same
 // precondition. An `If-None-Match` write must not succeed while a value written at that node is live. An
-// `If-Match` write must be the first at that node to replace the matched siblings.
+// `If-Match` write must be the first write at that node to replace the siblings whose entity tags it sends.
 
 impl World {
     /// Checks that no earlier write at the same node invalidated the precondition of a write that succeeded.
@@ -286,7 +286,8 @@ impl World {
         };
         let result = conflicting_write.map_or(Ok(()), |conflicting_write| {
             Err(format!(
-                "{host} accepted {dot} of {key}, although its precondition was invalidated by {conflicting_write}"
+                "{host} accepted {dot} of {key}, although its precondition was invalidated by \
+                 {conflicting_write}"
             ))
         });
         self.record_check("conditions", result);

@@ -6,10 +6,12 @@
 //! - A node's *summary vector* has one *component* per member: the time up to which the node has that
 //!   member's data. Nodes *publish* (gossip) the vector periodically. A node's *own component* is the time up
 //!   to which it claims to have its own writes.
+//! - A *dot* is the unique id of a write. An entry's context *covers* the dots that the entry has seen.
 //! - The *watermark* is the time up to which every member knows every write. Older tombstones can be purged.
 //! - The *expiry horizon* is the time up to which expired values can be removed.
 //! - A node is *behind* if it may lack data that the other members rely on. Otherwise it is *caught up*.
-//! - A node is *unvalidated* from its start until a session shows that its disk is not an old backup.
+//! - A node is *unvalidated* (`unvalidated_limit` is `Some`) from its start until an anti-entropy session
+//!   shows that its disk is not an old backup.
 //! - A node is an *orphan* if the member that admitted it was later removed. The other members may have
 //!   advanced the watermark without waiting for it.
 
@@ -93,9 +95,9 @@ impl World {
         }));
     }
 
-    /// Updates a member's history at the start of an incarnation, when the member may have lost writes. A
-    /// lost write is removed from the history if the member acquired it after its last publication. Otherwise
-    /// it stays, and its `lost_at` is set.
+    /// Updates a member's history at the start of an incarnation (one run of the node), when the member may
+    /// have lost writes. A lost write is removed from the history if the member acquired it after its last
+    /// publication. Otherwise it stays, and its `lost_at` is set.
     pub(super) fn record_lost_writes_in_history(&mut self, host: HostId) {
         let Some(sim_host) = self.hosts.get(&host) else { return };
         let Some(member) = sim_host.member() else { return };
@@ -107,7 +109,7 @@ impl World {
         let is_still_stored =
             |acquired: &AcquiredWrite| context_of(entries.get(&acquired.key)).covers(acquired.dot);
         history.writes.retain(|acquired| acquired.acquired_at <= last_published || is_still_stored(acquired));
-        // Date the loss just after the last publication, because the member still had the write when it
+        // Set `lost_at` to just after the last publication, because the member still had the write when it
         // published. Use the start of this incarnation instead if that is earlier. This happens if the clock
         // was set back along with the disk, so that the new incarnation reuses old timestamps.
         let lost_at = last_published.next().into_iter().chain(started_at).min();
@@ -153,15 +155,15 @@ impl World {
                     return;
                 };
                 let entry = durable_entry(sim_host, &acquired.key);
-                // A node cannot be blamed for a corrupted record that it has not detected yet.
+                // A corrupted record is not a violation until the node has detected it.
                 if !self.is_covered_or_may_be_missing(current, entry.as_ref(), acquired)
                     && !self.has_undetected_corruption(host, Some(&acquired.key))
                 {
                     let holder = if node == local_node { "it" } else { "that member" };
                     let AcquiredWrite { dot, key, .. } = acquired;
                     result = Err(format!(
-                        "{host} claims to have every write that {} had at its time {to}, but {dot} of {key}, \
-                         which {holder} had then, is not on its disk",
+                        "{host} claims to have every write that {} had at time {to}, but {dot} of {key}, \
+                         which {holder} had then, is not on the disk of {host}",
                         current.membership.display_name(node)
                     ));
                 }
@@ -199,9 +201,9 @@ impl World {
     }
 }
 
-// The `watermark` check: a node's watermark never decreases, even across crashes. Unless the node is behind,
-// the watermark is at or below its stable time (the smallest component of its vector), and the node knows
-// every write at or below the watermark.
+// The `watermark` check: a node's watermark never decreases, even across crashes. A node that is caught up
+// must meet two more conditions. Its watermark is at or below its *stable time* (the smallest component of
+// its vector), and it knows every write at or below the watermark.
 
 impl World {
     /// Checks the change of the watermark from the persisted metadata `previous` to `current`.
@@ -266,8 +268,8 @@ impl World {
                 || (write.lost_a_copy && meta.membership.len() == 1);
             if !is_known {
                 return Err(format!(
-                    "{host} has a watermark of {to} but has not seen {dot} of {key}, written at {}: its next write \
-                     would claim that it has",
+                    "{host} has a watermark of {to} but has not seen {dot} of {key}, written on {}, so its \
+                     next write to the key would wrongly cover that dot",
                     write.host
                 ));
             }
@@ -374,9 +376,9 @@ impl World {
 
     /// Returns whether the host runs a member of `cluster` that is known to be up to date.
     ///
-    /// A node that was restored from a backup may be outdated until a session with a member that kept running
-    /// validates it. While such a node exists, no unvalidated node counts as up to date, because it may have
-    /// synced only with the restored node.
+    /// A node that was restored from a backup may be outdated until it is validated, which takes a session
+    /// with a member that did not restart. While such a node exists, no unvalidated node counts as up to
+    /// date, because it may have synced only with the restored node.
     fn is_caught_up_member(&self, host: &Host, cluster: ClusterId) -> bool {
         let Some(member) = host.member() else { return false };
         let meta = member.core.meta();
@@ -390,8 +392,9 @@ impl World {
     }
 }
 
-/// Fails with the dot of the first sibling that `purged` covers. Siblings that have expired at `horizon` are
-/// ignored, because each node removes them independently and at a slightly different time.
+/// Verifies that `purged` covers no sibling, and returns the dot of the first covered sibling as the error.
+/// Siblings that have expired at `horizon` are ignored, because each node removes them independently and at a
+/// slightly different time.
 fn verify_no_purged_sibling(
     entry: &Entry,
     purged: &Context,
@@ -467,7 +470,8 @@ impl World {
             Ok(())
         } else {
             Err(format!(
-                "{host} has an expiry horizon of {horizon}, but a majority of the members has only reached {majority_time}"
+                "{host} has an expiry horizon of {horizon}, but a majority of the members has only reached \
+                 {majority_time}"
             ))
         };
         self.record_check("expired", result);

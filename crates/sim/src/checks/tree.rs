@@ -1,8 +1,9 @@
-//! Checks that a store's Merkle root, counts and sketch (a rateless IBLT) match its data.
+//! Checks that a store's Merkle root, entry counts and sketch match its data. The *sketch* is an invertible
+//! Bloom lookup table (IBLT) of all entries, and its buckets are called *cells*.
 //!
-//! The checks keep their own copy of each member's entries, the *observed* state. After each write, they
-//! compare the store's root and counts with the totals of that copy. When a store is opened, and at the end
-//! of a run, they rebuild the whole tree from the stored entries.
+//! The checks keep their own copy of each member's entries, the *observed* state (`observed_store`). After
+//! each write, they compare the store's root and counts with the totals of that copy. When a store is opened,
+//! and at the end of a run, they rebuild the whole tree from the stored entries.
 //!
 //! The *watermark* is the time up to which every member has every write. A tombstone at or below it counts as
 //! *collected* (garbage-collected), and the tree excludes it.
@@ -136,8 +137,8 @@ fn verify_totals(member: &Member) -> Result<(), String> {
 }
 
 fn verify_store(member: &Member) -> Result<(), String> {
-    // The number of snapshots is limited, and sessions may be using all of them. Without a snapshot, the
-    // check of the sketch cells is skipped.
+    // The number of snapshots is limited, and anti-entropy sessions may be using all of them. Without a
+    // snapshot, the check of the sketch cells is skipped.
     let snapshot_id = member.store.take_snapshot().ok().map(|(snapshot_id, _)| snapshot_id);
     let result =
         verify_against_rebuilt_tree(member, snapshot_id.map(|snapshot| member.store.snapshot(snapshot)));
@@ -155,6 +156,7 @@ fn verify_against_rebuilt_tree(member: &Member, snapshot: Option<StoreSnapshot<'
     let watermark = member.store.gc_bounds().watermark;
     for (key, entry) in &entries {
         if !is_collected_tombstone(entry, watermark) {
+            // A key's token is its position in the hash space.
             tree.update(key.token().0, None, Some(entry.digest(key, &member.digest_key)));
         }
         if member.observed_store.entries.get(key) != Some(entry) {

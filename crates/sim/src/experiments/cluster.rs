@@ -47,11 +47,11 @@ pub struct ClusterReport {
     pub max_convergence: Duration,
     /// The number of rumors and rumor responses that the busiest node sent.
     pub max_rumors_sent: u64,
-    /// The number of datagrams sent per node and second.
+    /// The number of datagrams (failure detector messages) sent per node per second.
     pub datagram_rate: f64,
-    /// The number of frames sent per node and second.
+    /// The number of frames (messages on connections) sent per node per second.
     pub frame_rate: f64,
-    /// The bytes of datagrams and frames sent per node and second.
+    /// The number of bytes in datagrams and frames sent per node per second.
     pub byte_rate: f64,
     /// The total simulated time.
     pub simulated_time: Duration,
@@ -76,7 +76,7 @@ pub fn run(config: &ClusterConfig, progress: &mut dyn FnMut(f64)) -> Result<Clus
     let mut world = build_world(config, NetworkConfig::default());
     let violation = |world: &World, reason: String| {
         let (at, step) = (world.now, world.stats.steps);
-        // "crowd" is this experiment's label in violation reports and in the derivation of random seeds.
+        // "crowd" is this experiment's name in violation reports. It also labels the random stream below.
         Violation { check: "crowd", reason, at, step }
     };
     // The nodes start with a prepared membership on disk, so they do not have to join.

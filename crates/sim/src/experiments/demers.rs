@@ -16,7 +16,7 @@ use crate::world::RngSource;
 /// One row of the table, for an epidemic with the parameter `k`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct EpidemicStats {
-    /// A site stops spreading the rumor after it has pushed it to this many sites that already had it.
+    /// A site stops spreading the rumor after this many pushes to sites that already had the rumor.
     pub k: u8,
     /// The fraction of sites that the rumor never reached (s in the paper).
     pub residue: f64,
@@ -31,8 +31,9 @@ pub struct EpidemicStats {
 /// The number of sites that the paper simulates.
 pub const SITES: usize = 1_000;
 
-/// Table 1 of A. Demers, D. Greene, C. Hauser, W. Irish, J. Larson, S. Shenker, H. Sturgis, D. Swinehart, D. Terry:
-/// "Epidemic Algorithms for Replicated Database Maintenance", PODC 1987: push, feedback and counters, 1,000 sites.
+/// Table 1 of A. Demers, D. Greene, C. Hauser, W. Irish, J. Larson, S. Shenker, H. Sturgis, D. Swinehart, D.
+/// Terry: "Epidemic Algorithms for Replicated Database Maintenance", PODC 1987. The table describes 1,000
+/// sites that use the paper's variant "push with feedback and counters".
 pub const TABLE_1987: [EpidemicStats; 5] = [
     EpidemicStats { k: 1, residue: 0.18, traffic: 1.7, t_ave: 11.0, t_last: 16.8 },
     EpidemicStats { k: 2, residue: 0.037, traffic: 3.3, t_ave: 12.1, t_last: 16.9 },

@@ -34,7 +34,7 @@ pub struct DetectionConfig {
 /// The results of a failure detection experiment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct DetectionReport {
-    /// The number of members multiplied by the duration of the phase without crashes.
+    /// The number of members multiplied by the duration, in hours, of the phase without crashes.
     pub node_hours: f64,
     /// The number of periods during which at least one member considered a live member down.
     pub false_positive_periods: u64,
@@ -43,9 +43,9 @@ pub struct DetectionReport {
     pub false_down_verdicts: u64,
     /// The number of times that any member marked another as suspect.
     pub suspicions: u64,
-    /// The number of datagrams sent per member and second.
+    /// The number of datagrams sent per member per second.
     pub datagram_rate: f64,
-    /// The bytes of datagrams sent per member and second.
+    /// The number of datagram bytes sent per member per second.
     pub byte_rate: f64,
     /// The mean time from a crash until the first member detects it.
     pub mean_first_detection: Duration,

@@ -17,7 +17,8 @@ use crate::disk::MetaFile;
 use crate::host::{HostId, HostSettings};
 use crate::world::{SimEvent, World, build_contact, gossip_address};
 
-/// The largest cluster in which each pair of nodes has its own random number generator.
+/// The largest cluster in which the simulated network has a random number generator for each pair of nodes.
+/// Larger clusters have one for each sender.
 const PER_PAIR_RNG_NODES_MAX: u16 = 64;
 /// Each node starts at a random time within this window.
 const STARTUP_WINDOW: Duration = Duration::from_millis(500);

@@ -1,5 +1,5 @@
 //! Measures rumor mongering (gossiping recent writes) in isolation, on a network with delay and loss but
-//! without stores, sessions or connections. A rumor can miss some nodes. In a real cluster, anti-entropy
+//! without stores, anti-entropy or connections. A rumor can miss some nodes. In a real cluster, anti-entropy
 //! would deliver the write to them. The fraction of missed nodes is the *residue*.
 
 use std::collections::BTreeMap;
@@ -30,8 +30,8 @@ pub struct SpreadConfig {
     pub writes: u16,
     /// The number of members to which a node pushes a rumor in each round.
     pub fanout: usize,
-    /// The message loss rate, in thousandths. Real rumors travel over connections that retransmit lost
-    /// packets, so this models broken connections.
+    /// The message loss rate, in thousandths. In production, rumors travel over connections that retransmit
+    /// lost packets, so a lost message here represents a broken connection.
     pub loss_permille: u32,
     /// An optional network partition.
     pub partition: Option<Partition>,
@@ -50,7 +50,7 @@ pub struct SpreadReport {
     pub mean_latency: Duration,
     /// The longest time from a write until a rumor delivers it to a node.
     pub max_latency: Duration,
-    /// The number of rumors sent per write and node. This is the traffic m in Demers et al.
+    /// The number of rumors sent per write per node. This is the traffic m in Demers et al.
     pub traffic: f64,
     /// The number of rumors and responses that the busiest node sent.
     pub max_messages_sent: u64,
@@ -79,7 +79,9 @@ struct SpreadSim<'a> {
     event_queue: EventQueue<SimEvent>,
     spreaders: Vec<RumorSpreader>,
     live_nodes: Vec<NodeId>,
+    /// For each node, the writes that have reached it, by `write_number`.
     arrivals: Vec<BTreeMap<u16, Arrival>>,
+    /// For each node, the number of rumors and responses that it has sent.
     messages_sent: Vec<u64>,
     /// For each key, the `write_number` of its write and the time of that write.
     writes: BTreeMap<Key, (u16, Duration)>,

@@ -1,7 +1,8 @@
 //! The *story* experiment: the textbook example of gossip, in which a file spreads from one server to three
 //! others.
 //!
-//! The example runs on four complete simulated nodes with a fanout of one. The links are so slow that
+//! The example runs on four complete simulated nodes. The file is a single write, which spreads as a *rumor*:
+//! in each round, a server pushes it to one other server (a fanout of one). The links are so slow that
 //! transferring the file takes most of a round.
 
 use std::time::Duration;
@@ -53,7 +54,7 @@ pub struct Story {
     pub round_duration: Duration,
     /// The time from the write until every pair of servers was verified in sync.
     pub time_until_verified: Duration,
-    /// The root hash of each server, as displayed to users.
+    /// The Merkle root of each server, in the form that users see.
     pub roots: Vec<[u8; 16]>,
 }
 

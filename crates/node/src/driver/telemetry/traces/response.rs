@@ -1,4 +1,5 @@
-//! Parses an OTLP collector's response: the requested retry delay and the number of rejected spans.
+//! Parses the response of an OpenTelemetry (OTLP) collector: the requested retry delay and the number of
+//! rejected trace spans.
 
 use std::time::Duration;
 
@@ -21,8 +22,8 @@ const ERROR_MESSAGE_FIELD: u64 = 2;
 /// Spans that did not reach the collector's storage.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RejectedSpans {
-    /// The number of spans.
     pub span_count: u64,
+    /// The explanation for the log, in which "it" refers to the collector.
     pub reason: String,
 }
 
@@ -63,7 +64,8 @@ enum FieldValue<'a> {
 fn find_field(mut message: &[u8], field_number: u64) -> Option<FieldValue<'_>> {
     loop {
         let tag = read_varint(&mut message)?;
-        // The low three bits of a tag are the wire type, and the other bits are the field number.
+        // The low three bits of a tag are the wire type, and the other bits are the field number. The wire
+        // types are 0 (varint), 1 (fixed 64-bit), 2 (length-delimited) and 5 (fixed 32-bit).
         let value = match tag & 7 {
             0 => FieldValue::Number(read_varint(&mut message)?),
             1 => FieldValue::Bytes(message.split_off(..8)?),
@@ -111,7 +113,7 @@ mod tests {
         let reason = "it rejected 300 of the spans: \"no\"".to_owned();
         assert_eq!(parse_rejected_spans(response), Some(RejectedSpans { span_count: 300, reason }));
         for end in 0..response.len() {
-            assert_eq!(parse_rejected_spans(&response[..end]), None, "cut at {end}");
+            assert_eq!(parse_rejected_spans(&response[..end]), None, "truncated to {end} bytes");
         }
         for other in [&b"\x0a\x00"[..], b"\x0a\x02\x08\x00", b"{}", &[0xff; 20]] {
             assert_eq!(parse_rejected_spans(other), None, "{other:?}");
