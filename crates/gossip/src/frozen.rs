@@ -1,8 +1,7 @@
 //! Golden-file tests for the encodings of wire messages and node metadata.
 //!
-//! The expected bytes are in `tests/frozen`. The string next to each example is only an opaque key into the
-//! golden file, and its wording has no meaning. The `each!` macro checks that a list has an example of every
-//! enum variant.
+//! The expected bytes are in `tests/frozen`. The `each!` macro lists examples in the form
+//! `Variant "label" = value`, and checks that every variant of the enum has one.
 //!
 //! The field values are arbitrary. The `stability` module explains the terms of tombstone garbage collection,
 //! such as watermark, horizon and publication.
@@ -156,34 +155,39 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         bincode::serde::decode_from_slice(&[2, 1, 5], bincode::config::standard()).unwrap();
     let remainder = tree_summary().root;
     let mut frames = each!(SessionFrame {
-        Open "open" = SessionFrame::Open(Box::new(open)),
-        Diff "find" = SessionFrame::Diff(diff),
-        Offers "names" = SessionFrame::Offers(Offers { packed: pack_offers(&offers), is_last: true, truncated: false }),
-        Requests "wants" = SessionFrame::Requests(pack_requests(&requests)),
-        Data "data" = SessionFrame::Data(pack_data(&data).0.into()),
-        Chunk "a piece" = SessionFrame::Chunk { remaining: 70_000, bytes: Bytes::from_static(b"piece") },
-        Credit "taken" = SessionFrame::Credit { offer_frames: 3, data_bytes: 1 << 20 },
-        Close "close" = SessionFrame::Close(CloseFrame { remainder, truncated: true }),
-        Done "done" = SessionFrame::Done { has_invalid_deltas: true, has_unmerged_keys: false },
-        Opened "busy" = SessionFrame::Opened(OpenResponse::Busy),
-        Abort "abort" = SessionFrame::Abort(AbortReason::Protocol),
+        Open "SessionFrame::Open" = SessionFrame::Open(Box::new(open)),
+        Diff "SessionFrame::Diff" = SessionFrame::Diff(diff),
+        Offers "SessionFrame::Offers" =
+            SessionFrame::Offers(Offers { packed: pack_offers(&offers), is_last: true, truncated: false }),
+        Requests "SessionFrame::Requests" = SessionFrame::Requests(pack_requests(&requests)),
+        Data "SessionFrame::Data" = SessionFrame::Data(pack_data(&data).0.into()),
+        Chunk "SessionFrame::Chunk" =
+            SessionFrame::Chunk { remaining: 70_000, bytes: Bytes::from_static(b"piece") },
+        Credit "SessionFrame::Credit" = SessionFrame::Credit { offer_frames: 3, data_bytes: 1 << 20 },
+        Close "SessionFrame::Close" = SessionFrame::Close(CloseFrame { remainder, truncated: true }),
+        Done "SessionFrame::Done" = SessionFrame::Done { has_invalid_deltas: true, has_unmerged_keys: false },
+        Opened "SessionFrame::Opened" = SessionFrame::Opened(OpenResponse::Busy),
+        Abort "SessionFrame::Abort" = SessionFrame::Abort(AbortReason::Protocol),
     });
     let open_responses = each!(OpenResponse {
-        Identical "identical" = OpenResponse::Identical { behind: false, stability: StabilityInfo::default() },
-        Different "differ" = OpenResponse::Different { behind: true, tree: tree_summary(), stability: stability_info() },
-        MembershipMismatch "the roster first" = OpenResponse::MembershipMismatch(Box::new(membership())),
-        Busy "busy, by itself" = OpenResponse::Busy,
-        GcBoundsMismatch "watermark and horizon first" = OpenResponse::GcBoundsMismatch(stability_info()),
+        Identical "OpenResponse::Identical" =
+            OpenResponse::Identical { behind: false, stability: StabilityInfo::default() },
+        Different "OpenResponse::Different" =
+            OpenResponse::Different { behind: true, tree: tree_summary(), stability: stability_info() },
+        MembershipMismatch "OpenResponse::MembershipMismatch" =
+            OpenResponse::MembershipMismatch(Box::new(membership())),
+        Busy "OpenResponse::Busy" = OpenResponse::Busy,
+        GcBoundsMismatch "OpenResponse::GcBoundsMismatch" = OpenResponse::GcBoundsMismatch(stability_info()),
     });
     let aborts = each!(AbortReason {
-        Protocol "abort: protocol" = AbortReason::Protocol,
-        SnapshotLost "abort: view lost" = AbortReason::SnapshotLost,
-        TimedOut "abort: timed out" = AbortReason::TimedOut,
-        TooSlow "abort: overlong" = AbortReason::TooSlow,
-        Stopped "abort: stopped" = AbortReason::Stopped,
-        RemainderMismatch "abort: unequal" = AbortReason::RemainderMismatch,
-        NotMember "abort: not a member" = AbortReason::NotMember,
-        Busy "abort: busy" = AbortReason::Busy,
+        Protocol "AbortReason::Protocol" = AbortReason::Protocol,
+        SnapshotLost "AbortReason::SnapshotLost" = AbortReason::SnapshotLost,
+        TimedOut "AbortReason::TimedOut" = AbortReason::TimedOut,
+        TooSlow "AbortReason::TooSlow" = AbortReason::TooSlow,
+        Stopped "AbortReason::Stopped" = AbortReason::Stopped,
+        RemainderMismatch "AbortReason::RemainderMismatch" = AbortReason::RemainderMismatch,
+        NotMember "AbortReason::NotMember" = AbortReason::NotMember,
+        Busy "AbortReason::Busy" = AbortReason::Busy,
     });
     frames.extend(open_responses.into_iter().map(|(name, response)| (name, SessionFrame::Opened(response))));
     frames.extend(aborts.into_iter().map(|(name, reason)| (name, SessionFrame::Abort(reason))));
@@ -201,26 +205,28 @@ fn request_frames() -> Vec<(&'static str, Frame)> {
         }))
     };
     let requests = each!(KeyOp {
-        Write "keep this" = KeyOp::Write { entry: entry(), informed_members: vec![NodeId(1)] },
-        Read "show what you hold" = KeyOp::Read { known_digest: u128::MAX },
+        Write "KeyOperation::Write" = KeyOp::Write { entry: entry(), informed_members: vec![NodeId(1)] },
+        Read "KeyOperation::Read" = KeyOp::Read { known_digest: u128::MAX },
     });
     let response_frame = |response| Frame::KeyResponse { request_id: 7, watermark: at(0), response };
     let responses = each!(KeyResponse {
-        Unavailable "not now" = KeyResponse::Unavailable,
-        Stored "kept" = KeyResponse::Stored,
-        Value "holds" = KeyResponse::Value { digest: 1, entry: Some(entry()) },
-        TooLarge "holds what is heavy" = KeyResponse::TooLarge { digest: 2, context: entry().context().clone() },
+        Unavailable "KeyResponse::Unavailable" = KeyResponse::Unavailable,
+        Stored "KeyResponse::Stored" = KeyResponse::Stored,
+        Value "KeyResponse::Value" = KeyResponse::Value { digest: 1, entry: Some(entry()) },
+        TooLarge "KeyResponse::TooLarge" =
+            KeyResponse::TooLarge { digest: 2, context: entry().context().clone() },
     });
     let decisions = each!(PromiseDecision {
-        Promised "promised" = PromiseDecision::Promised,
-        Rejected "not promised: another roster" = PromiseDecision::Rejected(PromiseRejection::MembershipMismatch),
+        Promised "PromiseDecision::Promised" = PromiseDecision::Promised,
+        Rejected "PromiseDecision::Rejected" =
+            PromiseDecision::Rejected(PromiseRejection::MembershipMismatch),
     });
     let rejections = each!(PromiseRejection {
-        MembershipMismatch "not promised: the roster" = PromiseRejection::MembershipMismatch,
-        InvalidMembers "not promised: not two members" = PromiseRejection::InvalidMembers,
-        TargetNotDown "not promised: it answers" = PromiseRejection::TargetNotDown,
-        EvictorBeingEvicted "not promised: the evictor leaves" = PromiseRejection::EvictorBeingEvicted,
-        StampTooOld "not promised: a later stamp is needed" = PromiseRejection::StampTooOld { must_exceed: at(9) },
+        MembershipMismatch "PromiseRejection::MembershipMismatch" = PromiseRejection::MembershipMismatch,
+        InvalidMembers "PromiseRejection::InvalidMembers" = PromiseRejection::InvalidMembers,
+        TargetNotDown "PromiseRejection::TargetNotDown" = PromiseRejection::TargetNotDown,
+        EvictorBeingEvicted "PromiseRejection::EvictorBeingEvicted" = PromiseRejection::EvictorBeingEvicted,
+        StampTooOld "PromiseRejection::StampTooOld" = PromiseRejection::StampTooOld { must_exceed: at(9) },
     });
     let rejections =
         rejections.into_iter().map(|(name, rejection)| (name, PromiseDecision::Rejected(rejection)));
@@ -246,20 +252,29 @@ fn frame_encoding_is_stable() {
         entries: Some(vec![(key("a"), 5)]),
     };
     let mut frames = each!(Frame {
-        Membership "a roster" = Frame::Membership(Box::new(membership())),
-        Rumor "a rumor" = Frame::Rumor(Rumor { batch: 300, wants_response: true, already_sent_to: vec![NodeId(1), NodeId(u64::MAX)], items }),
-        RumorResponse "the answer to a rumor" = Frame::RumorResponse { batch: 300, duplicates: vec![0, 70_000] },
-        PromiseRequest "a promise is asked for" = Frame::PromiseRequest(promise_request()),
-        Goodbye "goodbye" = Frame::Goodbye,
-        MembershipVersions "the versions of a roster" = Frame::MembershipVersions { members_version: versions.0, contacts_version: versions.1 },
-        MembershipUpdate "news of a roster" = Frame::MembershipUpdate(Box::new(membership())),
-        RangeRequest "a range is asked for" = Frame::RangeRequest(RangeRequest { request_id: 8, prefix: TokenPrefix::new(12, 0xabc).unwrap() }),
-        RangeResponse "a range" = Frame::RangeResponse { request_id: 8, summary: Some(Box::new(summary)) },
+        Membership "Frame::Membership" = Frame::Membership(Box::new(membership())),
+        Rumor "Frame::Rumor" = Frame::Rumor(Rumor {
+            batch: 300, wants_response: true, already_sent_to: vec![NodeId(1), NodeId(u64::MAX)], items,
+        }),
+        RumorResponse "Frame::RumorResponse" =
+            Frame::RumorResponse { batch: 300, duplicates: vec![0, 70_000] },
+        PromiseRequest "Frame::PromiseRequest" = Frame::PromiseRequest(promise_request()),
+        Goodbye "Frame::Goodbye" = Frame::Goodbye,
+        MembershipVersions "Frame::MembershipVersions" =
+            Frame::MembershipVersions { members_version: versions.0, contacts_version: versions.1 },
+        MembershipUpdate "Frame::MembershipUpdate" = Frame::MembershipUpdate(Box::new(membership())),
+        RangeRequest "Frame::RangeRequest" =
+            Frame::RangeRequest(RangeRequest { request_id: 8, prefix: TokenPrefix::new(12, 0xabc).unwrap() }),
+        RangeResponse "Frame::RangeResponse" =
+            Frame::RangeResponse { request_id: 8, summary: Some(Box::new(summary)) },
         // `request_frames` and `session_frames` add more examples of the following variants.
-        Session "a session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
-        PromiseResponse "an answer about a promise" = Frame::PromiseResponse(PromiseResponse { request: promise_request(), decision: PromiseDecision::Promised }),
-        KeyRequest "a question about a key" = request_frames().remove(0).1,
-        KeyResponse "an answer about a key" = Frame::KeyResponse { request_id: 0, watermark: Hlc::ZERO, response: KeyResponse::Stored },
+        Session "Frame::Session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
+        PromiseResponse "Frame::PromiseResponse" = Frame::PromiseResponse(PromiseResponse {
+            request: promise_request(), decision: PromiseDecision::Promised,
+        }),
+        KeyRequest "Frame::KeyRequest" = request_frames().remove(0).1,
+        KeyResponse "Frame::KeyResponse" =
+            Frame::KeyResponse { request_id: 0, watermark: Hlc::ZERO, response: KeyResponse::Stored },
     });
     frames.extend(request_frames());
     frames.extend(session_frames().into_iter().map(|(name, body)| (name, Frame::Session { id, body })));
@@ -273,13 +288,13 @@ fn frame_encoding_is_stable() {
 #[test]
 fn digest_check_encoding_is_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/questions.txt"));
-    for (name, trace) in [("do you hold the same", None), ("do you hold the same, traced", Some(TRACE))] {
+    for (name, trace) in [("DigestCheck", None), ("DigestCheck with a trace", Some(TRACE))] {
         let check = DigestCheck { key: key("a"), digest: 1, trace };
         golden.check_round_trip(name, &check, &check.encode(), |bytes| {
             DigestCheck::decode(bytes).ok_or("not a digest check")
         });
     }
-    for (name, is_match) in [("yes", true), ("no", false)] {
+    for (name, is_match) in [("response: match", true), ("response: mismatch", false)] {
         golden.check_round_trip(name, &is_match, &DigestCheck::encode_response(is_match), |bytes| {
             Ok::<_, ()>(DigestCheck::decode_response(bytes))
         });
@@ -294,22 +309,25 @@ fn join_encoding_is_stable() {
     let (name, gossip, http) = ("n5".to_owned(), "n5.example:7001".to_owned(), "n5.example:7000".to_owned());
     let request =
         JoinRequest { node, name, gossip, http, wire_versions, can_found: true, cluster: Some(CLUSTER) };
-    golden.check_round_trip("a request", &request, &request.encode(), JoinRequest::decode);
+    golden.check_round_trip("JoinRequest", &request, &request.encode(), JoinRequest::decode);
     let responses = each!(JoinResponse {
-        Joined "joined" = JoinResponse::Joined { cluster: CLUSTER, digest_key: DIGEST_KEY, membership: Box::new(membership()) },
-        Rejected "refused" = JoinResponse::Rejected(JoinRejection::NotReady),
-        NotJoinedYet "not joined yet" = JoinResponse::NotJoinedYet { node, can_found: false },
+        Joined "JoinResponse::Joined" = JoinResponse::Joined {
+            cluster: CLUSTER, digest_key: DIGEST_KEY, membership: Box::new(membership()),
+        },
+        Rejected "JoinResponse::Rejected" = JoinResponse::Rejected(JoinRejection::NotReady),
+        NotJoinedYet "JoinResponse::NotJoinedYet" = JoinResponse::NotJoinedYet { node, can_found: false },
     });
     let summary = ClusterSummary { cluster: CLUSTER, member_count: 3, entry_count: 300 };
     let rejections = each!(JoinRejection {
-        OtherCluster "refused: another cluster" = JoinRejection::OtherCluster(summary),
-        NotReady "refused: not ready" = JoinRejection::NotReady,
-        NameInUse "refused: the name is in use" = JoinRejection::NameInUse { owner: node },
-        NoMajority "refused: no majority" = JoinRejection::NoMajority { owner: node, promised: 1, needed: 2 },
-        PermanentlyRemoved "refused: removed for ever" = JoinRejection::PermanentlyRemoved,
-        IncompatibleWire "refused: no wire version in common" = JoinRejection::IncompatibleWire(wire_versions),
-        MembershipFull "refused: full" = JoinRejection::MembershipFull,
-        BadRequest "refused: a bad request" = JoinRejection::BadRequest("why".into()),
+        OtherCluster "JoinRejection::OtherCluster" = JoinRejection::OtherCluster(summary),
+        NotReady "JoinRejection::NotReady" = JoinRejection::NotReady,
+        NameInUse "JoinRejection::NameInUse" = JoinRejection::NameInUse { owner: node },
+        NoMajority "JoinRejection::NoMajority" =
+            JoinRejection::NoMajority { owner: node, promised: 1, needed: 2 },
+        PermanentlyRemoved "JoinRejection::PermanentlyRemoved" = JoinRejection::PermanentlyRemoved,
+        IncompatibleWire "JoinRejection::IncompatibleWire" = JoinRejection::IncompatibleWire(wire_versions),
+        MembershipFull "JoinRejection::MembershipFull" = JoinRejection::MembershipFull,
+        BadRequest "JoinRejection::BadRequest" = JoinRejection::BadRequest("why".into()),
     });
     let rejections =
         rejections.into_iter().map(|(name, rejection)| (name, JoinResponse::Rejected(rejection)));
@@ -351,9 +369,9 @@ fn meta_encoding_is_stable() {
     };
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/member.txt"));
     let behind_reasons = each!(BehindReason {
-        Joined "behind: joined" = BehindReason::Joined,
-        LostRecords "behind: lost" = BehindReason::LostRecords,
-        Restored "behind: restored" = BehindReason::Restored,
+        Joined "BehindReason::Joined" = BehindReason::Joined,
+        LostRecords "BehindReason::LostRecords" = BehindReason::LostRecords,
+        Restored "BehindReason::Restored" = BehindReason::Restored,
     });
     let behind_states =
         behind_reasons.into_iter().map(|(name, behind_reason)| (name, stability_state(behind_reason)));

@@ -48,10 +48,10 @@ fn sample_entries() -> Vec<(&'static str, Entry)> {
         ("a value", single_value),
         ("an empty value with a type and an expiry", with_content_type),
         ("three siblings", three_siblings),
-        ("three siblings over a floor", with_floor),
-        ("a value that was deleted", deleted),
-        ("a delete of nothing", delete_of_missing_key),
-        ("nothing", Entry::default()),
+        ("three siblings with a context floor", with_floor),
+        ("a tombstone", deleted),
+        ("a tombstone for a missing key", delete_of_missing_key),
+        ("an empty entry", Entry::default()),
     ]
 }
 
@@ -74,7 +74,7 @@ fn entry_hashes_are_unchanged() {
                 .concat();
         golden.check_encoding(name, &encoding_and_digest);
     }
-    golden.check_encoding("the token of a key", &key.token().0.to_be_bytes());
+    golden.check_encoding("the token (hash position) of a key", &key.token().0.to_be_bytes());
     golden.finish();
 }
 
@@ -97,7 +97,7 @@ fn context_token_encoding_is_unchanged() {
 fn export_format_is_unchanged() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/exports.txt"));
     for (name, prefix, range_count) in
-        [("of a prefix", "a", 0), ("of everything", "", crate::EXPORT_RANGE_COUNT)]
+        [("prefix export", "a", 0), ("full export", "", crate::EXPORT_RANGE_COUNT)]
     {
         let header = ExportHeader {
             cluster: CLUSTER,

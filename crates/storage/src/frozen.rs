@@ -1,6 +1,5 @@
-//! Golden-file tests that check the on-disk formats against the bytes in `tests/frozen`. The string labels
-//! identify entries in those files. `tests/frozen.rs` complements these tests by opening complete data
-//! directories from earlier releases.
+//! Golden-file tests that check the on-disk formats against the bytes in `tests/frozen`. `tests/frozen.rs`
+//! complements these tests by opening complete data directories from earlier releases.
 
 use std::fs;
 use std::ops::{Bound, ControlFlow};
@@ -55,26 +54,26 @@ fn small_file_formats_are_stable() {
 
     small_file::save(&path, 1, b"contents").unwrap();
     let contents = Contents { version: 1, bytes: b"contents".to_vec() };
-    golden.check_round_trip("a small file", &Some(contents), &read("file"), |bytes| {
+    golden.check_round_trip("small file", &Some(contents), &read("file"), |bytes| {
         write(bytes);
         small_file::load(&path)
     });
 
-    // The flush marker, which the golden file calls "the mark", stores a count of flushes.
+    // The flush marker stores a count of flushes.
     FlushMarker::open(&temp_dir.path().join("mark")).unwrap().0.set(300).unwrap();
-    golden.check_round_trip("the mark", &300, &read("mark"), |bytes| {
+    golden.check_round_trip("flush marker", &300, &read("mark"), |bytes| {
         write(bytes);
         FlushMarker::open(&path).map(|(_, flush_count)| flush_count)
     });
 
     recovery::record_loss(&temp_dir.path().join("engine"), "a reason").unwrap();
-    golden.check_encoding("what an engine has lost", &read("engine.lost"));
+    golden.check_encoding("loss marker", &read("engine.lost"));
 
     let rows = &entries()[..2];
     QuarantineWriter::open(&temp_dir.path().join("quarantine"), CLUSTER).unwrap().append(7, rows).unwrap();
     let rows: Vec<_> =
         rows.iter().cloned().map(|(key, entry)| QuarantinedEntry { at_ms: 7, key, entry }).collect();
-    golden.check_round_trip("a quarantine file", &rows, &read("quarantine"), |bytes| {
+    golden.check_round_trip("quarantine file", &rows, &read("quarantine"), |bytes| {
         write(bytes);
         QuarantineReader::open(&path)?.collect::<Result<Vec<_>, _>>()
     });
@@ -83,17 +82,17 @@ fn small_file_formats_are_stable() {
     let record =
         DamagedRecord { engine_key: [1, 2].into(), key: Some(key("a")), reason, bytes: "bytes".into() };
     save_damaged_records(&temp_dir.path().join("damaged"), "today", &[record]).unwrap();
-    golden.check_encoding("a file of damaged records", &read("damaged"));
+    golden.check_encoding("damaged records file", &read("damaged"));
 
     let (value, id) = (vec![3; chunks::INLINE_BYTES_MAX + 1], LargeValueId::new(300).unwrap());
     let mut inline_value = Vec::new();
     chunks::encode_inline(b"small", &mut inline_value);
-    golden.check_encoding("a small value", &inline_value);
-    golden.check_encoding("the head of a large value", &chunks::encode_header(id, &value));
-    // A large value is stored in chunks, which these labels call "parts". The *owner* identifies the row that
-    // the chunks belong to, by its space (logical table) and key.
-    golden.check_encoding("whose the parts are", &chunks::encode_owner(Space::KeyIndex, b"a"));
-    golden.check_encoding("the key of a part", &chunks::chunk_key(300, 2));
+    golden.check_encoding("inline value", &inline_value);
+    golden.check_encoding("large value header", &chunks::encode_header(id, &value));
+    // A large value is stored in chunks. The *owner* identifies the row that the chunks belong to, by its
+    // space (logical table) and key.
+    golden.check_encoding("chunk owner", &chunks::encode_owner(Space::KeyIndex, b"a"));
+    golden.check_encoding("chunk key", &chunks::chunk_key(300, 2));
     golden.finish();
 }
 
@@ -115,9 +114,7 @@ fn store_row_formats_are_stable() {
 
     let (golden_engine, mut batch) = (Arc::new(MemoryEngine::new()), Batch::new());
     for space in Space::ALL {
-        // These are the golden file's labels for the spaces. "names" is the key index, and "notes" is the
-        // metadata.
-        let name = ["entries", "names", "expiry", "notes", "tombstones"][space.index()];
+        let name = ["entries", "key index", "expiry", "metadata", "tombstones"][space.index()];
         // The identity row identifies the digest key (the secret for hashing entries). Earlier releases do
         // not write this row, so it is checked separately below and left out of the second store.
         for (index, (key, value)) in
@@ -129,7 +126,7 @@ fn store_row_formats_are_stable() {
         }
     }
     golden.check_encoding(
-        "the note of the identity",
+        "metadata, identity row: value",
         &engine.get(Space::Metadata, IDENTITY_KEY).unwrap().unwrap(),
     );
     golden.finish();

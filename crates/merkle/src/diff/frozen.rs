@@ -11,19 +11,24 @@ use crate::{DiffMessage, DiffSearch, DigestWidth, MethodPreference, SnapshotRead
 fn diff_message_encoding_is_unchanged() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/search.txt"));
     let blob = |bytes: &[u8]| Blob(bytes.to_vec());
-    // `each!` lists one example of every variant, in the form `Variant "label" = value`. The label identifies
-    // the message in the golden file, and need not match the variant's name. `Cells` are parts of a sketch
-    // (an IBLT), and `Units` are small token ranges that differ.
+    // `each!` lists one example of every variant, in the form `Variant "label" = value`. `Cells` are parts
+    // of a sketch (an IBLT), and `Units` are small ranges of tokens (key hashes) that differ.
     let bodies = each!(MessageBody {
-        Digests "digests" = MessageBody::Digests { depth: Depth::new(12, true), mismatches: blob(&[5]), digests: blob(&[1; 9]) },
-        Fingerprints "tags" = MessageBody::Fingerprints {
-            has_more: true, mismatches: blob(&[]), last_token: Some(1 << 60), counts: vec![0, 300], fingerprints: blob(&[2; 8]),
+        Digests "Digests" = MessageBody::Digests {
+            depth: Depth::new(12, true), mismatches: blob(&[5]), digests: blob(&[1; 9]),
         },
-        Mismatches "answers" = MessageBody::Mismatches { mismatches: blob(&[255, 1]) },
-        Cells "cells" = MessageBody::Cells { has_more: false, cells: blob(&[3; 9]) },
-        CellsRequest "more cells are wanted" = MessageBody::CellsRequest { end: 70_000 },
-        Units "units" = MessageBody::Units { has_more: false, units: blob(&[4, 5]) },
-        TreeFallback "the tree instead" = MessageBody::TreeFallback,
+        Fingerprints "Fingerprints" = MessageBody::Fingerprints {
+            has_more: true,
+            mismatches: blob(&[]),
+            last_token: Some(1 << 60),
+            counts: vec![0, 300],
+            fingerprints: blob(&[2; 8]),
+        },
+        Mismatches "Mismatches" = MessageBody::Mismatches { mismatches: blob(&[255, 1]) },
+        Cells "Cells" = MessageBody::Cells { has_more: false, cells: blob(&[3; 9]) },
+        CellsRequest "CellsRequest" = MessageBody::CellsRequest { end: 70_000 },
+        Units "Units" = MessageBody::Units { has_more: false, units: blob(&[4, 5]) },
+        TreeFallback "TreeFallback" = MessageBody::TreeFallback,
     });
     for (name, body) in bodies {
         let message = DiffMessage(body);
@@ -32,12 +37,12 @@ fn diff_message_encoding_is_unchanged() {
         });
     }
     for (name, width, preference) in [
-        ("by the tree", DigestWidth::Truncated, MethodPreference::Tree),
-        ("by the tree at full width", DigestWidth::Full, MethodPreference::Tree),
-        ("by the sketch", DigestWidth::Truncated, MethodPreference::Sketch),
+        ("tree search with truncated digests", DigestWidth::Truncated, MethodPreference::Tree),
+        ("tree search with full digests", DigestWidth::Full, MethodPreference::Tree),
+        ("sketch search", DigestWidth::Truncated, MethodPreference::Sketch),
     ] {
         for (index, message) in record_diff_transcript(width, preference).iter().enumerate() {
-            golden.check_encoding(&format!("a search {name}, message {index}"), message);
+            golden.check_encoding(&format!("{name}, message {index}"), message);
         }
     }
     golden.finish();

@@ -27,13 +27,13 @@ fn frozen_commands_and_flags_still_exist() {
 fn exit_cases() -> [(&'static str, u8); 8] {
     let node_exit_code = |fatal: FatalError| CliError::from(fatal).exit_code();
     [
-        ("the reader of the output has gone", CliError::BrokenPipe.exit_code()),
-        ("a command failed", CliError::Failed(String::new()).exit_code()),
-        ("what was compared differs", CliError::CheckFailed.exit_code()),
-        ("a node failed", node_exit_code(FatalError::Failed(String::new()))),
-        ("nothing was tried", CliError::Refused(String::new()).exit_code()),
-        ("a node may not start", node_exit_code(FatalError::DataDirInUse { path: "data".into() })),
-        ("done in part", CliError::Partial(String::new()).exit_code()),
+        ("broken pipe", CliError::BrokenPipe.exit_code()),
+        ("command failed", CliError::Failed(String::new()).exit_code()),
+        ("requested check failed", CliError::CheckFailed.exit_code()),
+        ("node failed", node_exit_code(FatalError::Failed(String::new()))),
+        ("refused before any attempt", CliError::Refused(String::new()).exit_code()),
+        ("data directory in use", node_exit_code(FatalError::DataDirInUse { path: "data".into() })),
+        ("partial success", CliError::Partial(String::new()).exit_code()),
         ("stopped by a second signal", EXIT_INTERRUPTED),
     ]
 }

@@ -36,9 +36,8 @@ fn handshake_encoding_is_frozen() {
     let mut golden = golden();
     let hello = Hello { to: Some(NodeId(2)), ..hello(1, 100) };
     for (name, purpose) in each!(ConnectionPurpose {
-        Frames "hello, for frames" = ConnectionPurpose::Frames,
-        // The case names in the golden file call RPCs "questions".
-        Rpc "hello, for questions" = ConnectionPurpose::Rpc,
+        Frames "Hello for frames" = ConnectionPurpose::Frames,
+        Rpc "Hello for RPCs" = ConnectionPurpose::Rpc,
     }) {
         let bytes = hello.encode(purpose, 1, 1).unwrap();
         golden.check_round_trip(name, &DecodedRequest::Hello(purpose, hello.clone()), &bytes, decode_request);
@@ -47,30 +46,33 @@ fn handshake_encoding_is_frozen() {
     let hello = Hello { capabilities, ..hello };
     let bytes = hello.encode(ConnectionPurpose::Frames, 1, 1).unwrap();
     let request = DecodedRequest::Hello(ConnectionPurpose::Frames, hello);
-    golden.check_round_trip("hello, with capabilities", &request, &bytes, decode_request);
+    golden.check_round_trip("Hello with capabilities", &request, &bytes, decode_request);
     let join = DecodedRequest::Join("request".into());
-    golden.check_round_trip("a request to join", &join, &encode_join(1, 1, b"request"), decode_request);
+    golden.check_round_trip("HandshakeRequest::Join", &join, &encode_join(1, 1, b"request"), decode_request);
 
     let refused = |code| HandshakeResponse::Refused(Refusal::new(code, "why"));
     let responses = each!(HandshakeResponse {
-        Welcome "welcome" =
-            HandshakeResponse::Welcome { transport_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None } },
-        Welcome "welcome, with capabilities" =
-            HandshakeResponse::Welcome { transport_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities } },
-        JoinResponse "the answer to a request to join" = HandshakeResponse::JoinResponse("answer".into()),
-        Refused "refused" = refused(RefusalCode::Other(99)),
+        Welcome "HandshakeResponse::Welcome" = HandshakeResponse::Welcome {
+            transport_version: 1,
+            welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None },
+        },
+        Welcome "HandshakeResponse::Welcome with capabilities" = HandshakeResponse::Welcome {
+            transport_version: 1,
+            welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities },
+        },
+        JoinResponse "HandshakeResponse::JoinResponse" = HandshakeResponse::JoinResponse("answer".into()),
+        Refused "HandshakeResponse::Refused" = refused(RefusalCode::Other(99)),
     });
     let refusals = each!(RefusalCode {
-        WrongCluster "refused: another cluster" = RefusalCode::WrongCluster,
-        NoCommonVersion "refused: no common version" = RefusalCode::NoCommonVersion,
-        WrongNode "refused: not who you meant" = RefusalCode::WrongNode,
-        TooManyConnections "refused: too many" = RefusalCode::TooManyConnections,
-        NotReady "refused: not ready" = RefusalCode::NotReady,
-        SelfConnection "refused: yourself" = RefusalCode::SelfConnection,
-        // The golden file's "unproven" means unauthenticated.
-        Unauthenticated "refused: unproven" = RefusalCode::Unauthenticated,
-        DuplicateNode "refused: runs already" = RefusalCode::DuplicateNode,
-        Other "refused: another reason" = RefusalCode::Other(98),
+        WrongCluster "RefusalCode::WrongCluster" = RefusalCode::WrongCluster,
+        NoCommonVersion "RefusalCode::NoCommonVersion" = RefusalCode::NoCommonVersion,
+        WrongNode "RefusalCode::WrongNode" = RefusalCode::WrongNode,
+        TooManyConnections "RefusalCode::TooManyConnections" = RefusalCode::TooManyConnections,
+        NotReady "RefusalCode::NotReady" = RefusalCode::NotReady,
+        SelfConnection "RefusalCode::SelfConnection" = RefusalCode::SelfConnection,
+        Unauthenticated "RefusalCode::Unauthenticated" = RefusalCode::Unauthenticated,
+        DuplicateNode "RefusalCode::DuplicateNode" = RefusalCode::DuplicateNode,
+        Other "RefusalCode::Other" = RefusalCode::Other(98),
     });
     let refusals = refusals.into_iter().map(|(name, code)| (name, refused(code)));
     for (name, response) in responses.into_iter().chain(refusals) {
@@ -83,8 +85,7 @@ fn handshake_encoding_is_frozen() {
 }
 
 /// Checks the bytes that the current release exchanges with the previous release, first as the dialer and
-/// then as the acceptor. In the golden file's case names, "its" refers to the current release, and "the
-/// other" to the previous one.
+/// then as the acceptor.
 #[tokio::test]
 async fn interoperates_with_previous_version() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/connection.txt"));
@@ -101,21 +102,22 @@ async fn interoperates_with_previous_version() {
     let mut old_acceptor = RawPeer(listener.accept().await.unwrap().0);
     let mut hello_bytes = vec![0; old_acceptor.0.read_u32().await.unwrap() as usize];
     old_acceptor.0.read_exact(&mut hello_bytes).await.unwrap();
-    golden.check_encoding("its hello, with capabilities", &hello_bytes);
+    golden.check_encoding("current node: hello with capabilities", &hello_bytes);
     // An old node reads the fields that it knows and ignores the appended byte.
-    golden.check_encoding("its hello", &hello_bytes[..hello_bytes.len() - 1]);
+    golden.check_encoding("current node: hello without capabilities", &hello_bytes[..hello_bytes.len() - 1]);
     let welcome = Welcome { from: NodeId(1), incarnation: WriterId(100), capabilities: None };
     old_acceptor
         .send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap())
         .await;
     let mut first_frame = vec![0; 9];
     old_acceptor.0.read_exact(&mut first_frame).await.unwrap();
-    golden.check_encoding("its first frame", &first_frame);
+    golden.check_encoding("current node: first frame", &first_frame);
 
     let mut old_dialer = RawPeer::connect(&current_node).await;
     // The old node sends a hello, a keepalive and one frame.
     let old_bytes = [&framed_hello(&hello(1, 100))[..], b"\0\0\0\0\0\0\0\x04last"].concat();
-    let old_bytes = golden.check_encoding("what the other says", &old_bytes).unwrap_or(old_bytes);
+    let old_bytes =
+        golden.check_encoding("old node: hello, keepalive and frame", &old_bytes).unwrap_or(old_bytes);
     old_dialer.send_bytes(&old_bytes).await;
     assert!(matches!(
         old_dialer.read_response().await,
@@ -147,12 +149,11 @@ fn sealed_heartbeat_encoding_is_frozen() {
         (cipher_and_address(1), cipher_and_address(2));
     let payload = Bytes::from_static(b"a heartbeat");
     let clock_request = first.seal(NodeId(2), &[second_address], &payload, now).remove(0).1;
-    let clock_request =
-        golden.check_encoding("a question for the other's clock", &clock_request).unwrap_or(clock_request);
+    let clock_request = golden.check_encoding("clock request", &clock_request).unwrap_or(clock_request);
     let response = second.open(&clock_request, first_address, now).unwrap().replies.remove(0).1;
-    let response = golden.check_encoding("the answer", &response).unwrap_or(response);
+    let response = golden.check_encoding("clock response", &response).unwrap_or(response);
     let heartbeat = first.open(&response, second_address, now).unwrap().replies.remove(0).1;
-    golden.check_round_trip("a heartbeat", &Some(payload), &heartbeat, |bytes| {
+    golden.check_round_trip("heartbeat", &Some(payload), &heartbeat, |bytes| {
         second.open(bytes, first_address, now).map(|opened| opened.payload)
     });
     golden.finish();

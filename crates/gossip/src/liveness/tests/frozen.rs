@@ -1,5 +1,4 @@
-//! Checks the heartbeat encoding against the golden file in `tests/frozen`. Strings such as "a beat" are only
-//! labels that identify the examples in that file.
+//! Checks the heartbeat encoding against the golden file in `tests/frozen`.
 
 use super::*;
 use test_support::golden::{GoldenFile, each};
@@ -18,21 +17,21 @@ fn heartbeat_encoding_is_stable() {
     // A beacon is the minimal heartbeat that replaces SWIM probes in an idle cluster.
     let (beacon, third_party) = ((NodeId(1 << 56), 9), identity(3));
     let bytes = crate::liveness::encode_beacon(CLUSTER, beacon.0, beacon.1);
-    golden.check_round_trip("a beat", &Some(beacon), &bytes, |bytes| {
+    golden.check_round_trip("beacon", &Some(beacon), &bytes, |bytes| {
         decode_packet(bytes, CLUSTER).map(decode_beacon)
     });
     let messages = each!(Heartbeat {
-        Ping "ping" = Heartbeat::Ping(200),
-        Ack "ack" = Heartbeat::Ack(200),
-        PingReq "a ping is asked for" = Heartbeat::PingReq { target: third_party, probe_number: 1 },
-        IndirectPing "a ping for another" = Heartbeat::IndirectPing { origin: third_party, probe_number: 1 },
-        IndirectAck "an ack for another" = Heartbeat::IndirectAck { target: third_party, probe_number: 1 },
-        ForwardedAck "an ack that was passed on" = Heartbeat::ForwardedAck { origin: third_party, probe_number: 1 },
-        Announce "announce" = Heartbeat::Announce,
-        Feed "feed" = Heartbeat::Feed,
-        Gossip "gossip" = Heartbeat::Gossip,
-        TurnUndead "you are taken for down" = Heartbeat::TurnUndead,
-        Broadcast "never sent" = Heartbeat::Broadcast,
+        Ping "Ping" = Heartbeat::Ping(200),
+        Ack "Ack" = Heartbeat::Ack(200),
+        PingReq "PingReq" = Heartbeat::PingReq { target: third_party, probe_number: 1 },
+        IndirectPing "IndirectPing" = Heartbeat::IndirectPing { origin: third_party, probe_number: 1 },
+        IndirectAck "IndirectAck" = Heartbeat::IndirectAck { target: third_party, probe_number: 1 },
+        ForwardedAck "ForwardedAck" = Heartbeat::ForwardedAck { origin: third_party, probe_number: 1 },
+        Announce "Announce" = Heartbeat::Announce,
+        Feed "Feed" = Heartbeat::Feed,
+        Gossip "Gossip" = Heartbeat::Gossip,
+        TurnUndead "TurnUndead" = Heartbeat::TurnUndead,
+        Broadcast "Broadcast" = Heartbeat::Broadcast,
     });
     let updates = [
         Member::new(identity(1), 2, State::Alive),

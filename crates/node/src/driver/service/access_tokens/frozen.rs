@@ -8,14 +8,14 @@ use super::*;
 #[test]
 fn stored_access_token_format_is_frozen() {
     let mut golden = GoldenFile::parse(include_str!("../../../../../../tests/frozen/access-tokens.txt"));
-    golden.check_encoding("the key", storage_key("web").unwrap().as_bytes());
+    golden.check_encoding("storage key", storage_key("web").unwrap().as_bytes());
     let text = "mangrove-token-web.CQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQk";
     let access_token = AccessToken::parse(text).unwrap();
     assert_eq!(access_token.encode(), text, "access tokens that clients already have must stay valid");
     let rights =
         Rights { read: vec![b"a b/".to_vec(), Vec::new()], write: vec![b"c/".to_vec()], admin: true };
     let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights)).unwrap();
-    golden.check_round_trip("the record", &(access_token.hash(), rights), &record, |record| {
+    golden.check_round_trip("StoredAccessToken", &(access_token.hash(), rights), &record, |record| {
         let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
         StoredAccessToken::decode(&Sibling::new(dot, record.to_vec().into(), None, Expiry::NEVER))
             .ok_or("no record")
