@@ -19,19 +19,19 @@
 //! | `durability` | `acknowledged` | An acknowledged write is on at least one disk. | 2 |
 //! | | `copies` | A write is on as many disks as its client was told. | 8 |
 //! | | `quarantined` | A write that the cluster must still serve is never quarantined. | 1 |
-//! | `dots` | `dots` | New dots are unique, increasing and above the watermark. Contexts stay bounded. | 4, 7 |
+//! | `dots` | `dots` | Dots are unique, increasing and above the watermark. Contexts are bounded. | 4, 7 |
 //! | | `covered` | A write that a context covers is present, was replaced, or was destroyed by faults. | 1 |
 //! | `tree` | `tree` | The Merkle root and the entry counts match the data, including after a restart. | 6 |
 //! | `stability` | `vector` | Every write that a summary vector claims is on the node's disk. | 3 |
-//! | | `watermark` | The watermark never decreases and never exceeds the node's stable time. The node knows every write up to it. | 4 |
-//! | | `purged` | After a tombstone is purged, no up-to-date member has or accepts the values that it deleted. | 5 |
+//! | | `watermark` | The watermark only increases, up to the stable time. No write below it is missing. | 4 |
+//! | | `purged` | No up-to-date member has or accepts a value that a purged tombstone deleted. | 5 |
 //! | | `expired` | Values expire at a time that the members agree on, and never before they are written. | 1, 2 |
 //! | `membership` | `roster` | An eviction has the promises of a majority, and member names are unique. | |
-//! | `responses` | `knowing` | A node catches up before it serves: it has every write that all other members had when it started. | |
-//! | | `shown` | A quorum read reflects every write that is on enough disks to overlap with any read quorum. | 9 |
+//! | `responses` | `knowing` | A node that started without its data catches up before it serves. | |
+//! | | `shown` | A quorum read reflects each write whose copies overlap with every read quorum. | 9 |
 //! | | `seen` | A read with a context token returns nothing older than the token. | 10 |
 //! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
-//! | `quiescence` | `quiet` | After the faults end, the members converge and collect their tombstones, and no replaced value has reappeared. | 5 |
+//! | `quiescence` | `quiet` | After faults end, members converge, purge tombstones and resurrect nothing. | 5 |
 
 mod dots;
 mod durability;
