@@ -1,5 +1,5 @@
-//! Tests backward compatibility with the releases at commits 37c3c73 and 2b7d561. Their data directories must
-//! still open as a cluster, and their clients and scripts must still work.
+//! Tests backward compatibility with the releases at commits 37c3c73 and 2b7d561. The current version must
+//! start a cluster on their data directories, and their clients and scripts must still work.
 //!
 //! The encodings of individual records and frames are tested in their own crates, against the other golden
 //! files in `tests/frozen`.
@@ -36,7 +36,8 @@ fn is_compatible_with_release_2b7d561() {
     start_and_verify_release(&releases::RELEASE_2B7D561);
 }
 
-/// Starts a cluster on the data of a release, and checks that its values, its context token and its export still work.
+/// Starts a cluster on the data of a release, and checks that its values, its context token and its export
+/// still work.
 fn start_and_verify_release(release: &Release) -> Cluster {
     let cluster = releases::start_cluster(release);
     let temp_dir = cluster.temp_dir();
@@ -45,8 +46,8 @@ fn start_and_verify_release(release: &Release) -> Cluster {
     for node in &cluster.nodes {
         let get_json = |target: &str| node.api().fetch(target).unwrap().json();
         assert_eq!(node.view().root, release.root, "{} has a different root than the release", node.name);
-        // Check for reported damage, because repair would otherwise hide records that were lost while the
-        // store opened.
+        // An equal root is not enough, because repair would restore any records that were lost while the
+        // store opened. The node would report such a loss as damage.
         assert_eq!(get_json("/v1/cluster")["damage"], Value::Null, "{}", node.name);
         assert!(
             get_json(LIST_TARGET) == expected_json("list.json"),
@@ -97,6 +98,7 @@ fn assert_export_imports(release: &Release, temp_dir: &Path, expected: &Value) {
         )
         .expect_code(0),
     );
+    // `brought` is the number of values that were imported.
     assert_eq!(
         (&report["brought"], &report["refused"]),
         (&release.value_count.into(), &Value::Array(Vec::new())),
@@ -178,7 +180,8 @@ fn frozen_settings_are_still_accepted() {
     }
 }
 
-fn failure_header(file: &str) -> String {
-    let lines = file.lines().filter_map(|line| line.strip_prefix("# "));
+/// Returns the start of a failure message, which quotes the header comment of a golden file.
+fn failure_header(file_text: &str) -> String {
+    let lines = file_text.lines().filter_map(|line| line.strip_prefix("# "));
     format!("a compatibility guarantee is broken.\n{}\n", lines.collect::<Vec<_>>().join("\n"))
 }

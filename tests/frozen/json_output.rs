@@ -14,7 +14,7 @@ use crate::support::{
 };
 
 /// The commands to run, in order. The text before `|` is also the command's label in the golden file. `$HOME`
-/// is replaced with the test's temporary directory.
+/// is replaced with the test's temporary directory. `drill isolate` simulates a network partition.
 const CLUSTER_COMMANDS: &[&str] = &[
     "put | new/a value --ttl 1h --json",
     "edit | new/a --json",

@@ -37,10 +37,10 @@ fn rolling_upgrade_from_earlier_version() {
     cluster.start_all();
     // Each round upgrades one more node, so the first round has only old nodes and the last only new ones.
     for round in 0_usize..=3 {
-        if let Some(node) = round.checked_sub(1) {
-            cluster.nodes[node].stop();
+        if let Some(index) = round.checked_sub(1) {
+            cluster.nodes[index].stop();
             write_on_all_nodes(&cluster, &format!("without n{round}"));
-            cluster.nodes[node].start_and_wait();
+            cluster.nodes[index].start_and_wait();
         }
         cluster.start_all();
         cluster.wait_in_sync(Timestamp::now());

@@ -1,5 +1,8 @@
 //! Flattens `/openapi.json` into one line per guarantee that a client may depend on, for comparison with a
 //! golden file. Descriptions, examples and schema names are not included.
+//!
+//! In these lines, `takes` introduces a parameter or request body, `needs` lists the required parameters or
+//! fields, and `answers` introduces a response.
 
 use std::collections::BTreeSet;
 

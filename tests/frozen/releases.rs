@@ -1,7 +1,7 @@
 //! Starts clusters from archived data of earlier releases. Each archive contains:
 //!
 //! - `n1`, `n2`, `n3`, `secret`: the data directories of three members and the cluster secret. `n3` was
-//!   killed.
+//!   killed instead of being stopped cleanly.
 //! - `all.mangrove`: an export of the same data.
 //! - `list.json`, `siblings.json`, `context-token.a-plain`: responses recorded from that cluster.
 
@@ -12,13 +12,13 @@ use jiff::Timestamp;
 
 use crate::support::{Cluster, WAIT_TIMEOUT, run};
 
-/// The secret of the cluster of 37c3c73.
+/// The cluster secret in the archive of release 37c3c73.
 pub const SECRET: &str = "mangrove-secret-dFrfXqiuz_q9_uwMBMie0yUm8qipO18OeN6e2R28I2Y6wya-";
 
 /// A release whose data every later version must be able to open.
 pub struct Release {
     pub commit: &'static str,
-    /// The root that all three members had.
+    /// The Merkle root that all three members had.
     pub root: &'static str,
     /// The number of values in the export, counting each sibling.
     pub value_count: u64,
@@ -36,7 +36,8 @@ pub const RELEASE_2B7D561: Release =
 pub fn start_cluster(release: &Release) -> Cluster {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/frozen/{}.tar.gz", release.commit));
-    // Tombstone collection is disabled, because the expected root includes a tombstone.
+    // `--forget-deletes off` disables tombstone garbage collection, because the expected root includes a
+    // tombstone. `--allow-drills` enables the commands that simulate a network partition.
     let flags =
         ["--repair-interval", "200ms", "--forget-deletes", "off", "--allow-drills", "--log-format", "json"];
     let mut cluster = Cluster::new(3, &flags);

@@ -3,6 +3,21 @@
 //! This file uses the API as an application would. Additions to the API are fine. If the file stops
 //! compiling, a change has broken compatibility: restore the previous name or type instead of editing this
 //! file.
+//!
+//! Some of the public names are not standard terms:
+//!
+//! | Name | Meaning |
+//! |---|---|
+//! | `Forgetting` | The progress of tombstone garbage collection |
+//! | `watermark`, `horizon` | The times up to which tombstones and expired values are removed |
+//! | `WaitsFor`, `WaitsWhy` | The member that delays garbage collection, and the reason |
+//! | `holds_until` | The time up to which a member has all of the cluster's data |
+//! | `HowMany` | A consistency level |
+//! | `Governor`, `Brake` | The throttle for repair, and the reason why it is throttling |
+//! | `Drills` | The state of a simulated network partition |
+//! | `Headed` | The result of a HEAD request |
+//! | `dot` | The ID of a write |
+//! | `brought`, `there` | The numbers of values that an import added, and that were already present |
 
 #![allow(missing_docs, dead_code)]
 

@@ -3,8 +3,9 @@
 //! The expected bytes are in `tests/frozen`. The `each!` macro lists examples in the form
 //! `Variant "label" = value`, and checks that every variant of the enum has one.
 //!
-//! The field values are arbitrary. The `stability` module explains the terms of tombstone garbage collection,
-//! such as watermark, horizon and publication.
+//! The field values are arbitrary. A *dot* is the ID of a write, and a *promise* is a member's vote to evict
+//! another member. The `stability` module computes the bounds for garbage collection: the *watermark* for
+//! tombstones and the *horizon* for expired values. It also explains *publication* and *behind*.
 
 use std::num::{NonZeroU64, NonZeroU128};
 
@@ -339,8 +340,9 @@ fn join_encoding_is_stable() {
 
 #[test]
 fn meta_encoding_is_stable() {
+    let target_down = true;
     let (_, promises) =
-        Promises::default().handle_request(NodeId(3 << 56), &membership(), &promise_request(), true);
+        Promises::default().handle_request(NodeId(3 << 56), &membership(), &promise_request(), target_down);
     let meta = |stability| Meta {
         node: NodeId(1 << 56),
         name: "n1".into(),

@@ -12,11 +12,13 @@ use crate::{
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const DIGEST_KEY: DigestKey = DigestKey([9; 32]);
 
+/// Returns a dot, which is the ID of one write.
 fn dot(millis: u64, counter: u16, writer: u64) -> Dot {
     Dot { hlc: Hlc::new(millis, counter), writer: WriterId(writer) }
 }
 
-/// Returns one example of every shape that an entry can have.
+/// Returns a labelled example of every shape that an entry can have. The export test also uses the first
+/// three labels as keys, so they are part of the recorded bytes.
 fn sample_entries() -> Vec<(&'static str, Entry)> {
     let empty_context = Context::default();
     let write = |entry: &mut Entry, dot, value: &'static str, content_type: Option<&str>, expiry| {

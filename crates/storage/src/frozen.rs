@@ -97,11 +97,12 @@ fn small_file_formats_are_stable() {
 }
 
 /// Compares every row that a store writes with the golden file. Then opens a second store on the golden rows.
-/// It must have the same contents, and must recognize that the first store stopped cleanly.
+/// The second store must have the same contents, and must recognize that the first one stopped cleanly.
 #[test]
 fn store_row_formats_are_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/store.txt"));
     let open = |engine, gc_bounds| Store::open(engine, DIGEST_KEY, gc_bounds, &mut |_| {}).unwrap();
+    // Tombstones up to the watermark are garbage-collected, and so are values that expired by the horizon.
     let gc_bounds = GcBounds { watermark: Hlc::new(10, 0), horizon: Hlc::ZERO };
     let engine = Arc::new(MemoryEngine::new());
     let store = open(engine.clone(), GcBounds::default());

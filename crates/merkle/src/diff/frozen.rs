@@ -75,7 +75,7 @@ fn record_diff_transcript(width: DigestWidth, preference: MethodPreference) -> V
         ),
     ];
     sides.iter_mut().for_each(|side| side.advance(None).unwrap());
-    // The sides take turns, and the responder (index 1) sends first.
+    // Message 0 is the initiator's summary. The sides then take turns, starting with the responder (index 1).
     let (mut transcript, mut active_side) = (vec![encode_summary(&initiator_summary)], 1);
     loop {
         let sent_messages = std::mem::take(&mut sides[active_side].outbox);

@@ -38,7 +38,9 @@ fn exit_cases() -> [(&'static str, u8); 8] {
     ]
 }
 
-/// Adds a line for every subcommand and argument of `command`, including aliases.
+/// Adds a line for every subcommand and argument of `command`, including aliases. Further lines record each
+/// argument's possible values (`: VALUE`) and environment variable (`by VARIABLE`), and the command's
+/// required arguments (`needs [...]`).
 fn collect_lines(command: &Command, command_path: &str, lines: &mut BTreeSet<String>) {
     lines.insert(command_path.to_owned());
     for subcommand in command

@@ -11,10 +11,6 @@ use super::super::keys::HeartbeatKey;
 use super::*;
 use crate::secret::SecretId;
 
-fn golden() -> GoldenFile {
-    GoldenFile::parse(include_str!("../../../../tests/frozen/hello.txt"))
-}
-
 /// A handshake request with its body decoded, so that it can be compared.
 #[derive(Debug, PartialEq)]
 enum DecodedRequest {
@@ -33,7 +29,8 @@ fn decode_request(bytes: &[u8]) -> Result<DecodedRequest, HandshakeFormatError> 
 
 #[test]
 fn handshake_encoding_is_frozen() {
-    let mut golden = golden();
+    let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/hello.txt"));
+    // The arguments `1, 1` of the encoders below are the oldest and newest supported transport versions.
     let hello = Hello { to: Some(NodeId(2)), ..hello(1, 100) };
     for (name, purpose) in each!(ConnectionPurpose {
         Frames "Hello for frames" = ConnectionPurpose::Frames,

@@ -15,11 +15,12 @@ fn identity(n: u64) -> Identity {
 fn heartbeat_encoding_is_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../../../tests/frozen/heartbeats.txt"));
     // A beacon is the minimal heartbeat that replaces SWIM probes in an idle cluster.
-    let (beacon, third_party) = ((NodeId(1 << 56), 9), identity(3));
-    let bytes = crate::liveness::encode_beacon(CLUSTER, beacon.0, beacon.1);
-    golden.check_round_trip("beacon", &Some(beacon), &bytes, |bytes| {
+    let (sender, epoch) = (NodeId(1 << 56), 9);
+    let bytes = crate::liveness::encode_beacon(CLUSTER, sender, epoch);
+    golden.check_round_trip("beacon", &Some((sender, epoch)), &bytes, |bytes| {
         decode_packet(bytes, CLUSTER).map(decode_beacon)
     });
+    let third_party = identity(3);
     let messages = each!(Heartbeat {
         Ping "Ping" = Heartbeat::Ping(200),
         Ack "Ack" = Heartbeat::Ack(200),
@@ -38,7 +39,7 @@ fn heartbeat_encoding_is_stable() {
         Member::new(identity(2), 3, State::Suspect),
         Member::new(third_party, 4, State::Down),
     ];
-    // Builds a packet in the same way as foca, the SWIM library.
+    // Builds a packet as the SWIM library foca does: the header, the number of updates, and the updates.
     let encode = |header: &Header<Identity>| {
         let mut body = Vec::new();
         PostcardCodec.encode_header(header, &mut body).unwrap();
@@ -46,6 +47,7 @@ fn heartbeat_encoding_is_stable() {
         updates.iter().for_each(|member| PostcardCodec.encode_member(member, &mut body).unwrap());
         encode_packet(CLUSTER, &body)
     };
+    // Nodes never send `Broadcast`, so the golden file has no case for it.
     for (name, message) in messages.into_iter().filter(|(_, message)| *message != Heartbeat::Broadcast) {
         let header = Header { src: identity(1), src_incarnation: 5, dst: identity(2), message };
         golden.check_round_trip(name, &header, &encode(&header), |bytes| {
@@ -54,7 +56,7 @@ fn heartbeat_encoding_is_stable() {
             let start = Now { mono: Duration::ZERO, wall_ms: 0 };
             [1, 3].iter().for_each(|n| receiver.add_member(start, identity(*n).node));
             let filtered = receiver.filter_packet(decode_packet(bytes, CLUSTER)?)?;
-            assert_eq!(encode_packet(CLUSTER, &filtered.bytes), bytes, "all updates are preserved");
+            assert_eq!(encode_packet(CLUSTER, &filtered.bytes), bytes, "the filter dropped an update");
             Ok::<_, PacketError>(filtered.header)
         });
     }

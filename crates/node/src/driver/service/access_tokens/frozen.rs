@@ -18,7 +18,7 @@ fn stored_access_token_format_is_frozen() {
     golden.check_round_trip("StoredAccessToken", &(access_token.hash(), rights), &record, |record| {
         let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
         StoredAccessToken::decode(&Sibling::new(dot, record.to_vec().into(), None, Expiry::NEVER))
-            .ok_or("no record")
+            .ok_or("invalid record")
     });
     golden.finish();
 }
