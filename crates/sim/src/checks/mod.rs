@@ -25,13 +25,13 @@
 //! | `stability` | `vector` | Every write that a summary vector claims is on the node's disk. | 3 |
 //! | | `watermark` | The watermark only increases, up to the stable time. No write below it is missing. | 4 |
 //! | | `purged` | No up-to-date member has or accepts a value that a purged tombstone deleted. | 5 |
-//! | | `expired` | Values expire at a time that the members agree on, and never before they are written. | 1, 2 |
+//! | | `expired` | Values expire at an agreed time, and never before they are written. | 1, 2 |
 //! | `membership` | `roster` | An eviction has the promises of a majority, and member names are unique. | |
 //! | `responses` | `knowing` | A node that started without its data catches up before it serves. | |
 //! | | `shown` | A quorum read reflects each write whose copies overlap with every read quorum. | 9 |
 //! | | `seen` | A read with a context token returns nothing older than the token. | 10 |
 //! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
-//! | `quiescence` | `quiet` | After faults end, members converge, purge tombstones and resurrect nothing. | 5 |
+//! | `quiescence` | `quiet` | After faults, members converge, purge tombstones and resurrect nothing. | 5 |
 
 mod dots;
 mod durability;
