@@ -7,7 +7,7 @@
 //! | no | any | founds a cluster immediately |
 //! | yes | off | retries the seeds until a member admits the node |
 //! | yes | `on` | retries the seeds, but founds a cluster if no seed appears to be a member |
-//! | yes | `together` | retries the seeds, but founds a cluster if every seed reports that it has no cluster |
+//! | yes | `together` | retries the seeds, but founds a cluster if all of them report having none |
 //!
 //! `on` sets `can_found`, and `together` also sets `require_all_seeds`.
 //!
