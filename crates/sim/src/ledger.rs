@@ -156,21 +156,21 @@ impl Ledger {
     pub(crate) fn is_expired(&self, write: &LedgerWrite) -> bool {
         self.horizon_limits
             .get(&write.cluster)
-            .is_some_and(|agreed| write.expiry.is_expired_at(agreed.highest_horizon))
+            .is_some_and(|limits| write.expiry.is_expired_at(limits.highest_horizon))
     }
 
     /// Returns whether `write` was replaced, directly or transitively, by a write that satisfies
-    /// `matches_successor`.
+    /// `predicate`.
     pub(crate) fn is_replaced(
         &self,
         write: &LedgerWrite,
-        matches_successor: &dyn Fn(Dot, &LedgerWrite) -> bool,
+        predicate: &dyn Fn(Dot, &LedgerWrite) -> bool,
     ) -> bool {
         let mut stack: Vec<Dot> = write.replaced_by.clone();
         let mut visited = BTreeSet::new();
         while let Some(dot) = stack.pop() {
             let Some(successor) = self.writes.get(&dot).filter(|_| visited.insert(dot)) else { continue };
-            if matches_successor(dot, successor) {
+            if predicate(dot, successor) {
                 return true;
             }
             stack.extend(&successor.replaced_by);

@@ -48,7 +48,7 @@ impl World {
                 // it, like a node that has just created a cluster. `just_founded` is never persisted, so it
                 // must be set after decoding.
                 meta.stability.just_founded = has_prepopulated_disk;
-                self.start_incarnation(id, meta, true);
+                self.start_incarnation(id, meta, /* is_first_incarnation_after_restart */ true);
             }
             None => self.start_bootstrap(id),
         }
@@ -142,7 +142,7 @@ impl World {
         let mut record_data_loss = |updated: &mut Meta| {
             persist_data_loss(updated, rules, |updated| self.save_meta(id, updated)).map_err(io::Error::other)
         };
-        let mut quarantine_lost_records = |data_loss: DataLoss<'_>| {
+        let mut handle_lost_records = |data_loss: DataLoss<'_>| {
             if let DataLoss::Damaged(records) = data_loss {
                 corrupt_count += records.len();
             }
@@ -151,19 +151,14 @@ impl World {
             }
             Ok(())
         };
-        let store = match open_store(
-            engine,
-            meta,
-            &mut |_| {},
-            &mut record_data_loss,
-            &mut quarantine_lost_records,
-        ) {
-            Ok(store) => store,
-            Err(error) => {
-                self.exit_with_error(id, &error.to_string());
-                return None;
-            }
-        };
+        let store =
+            match open_store(engine, meta, &mut |_| {}, &mut record_data_loss, &mut handle_lost_records) {
+                Ok(store) => store,
+                Err(error) => {
+                    self.exit_with_error(id, &error.to_string());
+                    return None;
+                }
+            };
         if corrupt_count > 0 {
             self.trace.log(self.now, || format!("{id} has lost {corrupt_count} records"));
         }
@@ -183,7 +178,7 @@ impl World {
         for id in corrupted_hosts.collect::<Vec<_>>() {
             self.trace.log(self.now, || format!("{id} has found a damaged record"));
             let incarnation = self.hosts.get(&id).and_then(Host::member).map(|member| member.incarnation);
-            self.terminate_process(id, false);
+            self.terminate_process(id, /* power_loss */ false);
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.writer_before_data_loss = incarnation;
             if let Some(meta) = host.stored_meta() {
@@ -244,7 +239,7 @@ impl World {
             // If this fails, the next start verifies the whole store.
             let _ = member.store.record_clean_stop();
         }
-        self.terminate_process(id, false);
+        self.terminate_process(id, /* power_loss */ false);
     }
 
     /// Stops a node that has left its cluster and wipes its disk. This must not lose data, unless the leave
@@ -296,7 +291,7 @@ impl World {
             host.disk.crash(SurvivingWrites::Prefix(1_000));
         }
         self.record_loss_of_unflushed_writes(id);
-        self.terminate_process(id, false);
+        self.terminate_process(id, /* power_loss */ false);
     }
 
     fn terminate_process(&mut self, id: HostId, power_loss: bool) {

@@ -76,7 +76,7 @@ impl Plan {
         let network = random_network(&mut rng);
         let core = random_core_config(options, &mut rng);
         // Whether clients keep the context tokens from write responses, in addition to those from reads.
-        let keep_write_tokens = rng_source.derive("tokens", [0, 0]).random_ratio(1, 4);
+        let retain_context_tokens_from_writes = rng_source.derive("tokens", [0, 0]).random_ratio(1, 4);
         let limits = WriteLimits { value_bytes_max: VALUE_BYTES_HARD_MAX, ..WriteLimits::default() };
         let config = SimConfig {
             seed,
@@ -84,7 +84,7 @@ impl Plan {
             network,
             core,
             limits,
-            retain_context_tokens_from_writes: keep_write_tokens,
+            retain_context_tokens_from_writes,
             disable_digest_reads: false,
         };
         let hosts = random_hosts(host_count, &mut rng);
@@ -146,9 +146,9 @@ fn random_core_config(options: PlanOptions, rng: &mut StdRng) -> CoreConfig {
 }
 
 fn random_network(rng: &mut StdRng) -> NetworkConfig {
-    let typical_micros = *[500, 900, 5_000, 30_000].choose(rng).unwrap_or(&900);
+    let normal_delay_max_micros = *[500, 900, 5_000, 30_000].choose(rng).unwrap_or(&900);
     NetworkConfig {
-        normal_delay_max: Duration::from_micros(typical_micros),
+        normal_delay_max: Duration::from_micros(normal_delay_max_micros),
         tail_delay_max: Duration::from_millis(rng.random_range(5..150)),
         tail_permille: rng.random_range(0..60),
         loss_permille: *[0, 0, 10, 50].choose(rng).unwrap_or(&0),
@@ -164,10 +164,10 @@ fn random_hosts(host_count: u16, rng: &mut StdRng) -> Vec<(HostId, HostSettings,
     let seeds = |own_id: u16| {
         (1..=host_count).filter(move |id| *id != own_id).map(|id| crate::world::seed_name(HostId(id)))
     };
-    let has_two_founders = rng.random_ratio(1, 8);
+    let can_second_host_create_cluster = rng.random_ratio(1, 8);
     let mut hosts: Vec<_> = (1..=host_count)
         .map(|id| {
-            let can_create_cluster = id == 1 || (id == 2 && has_two_founders);
+            let can_create_cluster = id == 1 || (id == 2 && can_second_host_create_cluster);
             let settings = HostSettings {
                 name: format!("n{id}"),
                 seeds: seeds(id).collect(),

@@ -51,7 +51,8 @@ impl World {
         options: Option<RequestOptions>,
     ) -> Result<usize, TooFewMembers> {
         let quorum = options.map(|options| options.quorum).unwrap_or_default();
-        let status = self.hosts.get(&host).and_then(|h| h.member()).and_then(|member| member.status.as_ref());
+        let status =
+            self.hosts.get(&host).and_then(|host| host.member()).and_then(|member| member.status.as_ref());
         status.map_or(Ok(1), |status| required_members(status, quorum))
     }
 

@@ -39,7 +39,7 @@ impl World {
     /// Reads a key from the node's local store.
     pub fn get(&mut self, host: HostId, key: &Key, all_siblings: bool) -> OpResult {
         self.stats.requests += 1;
-        if let Some(reason) = self.refusal_reason(host, false) {
+        if let Some(reason) = self.refusal_reason(host, /* is_write */ false) {
             return OpResult::Refused(reason);
         }
         self.check_caught_up(host, key);
@@ -56,7 +56,7 @@ impl World {
     pub fn get_with_options(&mut self, request: OpRequest<'_>, all_siblings: bool) -> OpResult {
         let OpRequest { host, key, context_token: token, options } = request;
         self.stats.requests += 1;
-        if let Some(reason) = self.refusal_reason(host, false) {
+        if let Some(reason) = self.refusal_reason(host, /* is_write */ false) {
             return OpResult::Refused(reason);
         }
         let required_members = match self.required_members(host, options) {

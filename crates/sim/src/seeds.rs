@@ -26,6 +26,9 @@ use crate::world::{SimEvent, World, http_address};
 /// How long a request takes to fail if the seed is down.
 const CONNECTION_REFUSED_DELAY: Duration = Duration::from_millis(1);
 
+/// The assumed size of a request, which affects its delay.
+const REQUEST_BYTES: usize = 300;
+
 /// A pending request to a seed.
 #[derive(Debug)]
 pub(crate) struct SeedRequest {
@@ -156,7 +159,7 @@ impl World {
         if !self.persist_meta(id, Rc::new(meta.clone())) {
             return self.exit_with_error(id, "cannot write the member metadata");
         }
-        self.start_incarnation(id, meta, false);
+        self.start_incarnation(id, meta, /* is_first_incarnation_after_restart */ false);
     }
 
     fn send_seed_request(&mut self, host: HostId, seed: &str, request: Bytes, purpose: SeedRequestPurpose) {
@@ -166,7 +169,7 @@ impl World {
         self.seed_requests.insert(request_id, SeedRequest { host, epoch, seed_host: to, request, purpose });
         self.event_queue.push(now + SEED_REQUEST_TIMEOUT, SimEvent::SeedTimeout { request_id });
         let Some(to) = to.filter(|to| !self.net.is_partitioned(host, *to)) else { return };
-        let delay = self.net.sample_delay(host, to, 300) + self.net.sample_delay(to, host, 0);
+        let delay = self.net.sample_delay(host, to, REQUEST_BYTES) + self.net.sample_delay(to, host, 0);
         self.event_queue.push(now + delay, SimEvent::SeedRequest { request_id, to });
     }
 
@@ -249,13 +252,13 @@ impl World {
         }
     }
 
-    /// Polls a member's seeds, if necessary, to check that they belong to the member's cluster. `is_first` is
+    /// Polls a member's seeds, if necessary, to check that they belong to the member's cluster. `is_first_poll` is
     /// set for the first poll of an incarnation (one run of the node as a member).
-    pub(crate) fn poll_seeds(&mut self, id: HostId, is_first: bool) {
+    pub(crate) fn poll_seeds(&mut self, id: HostId, is_first_poll: bool) {
         let Some(host) = self.hosts.get(&id) else { return };
         let Some(member) = host.member() else { return };
         let (seeds, cluster) = (host.settings.seeds.clone(), member.cluster);
-        let started_with_data = is_first && member.is_first_incarnation_after_restart;
+        let started_with_data = is_first_poll && member.is_first_incarnation_after_restart;
         let should_poll =
             member.status.as_ref().is_some_and(|status| started_with_data || should_poll_seeds(status));
         let request = self.build_join_request(id, Some(cluster)).filter(|_| should_poll && !seeds.is_empty());
@@ -318,7 +321,7 @@ impl World {
         host.epoch += 1;
         host.disk.engine = None;
         host.disk.files.borrow_mut().meta = None;
-        self.drop_connections(id, false);
+        self.drop_connections(id, /* power_loss */ false);
         self.start_bootstrap(id);
     }
 }

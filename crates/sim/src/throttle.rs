@@ -82,22 +82,18 @@ impl World {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         conn.partial_frame_report_scheduled = false;
         // A host's epoch changes when its node stops or restarts, which invalidates the connection.
-        let (path, peer, epoch) = ((conn.dialer, conn.acceptor), conn.dialer_node, conn.acceptor_epoch);
+        let (from, to, peer, epoch) = (conn.dialer, conn.acceptor, conn.dialer_node, conn.acceptor_epoch);
+        let path = (from, to);
         let Some(throttle) = self.net.throttles.get(&path).copied() else { return };
         let is_slow_frame = conn.in_flight.front().is_some_and(|(_, frame)| {
             throttle.serialization_delay(frame.len()) > PARTIAL_FRAME_REPORT_INTERVAL
         });
-        let is_blocked =
-            self.net.is_partitioned(path.0, path.1) || self.net.frame_size_limits.contains_key(&path);
-        if is_slow_frame
-            && conn.acceptor_open
-            && !conn.is_broken
-            && !is_blocked
-            && epoch == self.epoch_of(path.1)
+        let is_blocked = self.net.is_partitioned(from, to) || self.net.frame_size_limits.contains_key(&path);
+        if is_slow_frame && conn.acceptor_open && !conn.is_broken && !is_blocked && epoch == self.epoch_of(to)
         {
             let bytes =
                 (f64::from(throttle.bytes_per_second) * PARTIAL_FRAME_REPORT_INTERVAL.as_secs_f64()) as u64;
-            self.handle_core_event(path.1, Event::PartialFrame { peer, bytes });
+            self.handle_core_event(to, Event::PartialFrame { peer, bytes });
         }
         self.schedule_partial_frame_report(id);
     }

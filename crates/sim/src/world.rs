@@ -367,8 +367,8 @@ impl World {
                 self.handle_seed_response(request_id, &response)
             }
             SimEvent::SeedTimeout { request_id } => self.handle_seed_timeout(request_id),
-            SimEvent::SeedPoll { host, epoch, is_first_poll: is_first } if epoch == self.epoch_of(host) => {
-                self.poll_seeds(host, is_first)
+            SimEvent::SeedPoll { host, epoch, is_first_poll } if epoch == self.epoch_of(host) => {
+                self.poll_seeds(host, is_first_poll)
             }
             SimEvent::DigestRequest(request) => self.handle_digest_request(*request),
             SimEvent::DigestResponse(response) => self.handle_digest_response(&response),

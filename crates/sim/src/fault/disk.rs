@@ -15,7 +15,7 @@ impl World {
         if matches!(fault, Fault::DiskFull { .. }) {
             host.disk.files.borrow_mut().is_full = true;
             if let Some(engine) = &host.disk.engine {
-                engine.fail_next_apply(0);
+                engine.fail_next_apply(/* applied_writes */ 0);
             }
         } else {
             host.disk.fail_next_flush = true;
@@ -54,9 +54,9 @@ impl World {
         if is_stopped {
             // Kill the process without a power loss. `Prefix` is in thousandths, so all unflushed writes
             // survive.
-            self.crash(id, SurvivingWrites::Prefix(1_000), false);
+            self.crash(id, SurvivingWrites::Prefix(1_000), /* power_loss */ false);
         }
-        self.schedule_restart(id, Duration::from_millis(500), false);
+        self.schedule_restart(id, Duration::from_millis(500), /* new_address */ false);
     }
 
     /// Flips one bit in a stored record. `record_permille` selects the record by its position among all
@@ -80,7 +80,7 @@ impl World {
 
     /// Flips an arbitrary bit in the record of `key`.
     pub(crate) fn corrupt_key(&mut self, id: HostId, key: &Key) {
-        self.corrupt_record(id, &storage_key(key), 300, key);
+        self.corrupt_record(id, &storage_key(key), /* bit */ 300, key);
     }
 
     fn corrupt_record(&mut self, id: HostId, raw_key: &[u8], bit: u32, key: &Key) {
@@ -109,7 +109,7 @@ impl World {
         downtime: Duration,
         damage: impl FnOnce(&mut Disk),
     ) {
-        self.crash(id, SurvivingWrites::Nothing, true);
+        self.crash(id, SurvivingWrites::Nothing, /* power_loss */ true);
         self.record_disk_loss(id);
         if let Some(host) = self.hosts.get_mut(&id) {
             damage(&mut host.disk);
@@ -121,6 +121,6 @@ impl World {
         // these are now lost.
         self.record_loss_of_unflushed_writes(id);
         self.check_acknowledged_writes_survive();
-        self.schedule_restart(id, downtime, false);
+        self.schedule_restart(id, downtime, /* new_address */ false);
     }
 }

@@ -73,7 +73,7 @@ impl World {
         if let Some(monitor) = &mut self.monitor {
             monitor.record_frame(host, frame, out_frame.bytes.len());
         }
-        let member = self.hosts.get_mut(&host).and_then(|h| h.member_mut());
+        let member = self.hosts.get_mut(&host).and_then(|host| host.member_mut());
         let Some(outbound) = member.and_then(|member| member.outbound.get_mut(&to)) else { return Ok(()) };
         outbound.queue.push(out_frame, self.now, QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX)?;
         self.drain_queue(host, to);
@@ -84,7 +84,7 @@ impl World {
     /// connection, or requests a flush if they carry data that is not durable yet.
     pub(crate) fn drain_queue(&mut self, host: HostId, peer: NodeId) {
         let (now, rules) = (self.now, self.core_config.rules);
-        let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
+        let Some(member) = self.hosts.get_mut(&host).and_then(|host| host.member_mut()) else { return };
         let durable_seq = member.flusher.durable_seq;
         let dial_at;
         let mut outgoing = Vec::new();
@@ -125,7 +125,7 @@ impl World {
 
     /// Drains the host's queues for all peers. Called after a flush, which may have made frames ready.
     pub(crate) fn drain_all_queues(&mut self, host: HostId) {
-        let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
+        let Some(member) = self.hosts.get(&host).and_then(|host| host.member()) else { return };
         let backlogged = member.outbound.iter().filter(|(_, outbound)| !outbound.queue.is_empty());
         for peer in backlogged.map(|(peer, _)| *peer).collect::<Vec<_>>() {
             self.drain_queue(host, peer);
@@ -200,7 +200,7 @@ impl World {
             // The accepting node has stopped or restarted. A restarted node does not know the connection and
             // resets it. A host that is down does not respond.
             if self.hosts.get(&to).is_some_and(|host| !host.is_down()) {
-                self.break_connection(id, Some(to), false);
+                self.break_connection(id, Some(to), /* timed_out */ false);
             }
             return;
         }
@@ -246,14 +246,14 @@ impl World {
     /// Breaks a connection that has remained stalled for the whole idle timeout.
     pub(crate) fn handle_stall_timeout(&mut self, id: ConnectionId, since: Duration) {
         if self.connections.get(&id).is_some_and(|conn| conn.stalled_since == Some(since)) {
-            self.break_connection(id, None, true);
+            self.break_connection(id, None, /* timed_out */ true);
         }
     }
 
     /// Closes the host's inbound and outbound connections to a peer.
     pub(crate) fn disconnect(&mut self, host: HostId, peer: NodeId) {
         let (now, jitter) = (self.now, self.net.backoff_jitter(host));
-        let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
+        let Some(member) = self.hosts.get_mut(&host).and_then(|host| host.member_mut()) else { return };
         let inbound_id = member.inbound.get(&peer).copied();
         let mut outbound_id = None;
         if let Some(outbound) = member.outbound.get_mut(&peer) {
@@ -266,7 +266,7 @@ impl World {
             }
         }
         for id in [inbound_id, outbound_id].into_iter().flatten() {
-            self.break_connection(id, Some(host), false);
+            self.break_connection(id, Some(host), /* timed_out */ false);
         }
     }
 
@@ -286,15 +286,15 @@ impl World {
         }
         let is_partitioned = self.net.is_partitioned(from, to);
         // A random prefix of the frames in flight still arrives, and the rest are lost.
-        let frames_delivered = if is_partitioned || closed_by == Some(to) {
+        let surviving_frame_count = if is_partitioned || closed_by == Some(to) {
             0
         } else {
             self.net.random_below(from, to, conn.in_flight.len() as u64 + 1)
         };
         // On a throttled link the frames are still waiting to be sent, so the reset discards all of them.
-        let frames_delivered =
-            if self.net.throttles.contains_key(&(from, to)) { 0 } else { frames_delivered };
-        conn.in_flight.truncate(frames_delivered as usize);
+        let surviving_frame_count =
+            if self.net.throttles.contains_key(&(from, to)) { 0 } else { surviving_frame_count };
+        conn.in_flight.truncate(surviving_frame_count as usize);
         conn.stalled_since = None;
         let last_arrival = conn.in_flight.back().map_or(now, |(at, _)| *at);
         for (side, host, remote_host) in [(Side::Dialer, from, to), (Side::Acceptor, to, from)] {
@@ -335,7 +335,7 @@ impl World {
             return;
         }
         let (now, jitter) = (self.now, self.net.backoff_jitter(host));
-        let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
+        let Some(member) = self.hosts.get_mut(&host).and_then(|host| host.member_mut()) else { return };
         match side {
             Side::Acceptor => {
                 if member.inbound.get(&peer) == Some(&id) {
@@ -372,7 +372,7 @@ impl World {
                 conn.acceptor_notified |= side == Side::Dialer;
                 self.event_queue.push(at, SimEvent::ConnectionLost { conn: id, side });
             } else {
-                self.break_connection(id, Some(host), false);
+                self.break_connection(id, Some(host), /* timed_out */ false);
             }
         }
     }

@@ -17,6 +17,10 @@ use super::{CAPABILITIES, ConnectionId, LOCAL_DELAY, Side, SimConnection};
 use crate::host::{HostId, OutboundPeer};
 use crate::world::{SimEvent, World};
 
+// The assumed sizes of the handshake messages, which affect their delays.
+const HELLO_BYTES: usize = 200;
+const WELCOME_BYTES: usize = 100;
+
 impl World {
     pub(crate) fn dial(&mut self, host: HostId, peer: NodeId) {
         let (now, mut is_due) = (self.now, false);
@@ -39,7 +43,7 @@ impl World {
         };
         self.last_connection_id += 1;
         let id = ConnectionId(self.last_connection_id);
-        let delay = self.net.sample_delay(host, to, 200);
+        let delay = self.net.sample_delay(host, to, HELLO_BYTES);
         let conn = SimConnection {
             dialer: host,
             acceptor: to,
@@ -66,7 +70,7 @@ impl World {
     }
 
     fn with_outbound(&mut self, host: HostId, peer: NodeId, update: impl FnOnce(&mut OutboundPeer)) {
-        let member = self.hosts.get_mut(&host).and_then(|h| h.member_mut());
+        let member = self.hosts.get_mut(&host).and_then(|host| host.member_mut());
         if let Some(outbound) = member.and_then(|member| member.outbound.get_mut(&peer)) {
             update(outbound);
         }
@@ -96,7 +100,7 @@ impl World {
             (conn.dialer, conn.acceptor, conn.dialer_node, conn.dialer_incarnation);
         let (expected_node, cluster, dialer_epoch) = (conn.acceptor_node, conn.cluster, conn.dialer_epoch);
         let now = self.now;
-        let return_delay = self.net.sample_delay(to, from, 100);
+        let return_delay = self.net.sample_delay(to, from, WELCOME_BYTES);
         let epoch = self.epoch_of(to);
         let Some(host) = self.hosts.get_mut(&to) else { return };
         let (address, is_running) = (host.address.clone(), !host.is_down());
@@ -117,13 +121,13 @@ impl World {
                     describe(acceptor_versions)
                 )
             });
-            return self.fail_dial(id, now + return_delay, true);
+            return self.fail_dial(id, now + return_delay, /* refused */ true);
         }
-        let dialer_address = self.hosts.get(&from).map_or(address, |h| h.address.clone());
-        let Some(member) = self.hosts.get_mut(&to).and_then(|h| h.member_mut()) else { return };
+        let dialer_address = self.hosts.get(&from).map_or(address, |host| host.address.clone());
+        let Some(member) = self.hosts.get_mut(&to).and_then(|host| host.member_mut()) else { return };
         let hello = HelloIds { cluster, from: dialer_node, to: Some(expected_node) };
         if check_hello(hello, member.cluster, member.node).is_err() {
-            return self.fail_dial(id, now + return_delay, true);
+            return self.fail_dial(id, now + return_delay, /* refused */ true);
         }
         let acceptor_incarnation = member.incarnation;
         let previous_inbound = member.inbound.insert(dialer_node, id);
@@ -148,7 +152,7 @@ impl World {
         if let Some(outbound_id) =
             outbound_id.filter(|outbound_id| self.is_superseded(*outbound_id, Side::Dialer, new_connection))
         {
-            self.break_connection(outbound_id, Some(to), false);
+            self.break_connection(outbound_id, Some(to), /* timed_out */ false);
         }
         let is_partitioned = self.net.is_partitioned(from, to);
         let Some(conn) = self.connections.get_mut(&id) else { return };
@@ -211,16 +215,16 @@ impl World {
             (conn.dialer, conn.acceptor_node, conn.acceptor_incarnation, conn.dialer_epoch);
         let is_broken = conn.is_broken;
         let Some(incarnation) = incarnation.filter(|_| !is_broken && epoch == self.epoch_of(from)) else {
-            return self.break_connection(id, None, false);
+            return self.break_connection(id, None, /* timed_out */ false);
         };
-        let Some(member) = self.hosts.get_mut(&from).and_then(|h| h.member_mut()) else { return };
+        let Some(member) = self.hosts.get_mut(&from).and_then(|host| host.member_mut()) else { return };
         let inbound_id = member.inbound.get(&peer).copied();
         match member.outbound.get_mut(&peer) {
             Some(outbound) if outbound.conn == Some(id) => {
                 (outbound.is_open, outbound.connected_at, outbound.is_dialing, outbound.skip_backoff) =
                     (true, now, false, false);
             }
-            _ => return self.break_connection(id, Some(from), false),
+            _ => return self.break_connection(id, Some(from), /* timed_out */ false),
         }
         if let Some(conn) = self.connections.get_mut(&id) {
             conn.dialer_open = true;
@@ -229,7 +233,7 @@ impl World {
         if let Some(existing) =
             inbound_id.filter(|existing| self.is_superseded(*existing, Side::Acceptor, new_connection))
         {
-            self.break_connection(existing, Some(from), false);
+            self.break_connection(existing, Some(from), /* timed_out */ false);
         }
         self.handle_core_event(
             from,

@@ -68,27 +68,18 @@ fn conditional_write_race(
     rng: &mut StdRng,
 ) -> Vec<(Duration, Op)> {
     let start = Duration::from_micros(rng.random_range(2_000_000..workload_end.as_micros() as u64));
-    let (host, key) = (HostId(rng.random_range(1..=host_count)), rng.random_range(0..8));
+    let (host, key_number) = (HostId(rng.random_range(1..=host_count)), rng.random_range(0..8));
     let condition = match rng.random::<bool>() {
         true => Condition::IfNoneMatch,
         false => Condition::IfMatch { with_context_token: rng.random() },
     };
     let context_token_index = (condition != Condition::IfNoneMatch).then_some(0);
-    let read = Op { host, key_number: key, kind: OpKind::GetAll, context_token_index: None, options: None };
+    let read = Op { host, key_number, kind: OpKind::GetAll, context_token_index: None, options: None };
     let mut write = |value: u64| {
         let options =
             RequestOptions { condition: Some(condition), ..random_options(OpKind::Put(value), rng) };
         let at = start + Duration::from_micros(1 + rng.random_range(0..20_000));
-        (
-            at,
-            Op {
-                host,
-                key_number: key,
-                kind: OpKind::Put(value),
-                context_token_index,
-                options: Some(options),
-            },
-        )
+        (at, Op { host, key_number, kind: OpKind::Put(value), context_token_index, options: Some(options) })
     };
     let writes: Vec<_> = (first_value..first_value + 6).map(&mut write).collect();
     std::iter::once((start, read)).chain(writes).collect()
@@ -97,13 +88,13 @@ fn conditional_write_race(
 /// Generates a quorum write, followed shortly by quorum reads at random nodes.
 fn quorum_write_then_reads(host_count: u16, workload_end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let start = Duration::from_micros(rng.random_range(2_000_000..workload_end.as_micros() as u64));
-    let key = rng.random_range(0..8);
+    let key_number = rng.random_range(0..8);
     let options = RequestOptions::new(HowMany::Quorum);
     let mut build_op = |kind, delay_ms: u64| {
         let host = HostId(rng.random_range(1..=host_count));
         (
             start + Duration::from_millis(delay_ms),
-            Op { host, key_number: key, kind, context_token_index: None, options: Some(options) },
+            Op { host, key_number, kind, context_token_index: None, options: Some(options) },
         )
     };
     let value = start.as_micros() as u64 + 1_000_000;

@@ -124,20 +124,20 @@ fn record_lost_while_running(world: &mut World) -> Result<(), Violation> {
     world.wait_until_serving(&[h(1)])?;
     world.put_acked(h(1), 1, "second", None)?;
     world.run_for(secs(50))?;
-    let (sibling_count, _) = world.read(h(2), 1, true)?;
+    let (sibling_count, _) = world.read_all_siblings(h(2), 1)?;
     if sibling_count == 2 { Ok(()) } else { world.scenario_error("expected both writes as siblings") }
 }
 
 fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "replaced by both", None)?;
-    let (_, context_token) = world.read(h(1), 1, true)?;
+    let (_, context_token) = world.read_all_siblings(h(1), 1)?;
     world.put_acked(h(1), 1, "old", context_token.as_ref())?;
     for host in 1..=3 {
         world.wait_for_watermark_past_last_write(h(host))?;
     }
     let watermark = world.watermark_in_store(h(2));
-    world.add_and_start_host(h(4), "n4", &[h(1)], false);
+    world.add_and_start_host(h(4), "n4", &[h(1)]);
     for _ in 0..100_000 {
         if world.watermark_in_store(h(4)) >= watermark {
             break;
@@ -156,7 +156,7 @@ fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
         world.put_acked(h(host), 1, "new", context_token.as_ref())?;
     }
     world.run_for(secs(20))?;
-    let (sibling_count, _) = world.read(h(4), 1, true)?;
+    let (sibling_count, _) = world.read_all_siblings(h(4), 1)?;
     if sibling_count == 4 { Ok(()) } else { world.scenario_error("expected four siblings") }
 }
 

@@ -5,7 +5,7 @@
 //! passed it, and is purged from disk after a grace period.
 //!
 //! In the scripts, `h(1)` is host 1. Keys are given by number, so `put_acked(h(2), 1, ...)` writes key 1 at
-//! host 2. The last argument of `read` selects whether it returns all siblings.
+//! host 2.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         description: "A partitioned node deletes an old value that every member has. If the delete created \
                 no dot, its tombstone would already be below the watermark and would be collected. The value \
                 would reappear when the partition ends.",
-        configure: short_purge_grace,
+        configure: short_purge_grace_without_rumors,
         script: delete_of_old_value,
     },
     Scenario {
@@ -42,7 +42,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         rule: Rule::SessionUsesSnapshotRoots,
         description: "Two nodes receive continuous writes, so their current roots are never equal. Sessions \
                 must still complete, or the watermark would not advance until the writes stop.",
-        configure: high_latency,
+        configure: high_latency_without_rumors,
         script: continuous_writes,
     },
     Scenario {
@@ -71,13 +71,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-fn short_purge_grace(config: &mut SimConfig) {
+fn short_purge_grace_without_rumors(config: &mut SimConfig) {
     without_rumors(config);
     config.core.purge_grace = secs(2);
 }
 
 /// Raises the network latency so that a session takes longer than the interval between two writes.
-fn high_latency(config: &mut SimConfig) {
+fn high_latency_without_rumors(config: &mut SimConfig) {
     without_rumors(config);
     (config.network.delay_min, config.network.normal_delay_max) =
         (Duration::from_millis(15), Duration::from_millis(25));
@@ -140,7 +140,7 @@ fn restarts_and_overwrites_while_member_is_down(world: &mut World) -> Result<(),
         }
     }
     world.run_for(secs(20))?;
-    let (sibling_count, _) = world.read(h(1), 1, true)?;
+    let (sibling_count, _) = world.read_all_siblings(h(1), 1)?;
     if sibling_count == 1 { Ok(()) } else { world.scenario_error("an overwritten value reappeared") }
 }
 
@@ -190,7 +190,7 @@ fn advance_watermark_past_write(world: &mut World, key_number: u16) -> Result<()
 fn rumor_from_restored_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "before", None)?;
-    let (_, context_token) = world.read(h(1), 1, false)?;
+    let (_, context_token) = world.read_winner(h(1), 1)?;
     // The restart gives host 1 a new writer ID, so the context token from the earlier read does not cover the
     // next write.
     world.inject(&Fault::Restart { host: h(1), downtime: Duration::from_millis(100), new_address: false });
@@ -229,7 +229,7 @@ fn delayed_session_frame(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), 1, "value", None)?;
     world.run_for(secs(3))?;
     world.run_past_next_publication(Duration::from_millis(7_500))?;
-    let Some(peer) = world.hosts.get(&h(3)).and_then(|h| h.member()).map(|member| member.node) else {
+    let Some(peer) = world.hosts.get(&h(3)).and_then(|host| host.member()).map(|member| member.node) else {
         return world.scenario_error("the host has no running member");
     };
     world.handle_core_event(h(1), gossip::core::Event::RepairRequest { peer });

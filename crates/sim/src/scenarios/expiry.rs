@@ -68,8 +68,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn is_visible(world: &mut World, host: HostId, key_number: u16) -> Result<bool, Violation> {
-    // `true` requests all siblings. The first element of the result is the number of values.
-    Ok(world.read(host, key_number, true)?.0 > 0)
+    let (value_count, _) = world.read_all_siblings(host, key_number)?;
+    Ok(value_count > 0)
 }
 
 fn expect_visible(world: &mut World, host: HostId, key_number: u16) -> Result<(), Violation> {
@@ -176,8 +176,8 @@ fn founder_clock_one_year_ahead(world: &mut World) -> Result<(), Violation> {
     world.start(h(1));
     world.run_for(secs(15))?;
     world.inject(&Fault::ClockJump { host: h(1), delta_ms: -YEAR_MS });
-    world.add_and_start_host(h(2), "n2", &[h(1)], false);
-    world.add_and_start_host(h(3), "n3", &[h(1)], false);
+    world.add_and_start_host(h(2), "n2", &[h(1)]);
+    world.add_and_start_host(h(3), "n3", &[h(1)]);
     world.wait_until_serving(&[h(1), h(2), h(3)])?;
     world.run_for(secs(45))?;
     world.put_acked_with_ttl(h(2), 1, "for five seconds", secs(5))?;

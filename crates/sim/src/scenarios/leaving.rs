@@ -94,7 +94,7 @@ fn with_gc_and_short_purge_grace(config: &mut SimConfig) {
 
 impl World {
     fn meta(&self, host: HostId) -> Result<Meta, Violation> {
-        let member = self.hosts.get(&host).and_then(|h| h.member());
+        let member = self.hosts.get(&host).and_then(|host| host.member());
         member.map_or_else(
             || self.scenario_error("the host has no running member"),
             |member| Ok(member.core.meta().clone()),
@@ -105,7 +105,7 @@ impl World {
     /// *established*, which means that all members know of them. An eviction needs a majority of the
     /// established members.
     fn wait_until_members_established(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
-        let has_passed_additions = |world: &Self, host: &HostId| {
+        let has_watermark_past_additions = |world: &Self, host: &HostId| {
             let meta = world.meta(*host).ok();
             let all_below_watermark = |meta: Meta| {
                 let mut additions = meta.membership.members().filter_map(|id| meta.membership.addition(id));
@@ -113,7 +113,9 @@ impl World {
             };
             meta.is_some_and(all_below_watermark)
         };
-        if self.run_until(secs(90), |world| hosts.iter().all(|host| has_passed_additions(world, host)))? {
+        if self
+            .run_until(secs(90), |world| hosts.iter().all(|host| has_watermark_past_additions(world, host)))?
+        {
             return Ok(());
         }
         self.scenario_error("the watermark did not pass the additions")
@@ -125,7 +127,7 @@ impl World {
 
     /// Returns whether the membership of `host` records the removal of the node on `other`.
     fn knows_of_removal(&self, host: HostId, other: HostId) -> bool {
-        let node = self.hosts.get(&other).and_then(|h| h.stored_meta()).map(|meta| meta.node);
+        let node = self.hosts.get(&other).and_then(|host| host.stored_meta()).map(|meta| meta.node);
         let meta = self.meta(host).ok();
         meta.zip(node).is_some_and(|(meta, node)| meta.membership.removal(node).is_some())
     }
@@ -148,8 +150,8 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
         other => return world.scenario_error(&format!("the delete was not accepted: {other:?}")),
     };
     world.run_for(secs(6))?;
-    // `read` returns the number of values and the context token.
-    if world.read(h(2), 1, true)?.0 > 0 {
+    let (value_count, _) = world.read_all_siblings(h(2), 1)?;
+    if value_count > 0 {
         return world.scenario_error("host 2 did not receive the delete");
     }
     world.inject(&Fault::Crash {
@@ -178,7 +180,8 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     }
     world.run_for(secs(30))?;
     for host in [h(1), h(2)] {
-        if world.read(host, 1, true)?.0 > 0 {
+        let (value_count, _) = world.read_all_siblings(host, 1)?;
+        if value_count > 0 {
             world.record_check(
                 "quiet",
                 Err(format!("{host} has a deleted value although {} had seen the delete", h(2))),
@@ -205,7 +208,7 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
     world.start_cluster(3)?;
     world.wait_until_members_established(&[h(1), h(2), h(3)])?;
     world.inject(&partition(&[1, 4], secs(90)));
-    world.add_and_start_host(h(4), "n4", seeds, false);
+    world.add_and_start_host(h(4), "n4", seeds);
     world.wait_until_serving(&[h(4)])?;
     world.put_acked(h(4), 1, "under their floors", None)?;
     world.run_for(secs(10))?;
@@ -257,7 +260,7 @@ fn majority_of_new_members(world: &mut World) -> Result<(), Violation> {
     world.wait_until_members_established(&[h(1), h(2), h(3)])?;
     world.inject(&partition(&[1, 4, 5], secs(40)));
     for id in [4, 5] {
-        world.add_and_start_host(h(id), &format!("n{id}"), &[h(1)], false);
+        world.add_and_start_host(h(id), &format!("n{id}"), &[h(1)]);
     }
     world.wait_until_serving(&[h(4), h(5)])?;
     world.run_for(secs(8))?;
@@ -328,7 +331,7 @@ impl World {
         }
         self.put_acked(h(1), 1, "known to two", None)?;
         self.run_for(secs(1))?;
-        let (_, context_token) = self.read(h(1), 1, true)?;
+        let (_, context_token) = self.read_all_siblings(h(1), 1)?;
         context_token.map_or_else(|| self.scenario_error("the read returned no context token"), Ok)
     }
 }
@@ -354,7 +357,8 @@ mod tests {
             }
             world.run_for(secs(10))?;
             world.put_acked(h(2), 1, "over what was shown", Some(&context_token))?;
-            assert_eq!(world.read(h(2), 1, true)?.0, 2, "the unseen value must survive");
+            let (value_count, _) = world.read_all_siblings(h(2), 1)?;
+            assert_eq!(value_count, 2, "the unseen value must survive");
             Ok::<_, Violation>(())
         };
         assert_eq!(scenario(), Ok(()));
@@ -407,7 +411,7 @@ mod tests {
                 world.inject(&Fault::Leave { host, force: false });
             }
             world.run_for(secs(5))?;
-            world.add_and_start_host(h(3), "n3", &[h(1), h(2)], false);
+            world.add_and_start_host(h(3), "n3", &[h(1), h(2)]);
             world.wait_until_serving(&[h(3)])?;
             world.wait_until("hosts 1 and 2 have left", |world| {
                 [h(1), h(2)]

@@ -21,7 +21,7 @@ impl World {
         self.run_for(secs(12))?;
         self.inject(&Fault::BackUp { host: h(1) });
         self.inject(&Fault::BackUp { host: h(2) });
-        self.add_and_start_host(h(3), "n3", &[h(1)], false);
+        self.add_and_start_host(h(3), "n3", &[h(1)]);
         self.wait_until_serving(&[h(3)])?;
         self.put_acked(h(3), 1, "forgotten by two", None)?;
         let write_time = self.last_write_time(h(3), 1);

@@ -71,8 +71,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 fn mutual_eviction(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
-    world.add_and_start_host(h(3), "n2", &[h(1)], false);
-    world.add_and_start_host(h(4), "n1", &[h(2)], false);
+    world.add_and_start_host(h(3), "n2", &[h(1)]);
+    world.add_and_start_host(h(4), "n1", &[h(2)]);
     world.inject(&Fault::Partition { group: vec![h(1), h(3)], one_way: false, duration: secs(20) });
     world.run_for(secs(15))?;
     world.put_acked(h(1), 1, "one", None)?;
@@ -92,8 +92,8 @@ fn two_founders(world: &mut World) -> Result<(), Violation> {
     world.inject(&Fault::Partition { group: vec![h(1)], one_way: false, duration: secs(12) });
     world.start(h(1));
     world.start(h(2));
-    let both: [HostId; 2] = [h(1), h(2)];
-    world.wait_until_serving(&both)?;
+    let both_hosts: [HostId; 2] = [h(1), h(2)];
+    world.wait_until_serving(&both_hosts)?;
     world.put_acked(h(1), 1, "one", None)?;
     world.put_acked(h(2), 1, "two", None)?;
     world.run_for(secs(20))?;
@@ -101,8 +101,8 @@ fn two_founders(world: &mut World) -> Result<(), Violation> {
     // cluster's watermark is later than the other cluster's write. If the clusters merged, each member would
     // receive an unknown value from before its watermark. The member would conclude that this value had been
     // replaced, and the value would end up in a quarantine file.
-    for (id, value) in both.iter().zip(["one", "two"]) {
-        let result = world.get(*id, &key(1), true);
+    for (id, value) in both_hosts.iter().zip(["one", "two"]) {
+        let result = world.get(*id, &key(1), /* all_siblings */ true);
         if !matches!(&result, OpResult::Read(values, _) if *values == [value]) {
             let reason = format!("{id} returned {result:?}, but its own cluster has {value}");
             // "knowing" is the check that a node's responses reflect the writes that the node must have.
@@ -118,12 +118,12 @@ fn read_at_joining_node(world: &mut World) -> Result<(), Violation> {
         world.put_acked(h(1), key_number, "value", None)?;
     }
     world.run_for(secs(3))?;
-    world.add_and_start_host(h(3), "n3", &[h(1)], false);
+    world.add_and_start_host(h(3), "n3", &[h(1)]);
     for _ in 0..40_000 {
         world.run_for(Duration::from_micros(50))?;
         // The read may be refused. If it succeeds, the invariant checks verify its result.
-        let _ = world.get(h(3), &key(7), false);
-        if world.refusal_reason(h(3), true).is_none() {
+        let _ = world.get(h(3), &key(7), /* all_siblings */ false);
+        if world.accepts_writes(h(3)) {
             return world.run_for(secs(2));
         }
     }
@@ -141,7 +141,7 @@ fn wiped_member_rejoins(world: &mut World) -> Result<(), Violation> {
 
 fn second_node_with_same_name(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
-    world.add_and_start_host(h(4), "n3", &[h(1)], false);
+    world.add_and_start_host(h(4), "n3", &[h(1)]);
     world.inject(&Fault::Partition { group: vec![h(1), h(4)], one_way: false, duration: secs(20) });
     world.run_for(secs(15))?;
     world.put_acked(h(3), 1, "value", None)?;
@@ -236,7 +236,7 @@ fn join_during_id_pruning(world: &mut World) -> Result<(), Violation> {
         world.join_and_leave(h(id))?;
     }
     world.inject(&Fault::Partition { group: [h(3), h(8)].into(), one_way: false, duration: secs(90) });
-    world.add_and_start_host(h(8), "n8", &[h(3)], false);
+    world.add_and_start_host(h(8), "n8", &[h(3)]);
     world.wait_until_serving(&[h(8)])?;
     world.put_acked(h(8), 1, "of one that few know", None)?;
     for id in 6..=7 {
@@ -266,7 +266,7 @@ mod tests {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
         world.start_cluster(3).unwrap();
         write_with_datagrams_dropped(&mut world, hosts, directions).unwrap();
-        world.add_and_start_host(h(4), "n4", &[h(1)], false);
+        world.add_and_start_host(h(4), "n4", &[h(1)]);
         world.wait_until_serving(&[h(4)]).unwrap();
         world.put_acked(h(4), 3, "three", None).unwrap();
         world.run_until_quiescent().unwrap();
@@ -305,9 +305,7 @@ mod tests {
                 let host = h(round % 3 + 2);
                 world.inject(&Fault::WipeDisk { host, downtime: secs(1) });
                 world.run_for(secs(2))?;
-                world.wait_until("the node has rejoined", |world| {
-                    world.refusal_reason(host, true).is_none()
-                })?;
+                world.wait_until("the node has rejoined", |world| world.accepts_writes(host))?;
                 world.run_for(secs(5))?;
                 let member = world.hosts.get(&host).and_then(|host| host.member());
                 max_ids = max_ids.max(member.map_or(0, |member| member.core.meta().membership.id_count()));
@@ -359,13 +357,13 @@ mod tests {
             }
             world.wait_until("the ID is pruned", |world| (1..=3).all(|id| world.has_pruned_ids(h(id))))?;
             world.run_for(secs(250))?;
-            assert!(world.refusal_reason(h(4), true).is_some(), "the evicted node is serving");
+            assert!(!world.accepts_writes(h(4)), "the evicted node is serving");
             let frames_before = world.stats().frames;
             world.run_for(secs(60))?;
             let frames = world.stats().frames - frames_before;
             assert!(frames < 2_000, "{frames} frames in an idle minute");
             let value_counts =
-                (1..=3).map(|id| world.read(h(id), 1, true).map(|(value_count, _)| value_count));
+                (1..=3).map(|id| world.read_all_siblings(h(id), 1).map(|(value_count, _)| value_count));
             value_counts.collect::<Result<Vec<_>, _>>()
         };
         assert_eq!(scenario().unwrap(), [0, 0, 0]);
@@ -377,8 +375,8 @@ mod tests {
         /// Starts one cluster on hosts 1 to 3 and another on hosts 4 and 5, and writes a key to each.
         fn start_two_clusters(&mut self) -> Result<(), Violation> {
             self.start_cluster(3)?;
-            self.add_and_start_host(h(4), "n4", &[], false);
-            self.add_and_start_host(h(5), "n5", &[h(4)], false);
+            self.add_and_start_host(h(4), "n4", &[]);
+            self.add_and_start_host(h(5), "n5", &[h(4)]);
             self.wait_until_serving(&[h(4), h(5)])?;
             self.put_acked(h(1), 1, "one", None)?;
             self.put_acked(h(4), 1, "other", None)?;
@@ -397,7 +395,7 @@ mod tests {
         fn serves_after_start(&mut self, host: HostId) -> Result<bool, Violation> {
             self.start(host);
             self.run_for(secs(20))?;
-            Ok(self.refusal_reason(host, true).is_none())
+            Ok(self.accepts_writes(host))
         }
     }
 

@@ -114,17 +114,13 @@ impl World {
         Err(Violation { check: "scenario", reason: reason.to_owned(), at, step })
     }
 
-    /// Adds a host with the given node name and seeds, and starts it. If `can_create_cluster` is set, the
-    /// node may create a new cluster even though it has seeds.
-    fn add_and_start_host(&mut self, id: HostId, name: &str, seeds: &[HostId], can_create_cluster: bool) {
+    /// Adds a host with the given node name and seeds, and starts it. A node without seeds creates a new
+    /// cluster.
+    fn add_and_start_host(&mut self, id: HostId, name: &str, seeds: &[HostId]) {
         let seeds = seeds.iter().map(|seed| seed_name(*seed)).collect();
         self.add_host(
             id,
-            HostSettings {
-                name: name.to_owned(),
-                seeds,
-                can_create_cluster_despite_seeds: can_create_cluster,
-            },
+            HostSettings { name: name.to_owned(), seeds, can_create_cluster_despite_seeds: false },
         );
         self.start(id);
     }
@@ -133,17 +129,20 @@ impl World {
     fn start_cluster(&mut self, count: u16) -> Result<(), Violation> {
         for id in 1..=count {
             let seeds: Vec<HostId> = if id == 1 { Vec::new() } else { vec![h(1)] };
-            self.add_and_start_host(h(id), &format!("n{id}"), &seeds, false);
+            self.add_and_start_host(h(id), &format!("n{id}"), &seeds);
         }
         let all_hosts: Vec<HostId> = (1..=count).map(h).collect();
         self.wait_until_serving(&all_hosts)?;
         self.run_for(secs(3))
     }
 
+    fn accepts_writes(&self, host: HostId) -> bool {
+        self.refusal_reason(host, /* is_write */ true).is_none()
+    }
+
     fn wait_until_serving(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         for _ in 0..600 {
-            // `true` checks whether the host would refuse a write.
-            if hosts.iter().all(|host| self.refusal_reason(*host, true).is_none()) {
+            if hosts.iter().all(|host| self.accepts_writes(*host)) {
                 return Ok(());
             }
             self.run_for(Duration::from_millis(100))?;
@@ -241,6 +240,24 @@ impl World {
         }
     }
 
+    /// Like `read`, with all siblings in the response.
+    fn read_all_siblings(
+        &mut self,
+        host: HostId,
+        key_number: u16,
+    ) -> Result<(usize, Option<ReceivedContextToken>), Violation> {
+        self.read(host, key_number, /* all_siblings */ true)
+    }
+
+    /// Like `read`, with only the winning sibling in the response.
+    fn read_winner(
+        &mut self,
+        host: HostId,
+        key_number: u16,
+    ) -> Result<(usize, Option<ReceivedContextToken>), Violation> {
+        self.read(host, key_number, /* all_siblings */ false)
+    }
+
     /// Reads a key and returns the number of values in the response, and the context token.
     fn read(
         &mut self,
@@ -278,7 +295,7 @@ impl World {
         // Wait a little, because a session in the same millisecond as the previous one would not change the
         // fingerprint.
         self.run_for(Duration::from_millis(3))?;
-        let peer = self.hosts.get(&responder).and_then(|h| h.member()).map(|member| member.node);
+        let peer = self.hosts.get(&responder).and_then(|host| host.member()).map(|member| member.node);
         let Some(peer) = peer else { return self.scenario_error("the host has no running member") };
         self.handle_core_event(initiator, gossip::core::Event::RepairRequest { peer });
         for _ in 0..400 {
@@ -312,14 +329,14 @@ impl World {
 
     /// Returns the watermark that the host's protocol core has computed.
     fn watermark_in_core(&self, host: HostId) -> model::Hlc {
-        let member = self.hosts.get(&host).and_then(|h| h.member());
+        let member = self.hosts.get(&host).and_then(|host| host.member());
         member.map_or(model::Hlc::ZERO, |member| member.core.meta().stability.watermark)
     }
 
     /// Returns the timestamp of the latest write to a key that the host knows of, or zero if the host has no
     /// entry for the key.
     fn last_write_time(&self, host: HostId, key_number: u16) -> model::Hlc {
-        let member = self.hosts.get(&host).and_then(|h| h.member());
+        let member = self.hosts.get(&host).and_then(|host| host.member());
         let entry =
             member.and_then(|member| member.observed_store.entries.get(&crate::client::key(key_number)));
         entry.map_or(model::Hlc::ZERO, |entry| entry.context().max_timestamp())

@@ -49,7 +49,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-fn quorum_of_three() -> HowMany {
+fn three_members() -> HowMany {
     HowMany::Members(NonZeroU16::MIN.saturating_add(2))
 }
 
@@ -76,8 +76,8 @@ impl World {
         options: RequestOptions,
     ) -> Result<(), Violation> {
         let key = key(1);
-        let result =
-            self.get_with_options(OpRequest { host, key: &key, context_token, options: Some(options) }, true);
+        let request = OpRequest { host, key: &key, context_token, options: Some(options) };
+        let result = self.get_with_options(request, /* all_siblings */ true);
         if let OpResult::Refused(reason) | OpResult::RequirementUnmet(reason) = result {
             return self.scenario_error(&reason);
         }
@@ -112,7 +112,7 @@ fn read_from_both_members(world: &mut World) -> Result<(), Violation> {
 fn read_with_token_at_lagging_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     world.put_acked(h(1), 1, "value", None)?;
-    let (_, context_token) = world.read(h(1), 1, true)?;
+    let (_, context_token) = world.read_all_siblings(h(1), 1)?;
     if context_token.is_none() || world.has_record(h(2), &key(1)) {
         return world.scenario_error("there is no context token, or host 2 already has the value");
     }
@@ -131,7 +131,7 @@ fn member_leaves_during_quorum_write(world: &mut World) -> Result<(), Violation>
     world.run_for(secs(1))?;
     world.inject(&Fault::Partition { group: vec![h(2)], one_way: false, duration: secs(10) });
     let key = key(1);
-    let options = RequestOptions { timeout: secs(30), ..RequestOptions::new(quorum_of_three()) };
+    let options = RequestOptions { timeout: secs(30), ..RequestOptions::new(three_members()) };
     let request = OpRequest { host: h(1), key: &key, context_token: None, options: Some(options) };
     let result = world.put_with_options(request, "value".into(), None);
     let OpResult::Written(Some(_)) = result else { return world.scenario_error(&result.to_string()) };

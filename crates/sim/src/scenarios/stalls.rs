@@ -21,12 +21,12 @@ const ONE_MBIT: ThrottledLink =
     ThrottledLink { bytes_per_second: 125_000, round_trip: Duration::from_millis(20), loss_permille: 0 };
 
 /// Starts a cluster. A `fanout` of 0 disables rumors, so that writes spread only by repair.
-fn start_cluster_with_fanout(members: u16, fanout: usize) -> World {
+fn start_cluster_with_fanout(member_count: u16, fanout: usize) -> World {
     let mut config = SimConfig { seed: 1, ..SimConfig::default() };
     config.core.fanout = fanout;
     config.limits.value_bytes_max = gossip::coordinator::VALUE_BYTES_HARD_MAX;
     let mut world = World::new(&config);
-    world.start_cluster(members).unwrap();
+    world.start_cluster(member_count).unwrap();
     world
 }
 
@@ -101,13 +101,15 @@ fn member_stays_alive_while_repair_delays_heartbeats() {
     let mut world = start_cluster_with_fanout(2, 0);
     world.throttle(1, 2, SATELLITE);
     world.put_acked(h(1), 1, &"v".repeat(1 << 20), None).unwrap();
-    let sees_down = |world: &World, host| {
+    let reports_member_down = |world: &World, host| {
         world.status(host).members.iter().any(|member| member.state == LivenessState::Down)
     };
-    assert!(!world.run_until(secs(120), |world| sees_down(world, h(1)) || sees_down(world, h(2))).unwrap());
+    let is_either_reported_down =
+        |world: &World| reports_member_down(world, h(1)) || reports_member_down(world, h(2));
+    assert!(!world.run_until(secs(120), is_either_reported_down).unwrap());
     world.inject(&partition(&[2], FOREVER));
     assert!(
-        world.run_until(secs(20), |world| sees_down(world, h(1))).unwrap(),
+        world.run_until(secs(20), |world| reports_member_down(world, h(1))).unwrap(),
         "an unreachable host must still be detected"
     );
 }
@@ -162,7 +164,7 @@ fn joining_node_switches_from_slow_peer_to_fast_peer() {
     world.write_20kb_values(h(1), 300);
     world.throttle(1, 3, SATELLITE);
     world.inject(&Fault::PartitionPair { a: h(2), b: h(3), duration: secs(20) });
-    world.add_and_start_host(h(3), "n3", &[h(1)], false);
+    world.add_and_start_host(h(3), "n3", &[h(1)]);
     world.run_for(secs(20)).unwrap();
     assert!(world.status(h(3)).repairs.iter().any(|repair| repair.peer == "n1" && repair.outcome.is_none()));
     assert!(world.run_until(secs(30), |world| world.status(h(3)).serving == ServingState::Ready).unwrap());
@@ -181,8 +183,8 @@ fn node_does_not_appear_isolated_during_long_repair() {
     world.run_for(secs(20)).unwrap();
     assert!(world.status(h(1)).majority_repair.last_error.is_some());
     let is_isolated = |world: &World| {
-        world.now() - world.hosts[&h(1)].member().unwrap().started_at - world.status(h(1)).last_exchange.at
-            > secs(15)
+        let uptime = world.now() - world.hosts[&h(1)].member().unwrap().started_at;
+        uptime - world.status(h(1)).last_exchange.at > secs(15)
     };
     assert!(!world.run_until(secs(200), is_isolated).unwrap());
 }
@@ -197,9 +199,9 @@ fn sender_does_not_count_preempted_repair_as_failure() {
     (1..=2).for_each(|host| world.throttle(host, 3, ONE_MBIT));
     assert!(world.run_until(secs(20), |world| world.key_count(h(3)) > 0).unwrap());
     let failures = |world: &World| [1, 2].map(|host| world.status(h(host)).session_failures.clone());
-    let (failures_before, active_session_count) = (failures(&world), |world: &World| {
-        world.status(h(3)).members.iter().flat_map(|member| member.session).count()
-    });
+    let failures_before = failures(&world);
+    let active_session_count =
+        |world: &World| world.status(h(3)).members.iter().flat_map(|member| member.session).count();
     assert!(world.run_until(secs(20), |world| active_session_count(world) == 2).unwrap());
     assert!(world.run_until(secs(15), |world| active_session_count(world) == 1).unwrap());
     world.run_for(secs(5)).unwrap();

@@ -75,7 +75,7 @@ fn crash_with_slow_disk(world: &mut World) -> Result<(), Violation> {
     }
     world.run_past_next_publication(secs(8))?;
     world.inject(&Fault::SlowDisk { host: h(2), factor: 200_000, duration: secs(30) });
-    let Some(peer) = world.hosts.get(&h(2)).and_then(|h| h.member()).map(|member| member.node) else {
+    let Some(peer) = world.hosts.get(&h(2)).and_then(|host| host.member()).map(|member| member.node) else {
         return world.scenario_error("the host has no running member");
     };
     world.handle_core_event(h(1), Event::RepairRequest { peer });
@@ -152,15 +152,14 @@ fn restored_node_whose_vector_looks_complete(world: &mut World) -> Result<(), Vi
         return world.scenario_error("the watermark did not pass the write");
     }
     world.inject(&Fault::Restore { host: h(2), downtime: Duration::from_millis(100) });
-    let Some(peer) = world.hosts.get(&h(1)).and_then(|h| h.member()).map(|member| member.node) else {
+    let Some(peer) = world.hosts.get(&h(1)).and_then(|host| host.member()).map(|member| member.node) else {
         return world.scenario_error("the host has no running member");
     };
     world.run_for(Duration::from_millis(150))?;
     world.handle_core_event(h(2), Event::RepairRequest { peer });
     // The node serves immediately if the rule is disabled, and otherwise once it has caught up.
-    let is_serving_with_new_watermark = |world: &World| {
-        world.watermark_in_core(h(2)) >= write_time && world.refusal_reason(h(2), true).is_none()
-    };
+    let is_serving_with_new_watermark =
+        |world: &World| world.watermark_in_core(h(2)) >= write_time && world.accepts_writes(h(2));
     if !world.run_until(secs(5), is_serving_with_new_watermark)? {
         return world.scenario_error("the restored node did not start serving");
     }
@@ -187,7 +186,7 @@ fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation
     world.run_session(h(3), h(1))?;
     world.run_session(h(3), h(2))?;
     world.run_session(h(3), h(2))?;
-    let Some(peer) = world.hosts.get(&h(3)).and_then(|h| h.member()).map(|member| member.node) else {
+    let Some(peer) = world.hosts.get(&h(3)).and_then(|host| host.member()).map(|member| member.node) else {
         return world.scenario_error("the host has no running member");
     };
     world.handle_core_event(h(1), Event::RepairRequest { peer });
@@ -280,12 +279,12 @@ mod tests {
             world.inject(&Fault::BackUp { host: h(1) });
             world.put_acked(h(1), 1, "forgotten", None)?;
             let write_time = world.last_write_time(h(1), 1);
-            world.add_and_start_host(h(2), "n2", &[h(1)], false);
+            world.add_and_start_host(h(2), "n2", &[h(1)]);
             world.wait_until_serving(&[h(2)])?;
             world.run_for(secs(2))?;
             world.inject(&Fault::Pause { host: h(2), duration: secs(60) });
             world.inject(&Fault::Restore { host: h(1), downtime: Duration::from_millis(100) });
-            world.add_and_start_host(h(3), "n3", &[h(1)], false);
+            world.add_and_start_host(h(3), "n3", &[h(1)]);
             world.wait_until_serving(&[h(1), h(3)])?;
             world.run_for(secs(30))?;
             assert!(

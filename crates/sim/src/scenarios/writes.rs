@@ -4,7 +4,7 @@
 //! digests (a rateless IBLT), from which two nodes can compute their differences.
 //!
 //! In the scripts, `h(1)` is host 1. Keys are given by number, so `put_acked(h(2), 1, ...)` writes key 1 at
-//! host 2. The last argument of `read` selects whether it returns all siblings.
+//! host 2.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         description: "Two values of one key, written on opposite sides of a partition, have digests that \
                 collide in the sketch. Without a fallback to the Merkle tree, every session would miss the \
                 difference.",
-        configure: sketch_only,
+        configure: prefer_sketch_without_rumors,
         script: sketch_collision,
     },
     Scenario {
@@ -80,7 +80,7 @@ fn write_after_restore(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(3))?;
     world.put_acked(h(1), 1, "second", None)?;
     world.run_for(secs(10))?;
-    let (sibling_count, _) = world.read(h(2), 1, true)?;
+    let (sibling_count, _) = world.read_all_siblings(h(2), 1)?;
     if sibling_count == 2 { Ok(()) } else { world.scenario_error("expected both writes as siblings") }
 }
 
@@ -95,14 +95,14 @@ fn create_two_siblings(world: &mut World) -> Result<(), Violation> {
 
 fn overwrite_after_partial_read(world: &mut World) -> Result<(), Violation> {
     create_two_siblings(world)?;
-    let (value_count, context_token) = world.read(h(1), 1, false)?;
+    let (value_count, context_token) = world.read_winner(h(1), 1)?;
     if value_count != 1 {
         return world.scenario_error("expected a plain read to return one value");
     }
     if let Some(context_token) = context_token {
         world.put_acked(h(1), 1, "three", Some(&context_token))?;
     }
-    let (sibling_count, _) = world.read(h(2), 1, true)?;
+    let (sibling_count, _) = world.read_all_siblings(h(2), 1)?;
     if sibling_count == 2 { Ok(()) } else { world.scenario_error("expected two siblings") }
 }
 
@@ -110,7 +110,7 @@ fn merge_exceeds_sibling_limit(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     world.put_acked(h(1), 1, "base", None)?;
     world.run_for(secs(2))?;
-    let context_tokens = [world.read(h(1), 1, true)?.1, world.read(h(2), 1, true)?.1];
+    let context_tokens = [world.read_all_siblings(h(1), 1)?.1, world.read_all_siblings(h(2), 1)?.1];
     world.inject(&partition(&[1], secs(6)));
     for (host, context_token) in [h(1), h(2)].into_iter().zip(&context_tokens) {
         for write_number in 0..40 {
@@ -120,11 +120,11 @@ fn merge_exceeds_sibling_limit(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(8))?;
     // Hosts 1 and 2 may each have received only the other side's 40 siblings. A new member must receive all
     // 80 in one entry, which exceeds the limit.
-    world.add_and_start_host(h(3), "n3", &[h(1)], false);
+    world.add_and_start_host(h(3), "n3", &[h(1)]);
     world.run_for(secs(4))
 }
 
-fn sketch_only(config: &mut SimConfig) {
+fn prefer_sketch_without_rumors(config: &mut SimConfig) {
     config.core.fanout = 0;
     config.core.sessions.diff_preference = MethodPreference::Sketch;
 }
@@ -187,7 +187,7 @@ fn delete_arrives_before_value(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     world.inject(&partition(&[1], secs(3)));
     world.put_acked(h(1), 1, "value", None)?;
-    let (_, context_token) = world.read(h(1), 1, false)?;
+    let (_, context_token) = world.read_winner(h(1), 1)?;
     let Some(context_token) = context_token else {
         return world.scenario_error("the read returned no context token");
     };
@@ -195,7 +195,7 @@ fn delete_arrives_before_value(world: &mut World) -> Result<(), Violation> {
         return world.scenario_error(&reason);
     }
     world.run_for(secs(10))?;
-    let (value_count, _) = world.read(h(1), 1, true)?;
+    let (value_count, _) = world.read_all_siblings(h(1), 1)?;
     if value_count == 0 { Ok(()) } else { world.scenario_error("the value was not deleted") }
 }
 
