@@ -1,4 +1,6 @@
 //! The state of a simulated machine (a host) and of the node that runs on it.
+//!
+//! The *core* is the node's protocol state machine. It returns *actions*, which the simulator executes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -43,7 +45,8 @@ impl fmt::Display for HostId {
 pub struct HostSettings {
     /// The node's name.
     pub name: String,
-    /// The seeds through which the node joins: addresses, or host names that are resolved on every attempt.
+    /// The seed nodes through which the node joins: addresses, or host names that are resolved on every
+    /// attempt.
     pub seeds: Vec<String>,
     /// Whether a node that has seeds may create a new cluster. A node without seeds always creates one.
     pub can_create_cluster_despite_seeds: bool,
@@ -84,8 +87,8 @@ pub(crate) struct Host {
     /// The writer ID of the previous incarnation, if a corrupted record has just ended that incarnation. The
     /// next incarnation clears this field.
     pub(crate) writer_before_data_loss: Option<WriterId>,
-    /// Whether the test setup wrote the node's membership directly to its disk, and the node has not started
-    /// yet. On its first start, such a node can trust that its disk is not a restored backup.
+    /// Whether the test setup wrote the node's membership directly to its disk. The node can then trust that
+    /// the disk is not a restored backup. The first start clears this flag.
     pub(crate) has_prepopulated_disk: bool,
 }
 
@@ -105,12 +108,13 @@ pub(crate) struct BootstrappingNode {
 
 /// A running cluster member.
 pub(crate) struct Member {
-    /// The protocol state machine, which is the same as in production.
+    /// The production protocol state machine.
     pub(crate) core: Core,
     pub(crate) store: Store,
     pub(crate) engine: Arc<MemoryEngine>,
     pub(crate) clock: NodeClock,
     pub(crate) node: NodeId,
+    /// The writer ID of the current incarnation.
     pub(crate) incarnation: WriterId,
     pub(crate) cluster: ClusterId,
     pub(crate) digest_key: DigestKey,
@@ -124,15 +128,16 @@ pub(crate) struct Member {
     pub(crate) inbound: BTreeMap<NodeId, ConnectionId>,
     /// The keys that clients have written and that the core has not been told about yet.
     pub(crate) written_keys: WrittenKeys,
+    /// The time at which the core was last told about written keys.
     pub(crate) last_write_notification: Duration,
-    /// The merges that run concurrently with the core, each with its operation id.
+    /// The merges that run concurrently with the core, each with its operation ID.
     pub(crate) pending_merges: Vec<(u64, Vec<(Key, model::Entry)>)>,
-    /// The join requests that the core has not answered yet. Maps each reply id to the simulator's request
-    /// id.
+    /// The join requests that the core has not answered yet. Maps each reply ID to the simulator's request
+    /// ID.
     pub(crate) pending_join_requests: BTreeMap<ReplyId, u64>,
     pub(crate) last_reply_id: u64,
-    /// Whether this is the first incarnation after a process restart that found member metadata on disk. A
-    /// node exits if its seeds belong to another cluster, but only in such an incarnation.
+    /// Whether this is the first incarnation after a process restart that found member metadata on disk. Only
+    /// in that incarnation does the node exit if its seeds belong to another cluster.
     pub(crate) is_first_incarnation_after_restart: bool,
     /// The seeds' responses in the current polling round.
     pub(crate) seed_results: Vec<(String, SeedResult)>,
@@ -157,13 +162,13 @@ pub(crate) struct Flusher {
 /// A party that waits for a write to become durable.
 #[derive(Clone, Debug)]
 pub(crate) enum Waiter {
-    /// The core, with the id of its operation.
+    /// The core, with the ID of its operation.
     Core(u64),
-    /// The response to a peer's digest read.
+    /// The response to a peer's digest read (the fast path of a quorum read).
     DigestResponse(Box<DigestRpc>),
-    /// A client write. `dot` (the ID of the write) is `None` if the write created no dot. `changed` is true
-    /// if the write changed the entry. `replication` is set if other members must also store the write before
-    /// the client gets its response.
+    /// A client write. `dot` is the ID that the store assigned to the write, if it assigned one. `changed` is
+    /// true if the write changed the entry. `replication` is set if other members must also store the write
+    /// before the client gets its response.
     Client {
         write_id: u64,
         dot: Option<Dot>,

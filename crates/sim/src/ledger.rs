@@ -1,8 +1,9 @@
 //! The ledger is the ground truth against which the checks compare the nodes. It records every write, the
 //! writes that replaced it, whether it was acknowledged, and whether a fault destroyed it.
 //!
-//! The *watermark* is the time up to which every member has every write, so older tombstones can be purged.
-//! The *expiry horizon* is the time up to which expired values can be removed.
+//! A *dot* is the ID of a write: a hybrid logical clock (HLC) timestamp and a writer ID. The *watermark* is
+//! the time up to which every member has every write, so older tombstones can be purged. The *expiry horizon*
+//! is the time up to which expired values can be removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +31,8 @@ pub(crate) struct LedgerWrite {
     pub(crate) acknowledged: bool,
     /// Whether a fault destroyed at least one copy of the write.
     pub(crate) lost_a_copy: bool,
-    /// Whether the write is expected to be lost: faults destroyed every copy, or a restored node gave it a
-    /// timestamp that the cluster's watermark may already have passed.
+    /// Whether the write is expected to be lost. Either faults destroyed every copy, or a node that was
+    /// restored from a backup assigned a timestamp that the cluster's watermark may already have passed.
     pub(crate) is_loss_expected: bool,
     /// Whether a node moved the write from its store to a quarantine file, which operators can inspect.
     pub(crate) quarantined: bool,
@@ -52,7 +53,8 @@ impl LedgerWrite {
     }
 }
 
-/// A delete that was acknowledged to its client.
+/// A client's delete. It is kept in `Ledger::pending_deletes` until it is acknowledged, and then in
+/// `Ledger::acked_deletes`.
 #[derive(Clone, Debug)]
 pub(crate) struct AckedDelete {
     pub(crate) cluster: ClusterId,
@@ -70,9 +72,9 @@ pub(crate) struct Ledger {
     pub(crate) last_hlc_by_writer: BTreeMap<WriterId, Hlc>,
     pub(crate) last_hlc_by_node: BTreeMap<NodeId, Hlc>,
     pub(crate) acked_deletes: Vec<AckedDelete>,
-    /// The deletes that are not acknowledged yet, by write id.
+    /// The deletes that are not acknowledged yet, by write ID.
     pub(crate) pending_deletes: BTreeMap<u64, AckedDelete>,
-    /// Every *promise* (a persisted vote for an eviction), as `(voter, target, evictor)`.
+    /// Every persisted vote (a *promise*) for the eviction of a member, as `(voter, target, evictor)`.
     pub(crate) promises: BTreeSet<(NodeId, NodeId, NodeId)>,
     /// For each member, the latest time at which it *published* (gossiped) its replication progress.
     pub(crate) published_times: BTreeMap<(ClusterId, NodeId), Hlc>,
@@ -86,10 +88,10 @@ pub(crate) struct Ledger {
     /// The highest expiry horizon that each cluster has ever persisted.
     pub(crate) max_horizons: BTreeMap<ClusterId, Hlc>,
     /// For each membership version, the hash of its member set when the checks first saw that version. The
-    /// hash also has the type `MembershipVersion`.
+    /// type `MembershipVersion` serves for both the version and the hash.
     pub(crate) member_sets_by_version: BTreeMap<(ClusterId, MembershipVersion), MembershipVersion>,
     /// The membership that was last checked on each host, as
-    /// `(version, number of ids, number of removed ids)`.
+    /// `(version, number of IDs, number of removed IDs)`.
     pub(crate) last_checked_memberships: BTreeMap<HostId, (MembershipVersion, usize, usize)>,
     /// The nodes that any member has removed. A removed node may not know of its removal.
     pub(crate) removed_nodes: BTreeSet<NodeId>,
@@ -97,8 +99,8 @@ pub(crate) struct Ledger {
     pub(crate) admitted_nodes: BTreeSet<(ClusterId, NodeId)>,
     /// Contains `(a, b)` if node `a` has ever persisted a membership that includes node `b`.
     pub(crate) known_member_pairs: BTreeSet<(NodeId, NodeId)>,
-    /// The nodes that were restored from a backup and are still unvalidated: no session has checked yet
-    /// whether their disks are out of date.
+    /// The nodes that were restored from a backup and are still unvalidated: no anti-entropy session has
+    /// checked yet whether their disks are out of date.
     pub(crate) unvalidated_restored_nodes: BTreeSet<NodeId>,
     /// The nodes that were ever restored from a backup.
     pub(crate) ever_restored_nodes: BTreeSet<NodeId>,
@@ -108,8 +110,8 @@ pub(crate) struct Ledger {
     pub(crate) data_loss_count: u64,
     /// The values of writes whose response said that nothing was stored.
     pub(crate) rejected_values: BTreeSet<(Key, Bytes)>,
-    /// The successful `If-Match` writes. The key is the host and the dot of the value that the condition
-    /// matched. The value is the dot of the new write.
+    /// The successful `If-Match` writes. Maps `(host, dot that the condition matched)` to the dot of the new
+    /// write.
     pub(crate) successful_if_match_writes: BTreeMap<(HostId, Dot), Dot>,
     /// The removals that an operator forced, as `(remover, target)`. For a forced leave, the remover is the
     /// target.

@@ -1,6 +1,6 @@
-//! A deterministic simulator for whole clusters. It runs the production protocol core, bootstrap and store in
-//! one thread, against a simulated network, disks, clocks and clients. It injects faults and checks the
-//! invariants after each step.
+//! A deterministic simulator for whole clusters. It runs the production code for the protocol state machine
+//! (the *core*), for joining a cluster and for storage. All nodes share one thread and run against a
+//! simulated network, disks, clocks and clients. It injects faults and checks the invariants after each step.
 //!
 //! All randomness derives from one seed, so the same seed produces the same events, byte for byte.
 //!
@@ -9,7 +9,7 @@
 //! | `world` | the hosts, the event queue and the seeded random number generators |
 //! | `trace` | a hash of all events, and an optional readable log |
 //! | `host`, `disk`, `clock` | a simulated machine with its node, disk and clocks |
-//! | `lifecycle`, `seeds`, `driver` | starting and stopping nodes, joining a cluster, and executing the core's actions |
+//! | `lifecycle`, `seeds`, `driver` | starting and stopping nodes, joining a cluster, and executing the actions that the core requests |
 //! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
 //! | `client`, `reads`, `digest_reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
 //! | `checks` | the invariant checks |
@@ -29,7 +29,8 @@
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives; `crates/node/src/driver/runtime/inbound.rs` decodes |
 //! | `client`, `reads`, `digest_reads`, `quorum` | `crates/node/src/driver/service/`, which serves writes and reads |
 //!
-//! Change both sides together. Where they differ, the simulator does not test the production behaviour.
+//! Change the simulator and the production code together. Where they differ, the simulator does not test the
+//! production behaviour.
 
 pub mod checks;
 pub mod client;

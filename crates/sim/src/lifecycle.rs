@@ -1,6 +1,6 @@
 //! The lifecycle of a simulated node: starting, stopping and crashing.
 //!
-//! An incarnation is one run of a member under one writer id. It ends when the process exits or finds a
+//! An incarnation is one run of a member under one writer ID. It ends when the process exits or finds a
 //! corrupted record. A host's `epoch` increases whenever a process or an incarnation starts or ends. The
 //! simulator drops events that were scheduled in an earlier epoch.
 
@@ -25,8 +25,8 @@ use crate::host::{Flusher, Host, HostId, HostState, Member, ObservedState};
 use crate::world::{SimEvent, World, build_contact};
 
 impl World {
-    /// Starts the node's process. The node resumes as a member if its disk has member metadata, and
-    /// bootstraps otherwise.
+    /// Starts the node's process. The node resumes as a member if its disk has member metadata, and otherwise
+    /// bootstraps (joins or creates a cluster).
     pub(crate) fn start(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         if !host.is_down() || host.permanent_exit_reason.is_some() {
@@ -44,9 +44,9 @@ impl World {
             self.hosts.get_mut(&id).is_some_and(|host| std::mem::take(&mut host.has_prepopulated_disk));
         match meta_file.and_then(|meta_file| meta_file.decode()) {
             Some(mut meta) => {
-                // If the test setup wrote this disk, it cannot be an old backup. The node may therefore trust
-                // it, like a node that has just created a cluster. `just_founded` is never persisted, so it
-                // must be set after decoding.
+                // If the test setup wrote this disk, it cannot be an old backup. `just_founded` makes the
+                // node trust its disk, as if the node had just created the cluster. The flag is never
+                // persisted, so it must be set after decoding.
                 meta.stability.just_founded = has_prepopulated_disk;
                 self.start_incarnation(id, meta, /* is_first_incarnation_after_restart */ true);
             }
@@ -72,8 +72,8 @@ impl World {
             return self.exit_with_error(id, &reason);
         }
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        // A cluster can mix storage engines. Hosts with an even id therefore get an engine that can lose some
-        // writes while it retains later ones, as fjall can.
+        // A cluster can mix storage engines. Hosts with an even ID therefore get an engine that, like fjall,
+        // can lose an earlier write and keep a later one.
         let new_engine = if id.0.is_multiple_of(2) {
             MemoryEngine::with_out_of_order_write_loss
         } else {
@@ -133,9 +133,9 @@ impl World {
         saved.then_some(()).ok_or_else(|| "cannot write the member metadata".into())
     }
 
-    /// Opens the store and drops its corrupted records. The new incarnation has a new writer id, so the
-    /// contexts of its writes do not cover the lost writes. Peers therefore send the lost writes again
-    /// instead of treating them as superseded.
+    /// Opens the store and drops its corrupted records. The new incarnation has a new writer ID, so the
+    /// version vectors of its writes do not include the lost writes. Peers therefore send the lost writes
+    /// again instead of treating them as superseded.
     fn open_store(&mut self, id: HostId, meta: &mut Meta, engine: Arc<MemoryEngine>) -> Option<Store> {
         let is_disk_full = self.hosts.get(&id).is_some_and(|host| host.disk.files.borrow().is_full);
         let (mut corrupt_count, rules) = (0, self.core_config.rules);
@@ -189,6 +189,7 @@ impl World {
         }
     }
 
+    /// Makes `member` the host's running node, and executes the first actions of its protocol state machine.
     fn install_member(
         &mut self,
         id: HostId,
@@ -201,8 +202,9 @@ impl World {
         host.epoch += 1;
         host.state = HostState::Member(Box::new(member));
         let epoch = host.epoch;
-        self.trace
-            .log(now, || format!("{id} starts an incarnation{}", if is_behind { ", behind" } else { "" }));
+        self.trace.log(now, || {
+            format!("{id} starts an incarnation{}", if is_behind { " and must catch up" } else { "" })
+        });
         self.check_opened_store(id, is_behind);
         self.execute_actions(id, initial_actions);
         if let Some(reason) = stop_reason {
@@ -287,7 +289,7 @@ impl World {
     pub(crate) fn exit_with_error(&mut self, id: HostId, reason: &str) {
         self.trace.log(self.now, || format!("{id} exits: {reason}"));
         if let Some(host) = self.hosts.get_mut(&id) {
-            // The argument is a share in thousandths, so all unflushed writes survive.
+            // `Prefix` is in thousandths, so all unflushed writes survive.
             host.disk.crash(SurvivingWrites::Prefix(1_000));
         }
         self.record_loss_of_unflushed_writes(id);

@@ -1,5 +1,8 @@
 //! The simulated network: addresses, delays, loss and partitions, and a model of the production transport's
 //! connections.
+//!
+//! A *frame* is a message on a connection (TCP in production). A *datagram* is a connectionless message
+//! (UDP).
 
 mod delivery;
 mod handshake;
@@ -54,7 +57,7 @@ impl Default for NetworkConfig {
     }
 }
 
-/// The retransmission delay of a frame stops growing once it has reached this limit.
+/// A frame is not lost again once its total retransmission delay has reached this limit.
 const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// The optional protocol features of every connection. All simulated nodes support all of them.
@@ -131,12 +134,12 @@ impl Network {
         self.listeners.insert(address.to_owned(), host);
     }
 
-    /// Assigns a permanent host name to a host.
+    /// Assigns a permanent DNS name to a host.
     pub(crate) fn register_dns_name(&mut self, host: HostId, name: String) {
         self.dns_names.insert(name, host);
     }
 
-    /// Returns the host that has the given address or host name.
+    /// Returns the host that has the given address or DNS name.
     pub(crate) fn resolve(&self, address: &str) -> Option<HostId> {
         self.listeners.get(address).or_else(|| self.dns_names.get(address)).copied()
     }
@@ -163,7 +166,7 @@ impl Network {
     }
 
     /// Starts or stops dropping a host's outgoing or incoming datagrams. Connections are not affected. Calls
-    /// nest, like those of `block`.
+    /// nest, so each call that enables a filter needs its own call that disables it.
     pub(crate) fn set_datagram_filter(
         &mut self,
         host: HostId,
@@ -210,6 +213,7 @@ impl Network {
 
     fn rng(&mut self, from: HostId, to: HostId) -> &mut StdRng {
         let rng_source = self.rng_source;
+        // No host has the ID 0, so it can stand for all receivers.
         let to = if self.uses_rng_per_sender { HostId(0) } else { to };
         let new_rng = || rng_source.derive("network", [u64::from(from.0), u64::from(to.0)]);
         self.rngs.entry((from, to)).or_insert_with(new_rng)
@@ -256,6 +260,7 @@ impl Network {
         // Draw all random numbers even if some go unused, so that a fault does not change the numbers that
         // later messages get.
         let (loss_roll, duplicate_roll) = (rng.random_range(0..1_000), rng.random_range(0..1_000));
+        // The second delay is for the duplicate, which tends to arrive later.
         let delays = [self.sample_delay(from, to, bytes), self.sample_delay(from, to, bytes) * 3];
         let is_lost =
             loss_roll < loss_permille || self.is_blocked(from, to) || self.is_datagram_filtered(from, to);

@@ -1,4 +1,4 @@
-//! Generates the plan of a random run from a seed: its hosts, requests and faults, each with a time.
+//! Generates the plan of a random run from a numeric seed: its hosts, requests and faults, each with a time.
 //!
 //! The whole plan is fixed before the run starts. When a failing run is shrunk to a minimal case, one fault
 //! can therefore be removed without changing anything else.
@@ -90,7 +90,7 @@ impl Plan {
         let hosts = random_hosts(host_count, &mut rng);
         let mut ops = random_workload(host_count, end, &mut rng_source.derive("clients", [0, 0]));
         if options.use_request_options {
-            // The label "terms" only selects the random stream. Renaming it would change the plan of every
+            // Labels such as "terms" only select a random stream. Renaming one would change the plan of every
             // seed.
             options::add_request_options(host_count, end, &mut ops, &mut rng_source.derive("terms", [0, 0]));
         }
@@ -124,7 +124,7 @@ impl Plan {
         ));
         faults.extend(random_degradations(hosts.len() as u16, end, &mut rng_source.derive("stalls", [0, 0])));
         faults.sort_by_key(|(at, _)| *at);
-        // In half of the cases, flood a node with requests just as it detects a corrupted record.
+        // For half of the corrupted records, flood the node with requests just as it detects the corruption.
         for (at, fault) in &faults {
             if let Fault::BitRot { host, detected_after, .. } = fault
                 && rng.random_ratio(1, 2)
@@ -189,6 +189,7 @@ fn random_hosts(host_count: u16, rng: &mut StdRng) -> Vec<(HostId, HostSettings,
     hosts
 }
 
+/// Generates the base workload: reads, writes and deletes of a few hot keys.
 fn random_workload(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let key_count = rng.random_range(1..8);
     let request_count = rng.random_range(30..300_u64);
@@ -247,12 +248,13 @@ fn sibling_burst(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Durat
         };
         (start + Duration::from_micros(1 + value), op)
     };
+    // The values start at 1,000 so that they differ from those of the base workload.
     let writes = (1_000..1_080).zip(hosts.iter().take(2).cycle()).map(write);
     std::iter::once((start, read)).chain(writes).collect()
 }
 
-/// Generates writes to hundreds of keys within seconds, so that Merkle trees grow and tree walks take several
-/// round trips.
+/// Generates writes to hundreds of keys within seconds, so that the Merkle trees grow and comparing them
+/// takes several round trips.
 fn bulk_key_writes(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let key_count = rng.random_range(200..1_000_u16);
     let start = rng.random_range(500_000..end.as_micros() as u64);
@@ -284,8 +286,8 @@ fn bulk_key_writes(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
     (0..key_count).map(&mut build_op).collect()
 }
 
-/// Generates a few values of 100 KiB to 9 MiB, which are replicated in chunks. A link can transfer all of
-/// them within 20 seconds.
+/// Generates a few values of 100 KiB to 9 MiB, which are replicated in chunks. Their total size is limited to
+/// what a link can transfer in 20 seconds.
 fn large_value_writes(
     host_count: u16,
     end: Duration,
@@ -324,8 +326,8 @@ fn random_faults(
     rng: &mut StdRng,
 ) -> Vec<(Duration, Fault)> {
     let fault_count = *[0, 2, 5, 10, 20, 30].choose(rng).unwrap_or(&5);
-    // Replacing a member needs a majority of the members, so the plan loses only a minority of the disks. A
-    // cluster of two may still lose one.
+    // Replacing a member needs a majority of the members, so the plan loses only a minority of the disks. As
+    // an exception, a cluster of two may lose one disk.
     let mut disk_loss_budget = usize::from(host_count.saturating_sub(1) / 2).max(1);
     let mut faults = Vec::new();
     for _ in 0..fault_count {
@@ -342,7 +344,7 @@ fn random_faults(
 }
 
 /// Generates occasional operator actions: a node leaves, or an operator evicts a member after a long outage.
-/// These actions are rarer in runs that also lose a disk.
+/// These actions are half as likely in runs that also lose a disk.
 fn operator_actions(
     host_count: u16,
     end: Duration,
@@ -466,6 +468,8 @@ fn random_duration(rng: &mut impl Rng, min_ms: u64, max_ms: u64) -> Duration {
     Duration::from_millis(rng.random_range(min_ms..=upper_ms.max(min_ms)))
 }
 
+/// Picks one fault. The width of each range in the `match` is the fault's relative weight. `disk_loss_budget`
+/// is the number of disks that the plan may still lose.
 fn random_fault(
     host_count: u16,
     options: PlanOptions,

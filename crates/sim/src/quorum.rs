@@ -1,5 +1,5 @@
-//! Client requests that wait for other members. This mirrors the production driver's use of
-//! [`gossip::quorum`].
+//! Simulates client requests that wait for other members. This mirrors the production driver's use of
+//! [`gossip::quorum`]. The *core* is a node's protocol state machine.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::world::{SimEvent, World};
 /// The replication that a write requires once it is durable at its coordinator.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicationTarget {
-    /// The number of members that must store the write, including the coordinator.
+    /// The consistency level: the number of members that must store the write, including the coordinator.
     pub(crate) quorum: HowMany,
     pub(crate) deadline: Duration,
     pub(crate) entry: Entry,
@@ -56,7 +56,7 @@ impl World {
         status.map_or(Ok(1), |status| required_members(status, quorum))
     }
 
-    /// Registers a waiting request and returns the id that the core's response will carry.
+    /// Registers a waiting request and returns the ID that the core's response will carry.
     pub(crate) fn register_pending_op(&mut self, op: PendingOp) -> ReplyId {
         self.last_reply_id += 1;
         let reply = ReplyId(self.last_reply_id);
@@ -64,15 +64,16 @@ impl World {
         reply
     }
 
-    /// Queues an event for the host's core (its protocol state machine). The event is delivered after the
-    /// current one, at the same simulated time.
+    /// Queues an event for the host's core. The event is delivered after the current one, at the same
+    /// simulated time.
     pub(crate) fn schedule_core_event(&mut self, host: HostId, event: Event) {
         let (now, epoch) = (self.now, self.epoch_of(host));
         self.event_queue.push(now, SimEvent::CoreEvent { host, epoch, event: Box::new(event) });
     }
 
-    /// Starts to replicate a write that is durable at its coordinator. No rumor is queued, because the
-    /// replication requests already deliver the write to the other members.
+    /// Starts to replicate a write that is durable at its coordinator. The write is not also gossiped as a
+    /// rumor, because the replication requests already deliver it to the other members. `dot` is the ID of
+    /// the write.
     pub(crate) fn start_replication(
         &mut self,
         host: HostId,
@@ -103,7 +104,7 @@ impl World {
                     Ok(()) => context_token
                         .into_iter()
                         .for_each(|context_token| self.remember_context_token(context_token)),
-                    // The write has already been sent to the other members.
+                    // The write has already been sent to the other members, so it needs no rumor.
                     Err(QuorumError::TooFewResponses(_)) => {}
                     // The write may not have been sent to any member, so it must be spread as a rumor.
                     Err(_) => self.queue_written_key(host, key.clone()),

@@ -23,20 +23,22 @@ pub(crate) struct PendingRead {
     pub(crate) client_context: Option<ClientContext>,
     /// The writes that the response must reflect.
     pub(crate) expectation: crate::checks::ReadExpectation,
+    /// The state of the fast path, which compares only the digests of the members' entries.
     pub(crate) digest_read: Option<PendingDigestRead>,
-    /// `None` once the full read has started.
+    /// The parameters of the slow path, or `None` once that read has started.
     pub(crate) unstarted_full_read: Option<FullRead>,
 }
 
 /// The parameters of a read that the protocol core performs by fetching and merging the members' entries.
 #[derive(Debug)]
 pub(crate) struct FullRead {
+    /// The consistency level: how many members must respond.
     quorum: HowMany,
     deadline: Duration,
 }
 
 impl World {
-    /// Reads a key from the node's local store.
+    /// Reads a key from the node's local store. Returns only the winning value unless `all_siblings` is set.
     pub fn get(&mut self, host: HostId, key: &Key, all_siblings: bool) -> OpResult {
         self.stats.requests += 1;
         if let Some(reason) = self.refusal_reason(host, /* is_write */ false) {
@@ -112,7 +114,7 @@ impl World {
         OpResult::Pending
     }
 
-    /// Passes a pending read to the protocol core, unless the core already has it.
+    /// Starts the full read for a pending read, unless it has already started.
     pub(crate) fn start_full_read(&mut self, host: HostId, reply: ReplyId) {
         let now = self.now;
         let Some(read) = self.pending_read_mut(reply) else { return };

@@ -65,8 +65,8 @@ fn execute(plan: &Plan, world: &mut World) -> Option<Violation> {
     world.run_for(plan.end).and_then(|()| world.run_until_quiescent()).err()
 }
 
-/// Removes as many faults as possible from a failing plan, and then as many requests as possible. The same
-/// check must still fail afterwards. Tries at most `runs_max` candidate plans.
+/// Removes as many faults as possible from a failing plan, and then as many requests as possible. A removal
+/// is kept only if the same check still fails. Tries at most `runs_max` candidate plans.
 #[must_use]
 pub fn shrink(plan: &Plan, runs_max: usize) -> Plan {
     let mut shrunk = plan.clone();

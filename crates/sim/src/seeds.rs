@@ -1,6 +1,6 @@
-//! Simulates the requests that a node sends to its seeds. A new node sends them to join a cluster. A member
-//! sends them to check that its seeds belong to its cluster. This module mirrors the production driver's use
-//! of [`gossip::bootstrap`].
+//! Simulates the requests that a node sends to its seeds (the nodes that it is configured to contact first).
+//! A new node sends them to join a cluster. A member sends them to check that its seeds belong to its
+//! cluster. This module mirrors the production driver's use of [`gossip::bootstrap`].
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -39,13 +39,14 @@ pub(crate) struct SeedRequest {
     epoch: u64,
     /// The seed's host, or `None` if its address did not resolve.
     seed_host: Option<HostId>,
+    /// The encoded `JoinRequest`. Both purposes use this message.
     request: Bytes,
     purpose: SeedRequestPurpose,
 }
 
 #[derive(Clone, Debug)]
 enum SeedRequestPurpose {
-    /// The node is trying to join a cluster or to found (create) a new one.
+    /// The node is trying to join a cluster or to create a new one.
     Bootstrap { attempt: u64 },
     /// A member is checking that its seeds belong to its cluster. `started_with_data` is set for the first
     /// poll after the process started from an existing data directory.
@@ -53,7 +54,7 @@ enum SeedRequestPurpose {
 }
 
 impl World {
-    /// Starts the bootstrap, in which the node joins a cluster or creates a new one.
+    /// Starts the bootstrap, in which the node joins a cluster or creates (*founds*) a new one.
     pub(crate) fn start_bootstrap(&mut self, id: HostId) {
         let now = self.now;
         let Some(request) = self.build_join_request(id, None) else { return };
@@ -142,12 +143,12 @@ impl World {
         let Some(meta) = meta else {
             return self.exit_with_error(id, "the cluster could not be founded");
         };
-        self.trace.log(self.now, || format!("{id} founds {cluster}"));
+        self.trace.log(self.now, || format!("{id} creates cluster {cluster}"));
         self.become_member(id, meta);
     }
 
     fn handle_joined(&mut self, id: HostId, mut meta: Meta) {
-        self.trace.log(self.now, || format!("{id} joined {}", meta.cluster));
+        self.trace.log(self.now, || format!("{id} joins cluster {}", meta.cluster));
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let generate_key = || DigestKey(host.rng.random());
         meta.digest_key =
@@ -178,6 +179,7 @@ impl World {
         let Some(SeedRequest { request, .. }) = self.seed_requests.get(&request_id) else { return };
         let request = request.clone();
         let now = self.now;
+        // The label is only an input to the trace hash.
         self.trace.hash_message(now, to, "ask", &request);
         let Some(host) = self.hosts.get_mut(&to) else { return };
         let wall_ms = host.wall_clock.unix_ms(now);
@@ -252,8 +254,8 @@ impl World {
         }
     }
 
-    /// Polls a member's seeds, if necessary, to check that they belong to the member's cluster. `is_first_poll` is
-    /// set for the first poll of an incarnation (one run of the node as a member).
+    /// Polls a member's seeds, if necessary, to check that they belong to the member's cluster.
+    /// `is_first_poll` is set for the first poll of an incarnation (one run of the node as a member).
     pub(crate) fn poll_seeds(&mut self, id: HostId, is_first_poll: bool) {
         let Some(host) = self.hosts.get(&id) else { return };
         let Some(member) = host.member() else { return };

@@ -1,5 +1,5 @@
-//! Simulates low-bandwidth links. Frames are transmitted one after another, lost packets are retransmitted,
-//! and datagrams share the router's queue with frames.
+//! Simulates low-bandwidth links. Frames (messages on connections) are transmitted one after another, and
+//! their lost packets are retransmitted. Datagrams wait in the same router queue as frames.
 
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ pub struct ThrottledLink {
 }
 
 impl ThrottledLink {
+    /// Returns the time that it takes to put `bytes` on the link.
     fn serialization_delay(self, bytes: usize) -> Duration {
         Duration::from_micros(bytes as u64 * 1_000_000 / u64::from(self.bytes_per_second.max(1)))
     }

@@ -48,7 +48,7 @@ pub struct SimConfig {
     /// They always save the tokens from reads.
     pub retain_context_tokens_from_writes: bool,
     /// Whether quorum reads skip the comparison of digests and always merge the members' entries. A real node
-    /// does this while it has no RPC connection to a peer.
+    /// skips the comparison while it has no RPC connection to a peer.
     pub disable_digest_reads: bool,
 }
 
@@ -63,7 +63,7 @@ pub struct RunStats {
     pub requests: u64,
     /// Writes acknowledged.
     pub acknowledged_writes: u64,
-    /// Frames delivered.
+    /// Frames (messages on connections) delivered.
     pub frames: u64,
     /// Invariant checks performed.
     pub checks: u64,
@@ -94,11 +94,14 @@ impl RunStats {
 
 /// A scheduled event.
 ///
-/// A host's *epoch* increases whenever its process or incarnation starts or ends. An event with an `epoch` is
-/// dropped if the host's epoch has changed by the time the event is due.
+/// A host's *epoch* increases whenever its node starts or stops, which includes the in-process restart after
+/// a corrupted record. An event with an `epoch` is dropped if the host's epoch has changed by the time the
+/// event is due.
 ///
 /// `Hello` and `Welcome` are the two messages of a connection's handshake. `Delivery` is the arrival of a
-/// frame. `WriteNotification` tells the protocol core which keys were written. `Op` is a client request.
+/// frame. `WriteNotification` tells the protocol core which keys were written. `Op` is a client request. The
+/// `Digest` events belong to the fast path of a quorum read, which compares only digests. `DigestReadSlow`
+/// fires when that path has taken too long.
 #[derive(Debug)]
 pub(crate) enum SimEvent {
     Start { host: HostId },
@@ -148,12 +151,13 @@ pub struct World {
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
     pub(crate) violation: Option<Violation>,
+    /// The context tokens that clients have saved for later requests.
     pub(crate) context_tokens: Vec<crate::client::ReceivedContextToken>,
     /// See [`SimConfig::retain_context_tokens_from_writes`].
     pub(crate) retain_context_tokens_from_writes: bool,
     /// See [`SimConfig::disable_digest_reads`].
     pub(crate) disable_digest_reads: bool,
-    /// The context tokens of writes that are not acknowledged yet, by write id.
+    /// The context tokens of writes that are not acknowledged yet, by write ID.
     pub(crate) pending_write_tokens: BTreeMap<u64, crate::client::ReceivedContextToken>,
     pub(crate) last_write_id: u64,
     /// The client requests that are waiting for other members.
@@ -384,8 +388,8 @@ impl World {
     }
 }
 
-/// Returns the DNS name that other nodes use for `host` in their seed lists. The name stays valid when the
-/// host's address changes.
+/// Returns the DNS name that other nodes use for `host` in their lists of seed nodes. The name stays valid
+/// when the host's address changes.
 pub(crate) fn seed_name(host: HostId) -> String {
     format!("{host}.example:7711")
 }

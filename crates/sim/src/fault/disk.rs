@@ -10,6 +10,7 @@ use crate::host::HostId;
 use crate::world::World;
 
 impl World {
+    /// Injects a `Fault::DiskFull` or a `Fault::FlushFailure`, and schedules its end after `duration`.
     pub(crate) fn inject_disk_failure(&mut self, id: HostId, duration: Duration, fault: &Fault) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         if matches!(fault, Fault::DiskFull { .. }) {
@@ -23,13 +24,15 @@ impl World {
         self.schedule_fault_end(duration, fault);
     }
 
-    /// Limits the data that the host's store accepts from other members to `bytes` more bytes of values.
+    /// Lets the host's store accept at most `bytes` more bytes of values from other members.
     pub(super) fn set_peer_budget(&self, id: HostId, bytes: u64) {
         if let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) {
             member.store.set_peer_budget(bytes);
         }
     }
 
+    /// Injects a `Fault::SlowDisk`, `Fault::NoSpaceForPeers` or `Fault::HungDisk`, and schedules its end
+    /// after `duration`.
     pub(super) fn degrade_disk(&mut self, id: HostId, duration: Duration, fault: &Fault) {
         let until = self.now + duration;
         let Some(disk) = self.hosts.get_mut(&id).map(|host| &mut host.disk) else { return };
@@ -52,15 +55,14 @@ impl World {
         }
         let is_stopped = host.member().is_some_and(|member| member.store.stop_reason().is_some());
         if is_stopped {
-            // Kill the process without a power loss. `Prefix` is in thousandths, so all unflushed writes
-            // survive.
+            // `Prefix` is in thousandths, so all unflushed writes survive.
             self.crash(id, SurvivingWrites::Prefix(1_000), /* power_loss */ false);
         }
         self.schedule_restart(id, Duration::from_millis(500), /* new_address */ false);
     }
 
     /// Flips one bit in a stored record. `record_permille` selects the record by its position among all
-    /// records, in thousandths.
+    /// records, in thousandths. The fault ends after `detected_after`.
     pub(crate) fn inject_bit_rot(
         &mut self,
         id: HostId,
@@ -95,10 +97,11 @@ impl World {
         self.check_acknowledged_writes_survive();
     }
 
-    /// Scrubs the host's whole store to detect corrupted records.
+    /// Verifies every record in the host's store, to detect corruption.
     pub(crate) fn scrub(&mut self, id: HostId) {
         let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) else { return };
-        // A corrupted record stops the store, and `recover_corrupted_stores` handles that.
+        // The result is not needed: a corrupted record stops the store, which `recover_corrupted_stores` then
+        // reopens.
         let _ = member.store.scrub(None, u64::MAX);
     }
 

@@ -1,5 +1,5 @@
-//! Frame delivery, modelled on the production transport. Two members have one connection per direction, and
-//! each connection delivers frames in order and at most once.
+//! The delivery of frames (protocol messages), modelled on the production transport. Two members have one
+//! connection per direction, and each connection delivers frames in order and at most once.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::{CAPABILITIES, LOCAL_DELAY};
 use crate::host::HostId;
 use crate::world::{SimEvent, World};
 
-/// Identifies a connection. Ids are assigned in dial order.
+/// Identifies a connection. IDs are assigned in dial order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ConnectionId(pub(crate) u64);
 
@@ -39,8 +39,10 @@ pub(crate) struct SimConnection {
     pub(crate) acceptor_epoch: u64,
     pub(crate) cluster: ClusterId,
     pub(crate) dialer_node: NodeId,
+    /// The writer ID of the dialer's current run (its *incarnation*).
     pub(crate) dialer_incarnation: WriterId,
     pub(crate) acceptor_node: NodeId,
+    /// The acceptor's incarnation, or `None` before the handshake.
     pub(crate) acceptor_incarnation: Option<WriterId>,
     /// Whether the dialer's protocol state machine considers the connection open. `acceptor_open` is the same
     /// for the acceptor.
@@ -62,7 +64,8 @@ pub(crate) struct SimConnection {
 }
 
 impl World {
-    /// Queues a frame for a peer.
+    /// Queues a frame for a peer. `out_frame` is the encoded form of `frame`, which is passed only for the
+    /// traffic statistics.
     pub(crate) fn send(
         &mut self,
         host: HostId,
@@ -80,8 +83,8 @@ impl World {
         Ok(())
     }
 
-    /// Transmits the queued frames that are ready. For the remaining frames, dials the peer if there is no
-    /// connection, or requests a flush if they carry data that is not durable yet.
+    /// Transmits the queued frames that are ready. If there is no connection, dials the peer instead. If a
+    /// frame must wait because its data is not durable yet, requests a flush.
     pub(crate) fn drain_queue(&mut self, host: HostId, peer: NodeId) {
         let (now, rules) = (self.now, self.core_config.rules);
         let Some(member) = self.hosts.get_mut(&host).and_then(|host| host.member_mut()) else { return };
@@ -270,8 +273,9 @@ impl World {
         }
     }
 
-    /// Breaks a connection. The host `closed_by` notices immediately, and the other end notices after a
-    /// network delay or a timeout. With `timed_out`, both ends notice immediately.
+    /// Breaks a connection. The host `closed_by` notices immediately. Any other end notices after a network
+    /// delay, or after the idle timeout if the hosts are partitioned. With `timed_out`, both ends notice
+    /// immediately.
     pub(crate) fn break_connection(&mut self, id: ConnectionId, closed_by: Option<HostId>, timed_out: bool) {
         let now = self.now;
         let Some(conn) = self.connections.get_mut(&id) else { return };

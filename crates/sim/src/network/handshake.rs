@@ -22,13 +22,14 @@ const HELLO_BYTES: usize = 200;
 const WELCOME_BYTES: usize = 100;
 
 impl World {
+    /// Starts to connect to `peer`, if a dial attempt is due.
     pub(crate) fn dial(&mut self, host: HostId, peer: NodeId) {
         let (now, mut is_due) = (self.now, false);
         // `expedite_dial` queues a second dial event without removing the original one. Only the event that
         // fires first may take effect.
         self.with_outbound(host, peer, |outbound| {
             is_due = outbound.next_dial_at.take_if(|at| *at <= now).is_some();
-            // A dial that starts now uses up the pending request to skip the backoff.
+            // A dial that starts now makes `skip_backoff` unnecessary.
             outbound.skip_backoff &= !is_due;
         });
         let Some(sim_host) = self.hosts.get(&host).filter(|_| is_due) else { return };
@@ -105,8 +106,8 @@ impl World {
         let Some(host) = self.hosts.get_mut(&to) else { return };
         let (address, is_running) = (host.address.clone(), !host.is_down());
         if host.member().is_none() {
-            // The host is down, or its node has not joined a cluster yet.
-            // Only a running node counts as having refused the connection.
+            // Either the host is down, or its node is running but has not joined a cluster yet. Only the
+            // second case counts as a refusal.
             return self.fail_dial(id, now + return_delay, is_running);
         }
         let wire_versions = |host: HostId| self.hosts.get(&host).map(|host| host.wire_versions);
@@ -139,7 +140,8 @@ impl World {
         if let Some(previous_inbound) = previous_inbound
             .filter(|previous_inbound| self.is_superseded(*previous_inbound, Side::Acceptor, new_connection))
         {
-            // The core must learn that the old connection closed before it learns of the new one.
+            // The protocol state machine must learn that the old connection closed before it learns of the
+            // new one.
             self.handle_connection_lost(previous_inbound, Side::Acceptor);
             self.event_queue.push(
                 now + return_delay,
@@ -181,7 +183,8 @@ impl World {
         self.event_queue.push(now + return_delay, SimEvent::Welcome { conn: id });
     }
 
-    /// Returns whether `new_connection` replaces the connection `id`. `side` is the local end of `id`.
+    /// Returns whether `new_connection` replaces the connection `id`. `side` is the end of `id` at the host
+    /// that has the new connection.
     fn is_superseded(&self, id: ConnectionId, side: Side, new_connection: Connection) -> bool {
         let Some(conn) = self.connections.get(&id) else { return false };
         let (dialed, peer_incarnation) = match side {

@@ -12,8 +12,8 @@ use rand::{Rng, RngExt};
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
-/// The conditional writes in a race write numbers from this one upwards, so that their values differ from
-/// those of other requests.
+/// The first value that racing conditional writes use. It keeps their values distinct from those of other
+/// requests.
 const RACE_VALUES_START: u64 = 40_000;
 
 /// Gives random options to half of the requests, and adds quorum requests and races between conditional
@@ -42,6 +42,7 @@ pub(super) fn add_request_options(
 }
 
 fn random_options(kind: OpKind, rng: &mut StdRng) -> RequestOptions {
+    // `HowMany` is the consistency level. Its default is one member.
     let two_members = HowMany::Members(NonZeroU16::MIN.saturating_add(1));
     let is_read = matches!(kind, OpKind::Get | OpKind::GetAll);
     let quorums = [HowMany::Quorum, HowMany::Quorum, HowMany::default(), two_members, HowMany::All];
@@ -73,6 +74,7 @@ fn conditional_write_race(
         true => Condition::IfNoneMatch,
         false => Condition::IfMatch { with_context_token: rng.random() },
     };
+    // Index 0 selects the most recent context token, which is the one from the read.
     let context_token_index = (condition != Condition::IfNoneMatch).then_some(0);
     let read = Op { host, key_number, kind: OpKind::GetAll, context_token_index: None, options: None };
     let mut write = |value: u64| {

@@ -2,7 +2,8 @@
 //! that the other members expect them to have.
 //!
 //! The *watermark* is the time up to which every member has every write. A node's *summary vector* records,
-//! for each member, the time up to which the node has that member's data.
+//! for each member, the time up to which the node has that member's data. A *session* is one round of
+//! anti-entropy between two members, and a *rumor* is a new write that is gossiped immediately.
 //!
 //! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and
 //! `put_acked(host, n, ..)` writes key n.
@@ -21,15 +22,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::DataLossResetsVector,
         description: "A node loses a tombstone and then syncs with the only member that still has the \
-                deleted value. If the node kept its summary vector, that member would appear to have seen \
-                the delete. The tombstone would be collected, and the value would reappear.",
+                deleted value. If the node kept its summary vector, the other member would appear to have \
+                seen the delete. The tombstone would be garbage-collected, and the value would reappear.",
         configure: short_purge_grace,
         script: lost_tombstone,
     },
     Scenario {
         rule: Rule::DigestKeyFromCluster,
-        description: "Two members have the same data. If each used its own digest key, their roots would \
-                never match.",
+        description: "Two members have the same data. If each used its own digest key, their Merkle roots \
+                would never match.",
         configure: default_config,
         script: shared_digest_key,
     },
@@ -53,7 +54,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         rule: Rule::WithholdUndecidableEntries,
         description: "Two nodes each lose a different record, and sync while partitioned from the two intact \
                 members. Neither can tell whether a missing value was lost or overwritten. If they served \
-                after that session, a write could replace a value that its coordinator does not have.",
+                clients after that session, a write could replace a value that its coordinator does not \
+                have.",
         configure: default_config,
         script: session_between_two_behind_nodes,
     },
@@ -67,8 +69,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::MarkBehindIfBelowWatermark,
         description: "A partitioned node loses a record. If it served before syncing with another member, a \
-                new write to that key would replace the lost value without having seen it, because a write \
-                covers everything up to the watermark.",
+                new write to that key would replace the lost value without having seen it. This is because a \
+                write replaces every value that is older than the watermark.",
         configure: default_config,
         script: write_over_lost_record,
     },
@@ -138,6 +140,7 @@ fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
     }
     let watermark = world.watermark_in_store(h(2));
     world.add_and_start_host(h(4), "n4", &[h(1)]);
+    // Advance in small steps, to stop after host 4 learns the watermark but before it receives any data.
     for _ in 0..100_000 {
         if world.watermark_in_store(h(4)) >= watermark {
             break;

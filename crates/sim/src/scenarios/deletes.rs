@@ -4,6 +4,11 @@
 //! reports that they *publish* every ten seconds. A tombstone is garbage-collected once the watermark has
 //! passed it, and is purged from disk after a grace period.
 //!
+//! A *session* is one round of anti-entropy between two members, and a *rumor* is a new write that is
+//! gossiped immediately. A *dot* is the ID of a write or delete, and includes its timestamp.
+//!
+//! Each scenario shows what goes wrong if its `rule` is disabled.
+//!
 //! In the scripts, `h(1)` is host 1. Keys are given by number, so `put_acked(h(2), 1, ...)` writes key 1 at
 //! host 2.
 
@@ -24,24 +29,24 @@ use crate::world::{SimConfig, World};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::DeleteMakesDot,
-        description: "A partitioned node deletes an old value that every member has. If the delete created \
-                no dot, its tombstone would already be below the watermark and would be collected. The value \
-                would reappear when the partition ends.",
+        description: "A partitioned node deletes an old value that every member has. If the delete got no \
+                timestamp of its own, its tombstone would already be below the watermark and would be \
+                garbage-collected. The value would reappear when the partition ends.",
         configure: short_purge_grace_without_rumors,
         script: delete_of_old_value,
     },
     Scenario {
         rule: Rule::ExactContexts,
         description: "A value reaches all three members. While one is down, the others overwrite it \
-                repeatedly and restart between writes. If they dropped old writers to keep the context \
-                small, the first value would reappear as a sibling when the member returns.",
+                repeatedly and restart between writes. If they dropped old writer IDs to keep the version \
+                vector small, the first value would reappear as a sibling when the member returns.",
         configure: default_config,
         script: restarts_and_overwrites_while_member_is_down,
     },
     Scenario {
         rule: Rule::SessionUsesSnapshotRoots,
-        description: "Two nodes receive continuous writes, so their current roots are never equal. Sessions \
-                must still complete, or the watermark would not advance until the writes stop.",
+        description: "Two nodes receive continuous writes, so their current Merkle roots are never equal. \
+                Sessions must still complete, or the watermark would not advance until the writes stop.",
         configure: high_latency_without_rumors,
         script: continuous_writes,
     },
@@ -56,8 +61,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::PurgeAfterGrace,
         description: "A connection stalls while a session is sending a value. Meanwhile the value is \
-                deleted, and the watermark passes the delete. The frame then arrives in the session, which \
-                is still open. If the tombstone had been purged, the value would reappear.",
+                deleted, and the watermark passes the delete. The value then arrives, and its session is \
+                still open. If the tombstone had been purged, the value would reappear.",
         configure: long_session_timeout,
         script: delayed_session_frame,
     },
@@ -125,6 +130,7 @@ fn restarts_and_overwrites_while_member_is_down(world: &mut World) -> Result<(),
     world.run_for(secs(1))?;
     world.inject(&Fault::Crash {
         host: h(2),
+        // `Prefix` is in thousandths, so all unflushed writes survive.
         surviving: SurvivingWrites::Prefix(1_000),
         power_loss: false,
         downtime: secs(25),
@@ -167,7 +173,8 @@ fn continuous_writes(world: &mut World) -> Result<(), Violation> {
         Ok(())
     } else {
         Err(format!(
-            "the watermark of two healthy nodes did not advance during {elapsed_secs} s of writes, because no session completed"
+            "the watermark of two healthy nodes did not advance during {elapsed_secs} s of writes, \
+             because no session completed"
         ))
     };
     world.record_check("watermark", result);

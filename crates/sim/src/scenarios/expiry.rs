@@ -1,5 +1,8 @@
 //! Scenarios for values with a TTL. The *expiry horizon* is the latest time that the clocks of a majority of
 //! the members have reached. An expired value is removed from disk once the horizon passes its expiry time.
+//!
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and `put_acked(host, n,
+//! ..)` writes key n.
 
 use std::time::Duration;
 
@@ -29,16 +32,16 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::EntryKeepsLatestExpiry,
         description: "A permanent value is overwritten by one with a TTL, while a member that has the \
-                permanent value is partitioned. If the entry were removed when the new value expires, the \
-                old value would reappear when that member returns.",
+                permanent value is cut off by a partition. If the entry were removed when the new value \
+                expires, the old value would reappear when that member returns.",
         configure: default_config,
         script: expiring_value_replaces_permanent_value,
     },
     Scenario {
         rule: Rule::TtlCountsFromHorizon,
         description: "A coordinator whose timestamps lag by over a minute accepts a value with a TTL of 30 \
-                seconds. If the TTL counted from its clock, the acknowledged value would already be expired \
-                at every other member.",
+                seconds. If the TTL started at the coordinator's time, the acknowledged value would already \
+                be expired at every other member.",
         configure: default_config,
         script: coordinator_with_slow_clock,
     },
@@ -59,7 +62,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         rule: Rule::AdvanceByElapsedTime,
-        description: "A node founds a cluster while its clock is a year ahead. The clock is corrected, and \
+        description: "A node creates a cluster while its clock is a year ahead. The clock is corrected, and \
                 other nodes join. A value with a TTL of five seconds must still expire on time, and \
                 tombstones must be collected, without waiting a year for the clocks to catch up.",
         configure: default_config,

@@ -1,10 +1,12 @@
 //! Scenarios for members that leave or are evicted.
 //!
-//! `h(n)` is host number n. The scenarios use these terms:
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and
+//! `put_acked(host, n, ..)` writes key n. The scenarios use these terms:
 //!
 //! - The *watermark* is the time up to which every member has every write. It is computed from the *summary
 //!   vectors*, in which the members publish how much of each other's data they have.
-//! - A context covers every write up to its *floor*, a time that is taken from the watermark.
+//! - A *context* is the version vector of the writes that a client has seen. It also covers every write up to
+//!   its *floor*, a time that is taken from the watermark.
 //! - A member's *addition* is the record of its admission. Its *introducer* is the member that admitted it.
 //! - An *orphan* is a node that joined during a partition. The members on the other side evicted its
 //!   introducer without knowing of the new node.
@@ -42,8 +44,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::RemoveLateAdditions,
         description: "A partitioned member admits a new node. The other members evict that member, and their \
-                watermark passes the time of the addition. If the new node remained a member, their next \
-                writes would replace its writes without having seen them.",
+                watermark passes the time of the admission. If the new node remained a member, the others \
+                would overwrite its values without having seen them.",
         configure: with_gc,
         script: orphan_reaches_cluster_after_partition,
     },
@@ -141,6 +143,7 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     // while those of the other hosts advance.
     world.inject(&Fault::ClockJump { host: h(3), delta_ms: -60_000 });
     world.run_for(secs(10))?;
+    // This write makes the members publish new summary vectors, which an idle member does not do.
     world.put_acked(h(1), 2, "an idle member would not publish", None)?;
     world.run_for(secs(30))?;
     world.inject(&partition(&[1], secs(20)));
@@ -156,6 +159,7 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     }
     world.inject(&Fault::Crash {
         host: h(3),
+        // `Prefix` is in thousandths, so all unflushed writes survive.
         surviving: SurvivingWrites::Prefix(1_000),
         power_loss: true,
         downtime: secs(300),
@@ -182,6 +186,7 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     for host in [h(1), h(2)] {
         let (value_count, _) = world.read_all_siblings(host, 1)?;
         if value_count > 0 {
+            // "quiet" is the name of the check that the cluster converges to the right data.
             world.record_check(
                 "quiet",
                 Err(format!("{host} has a deleted value although {} had seen the delete", h(2))),
@@ -342,9 +347,9 @@ mod tests {
     use crate::host::HostSettings;
     use crate::world::seed_name;
 
-    /// Host 2 force-evicts the other members. From then on, its watermark no longer implies that they have
-    /// its writes. Host 2 must therefore not trust the floor of a context token from an evicted member, even
-    /// if its own watermark has passed that floor.
+    /// Host 2 force-evicts the other members. From then on, host 2's watermark does not imply that they have
+    /// host 2's writes. Host 2 must therefore not trust the floor of a context token from an evicted member,
+    /// even if its own watermark has passed that floor.
     #[test]
     fn context_token_from_force_evicted_member_does_not_overwrite_unseen_value() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
@@ -364,10 +369,10 @@ mod tests {
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Regression test for random seed 700049931. A new node is admitted but cannot persist its membership,
-    /// because its disk is full. Its introducer then starts to leave, and the new node sends a second join
-    /// request. A leaving member normally rejects join requests. The introducer must accept this request,
-    /// because the new node is already a member and no other member can take over the data.
+    /// A new node is admitted but cannot persist its membership, because its disk is full. Its introducer
+    /// then starts to leave, and the new node sends a second join request. A leaving member normally rejects
+    /// join requests. The introducer must accept this request, because the new node is already a member and
+    /// no other member can take over the data. The random run with seed 700049931 found this case.
     #[test]
     fn leaving_member_readmits_node_that_failed_to_persist_join() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });

@@ -1,6 +1,7 @@
 //! Tests that demonstrate the known limitations listed in `docs/internals/forgetting.md`.
 //!
-//! The *watermark* is the time up to which every member is assumed to have every write.
+//! The *watermark* is the time up to which every member is assumed to have every write. `h(n)` is host n, and
+//! `put_acked(host, n, ..)` writes key n.
 
 use std::time::Duration;
 
@@ -34,8 +35,8 @@ impl World {
     }
 }
 
-/// Restored members wait one minute to hear from members that joined after the backup. Then they assume that
-/// they are the whole cluster.
+/// Members that were restored from backups wait one minute to hear from members that joined after the backup.
+/// Then they assume that they are the whole cluster.
 #[test]
 fn restored_members_remove_newer_member_after_one_minute_of_silence() {
     let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
@@ -45,8 +46,8 @@ fn restored_members_remove_newer_member_after_one_minute_of_silence() {
     assert!(world.watermark_in_core(h(1)) >= write_time, "the watermark still waits for host 3");
     world.run_for(secs(60)).unwrap();
     // Hosts 1 and 2 do not know host 3, although their watermark has passed the time at which it joined. They
-    // therefore treat it as removed. Host 3 was verified in sync with them before the restore, so it wrongly
-    // assumes that they still have its write.
+    // therefore treat it as removed. Before the restore, host 3 had verified that it was in sync with them.
+    // It therefore wrongly assumes that they still have its write.
     let third_member = world.hosts.get(&h(3)).and_then(|host| host.member()).unwrap();
     assert_eq!(
         third_member.status.as_ref().map(|status| status.serving.clone()),

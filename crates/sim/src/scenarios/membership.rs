@@ -1,4 +1,7 @@
 //! Scenarios for joining a cluster, replacing members, failure detection and the pruning of removed node IDs.
+//!
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and `put_acked(host, n,
+//! ..)` writes key n.
 
 use std::time::Duration;
 
@@ -24,8 +27,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         rule: Rule::RandomClusterId,
-        description: "Two nodes that are allowed to found a cluster start on opposite sides of a partition, \
-                and each founds one. Both clusters have data when the partition ends, so they must stay \
+        description: "Two nodes that are allowed to create a cluster start on opposite sides of a partition, \
+                and each creates one. Both clusters have data when the partition ends, so they must stay \
                 separate.",
         configure: default_config,
         script: two_founders,
@@ -39,15 +42,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         rule: Rule::JoinReplacesDownMember,
-        description: "A member's disk is wiped, and it rejoins under the same name with a new ID. If it did \
-                not replace the old ID, that ID would stay in the membership forever.",
+        description: "A member's disk is wiped, and it rejoins under the same name with a new ID. If the new \
+                ID did not replace the old one, the old ID would stay in the membership forever.",
         configure: default_config,
         script: wiped_member_rejoins,
     },
     Scenario {
         rule: Rule::ReplacementIsEviction,
-        description: "A member is partitioned from one of its two peers, and a second node with the member's \
-                name asks that peer to admit it. A single peer must not be able to replace the member.",
+        description: "A member is cut off from one of its two peers. A new node asks that peer for admission \
+                under the member's name. A single peer must not be able to replace the member.",
         configure: default_config,
         script: second_node_with_same_name,
     },
@@ -63,7 +66,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         rule: Rule::CollectRemovedMembers,
         description: "A partitioned member admits a new node. On the other side, nodes join and leave until \
                 the members start to prune removed IDs. If they pruned up to their current time, they would \
-                treat the new node, which they do not know yet, as already removed.",
+                treat the new node as already removed when they learn of it.",
         configure: low_id_pruning_threshold,
         script: join_during_id_pruning,
     },
@@ -119,6 +122,7 @@ fn read_at_joining_node(world: &mut World) -> Result<(), Violation> {
     }
     world.run_for(secs(3))?;
     world.add_and_start_host(h(3), "n3", &[h(1)]);
+    // Read every 50 µs for up to two seconds, to hit the short time in which the node has no data yet.
     for _ in 0..40_000 {
         world.run_for(Duration::from_micros(50))?;
         // The read may be refused. If it succeeds, the invariant checks verify its result.
@@ -171,7 +175,7 @@ fn second_wiped_member_rejoins_soon_after_first() {
 
 // The next scenario covers members that are reachable by connections but not by heartbeats.
 
-/// Long enough to outlast the scenario and the wait for quiescence that follows it.
+/// Long enough to outlast the scenario and the wait for convergence that follows it.
 const FOREVER: std::time::Duration = secs(3_600);
 
 fn all_datagrams_lost(world: &mut World) -> Result<(), Violation> {
@@ -318,14 +322,14 @@ mod tests {
     #[test]
     fn repeated_replacement_keeps_membership_bounded() {
         let max_ids = replace_nodes_repeatedly(200, 64);
-        assert!((32..128).contains(&max_ids), "a membership had {max_ids} ids");
+        assert!((32..128).contains(&max_ids), "a membership had {max_ids} IDs");
     }
 
     #[test]
     #[ignore = "takes minutes: cargo test -p mangrove-sim default_id_limit -- --ignored"]
     fn default_id_limit_keeps_membership_bounded() {
         let max_ids = replace_nodes_repeatedly(1_100, CoreConfig::default().membership_gc_threshold);
-        assert!((512..IDS_MAX).contains(&max_ids), "a membership had {max_ids} ids");
+        assert!((512..IDS_MAX).contains(&max_ids), "a membership had {max_ids} IDs");
     }
 
     /// A node is evicted while it is down, and restarts after all members have pruned its ID.
@@ -341,6 +345,7 @@ mod tests {
             let downtime = secs(240);
             world.inject(&Fault::Crash {
                 host: h(4),
+                // `Prefix` is in thousandths, so all unflushed writes survive.
                 surviving: SurvivingWrites::Prefix(1_000),
                 power_loss: false,
                 downtime,
@@ -425,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn keeps_running_if_seeds_are_members_that_founded_new_clusters() {
+    fn keeps_running_if_seeds_are_members_that_created_new_clusters() {
         let mut world = world_with_two_clusters();
         world.stop_and_set_seeds(h(3), &[1, 2].map(|id| gossip_address(h(id), 0)));
         for id in [1, 2] {

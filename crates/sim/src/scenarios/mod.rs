@@ -1,10 +1,11 @@
-//! One scripted run for each safety rule that the simulator can disable. A scenario passes with its rule
-//! enabled, and an invariant check fails with the rule disabled. This shows that the checks are able to fail.
+//! One scripted run (a *scenario*) for each safety rule that the simulator can disable. With its rule
+//! enabled, a scenario passes. With the rule disabled, an invariant check fails. This shows that the checks
+//! are able to fail.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `deletes` | tombstones, and the ways in which deleted values could reappear |
-//! | `vectors` | the watermark (a time up to which every member has every write), and the summary vectors from which it is computed |
+//! | `vectors` | the watermark (a time up to which every member has every write), and the per-member progress reports (summary vectors) from which it is computed |
 //! | `writes` | client writes and their replication |
 //! | `expiry` | values with a TTL, and when they may be removed |
 //! | `behind` | nodes that may lack data because they lost a record or have just joined |
@@ -88,7 +89,7 @@ impl Scenario {
 
 fn default_config(_: &mut SimConfig) {}
 
-/// Disables rumors, so that writes spread only through anti-entropy sessions.
+/// Disables rumors (the gossip of new writes), so that writes spread only through anti-entropy sessions.
 fn without_rumors(config: &mut SimConfig) {
     config.core.fanout = 0;
 }
@@ -102,6 +103,7 @@ const fn h(id: u16) -> HostId {
     HostId(id)
 }
 
+/// Returns a fault that separates the hosts in `group` from all other hosts.
 fn partition(group: &[u16], duration: Duration) -> Fault {
     Fault::Partition { group: group.iter().copied().map(HostId).collect(), one_way: false, duration }
 }
@@ -307,8 +309,8 @@ impl World {
         self.scenario_error(&format!("no session between {initiator} and {responder} completed"))
     }
 
-    /// Runs a session between every pair of hosts. It does so twice, so that each member's summary vector
-    /// reaches all the others. A *summary vector* states which writes a member has.
+    /// Runs a session between every pair of hosts. Each pair syncs twice, so that each member's summary
+    /// vector reaches all the others. A *summary vector* states which writes a member has.
     fn sync_all_pairs(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         for _ in 0..2 {
             for (index, initiator) in hosts.iter().enumerate() {
@@ -327,14 +329,15 @@ impl World {
         self.run_for(secs(10) - offset + margin)
     }
 
-    /// Returns the watermark that the host's protocol core has computed.
+    /// Returns the watermark that the host's protocol state machine has computed. Compare
+    /// `watermark_in_store`.
     fn watermark_in_core(&self, host: HostId) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|host| host.member());
         member.map_or(model::Hlc::ZERO, |member| member.core.meta().stability.watermark)
     }
 
-    /// Returns the timestamp of the latest write to a key that the host knows of, or zero if the host has no
-    /// entry for the key.
+    /// Returns the latest write timestamp in the host's entry for a key, or zero if the host has no such
+    /// entry.
     fn last_write_time(&self, host: HostId, key_number: u16) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|host| host.member());
         let entry =

@@ -1,6 +1,8 @@
 //! Scenarios for reads and writes that wait for several members.
 //!
-//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n.
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n. `HowMany` is the
+//! consistency level of a request. `without_rumors` disables the gossip of new writes, so that members can
+//! lag behind.
 
 use std::num::NonZeroU16;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Tests with slow or stalled links, hung disks and idle clusters.
+//!
+//! `h(n)` is host n. A *session* is one round of anti-entropy between two members. A *repair* is a session
+//! that transfers data.
 
 use std::time::Duration;
 
@@ -20,7 +23,7 @@ const SATELLITE: ThrottledLink =
 const ONE_MBIT: ThrottledLink =
     ThrottledLink { bytes_per_second: 125_000, round_trip: Duration::from_millis(20), loss_permille: 0 };
 
-/// Starts a cluster. A `fanout` of 0 disables rumors, so that writes spread only by repair.
+/// Starts a cluster. Each new write is gossiped to `fanout` members. With 0, writes spread only by repair.
 fn start_cluster_with_fanout(member_count: u16, fanout: usize) -> World {
     let mut config = SimConfig { seed: 1, ..SimConfig::default() };
     config.core.fanout = fanout;
@@ -91,7 +94,7 @@ fn large_values_replicate_over_satellite_link_near_line_rate() {
         let timeout = secs(bytes as u64 / 8_000 * 5 / 4 + 45);
         assert!(
             world.run_until(timeout, |world| world.key_count(h(2)) == 1).unwrap(),
-            "{bytes} bytes, fanout {fanout}"
+            "a value of {bytes} bytes did not arrive in time with fanout {fanout}"
         );
     }
 }
@@ -143,7 +146,7 @@ fn slow_peers_do_not_block_repair_of_fast_peer() {
         world.run_for(secs(19)).unwrap();
         assert!(
             world.run_until(secs(30), |world| world.key_count(h(2)) == 300).unwrap(),
-            "beside {slow_peer_count} slow peers"
+            "the fast peer did not catch up while {slow_peer_count} slow peers were being repaired"
         );
         assert!(
             (3..slow_peer_count + 3).all(|host| world.key_count(h(host)) < 300),
@@ -289,6 +292,7 @@ fn member_with_full_disk_accepts_only_deletes_and_catches_up() {
     assert_eq!(world.key_count(h(3)), 1);
     assert!(world.repair_stalled_for(h(3)).is_some());
     assert_eq!(world.status(h(3)).majority_repair.last_error.as_ref().unwrap().kind, "disk_full");
+    // The node must not retry in a tight loop.
     assert!(world.status(h(3)).session_failures["disk_full"] < 30);
     assert!(
         world

@@ -5,7 +5,8 @@
 //! vectors, so every member has every write up to that time.
 //!
 //! A node cannot tell whether it was only restarted or was restored from a backup. After every start it is
-//! therefore *unvalidated*, until a session with a peer shows that its disk is not an old backup.
+//! therefore *unvalidated*, until a session (a round of anti-entropy) with a peer shows that its disk is not
+//! an old backup.
 //!
 //! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and
 //! `put_acked(host, n, ..)` writes key n.
@@ -26,9 +27,9 @@ use crate::world::{World, seed_name};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::PublishOnlyDurable,
-        description: "A session delivers a delete to a node with a slow disk, so the roots match before the \
-                delete is durable. If the node published its summary vector now and then lost power, the \
-                others would collect the tombstone while the value is still on its disk.",
+        description: "A session delivers a delete to a node with a slow disk, so the Merkle roots match \
+                before the delete is durable. If the node published its summary vector now and then lost \
+                power, the others would collect the tombstone while the value is still on its disk.",
         configure: manual_sessions,
         script: crash_with_slow_disk,
     },
@@ -50,17 +51,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::CapOwnComponentUntilValidated,
         description: "A node is restored from a backup that lacks one of its own writes, which the watermark \
-                has already passed. The other members' clocks are ahead. If the node claimed all of its own \
-                writes up to the present, its summary vector would look complete, and a new write would \
+                has already passed. The other members' clocks are ahead. If the node claimed to have all of \
+                its own writes up to the present, its summary vector would look complete. A new write would \
                 replace the missing one without having seen it.",
         configure: manual_sessions,
         script: restored_node_whose_vector_looks_complete,
     },
     Scenario {
         rule: Rule::RestartIsReconfiguration,
-        description: "A and B have a write that C lacks, and B's clock is ahead. A is restored from a backup \
-                without the write, and syncs with C and then with B. If C's earlier session with B still \
-                counted, all summary vectors would look complete although C has never seen the write.",
+        description: "Members A and B have a write that C lacks, and B's clock is ahead. A is restored from \
+                a backup without the write, and syncs with C and then with B. If C's earlier session with B \
+                still counted, all summary vectors would look complete although C has never seen the write.",
         configure: manual_sessions,
         script: restored_node_advances_peer_vector,
     },
@@ -205,10 +206,10 @@ mod tests {
     use super::*;
     use crate::world::SimConfig;
 
-    /// Host 2's clock is fast, so the other members' vectors come to cover future timestamps of host 2. The
-    /// host is then restored from a backup, and its clock is corrected. Its new writes now get timestamps
-    /// that those vectors already claim to cover. The claims must be ignored. Otherwise host 2's next
-    /// publication would move the watermark past a write that no other member has.
+    /// Host 2's clock is fast, so its component in the other members' vectors is in the future. The host is
+    /// then restored from a backup, and its clock is corrected. Its new writes now get timestamps that those
+    /// vectors already claim to cover. Those components must be ignored. Otherwise host 2's next publication
+    /// would move the watermark past a write that no other member has.
     #[test]
     fn reused_timestamps_do_not_advance_watermark() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
@@ -267,9 +268,9 @@ mod tests {
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Regression test for seed 10037219. Host 1 created the cluster and is restored from a backup taken
-    /// before host 2 joined. It then admits host 3 while host 2 is paused. Hosts 1 and 3 both lack host 2's
-    /// data, so their sessions must not advance the watermark.
+    /// Host 1 created the cluster and is restored from a backup taken before host 2 joined. It then admits
+    /// host 3 while host 2 is paused. Hosts 1 and 3 both lack host 2's data, so their sessions must not
+    /// advance the watermark. The random run with seed 10037219 found this case.
     #[test]
     fn restored_founder_is_not_validated_by_its_new_member() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });

@@ -1,10 +1,11 @@
 //! Scenarios for client writes and their replication.
 //!
 //! A *dot* identifies a write by its writer ID and timestamp. A *sketch* is a compact encoding of a set of
-//! digests (a rateless IBLT), from which two nodes can compute their differences.
+//! digests (a rateless IBLT), from which two nodes can compute their differences. They do so in a *session*,
+//! one round of anti-entropy.
 //!
-//! In the scripts, `h(1)` is host 1. Keys are given by number, so `put_acked(h(2), 1, ...)` writes key 1 at
-//! host 2.
+//! Each scenario shows what goes wrong if its `rule` is disabled. In the scripts, `h(1)` is host 1. Keys are
+//! given by number, so `put_acked(h(2), 1, ...)` writes key 1 at host 2.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -170,6 +171,7 @@ fn values_by_sketch_symbol(world: &World, host: HostId) -> BTreeMap<u32, u32> {
         let entry =
             coordinator::put(Entry::default(), None, dot, new_value, watermark, &world.limits).ok()?;
         let digest = entry.digest(&key(1), &member.digest_key);
+        // Scale the low 64 bits of the digest to the range of the field.
         Some(((u128::from(digest as u64) * (PRIME - 1)) >> 64) as u32)
     };
     (0..20_000).filter_map(|candidate| Some((sketch_symbol(candidate)?, candidate))).collect()
@@ -244,7 +246,7 @@ mod tests {
             }
             if seed % 2 == 1 {
                 world.run_for(Duration::from_millis(1)).unwrap();
-                // `Prefix(500)` keeps the oldest 500 thousandths of the unflushed writes.
+                // `Prefix` is in thousandths, so the older half of the unflushed writes survives.
                 world.inject(&crash(SurvivingWrites::Prefix(500)));
             }
             world.run_for(secs(20)).unwrap();
@@ -258,6 +260,6 @@ mod tests {
             );
             assert!(!second_store.has_deferred_index_keys(), "seed {seed}");
         }
-        assert!(runs_with_reordering > 0);
+        assert!(runs_with_reordering > 0, "no run completed its merges out of order");
     }
 }
