@@ -340,7 +340,7 @@ impl Tree {
     /// four, and are dropped otherwise.
     fn install_grown_leaves(&mut self, leaves: Level) {
         let old_leaves = std::mem::replace(&mut self.leaves, leaves);
-        if old_leaves.bits().is_multiple_of(LEAF_BITS_MIN) {
+        if old_leaves.bits().is_multiple_of(LEVEL_BITS) {
             self.inner_levels.push(old_leaves);
         }
     }

@@ -324,10 +324,10 @@ impl Entry {
                     survivors.extend(remote_only);
                 }
                 Some(Ordering::Equal) => {
-                    let (Some(a), Some(b)) = (local.next(), remote.next()) else { break };
-                    outcome.dot_collisions += usize::from(a.hash != b.hash);
-                    outcome.changed |= b.hash > a.hash;
-                    survivors.push(if b.hash > a.hash { b.clone() } else { a });
+                    let (Some(ours), Some(theirs)) = (local.next(), remote.next()) else { break };
+                    outcome.dot_collisions += usize::from(ours.hash != theirs.hash);
+                    outcome.changed |= theirs.hash > ours.hash;
+                    survivors.push(if theirs.hash > ours.hash { theirs.clone() } else { ours });
                 }
             }
         }

@@ -133,7 +133,7 @@ impl FromStr for Tags {
         }
         let mut tags = Vec::new();
         loop {
-            let (weak_prefix, quoted) = rest.strip_prefix("W/").map_or(("", rest), |strong| ("W/", strong));
+            let (weak_prefix, quoted) = rest.strip_prefix("W/").map_or(("", rest), |quoted| ("W/", quoted));
             let (tag, after_tag) =
                 quoted.strip_prefix('"').and_then(|tag| tag.split_once('"')).ok_or(TagsError)?;
             if tag.bytes().any(|byte| byte <= b' ' || byte == 0x7f) {

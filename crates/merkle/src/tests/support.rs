@@ -165,16 +165,16 @@ impl SearchResult {
 }
 
 /// Runs one side of a search, and collects its outgoing messages and differing entries.
-pub struct SearchDriver<'a, F> {
-    snapshot: &'a F,
+pub struct SearchDriver<'a, S> {
+    snapshot: &'a S,
     pub search: DiffSearch,
     pub differing: Vec<SnapshotEntry>,
     pub outbox: Vec<Vec<u8>>,
     pub is_done: bool,
 }
 
-impl<'a, F: SnapshotReader> SearchDriver<'a, F> {
-    pub fn new(snapshot: &'a F, search: DiffSearch) -> SearchDriver<'a, F> {
+impl<'a, S: SnapshotReader> SearchDriver<'a, S> {
+    pub fn new(snapshot: &'a S, search: DiffSearch) -> SearchDriver<'a, S> {
         SearchDriver { snapshot, search, differing: Vec::new(), outbox: Vec::new(), is_done: false }
     }
 
@@ -268,9 +268,9 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
 }
 
 /// Delivers the messages of one turn to the other side. Returns false if there were none.
-fn deliver<F: SnapshotReader>(
+fn deliver<S: SnapshotReader>(
     messages: Vec<Vec<u8>>,
-    receiver: &mut SearchDriver<'_, F>,
+    receiver: &mut SearchDriver<'_, S>,
     message_sizes_by_turn: &mut Vec<Vec<usize>>,
 ) -> Result<bool, DiffError> {
     if messages.is_empty() {
@@ -300,14 +300,14 @@ pub fn any_store_pair(
     variant_count: u8,
 ) -> impl Strategy<Value = (StoreData, StoreData)> {
     let entry = (any_token(), 0..2_u8, 0..variant_count);
-    (vec(entry, 0..entries_max), 0..6_u8).prop_map(|(entries, differing_variant_count)| {
+    (vec(entry, 0..entries_max), 0..6_u8).prop_map(|(entries, variant_threshold)| {
         let (mut a, mut b) = (StoreData::new(), StoreData::new());
         for (token, key, variant) in entries {
             let insert = |data: &mut StoreData, version| {
                 data.insert((token, [key].into()), synthetic_digest(token, &[key], version))
             };
             match variant {
-                variant if variant >= differing_variant_count => {
+                variant if variant >= variant_threshold => {
                     insert(&mut a, 0);
                     insert(&mut b, 0);
                 }

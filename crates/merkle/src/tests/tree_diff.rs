@@ -171,7 +171,7 @@ fn rejects_message_while_busy_without_changing_state() {
 
 #[test]
 fn search_is_deterministic() {
-    let run = || {
+    let run_search = || {
         let a = build_store((0..9_000).map(|key_number| (key_number, 0)), 9_000);
         let b =
             build_store((50..9_050).map(|key_number| (key_number, u64::from(key_number % 500 == 0))), 9_000);
@@ -199,5 +199,5 @@ fn search_is_deterministic() {
         }
         sent
     };
-    assert_eq!(run(), run());
+    assert_eq!(run_search(), run_search());
 }

@@ -80,7 +80,8 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
     // The total is 2^32, because `copied_fraction` is a fixed-point fraction that runs from 0 to 2^32.
-    let (started, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
+    let (progress_total, is_quiet) = (1 << 32, false);
+    let (started, mut progress) = (Instant::now(), StatusLine::new(progress_total, is_quiet));
     let mut report_progress = |status: ConversionProgress| {
         progress.update(status.copied_fraction, || pluralize(status.rows, "row", "rows"))
     };

@@ -95,10 +95,10 @@ async fn delete_by_prefix(
         return print_result(total, arguments);
     }
     let encoded_prefix = keys::percent_encode(&range.prefix);
-    // Without a terminal to prompt on, this fails unless `--yes` was given.
+    let require_yes_without_terminal = true;
     output::confirm(
         arguments.yes,
-        true,
+        require_yes_without_terminal,
         &format!("This deletes {total} keys that start with '{encoded_prefix}'"),
     )?;
     let progress = Progress::new("deleting keys", total);

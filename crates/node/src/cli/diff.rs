@@ -63,8 +63,8 @@ pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
     let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, arguments.json);
     let comparison = compare::compare(&nodes, arguments.settle_time, &mut progress).await?;
     drop(progress);
-    // The last argument lists the nodes that were skipped. This command skips none.
-    ComparisonReport::new(&nodes, comparison, Vec::new()).print_and_require_equal(arguments.json)
+    let skipped_nodes = Vec::new();
+    ComparisonReport::new(&nodes, comparison, skipped_nodes).print_and_require_equal(arguments.json)
 }
 
 /// Connects to the node with the given name, ID or address. A `target` that contains a colon is an address,

@@ -45,7 +45,8 @@ pub(crate) async fn run(arguments: EvictArgs) -> Result<(), CliError> {
         if arguments.force && arguments.yes {
             output::print_stderr(&prompt);
         }
-        output::confirm(arguments.yes, arguments.force, &prompt)?;
+        let require_yes_without_terminal = arguments.force;
+        output::confirm(arguments.yes, require_yes_without_terminal, &prompt)?;
     }
     let evicted = remote.client.evict(&arguments.member, arguments.force).await.map_err(explain_write)?;
     if arguments.json {

@@ -106,8 +106,8 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         summary = stream_export(&remote, &prefix, &mut target, arguments.json) => summary?,
         () = stop_signal => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
     };
-    // `true` allows overwriting an existing file.
-    target.commit(true).map_err(|error| CliError::from_output_error(&error))?;
+    let overwrite = true;
+    target.commit(overwrite).map_err(|error| CliError::from_output_error(&error))?;
     let line = format!(
         "exported {}, {}, in {:.1} s",
         pluralize(summary.keys, "key", "keys"),
@@ -141,7 +141,8 @@ async fn stream_export(
     let retry_hint = "run the export again, or choose another node with --endpoint";
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|error| {
-            let reason = explain::error_message(error, false);
+            let is_write = false;
+            let reason = explain::error_message(error, is_write);
             CliError::Failed(format!(
                 "the export was interrupted after {} keys: {reason}",
                 reader.entry_count()
@@ -194,12 +195,12 @@ impl ExportFile {
             )));
         }
         let is_stdin = path == Path::new("-");
-        let (mut input, bytes): (Box<dyn Read>, u64) = if is_stdin {
+        let (mut input, size_bytes): (Box<dyn Read>, u64) = if is_stdin {
             (Box::new(io::stdin()), 0)
         } else {
             let file = File::open(path).map_err(read_error)?;
-            let bytes = file.metadata().map_err(read_error)?.len();
-            (Box::new(file), bytes)
+            let size_bytes = file.metadata().map_err(read_error)?.len();
+            (Box::new(file), size_bytes)
         };
         let (mut reader, mut buffer) = (ExportReader::default(), vec![0; READ_BUFFER_BYTES]);
         let header = loop {
@@ -220,7 +221,7 @@ impl ExportFile {
             reader.resume_at(offset);
             input = Box::new(file);
         }
-        Ok(Self { path: path.into(), input, size_bytes: bytes, header, reader, buffer })
+        Ok(Self { path: path.into(), input, size_bytes, header, reader, buffer })
     }
 
     /// Returns the byte offset of the next entry.
@@ -488,7 +489,8 @@ async fn export_to_directory(
     let mut rows = pin!(remote.client.list_stream(&listing));
     while let Some(row) = rows.next().await {
         let row = row.map_err(|error| {
-            let (reason, files) = (explain::error_message(error, false), summary.files);
+            let is_write = false;
+            let (reason, files) = (explain::error_message(error, is_write), summary.files);
             CliError::Failed(format!("the export was interrupted after {files} files: {reason}"))
         })?;
         // `Listed` holds one key with its metadata and value.

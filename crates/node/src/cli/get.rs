@@ -17,6 +17,9 @@ use super::keys::{self, TextParser};
 use super::options::ReadArgs;
 use super::output::{self, Screen, TableCell, escape, format_bytes, sanitize};
 
+/// The permissions of a new `--output` file, before the umask is applied.
+const FILE_MODE: u32 = 0o666;
+
 /// Read a value and write it to stdout, byte for byte
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
@@ -70,8 +73,9 @@ pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
         }
         Some(path) => {
             let mut file =
-                OutputFile::open(&path, 0o666).map_err(|error| CliError::Failed(error.to_string()))?;
-            let result = file.write(&value).and_then(|()| file.commit(true));
+                OutputFile::open(&path, FILE_MODE).map_err(|error| CliError::Failed(error.to_string()))?;
+            let overwrite = true;
+            let result = file.write(&value).and_then(|()| file.commit(overwrite));
             result.map_err(|error| {
                 CliError::Failed(format!("{} cannot be written: {error}", path.display()))
             })?;

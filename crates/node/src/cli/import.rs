@@ -235,12 +235,12 @@ impl DirectoryImportSummary {
 impl ImportTarget for RemoteClient {
     async fn put(&self, file: &SourceFile, value: Bytes, content_type: &str) -> Result<(), PutError> {
         let options = PutOptions { content_type: Some(content_type.to_owned()), ..PutOptions::default() };
+        let is_write = true;
         match self.client.put_with(&file.key, value, &options).await {
             Ok(_) => Ok(()),
             Err(Error::Problem(problem)) if problem.status == 413 => Err(PutError::TooLarge),
-            // `true` tells `error_message` that the request was a write.
-            Err(error) if is_retryable(&error) => Err(PutError::Retryable(error_message(error, true))),
-            Err(error) => Err(PutError::Failed(error_message(error, true))),
+            Err(error) if is_retryable(&error) => Err(PutError::Retryable(error_message(error, is_write))),
+            Err(error) => Err(PutError::Failed(error_message(error, is_write))),
         }
     }
 
@@ -498,7 +498,7 @@ mod tests {
     /// - A body over 100 bytes gets 413.
     /// - The body `refused` gets 409.
     /// - The body `later` gets 503 on its first attempt. To remember that attempt, the handler inserts the
-    ///   key `asked` into `received`.
+    ///   key `attempted` into `received`.
     async fn handle_put(
         State(received): State<ReceivedPuts>,
         uri: Uri,
@@ -513,8 +513,8 @@ mod tests {
         }
         let content_type = headers.get(header::CONTENT_TYPE).unwrap().to_str().unwrap().to_owned();
         let mut received = received.lock().unwrap();
-        if body.starts_with(b"later") && !received.contains_key("asked") {
-            received.insert("asked".to_owned(), Default::default());
+        if body.starts_with(b"later") && !received.contains_key("attempted") {
+            received.insert("attempted".to_owned(), Default::default());
             return problem_response(StatusCode::SERVICE_UNAVAILABLE, "not-ready", "not joined yet");
         }
         received.insert(uri.path().to_owned(), (content_type, body));
@@ -549,7 +549,7 @@ mod tests {
         assert_eq!((summary.imported_files, summary.bytes), (4, 9));
         assert!(summary.skipped.is_empty() && summary.failures.is_empty());
         let mut received = received.lock().unwrap();
-        assert!(received.remove("asked").is_some());
+        assert!(received.remove("attempted").is_some());
         let octet_stream = "application/octet-stream".to_owned();
         let expected = BTreeMap::from([
             ("/v1/kv/p/a%20b.json".to_owned(), ("application/json".to_owned(), Bytes::from("{}"))),

@@ -34,17 +34,17 @@ impl DevDirectory {
     pub(super) fn open(path: &Path) -> Result<Self, CliError> {
         fs::create_dir_all(path).map_err(|error| directory_error(path, &error))?;
         let path = path.canonicalize().map_err(|error| directory_error(path, &error))?;
-        let marker = path.join(MARKER_FILE_NAME);
-        if !is_valid_marker(&marker) {
+        let marker_path = path.join(MARKER_FILE_NAME);
+        if !is_valid_marker(&marker_path) {
             if !is_empty(&path).map_err(|error| directory_error(&path, &error))? {
                 return Err(CliError::Refused(format!(
                     "{} was not created by mangrove dev and is not empty: choose another directory with --dir",
                     path.display()
                 )));
             }
-            fs::write(&marker, MARKER_TEXT).map_err(|error| directory_error(&path, &error))?;
+            fs::write(&marker_path, MARKER_TEXT).map_err(|error| directory_error(&path, &error))?;
         }
-        let file = File::open(&marker).map_err(|error| directory_error(&path, &error))?;
+        let file = File::open(&marker_path).map_err(|error| directory_error(&path, &error))?;
         match file.try_lock() {
             Ok(()) => Ok(Self { path, marker: file }),
             Err(TryLockError::WouldBlock) => Err(CliError::Refused(format!(
@@ -91,7 +91,7 @@ impl DevDirectory {
     /// outlive `dev`, and its data must not be deleted.
     fn ensure_not_in_use(&self) -> Result<(), CliError> {
         let entries = fs::read_dir(&self.path).map_err(|error| directory_error(&self.path, &error))?;
-        for node_dir in entries.filter_map(Result::ok).map(|node_dir| node_dir.path()) {
+        for node_dir in entries.filter_map(Result::ok).map(|entry| entry.path()) {
             if !node_dir.join("lock").is_file() {
                 continue;
             }

@@ -61,7 +61,7 @@ pub(super) fn plan_nodes(
     };
     let slots: Vec<NodeSlot> =
         (0..count).map(create_slot).collect::<Option<_>>().ok_or_else(port_overflow)?;
-    let plan = |slot: &NodeSlot| {
+    let plan_node = |slot: &NodeSlot| {
         let mut arguments = slot.serve_arguments(&slots);
         // Drills let the user try out a partition. They are safe here, because the nodes listen only on
         // loopback.
@@ -71,7 +71,7 @@ pub(super) fn plan_nodes(
         arguments.extend(extra_args.iter().cloned());
         NodePlan { slot: slot.clone(), arguments }
     };
-    Ok(slots.iter().map(plan).collect())
+    Ok(slots.iter().map(plan_node).collect())
 }
 
 /// Checks that every address can be bound. This runs before any node starts, to avoid a partial cluster.

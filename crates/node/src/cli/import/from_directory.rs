@@ -286,22 +286,22 @@ mod tests {
         // If `..data` points outside `cm`, directly or through another link, `cm` is not treated as a volume.
         std::os::unix::fs::symlink(outside.path(), path_to("cm/..out")).unwrap();
         std::os::unix::fs::symlink("..data/secret", path_to("cm/secret")).unwrap();
-        let keys = |directory: &Path| -> Vec<String> {
+        let scan_keys = |directory: &Path| -> Vec<String> {
             scan_directory(directory, b"").unwrap().files.iter().map(|file| file.key.to_percent()).collect()
         };
         for outside_target in [outside.path(), Path::new("..out")] {
             fs::remove_file(path_to("cm/..data")).unwrap();
             std::os::unix::fs::symlink(outside_target, path_to("cm/..data")).unwrap();
-            assert_eq!(keys(&path_to("cm")), ["..2026_01_02/app.toml", "..2026_01_02/more/b.toml"]);
+            assert_eq!(scan_keys(&path_to("cm")), ["..2026_01_02/app.toml", "..2026_01_02/more/b.toml"]);
         }
         // If a data file has no visible link, `cm` is not treated as a volume either, so that the file is not
         // silently omitted.
         fs::remove_file(path_to("cm/..data")).unwrap();
         std::os::unix::fs::symlink("..2026_01_02", path_to("cm/..data")).unwrap();
         fs::write(path_to("cm/..notes"), "").unwrap();
-        assert_eq!(keys(&path_to("cm")), ["..notes", "app.toml", "more/b.toml"]);
+        assert_eq!(scan_keys(&path_to("cm")), ["..notes", "app.toml", "more/b.toml"]);
         fs::write(path_to("cm/..2026_01_02/alone"), "").unwrap();
-        assert_eq!(keys(&path_to("cm")).len(), 4);
+        assert_eq!(scan_keys(&path_to("cm")).len(), 4);
     }
 
     #[test]
