@@ -58,6 +58,7 @@ fn leaf_bits_for(key_count: u64) -> u8 {
 #[derive(Clone, Debug)]
 pub struct Tree {
     pub(crate) root: RangeDigest,
+    /// Lets two peers estimate how many of their keys differ.
     estimator: DiffEstimator,
     pub(crate) sketch: Sketch,
     inner_levels: Vec<Level>,
@@ -185,6 +186,7 @@ const KEYS_PER_LEAF_MIN: u64 = 3;
 #[derive(Clone, Debug)]
 struct Resize {
     leaves: Level,
+    /// The sketch cells that the resize must compute. The sketch calls them a *chunk*.
     cells: SketchCells,
     cursor: u64,
 }
@@ -231,14 +233,15 @@ pub enum ResizeError {
     /// the resize has already finished or failed.
     #[error("the tree is not being resized")]
     NotResizing,
-    /// The batch is not in token order or has a token outside its range, or the cursor does not advance.
+    /// The batch is not in token order, the batch has a token outside the range of this step, or the cursor
+    /// does not advance.
     #[error("the batch at token {token:016x} does not continue from the previous batch")]
     OutOfOrder {
         /// The offending token, which is either in the batch or the next cursor.
         token: u64,
     },
     /// The entries that the store has in a range do not match the tree.
-    #[error("the tree has drifted from the data in the range {value:x} of {bits} bits")]
+    #[error("the tree does not match the data in the range with the {bits}-bit prefix {value:x}")]
     Drifted {
         /// The length of the range's prefix.
         bits: u8,
@@ -379,6 +382,7 @@ impl Level {
         self.sums.len()
     }
 
+    /// Returns the index of the range that contains `token`.
     fn slot(&self, token: u64) -> usize {
         TokenPrefix::containing(token, self.bits).value() as usize
     }
@@ -565,7 +569,7 @@ impl RangeDigest {
 
 /// An inconsistency between two levels of a tree, which indicates a bug or faulty memory.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("the range {value:x} of {bits} bits is {stored:?}, but the leaves under it add up to {computed:?}")]
+#[error("the {bits}-bit prefix {value:x} has the digest {stored:?}, but its leaves add up to {computed:?}")]
 pub struct DriftError {
     /// The length of the range's prefix, which is 0 for the root.
     pub bits: u8,

@@ -2,7 +2,8 @@
 //! change in a serialization library cannot change the root hash of the Merkle tree.
 //!
 //! Integers are big-endian. Variable-length fields are length-prefixed, so distinct values have distinct
-//! encodings. Numbers in parentheses below are sizes in bytes. A *dot* is the unique ID of a write.
+//! encodings. Numbers in parentheses below are sizes in bytes. A *dot* is the unique ID of a write. An
+//! entry's *maximum expiry* is the latest expiry of any write that the entry has seen.
 //!
 //! Any change to the encoding requires a new `VERSION`. A cluster may use that version only once every member
 //! supports it. Otherwise, identical entries would have different digests on different members.

@@ -9,10 +9,10 @@
 //! A token is the unpadded base64url encoding of the following fields (sizes in bytes):
 //!
 //! * The version (1).
-//! * The membership hash (8).
-//! * The entry's maximum expiry (8).
+//! * The hash of the cluster's membership when the token was issued (8).
+//! * The entry's maximum expiry, which is the latest expiry of any write that the entry has seen (8).
 //! * The entry's causal context, in the canonical encoding.
-//! * The dots that `ClientContext::dots_below_floor` returns (16 each).
+//! * The dots of the oldest siblings (16 each). [`ClientContext`] explains which ones, and why.
 //! * The MAC (16). It is a keyed BLAKE3 hash of the version, cluster ID, key length (2), key, and all fields
 //!   between the version and the MAC.
 
@@ -90,10 +90,11 @@ impl ClientContext {
     /// or below `watermark`. All writes count as seen if the client's entry had fully expired by `horizon`,
     /// the time up to which expired values may be removed.
     ///
-    /// Returns `false` if the node would still return a replaced sibling at `now_ms`. A sibling must have
-    /// been replaced if the client's floor covers it but the client did not receive it. This needs a separate
-    /// check, because a node can have all of the client's dots and still store such a sibling. A write with
-    /// the client's token has that effect; see [`ClientContext::to_write_context`].
+    /// Returns `false` if the node would still return a replaced sibling at `now_ms`. A sibling is known to
+    /// be replaced if the client's floor covers it but the client did not receive it. A node can have all of
+    /// the client's dots and still store such a sibling, so this case needs its own check. It arises after a
+    /// write with the client's token, which gives the node the client's dots but not always the client's
+    /// floor; see [`ClientContext::to_write_context`].
     pub fn is_satisfied_by(
         &self,
         stored_entry: Option<&Entry>,
@@ -130,7 +131,8 @@ impl ClientContext {
     ///
     /// The result covers all siblings that the client has seen. It includes the client's floor only if the
     /// memberships match, and only up to the node's own watermark. Any other value on the node survives as a
-    /// sibling. If such a value was replaced long ago, the next merge drops it.
+    /// sibling. If such a value had already been replaced, the next merge with an up-to-date replica drops
+    /// it.
     #[must_use]
     pub fn to_write_context(&self, membership_hash: u64, watermark: Hlc) -> Context {
         let mut context = Context::default();
@@ -282,6 +284,8 @@ mod tests {
     }
 
     /// Returns an entry with two siblings, one of which is below the floor.
+    ///
+    /// In these tests, 7 is the client's membership hash and 8 is the hash of another membership.
     fn entry_with_sibling_below_floor() -> Entry {
         let mut entry = Entry::default();
         for new_dot in [dot(5, 1), dot(20, 2)] {
@@ -368,7 +372,7 @@ mod tests {
             );
             assert!(
                 client_context.is_satisfied_by(Some(&stored_entry), delete_dot.hlc, Hlc::ZERO, 49),
-                "the replacing write was lost"
+                "the watermark has passed the delete, so waiting for it would not help"
             );
         }
     }

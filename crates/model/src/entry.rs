@@ -1,7 +1,7 @@
 //! The entry stored under a key, the merge of two replicas' entries, and the deltas that replicas exchange.
 //!
-//! A *dot* is the unique ID of a write. An entry's *context* is the set of dots that the entry has seen, and
-//! it *covers* a dot if that dot is in the set.
+//! A *dot* is the unique ID of a write. An entry's *context* is the set of dots that the entry has seen. The
+//! context *covers* a dot if that dot is in the set.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -103,6 +103,7 @@ impl Sibling {
     }
 
     fn estimated_size(&self) -> usize {
+        // The dot, expiry, hash and length prefixes take at most about 80 bytes.
         80 + self.value.len() + self.content_type.as_ref().map_or(0, String::len)
     }
 }
@@ -260,6 +261,7 @@ impl Entry {
 
     /// Returns the approximate encoded size in bytes. The estimate is at least the total size of the values.
     pub fn estimated_size(&self) -> usize {
+        // Allow 32 bytes for the fixed fields, and 18 for each writer ID with its timestamp.
         32 + 18 * self.context.writer_count()
             + self.siblings.iter().map(Sibling::estimated_size).sum::<usize>()
     }
@@ -275,9 +277,9 @@ impl Entry {
     /// `dot` identifies the write and must be greater than all earlier dots of its writer. The write has the
     /// expiry of `new_sibling`; a delete never expires.
     ///
-    /// `write_context` may cover writes that the entry has not seen. Their expiry is unknown, so the entry
-    /// then never expires. If the entry expired before those writes, nothing would record that they were
-    /// replaced, and their values could reappear.
+    /// `write_context` may cover writes that the entry has not seen. Their expiry is unknown, so in that case
+    /// the entry never expires. Otherwise the entry could expire while other replicas still store those
+    /// writes. Nothing would then record that they were replaced, and their values could reappear.
     pub fn write(&mut self, write_context: &Context, dot: Dot, new_sibling: Option<Sibling>) {
         if !self.context.includes(write_context) {
             self.max_expiry = Expiry::NEVER;
@@ -485,6 +487,8 @@ impl Entry {
 impl Delta {
     /// Returns the approximate size on the wire, in bytes.
     pub fn estimated_size(&self) -> usize {
+        // Allow 20 bytes per reference, 80 for the metadata of a full sibling, 40 for the fixed fields, and
+        // 18 for each writer ID with its timestamp.
         let siblings = self.siblings.iter().map(|s| match s {
             DeltaSibling::Reference(_) => 20,
             DeltaSibling::Full(s) => 80 + s.value().len() + s.content_type().map_or(0, str::len),

@@ -9,7 +9,8 @@
 //!          trailer: 1, entry count (8), keyed hash of all entries (16), and optionally the keyed hashes of
 //!                   256 token ranges, one for each value of a token's first byte (16 each)
 //! ```
-//! Sizes are in bytes, and integers are big-endian. A *token* is a key's hash position.
+//! Sizes are in bytes, and integers are big-endian. The 0 or 1 at the start of a body is one byte that gives
+//! the kind of frame. A *token* is a key's hash position.
 //!
 //! The frame hash is a truncated BLAKE3 hash of the header hash, the frame's offset (8) and the body. The
 //! length checksum is computed in the same way, with the length in place of the body. A reader therefore

@@ -10,7 +10,7 @@ use crate::hex::hex;
 
 /// The error returned when a string is not a valid ID. IDs are fixed-length lowercase hexadecimal strings.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("an id must have {expected} hexadecimal digits")]
+#[error("an ID must have {expected} hexadecimal digits")]
 pub struct IdError {
     /// The number of digits that this kind of ID requires.
     pub expected: usize,
@@ -53,8 +53,8 @@ id64! {
     NodeId
 }
 id64! {
-    /// Identifies the writer in a version vector, which is one incarnation of a node. A node generates a new
-    /// random ID at each start, and whenever it detects that it has lost a record.
+    /// The ID of a writer in a version vector. A writer is one run of a node: the node generates a new random
+    /// ID at each start, and whenever it detects that it has lost stored data.
     ///
     /// A version vector that contains a write also covers all earlier writes with the same ID. A node that
     /// may have lost writes therefore needs a new ID. Under the old ID, its next write would appear to

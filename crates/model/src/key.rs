@@ -18,10 +18,10 @@ pub const RESERVED_PREFIX: &[u8] = b"\0mangrove/";
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum KeyError {
     /// The key is empty.
-    #[error("a key has at least 1 byte")]
+    #[error("a key must not be empty")]
     Empty,
     /// The key is longer than [`KEY_BYTES_MAX`] bytes.
-    #[error("a key has at most {KEY_BYTES_MAX} bytes, but this one has {0}")]
+    #[error("a key must have at most {KEY_BYTES_MAX} bytes, but this one has {0}")]
     TooLong(usize),
     /// The percent sign at this offset is not followed by two hexadecimal digits.
     #[error("'%' must be followed by two hexadecimal digits (at byte {0}); write a percent sign as %25")]

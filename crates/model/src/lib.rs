@@ -1,7 +1,7 @@
 //! Mangrove's data model: the entry stored under a key, the merge of two replicas' entries, and their exact
 //! encodings for hashing, for storage and for clients.
 //!
-//! The crate contains only pure values; it performs no I/O and reads no clock.
+//! The crate performs no I/O and reads no clock.
 //!
 //! The model is based on dotted version vectors, extended with a floor (a timestamp up to which the writes of
 //! all writers count as seen). An [`Entry`] consists of a [`Context`] (the set of writes that the entry has

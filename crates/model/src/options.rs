@@ -27,9 +27,10 @@ pub enum SiblingSelection {
     Winner,
     /// All unexpired siblings.
     All,
-    /// Like `All`, but for a response without a body, such as the response to a HEAD request. The two differ
-    /// in when the client gets a context token, which requires that it has seen every sibling. A response
-    /// without a body cannot list the siblings, so it includes a token only if `Winner` would.
+    /// Like `All`, but for a response without a body, such as the response to a HEAD request.
+    ///
+    /// A client gets a context token, which lets it replace the siblings, only if it has seen all of them. A
+    /// response without a body cannot list siblings, so it has no token if the key has more than one.
     AllWithoutBody,
 }
 
@@ -162,7 +163,8 @@ pub struct Preconditions {
 impl Preconditions {
     /// Returns whether the given siblings meet both conditions.
     pub fn are_met_by(&self, visible_siblings: &[&Sibling]) -> bool {
-        // `Tags::names` tests whether the tags match an ETag. Only `If-None-Match` accepts weak tags.
+        // `Tags::names` tests whether the tags match an ETag. Its last argument allows weak tags, which only
+        // `If-None-Match` accepts.
         let matches_all = |tags: &Tags| {
             !visible_siblings.is_empty()
                 && visible_siblings.iter().all(|sibling| tags.names(&sibling.etag(), false))

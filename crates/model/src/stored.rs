@@ -1,10 +1,14 @@
 //! The on-disk encoding of an entry: a version byte, followed by the entry's fields in bincode's standard
-//! format. The store adds a header to it to form a *record*. The entry starts with its causal context, which
-//! consists of a version vector and a *floor* (a timestamp up to which the writes of all writers count as
-//! seen).
+//! format. A *record* is this encoding as it is stored on disk, where the store puts a header before it.
+//!
+//! An entry starts with its causal context, which consists of a version vector and a *floor* (a timestamp up
+//! to which the writes of all writers count as seen).
 //!
 //! The codec is written by hand because every read and write of a record uses it, and serde would process
 //! each hash one byte at a time. A test checks that its output matches bincode's.
+//!
+//! In the layout below, `*` marks repetition and `|` separates alternatives. Every number is a varint.
+//!
 //! ```text
 //! entry    floor, writer count, (writer, timestamp)*, sibling count, sibling*, max expiry
 //! sibling  timestamp, writer, value length, value, 0 | (1, length, content type), expiry, hash (32 bytes)
@@ -124,6 +128,7 @@ impl<'a> Reader<'a> {
     }
 
     fn read_sibling(&mut self) -> Result<Sibling, EntryDecodeError> {
+        // A dot is the ID of the write that created the sibling.
         let dot = Dot { hlc: self.read_hlc()?, writer: WriterId(self.read_varint()?) };
         let value = Bytes::copy_from_slice(self.read_bytes()?);
         let content_type = match self.read_array()? {

@@ -10,7 +10,7 @@ pub const BOM: &str = "\u{feff}";
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum TextError {
     /// The file contains invalid UTF-8, starting on this line (counted from 1).
-    #[error("its line {0} is not in UTF-8: save it as UTF-8")]
+    #[error("line {0} is not valid UTF-8: save the file as UTF-8")]
     NotUtf8(usize),
     /// The file contains NUL bytes.
     #[error("it contains NUL bytes and may be UTF-16: save it as UTF-8")]

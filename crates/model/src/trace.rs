@@ -28,7 +28,7 @@ pub struct TraceParent {
 
 /// The error returned when a string is not a valid `traceparent` header.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("not a traceparent")]
+#[error("the traceparent header is invalid")]
 pub struct TraceParentError;
 
 /// The length of a version 00 header. Later versions may append fields.
@@ -55,6 +55,7 @@ impl FromStr for TraceParent {
             return Err(TraceParentError);
         };
         let has_extension = suffix.starts_with('-') && version != VERSION;
+        // The specification forbids version ff.
         if version == "ff" || !(suffix.is_empty() || has_extension) {
             return Err(TraceParentError);
         }

@@ -11,7 +11,7 @@ mod edit;
 mod endpoint;
 mod evict;
 mod export;
-// Golden-file tests.
+// A golden-file test that keeps commands, flags and exit codes from being removed.
 #[cfg(test)]
 mod frozen;
 mod get;
@@ -197,6 +197,7 @@ mod tests {
 
     #[test]
     fn parses_switches_with_and_without_value() {
+        // `--found` lets a node create a new cluster, and `--rumors` pushes new writes to the other members.
         for arguments in [
             ["mangrove", "serve", "--found", "--insecure"].as_slice(),
             &["mangrove", "serve", "--found=off", "--rumors", "off", "--join", "a,b:1", "--join=c"],

@@ -1,6 +1,9 @@
 //! Tests that a Merkle tree snapshot always returns the state at the time it was taken, despite later writes
 //! and tree growth. A snapshot tracks a limited number of changed keys. Beyond that limit it *overflows*, and
 //! all reads fail.
+//!
+//! A *token* is a key's hash position. *Cells* are the elements of the sketch, a rateless IBLT (invertible
+//! Bloom lookup table) that the tree also maintains.
 
 use std::ops::Bound;
 
@@ -75,6 +78,7 @@ impl SnapshotReader for LiveStore {
     }
 
     fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError> {
+        // `roll_back` undoes the writes since the snapshot in a copy of the live cells.
         Ok(self.snapshot.cells(&self.tree, from, to)?.roll_back())
     }
 
@@ -83,7 +87,7 @@ impl SnapshotReader for LiveStore {
     }
 }
 
-/// Generates tokens (key hash positions) that are random, likely to collide, or on a range boundary.
+/// Generates tokens that are random, likely to collide, or on a range boundary.
 fn any_token() -> impl Strategy<Value = u64> {
     prop_oneof![any::<u64>(), 0..6_u64, (0..16_u64).prop_map(|top| top << 60)]
 }
@@ -113,8 +117,8 @@ proptest! {
         let copy = StaticStore::new(&data, 1_000);
         let mut live = LiveStore::new(data, 1_000);
         for (token, key, version) in writes {
-            // Redirect some writes to existing keys. If the index is past the last key, the write keeps its
-            // random key.
+            // Redirect some writes to existing keys. The modulus 97 exceeds the initial number of keys, so
+            // some indexes are past the last key. Those writes keep their random key.
             let existing_key = live.data.keys().nth(token as usize % 97).map(|(token, key)| (*token, key[0]));
             let (token, key) = existing_key.unwrap_or((token, key));
             live.update(token, &[key], version.map(|version| synthetic_digest(token, &[key], version)));
@@ -125,6 +129,7 @@ proptest! {
         live.tree.verify().unwrap();
 
         prop_assert_eq!(live.tree_summary(), copy.tree_summary());
+        // The sketch has three cells per leaf.
         let cell_count = 3 << copy.tree.leaf_bits();
         for (from, to) in [(0, 4), (0, cell_count), (5, 5), (cell_count / 2, cell_count - 1)] {
             prop_assert_eq!(live.cells(from, to), copy.cells(from, to));
@@ -175,6 +180,7 @@ proptest! {
         let keys = || differing_keys.iter().map(|(token, key)| (*token, &**key));
         prop_assert_eq!(root_remainder(&live, keys()).unwrap(), root_remainder(&remote_store, keys()).unwrap());
         if let Some((token, key)) = differing_keys.first() {
+            // If the diff had missed the first key, the remainders would differ.
             let mut remainder = RootRemainder::new(live.root().unwrap());
             differing_keys.iter().skip(1).for_each(|(token, key)| remainder.exclude(live.entry_digest(*token, key).unwrap()));
             prop_assert_ne!(remainder.digest(), root_remainder(&remote_store, keys().skip(1)).unwrap());
@@ -221,6 +227,7 @@ fn snapshot_overflows_sooner_with_long_keys() {
         live.root().is_ok()
     });
     // A snapshot also limits the total size of the changed keys, to about 64 bytes per allowed change.
+    // Here that is about 64,000 bytes, and each key has 1,024.
     assert_eq!(accepted_writes.count(), 63);
 }
 

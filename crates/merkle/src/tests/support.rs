@@ -101,6 +101,7 @@ pub fn synthetic_digest(token: u64, key: &[u8], version: u64) -> u128 {
     digest(&[&token.to_le_bytes(), key].concat(), version)
 }
 
+/// Returns the hash position of `key`.
 pub fn token(key: &[u8]) -> u64 {
     u64::from_be_bytes(blake3::hash(key).as_bytes()[..8].try_into().unwrap())
 }
@@ -186,6 +187,7 @@ impl<'a, S: SnapshotReader> SearchDriver<'a, S> {
             Some(message) => self.search.handle_message(self.snapshot, message)?,
         };
         loop {
+            // A step reports at most 2,048 entries.
             assert!(step.differing.len() <= 2048);
             self.differing.extend(step.differing);
             if let Some(message) = step.message {
@@ -206,7 +208,8 @@ impl<'a, S: SnapshotReader> SearchDriver<'a, S> {
     }
 }
 
-/// Finds the differences between two snapshots with the tree method.
+/// Finds the differences between two snapshots by descending their Merkle trees. `width` selects truncated or
+/// full digests.
 pub fn search_by_tree<A: SnapshotReader, B: SnapshotReader>(
     a: &A,
     b: &B,
@@ -216,7 +219,8 @@ pub fn search_by_tree<A: SnapshotReader, B: SnapshotReader>(
 }
 
 /// Finds the differences between the initiator `a` and the responder `b`. The responder chooses the method
-/// (Merkle tree or sketch) according to `preference`.
+/// according to `preference`. The method is either the Merkle tree or the *sketch*, a rateless IBLT
+/// (invertible Bloom lookup table) that consists of *cells*.
 pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
     a: &A,
     b: &B,
@@ -291,10 +295,10 @@ pub fn any_token() -> impl Strategy<Value = u64> {
 
 /// Generates two stores with fewer than `entries_max` entries. Each entry is equal in both stores, has
 /// different versions, or is missing from one store.
+///
 /// Each entry draws a random number, its *variant*, below `variant_count`. The entry differs only if its
 /// variant is below a random threshold of at most 5. A higher `variant_count` therefore makes fewer entries
 /// differ.
-/// the entry differ, so a higher `variant_count` makes fewer entries differ.
 pub fn any_store_pair(
     entries_max: usize,
     variant_count: u8,

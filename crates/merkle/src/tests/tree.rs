@@ -1,6 +1,7 @@
 //! Tests that the Merkle tree always matches the digests computed directly from the data, under any updates
 //! and resizes. A *token* is a key's hash position, and *cells* are the contents of the sketch (a rateless
-//! IBLT) that the tree also maintains.
+//! IBLT) that the tree also maintains. The tree has `2^leaf_bits` leaves, each of which covers the tokens
+//! with one prefix of `leaf_bits` bits. The *estimator* lets two nodes estimate how many keys differ.
 
 use proptest::{collection::vec, prelude::*};
 
@@ -21,6 +22,7 @@ fn assert_tree_matches_data(tree: &Tree, data: &StoreData, prefixes: &[TokenPref
         rebuilt.tree_summary().estimator,
         "the estimator should depend only on the data"
     );
+    // The sketch has three cells per leaf.
     let mut cells =
         SketchCells::empty(SketchField::for_leaf_bits(tree.leaf_bits()), 0, 3 << tree.leaf_bits());
     for ((token, _), digest) in data {
@@ -136,13 +138,14 @@ fn tree_grows_as_store_fills() {
     assert_eq!(tree.leaf_bits(), 11);
     assert_eq!(tree.leaf_bits(), Tree::with_capacity(20_000).leaf_bits());
     let prefixes: Vec<TokenPrefix> = (0..=11).flat_map(|bits| TokenPrefix::ROOT.children(bits)).collect();
+    // Check a sample of the 4,095 ranges: the largest ones and the last leaves.
     assert_tree_matches_data(&tree, &data, &prefixes[..600]);
     assert_tree_matches_data(&tree, &data, &prefixes[3_900..]);
 }
 
 /// The tree stores only every fourth level, but shrinks by one level (one prefix bit) at a time. The test
-/// therefore covers trees whose leaves are on a stored level, and trees whose leaves are between two.
-/// Afterwards, the tree must be able to grow again.
+/// therefore covers trees whose leaves are on a stored level, and trees whose leaves are between two stored
+/// levels. Afterwards, the tree must be able to grow again.
 #[test]
 fn tree_shrinks_and_frees_memory_as_store_empties() {
     let mut data = StoreData::new();
@@ -176,7 +179,7 @@ fn tree_shrinks_and_frees_memory_as_store_empties() {
         }
     }
     assert_eq!((full_leaf_bits, tree.leaf_bits()), (12, LEAF_BITS_MIN));
-    assert!(tree.memory_bytes() * 100 < full_bytes, "{} of {full_bytes}", tree.memory_bytes());
+    assert!(tree.memory_bytes() * 100 < full_bytes, "{} of {full_bytes} bytes", tree.memory_bytes());
     assert_eq!(tree.memory_bytes(), Tree::new().memory_bytes());
     let prefixes: Vec<TokenPrefix> = (0..=4).flat_map(|bits| TokenPrefix::ROOT.children(bits)).collect();
     assert_tree_matches_data(&tree, &data, &prefixes);

@@ -27,7 +27,8 @@ fn build_store(keys: impl IntoIterator<Item = (u32, u64)>, expected_keys: u64) -
     StaticStore::new(&keys.into_iter().map(entry).collect(), expected_keys)
 }
 
-/// Returns `len` entries with evenly spaced tokens whose top four bits are `top_bits`.
+/// Returns `len` entries with evenly spaced tokens whose top four bits are `top_bits`. They all fall into
+/// one leaf of a tree of the minimum size.
 fn entries_in_one_leaf(top_bits: u64, len: u64) -> Vec<SnapshotEntry> {
     let entry = |index: u64| {
         let token = (top_bits << 60) + index * ((1 << 60) / len);
@@ -36,7 +37,8 @@ fn entries_in_one_leaf(top_bits: u64, len: u64) -> Vec<SnapshotEntry> {
     (0..len).map(entry).collect()
 }
 
-/// Generates values for `expected_keys` that give a tree between 2^4 and 2^12 leaves.
+/// Generates values for `expected_keys` that give a tree between 2^4 and 2^12 leaves. A tree with 2^4 leaves
+/// holds up to 192 keys.
 fn any_expected_key_count() -> impl Strategy<Value = u64> {
     (0..9_u32).prop_map(|shift| 192 << shift)
 }
@@ -144,6 +146,7 @@ fn token_collisions_are_handled_up_to_a_limit() {
         StaticStore::from_entries(colliding_entries(40_000, 0), 0),
         StaticStore::from_entries(colliding_entries(39_999, 0), 0),
     );
+    // The digests of this many keys with one token fit in a message only if they are truncated.
     assert_exact_diff(&a, &b, DigestWidth::Truncated);
     assert_eq!(
         search_by_tree(&a, &b, DigestWidth::Full).unwrap_err(),

@@ -24,9 +24,9 @@ const REQUEST_BYTES_TARGET: usize = 4 << 20;
 
 /// Run many operations, given as one JSON object per line, and print the responses in the same format
 ///
-/// To write: {"op": "put", "key": "a", "text": "1"}, or "value" in base64 instead of "text". A put also
-/// accepts "content_type", "ttl", "context", "add", "if_match" and "if_none_match". To read: {"op": "get",
-/// "key": "a"}. To delete: {"op": "delete", "key": "a"}. Exits with 1 if any operation failed.
+/// To write: {"op": "put", "key": "a", "text": "1"}. For binary data, replace "text" with "value" in base64.
+/// A put also accepts "content_type", "ttl", "context", "add", "if_match" and "if_none_match". To read:
+/// {"op": "get", "key": "a"}. To delete: {"op": "delete", "key": "a"}. Exits with 1 if any operation failed.
 ///
 /// The file may also be a request body of the HTTP API: {"operations": [...]}. Each operation then counts as
 /// one line.
@@ -73,6 +73,7 @@ impl RequestChunk {
         let column = column
             .filter(|_| input_format == InputFormat::Ndjson)
             .map_or_else(String::new, |column| format!(", {column}"));
+        // `detail` is a complete sentence, with its full stop.
         format!("{line_noun} {}{column}: {detail} The node refused {chunk_range}", self.first_line + index)
     }
 

@@ -280,8 +280,8 @@ fn build_row(names: &[String], difference: KeyDifference) -> DifferenceRow {
 
 /// The maximum number of concurrent range requests to each node.
 const RANGE_CONCURRENCY: usize = 8;
-/// The total of the progress bar, which stands for the whole token space. A range whose path has eight hex
-/// digits counts as one unit.
+/// The length of the progress bar, in units. The bar stands for the whole token space, and a range whose path
+/// has eight hex digits counts as one unit.
 pub(crate) const PROGRESS_TOTAL: u64 = 1 << 32;
 
 /// The result of one descent through the Merkle trees.
@@ -304,6 +304,7 @@ enum RangeDiff {
 /// Descends the nodes' Merkle trees breadth-first and collects the keys that differ.
 async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result<TreeDiff, CliError> {
     let mut tree_diff = TreeDiff::default();
+    // The empty path selects the root.
     let root_ranges = fetch_ranges(nodes, "").await?;
     if let [first, rest @ ..] = root_ranges.as_slice()
         && rest.iter().all(|other| (other.hash, other.count) == (first.hash, first.count))
@@ -334,6 +335,7 @@ async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result
                 RangeDiff::Equal => {}
                 RangeDiff::Keys(keys) => tree_diff.keys.extend(keys),
                 RangeDiff::Subranges(subranges) => {
+                    // The differing subranges are not complete yet, so do not count them.
                     completed_units -=
                         subranges.iter().map(|path| range_size(path)).sum::<u64>().min(completed_units);
                     next_level.extend(subranges);
@@ -352,6 +354,7 @@ async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result
 
 /// Returns the size of the range at `path`, in the units of `PROGRESS_TOTAL`.
 fn range_size(path: &str) -> u64 {
+    // Each hex digit of the path is 4 bits.
     PROGRESS_TOTAL.checked_shr(4 * path.len() as u32).unwrap_or(0)
 }
 
@@ -385,8 +388,8 @@ fn diff_range(path: &str, ranges: &[TreeRange]) -> RangeDiff {
     if rest.iter().all(|other| other.hash == first.hash) {
         return RangeDiff::Equal;
     }
-    // A node omits the entries of a range that has too many. In that case, descend into the subranges, down
-    // to single tokens if necessary.
+    // A node lists a range's entries only if there are few enough. If any node omits them, descend into the
+    // subranges, down to single tokens if necessary.
     let entry_lists: Option<Vec<_>> = ranges.iter().map(|range| range.entries.as_ref()).collect();
     if let Some(entry_lists) = entry_lists {
         let mut hashes_by_key: BTreeMap<&Key, Vec<ShownHash>> = BTreeMap::new();

@@ -36,7 +36,8 @@ pub(crate) struct ConvertArgs {
     #[arg(long)]
     compact: bool,
 
-    /// The command has restarted itself as the owner of the data, and DIR is its working directory
+    /// Internal. Set when the command restarts itself as the owner of the data, with DIR as its working
+    /// directory
     #[arg(long, hide = true)]
     as_owner: bool,
 }
@@ -45,7 +46,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
     let display_path = arguments.data_dir.display();
     let not_a_data_dir = || {
         CliError::Refused(format!(
-            "{display_path} is not a data directory, or is empty: specify the node's directory that contains engine/"
+            "{display_path} is not a data directory, or has no data: specify the node's --data-dir"
         ))
     };
     let path = if arguments.as_owner { Path::new(".") } else { &arguments.data_dir };
@@ -79,7 +80,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         ));
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
-    // The total is 2^32, because `copied_fraction` is a fixed-point fraction that runs from 0 to 2^32.
+    // `copied_fraction` is a fixed-point fraction that runs from 0 to 2^32.
     let (progress_total, is_quiet) = (1 << 32, false);
     let (started, mut progress) = (Instant::now(), StatusLine::new(progress_total, is_quiet));
     let mut report_progress = |status: ConversionProgress| {
@@ -88,6 +89,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
     let result = storage::convert(&dir.engine_path(), target_engine, &options, &mut report_progress);
     drop(progress);
     let ConversionProgress { rows, .. } = result.map_err(|error| match error {
+        // `reason` names a symbolic link or a mount point in the engine's directory.
         EngineError::Io { kind: ErrorKind::Unsupported, reason, .. } => CliError::Refused(format!(
             "{reason}, which the command would not preserve, so nothing was changed: link or mount the whole data directory instead"
         )),

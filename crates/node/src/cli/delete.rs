@@ -17,7 +17,7 @@ use super::output;
 /// Delete a key, or all keys with a prefix. A missing key is not an error
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
-    /// The key, percent-encoded as list prints it
+    /// The key, percent-encoded as in the output of mangrove list
     #[arg(value_name = "KEY", required_unless_present = "prefix", conflicts_with = "prefix", value_parser = TextParser,
           allow_hyphen_values = true)]
     key: Option<OsString>,

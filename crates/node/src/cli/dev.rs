@@ -45,7 +45,7 @@ const OVERRIDDEN_VARIABLES: [&str; 11] = [
 
 /// Run a local cluster to try out Mangrove
 ///
-/// Each node runs as a separate process and allows drills (see mangrove drill).
+/// Each node runs as a separate process and allows fault injection with mangrove drill.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
     /// Number of nodes
@@ -60,8 +60,8 @@ pub(crate) struct DevArgs {
     #[arg(long)]
     fresh: bool,
 
-    /// HTTP port of the first node. Each further node adds 10, and a node's gossip port is its HTTP port plus
-    /// 1
+    /// HTTP port of the first node. The nodes' HTTP ports are 10 apart, and each node gossips on its HTTP
+    /// port plus 1
     #[arg(long, value_name = "PORT", default_value_t = 7710, value_parser = clap::value_parser!(u16).range(1..))]
     http_base: u16,
 
@@ -115,6 +115,7 @@ struct DevCluster {
 
 impl DevCluster {
     fn start(executable: PathBuf, plans: Vec<NodePlan>, signals: StopSignals) -> Result<Self, CliError> {
+        // A slot holds a node's name, paths and addresses.
         let slots = plans.iter().map(|plan| plan.slot.clone()).collect();
         let mut processes = LocalCluster::new(slots, OVERRIDDEN_VARIABLES.map(OsString::from).to_vec());
         // On error, dropping the cluster stops the nodes that were already started.
@@ -182,12 +183,12 @@ impl DevCluster {
             return CliError::Failed("a node exited before it was ready".to_owned());
         };
         let reason = self.processes.exit_reason(exit.index);
+        // clap starts its usage errors with this prefix.
         let reason = match reason.strip_prefix("error: ") {
             Some(usage_error) => format!("{usage_error}; see mangrove serve --help"),
             None => reason,
         };
-        let text =
-            format!("{} has {} before it was ready: {reason}", plan.slot.name, describe_exit(&exit.status));
+        let text = format!("{} has {} during startup: {reason}", plan.slot.name, describe_exit(&exit.status));
         let code = exit.status.as_ref().ok().and_then(std::process::ExitStatus::code);
         // A node exits with `EXIT_REFUSED` if it refuses to start, for example because of an invalid setting.
         if code == Some(i32::from(EXIT_REFUSED)) {

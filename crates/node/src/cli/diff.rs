@@ -23,7 +23,7 @@ pub(crate) struct DiffArgs {
     #[arg(value_name = "NODE")]
     second: String,
 
-    /// Report only differences that last this long, because new writes need a moment to arrive
+    /// Report only differences that last at least this long, because new writes need a moment to arrive
     #[arg(long = "patience", value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     settle_time: Duration,
 

@@ -1,4 +1,4 @@
-//! `mangrove drill`: injects a fault on purpose, so that operators can observe its effects.
+//! `mangrove drill`: starts a *drill*, a deliberately injected fault whose effects operators can observe.
 
 use std::time::Duration;
 

@@ -32,7 +32,7 @@ use crate::settings::VALUE_BYTES_LIMIT;
 /// and the text has changed, and it keeps its content type and expiry.
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {
-    /// The key, percent-encoded as list prints it. A missing key is created
+    /// The key, percent-encoded as in the output of mangrove list. A missing key is created
     #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
     key: OsString,
 
@@ -171,7 +171,7 @@ impl DraftFile {
                 "nothing was written: the editor ({editor_name}) ended with {status}; set $VISUAL or $EDITOR to use another one"
             ))),
             Err(error) => {
-                Err(CliError::Failed(format!("nothing was written: the editor ({editor_name}): {error}")))
+                Err(CliError::Failed(format!("nothing was written: cannot wait for {editor_name}: {error}")))
             }
         }
     }
@@ -202,6 +202,7 @@ impl DraftFile {
     fn preserve_on_error(self, key: &Key, original: &EditableValue, error: CliError) -> CliError {
         let was_changed = std::fs::read(&self.path).is_ok_and(|text| text != original.text);
         let (true, Some(reason)) = (was_changed, error.message()) else { return error };
+        // `keep` prevents the directory from being deleted.
         let _directory = self.directory.keep();
         let context_flag = original
             .context_token
@@ -225,6 +226,7 @@ fn editor_command() -> OsString {
 fn draft_file_name(key: &Key) -> String {
     let last_segment = key.as_bytes().rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     let is_safe = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
+    // Truncate a long name at the start, to keep its extension.
     let name: Vec<u8> =
         last_segment.iter().rev().filter(is_safe).take(FILE_NAME_BYTES_MAX).copied().collect();
     let name: String = name.iter().rev().map(|byte| char::from(*byte)).collect();

@@ -67,6 +67,7 @@ impl EndpointArgs {
             return RemoteClient::local(options);
         }
         let RemoteClient { client, options } = RemoteClient::new(&self.endpoint, options)?;
+        // `next_after` sets the hedge delay: how long to wait for one endpoint before also trying the next.
         Ok(RemoteClient { client: client.next_after(self.next_after), options })
     }
 
@@ -108,8 +109,8 @@ impl EndpointArgs {
         self.endpoint.iter().filter(|endpoint| !endpoint.trim().is_empty()).map(connect_one).collect()
     }
 
-    /// Awaits `response`. With several endpoints, it times out after `--next-after` so that the caller can
-    /// try the next endpoint.
+    /// Awaits `response`. If there are several endpoints, the wait is limited to `--next-after`, so that the
+    /// caller can try the next endpoint.
     async fn with_failover_timeout<T, E: Into<CliError>>(
         &self,
         response: impl Future<Output = Result<T, E>>,
@@ -305,8 +306,6 @@ impl RemoteClient {
     }
 }
 
-// Without `--endpoint`, commands use the local node, whose address comes from its settings.
-
 /// The environment variable that holds the path of the settings file.
 const CONFIG_VARIABLE: &str = "MANGROVE_CONFIG";
 
@@ -316,7 +315,8 @@ struct LocalNode {
     certificate: Option<Vec<u8>>,
 }
 
-/// Finds the local node from the environment and from the settings file, if one is configured and readable.
+/// Finds the node that commands use when `--endpoint` is not given. Its address comes from the environment,
+/// and from the settings file if one is configured and readable.
 fn discover_local_node() -> Result<LocalNode, CliError> {
     let config = std::env::var(CONFIG_VARIABLE)
         .ok()

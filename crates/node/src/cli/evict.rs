@@ -38,7 +38,8 @@ pub(crate) struct EvictArgs {
 pub(crate) async fn run(arguments: EvictArgs) -> Result<(), CliError> {
     // Use one node for both the prompt and the eviction, because another node may see the member differently.
     let (remote, view) = arguments.endpoints.connect_to_first_member().await?;
-    // If the node knows no members, skip the prompt and let the node's error explain the problem.
+    // A node that has not joined a cluster lists no members and rejects the eviction. Skip the prompt in that
+    // case, and let the node's error explain the problem.
     if !view.members.is_empty() {
         let prompt = confirmation_prompt(&view, &arguments, Timestamp::now())?;
         // `--yes` skips the prompt, but a forced eviction should still show which data may be lost.
@@ -115,6 +116,7 @@ mod tests {
             root: None,
             last_identical: last_sync.map(str::to_owned),
             joined: None,
+            // The time up to which the member is known to have all of the cluster's data.
             holds_until: None,
             clock_ahead_ms: 0,
             repair: None,
@@ -144,6 +146,8 @@ mod tests {
             member("0000000000000002", "n2", Liveness::Down, Some(at)),
             member("0000000000000003", "n3", Liveness::Alive, None),
         ];
+        // The prompt uses only `node` and `members`. The other fields, such as `forgetting` (the state of
+        // tombstone garbage collection), have placeholder values.
         let view = ClusterView {
             cluster: None,
             node,

@@ -31,16 +31,17 @@ use super::keys;
 use super::output::{self, Colour, Screen, format_bytes, pluralize};
 use super::signals::StopSignals;
 
-/// Export keys to a file (with siblings, expiry and history) or a directory, or compare an export with the
-/// cluster
+/// Export keys to a file or a directory, or compare an export file with the cluster
+///
+/// An export file preserves each key's siblings, expiry and causal history.
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
     /// The output file, or - for stdout. An existing file is replaced only once the export is complete
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
-    /// Treat FILE as a directory and write one file per key, named after the key without the prefix. import
-    /// --dir reads this layout. Exits with 3 if keys were skipped because they cannot be file names
+    /// Treat FILE as a directory and write one file per key, named after the key without the prefix. This is
+    /// the layout that import --dir reads. Exits with 3 if keys were skipped because they are not valid paths
     #[arg(long)]
     dir: bool,
 
@@ -49,7 +50,7 @@ pub(crate) struct ExportArgs {
     prefix: OsString,
 
     /// Instead of exporting, show what has changed in the cluster since FILE was written. Exits with 1 if
-    /// anything has
+    /// anything has changed
     #[arg(long, conflicts_with_all = ["prefix", "dir"])]
     verify: bool,
 
@@ -90,6 +91,8 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect_to_first_ready().await?;
     let mut target = OutputFile::open(&arguments.file, OWNER_ONLY_MODE)
         .map_err(|error| CliError::Refused(error.to_string()))?;
+    // A regular file is written under a temporary name. Handle stop signals in that case, so that an
+    // interrupted export removes the temporary file.
     let is_regular_file = matches!(target, OutputFile::Atomic(..));
     let mut signals = is_regular_file
         .then(StopSignals::listen)
@@ -101,7 +104,6 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
             None => std::future::pending().await,
         }
     };
-    // Handle stop signals, so that an interrupted export leaves no partial file behind.
     let summary = tokio::select! {
         summary = stream_export(&remote, &prefix, &mut target, arguments.json) => summary?,
         () = stop_signal => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
@@ -133,6 +135,7 @@ async fn stream_export(
     json: bool,
 ) -> Result<ExportSummary, CliError> {
     let started = Instant::now();
+    // The number of keys with a prefix is unknown, which the progress line represents as a total of 0.
     let total_keys = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
     let mut progress = StatusLine::new(total_keys, json);
     let mut reader = ExportReader::default();
@@ -183,8 +186,8 @@ pub(crate) struct ExportFile {
 }
 
 impl ExportFile {
-    /// Opens the export at `path`, or stdin for `-`, and reads its header. Then skips to `start_offset`, if
-    /// given, which is the byte offset at which an earlier import stopped.
+    /// Opens the export at `path`, or stdin for `-`, and reads its header. If `start_offset` is given,
+    /// reading continues at that byte offset, so that an import can resume where an earlier one stopped.
     pub(crate) fn open(path: &Path, start_offset: Option<u64>) -> Result<Self, CliError> {
         let read_error =
             |error: io::Error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
@@ -547,8 +550,8 @@ struct DirectoryWriter<'a> {
 }
 
 impl DirectoryWriter<'_> {
-    /// Writes `value` to the file `name`. Returns whether the file changed, or the reason why the key was
-    /// skipped.
+    /// Writes `value` to the file `name`. The inner result says whether the file changed, or why the key was
+    /// skipped. An outer error aborts the export.
     fn write(&mut self, name: &[u8], value: &[u8]) -> io::Result<Result<bool, SkipReason>> {
         let path = match self.prepare_path(name) {
             Ok(Ok(path)) => path,

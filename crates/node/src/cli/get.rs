@@ -1,4 +1,4 @@
-//! `mangrove get`: reads the latest value of a key, or all of its siblings.
+//! `mangrove get`: reads the latest value of a key, or all of its siblings (concurrent values).
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -23,8 +23,8 @@ const FILE_MODE: u32 = 0o666;
 /// Read a value and write it to stdout, byte for byte
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
-    /// The key, percent-encoded as list prints it
-    // Only numbers may start with a hyphen. Otherwise `-oFILE` would be parsed as a key.
+    /// The key, percent-encoded as in the output of mangrove list
+    // A key may start with a hyphen only if it is a number. Otherwise `-oFILE` would be parsed as a key.
     #[arg(value_name = "KEY", value_parser = TextParser, allow_negative_numbers = true)]
     key: OsString,
 
@@ -94,6 +94,7 @@ pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
 }
 
 fn render_siblings(screen: Screen, view: &SiblingsView) -> String {
+    // A dot is the ID of the write that created a sibling.
     let rows = view.siblings.iter().map(sibling_cells).collect();
     let mut text = screen.table(&["written", "bytes", "expires", "content type", "dot", "value"], rows);
     if let Some(context) = &view.context {

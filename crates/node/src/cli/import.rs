@@ -27,15 +27,15 @@ use super::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sa
 /// The maximum number of failures that are listed individually.
 const FAILURES_LISTED_MAX: usize = 10;
 
-/// The import aborts after this many consecutive failures, because so many failures indicate a problem with
-/// the cluster rather than with the files.
+/// The import aborts after this many consecutive failures, which indicate a problem with the cluster rather
+/// than with the files.
 const CONSECUTIVE_FAILURES_MAX: usize = 20;
 
 /// Import an export file, or all readable files in a directory with their paths as keys
 ///
-/// Values that already exist are not written again, so an import is safe to repeat. Importing an export does
-/// not replace newer values or bring back deleted ones unless you pass --restore or --bring-back. Exits with
-/// 3 if files were skipped.
+/// Values that already exist are not written again, so an import is safe to repeat. By default, importing an
+/// export keeps newer values and does not undo deletes; see --restore and --bring-back. Exits with 3 if files
+/// were skipped.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// The export file, or - for stdin
@@ -208,7 +208,7 @@ impl DirectoryImportSummary {
         if !self.skipped.is_empty() {
             text.push_str(&format!(
                 "skipped {}:\n{}",
-                self.skipped.len(),
+                pluralize(self.skipped.len() as u64, "file", "files"),
                 render_skipped_table(screen, &self.skipped)
             ));
         }
@@ -345,6 +345,7 @@ pub(crate) struct SkippedPath {
 }
 
 /// Returns the error for exit code 3 if anything was skipped. The caller has already printed the details.
+/// `singular` and `plural` follow the count in the message, as in "1 file was" and "2 files were".
 pub(crate) fn fail_if_skipped(skipped: &[SkippedPath], singular: &str, plural: &str) -> Result<(), CliError> {
     match skipped.len() as u64 {
         0 => Ok(()),
@@ -589,7 +590,7 @@ mod tests {
         };
         insta::assert_snapshot!(summary.render(Screen::PLAIN), @r"
     imported 2 files, 2.0 KiB, in 1.2 s; 1 of them were already up to date
-    skipped 1:
+    skipped 1 file:
     skipped  reason           path
     1        a symbolic link  /etc/link
     not written: /etc/x: resolve them first

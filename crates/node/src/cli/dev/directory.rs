@@ -1,7 +1,7 @@
 //! The directory for the data and logs of `mangrove dev`.
 //!
-//! `dev` writes a marker file into the directories that it creates, and never modifies or deletes the
-//! contents of a directory without that marker.
+//! `dev` writes a marker file into a new or empty directory. It modifies or deletes the contents of a
+//! directory only if that marker is present.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -11,6 +11,7 @@ use crate::cli::error::CliError;
 use crate::cli::secret;
 
 const MARKER_FILE_NAME: &str = ".mangrove-dev";
+/// A marker is valid only with exactly this text, so changing the text would orphan existing directories.
 const MARKER_TEXT: &str = "Made by `mangrove dev`; `mangrove dev --fresh` empties this folder.\n";
 
 /// The dev directory, locked against other `dev` processes until this value is dropped.
@@ -143,11 +144,11 @@ mod tests {
     #[test]
     fn refuses_directory_without_marker() {
         let temp_dir = tempfile::tempdir().unwrap();
-        fs::write(temp_dir.path().join("thesis.txt"), "years").unwrap();
+        fs::write(temp_dir.path().join("thesis.txt"), "user data").unwrap();
         let error = DevDirectory::open(temp_dir.path()).unwrap_err();
         assert_eq!(error.exit_code(), 2);
         assert!(error.message().unwrap().contains("was not created by mangrove dev"));
-        fs::write(temp_dir.path().join(MARKER_FILE_NAME), "someone's own words").unwrap();
+        fs::write(temp_dir.path().join(MARKER_FILE_NAME), "not the marker text").unwrap();
         assert!(DevDirectory::open(temp_dir.path()).is_err());
         assert!(temp_dir.path().join("thesis.txt").exists());
     }

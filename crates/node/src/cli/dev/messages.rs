@@ -88,6 +88,7 @@ mod tests {
         let nodes: Vec<(&NodePlan, u32)> = nodes.iter().zip([71, 72]).collect();
         let executable = Path::new("/bin/mangrove");
         let text = started_message(Screen::PLAIN, executable, Path::new("/d"), &nodes);
+        // `--found` lets n1 create the cluster, and `--allow-drills` permits fault injection.
         insta::assert_snapshot!(text + &ready_message(Screen::PLAIN, executable, &nodes), @r"
         2 nodes, with data and logs in /d
 

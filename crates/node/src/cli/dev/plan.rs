@@ -63,8 +63,8 @@ pub(super) fn plan_nodes(
         (0..count).map(create_slot).collect::<Option<_>>().ok_or_else(port_overflow)?;
     let plan_node = |slot: &NodeSlot| {
         let mut arguments = slot.serve_arguments(&slots);
-        // Drills let the user try out a partition. They are safe here, because the nodes listen only on
-        // loopback.
+        // Allow drills unless the user set the flag, so that the user can try out a partition. Drills are
+        // safe here, because the nodes listen only on loopback.
         if !extra_args.iter().any(|argument| argument.to_string_lossy().starts_with(ALLOW_DRILLS_FLAG)) {
             arguments.push(ALLOW_DRILLS_FLAG.into());
         }

@@ -41,9 +41,8 @@ pub(crate) struct DirectoryScan {
 
 /// Walks `directory` in name order.
 ///
-/// The scan does not follow symbolic links, so it reads nothing outside the directory and no file twice. It
-/// does follow the links of a Kubernetes volume, because they are the only visible names of the volume's
-/// files.
+/// The scan skips symbolic links, so it stays inside the directory and reads each file once. The links of a
+/// Kubernetes volume are an exception, because they are the only visible names of the volume's files.
 pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<DirectoryScan, CliError> {
     let import_error = |error: &dyn std::fmt::Display| {
         CliError::Refused(format!("{} cannot be imported: {error}", directory.display()))
@@ -83,8 +82,10 @@ fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEnt
     })
 }
 
-/// If `directory` is a Kubernetes volume, returns the subdirectory with its current files. It counts as a
-/// volume only if `..data` points to a subdirectory, and each file in that subdirectory has a visible link.
+/// If `directory` is a Kubernetes volume, returns the subdirectory with its current files.
+///
+/// A directory counts as a volume only if `..data` points to a direct subdirectory whose name starts with two
+/// dots, and each file in that subdirectory has a visible link.
 fn kubernetes_data_dir(directory: &Path) -> Option<PathBuf> {
     let link_target = std::fs::read_link(directory.join(KUBERNETES_DATA_LINK)).ok()?;
     let is_internal_entry_name = link_target.file_name() == Some(link_target.as_os_str())
@@ -313,7 +314,7 @@ mod tests {
         assert_eq!(scan_directory(&temp_dir.path().join("none"), b"").unwrap_err().exit_code(), 2);
     }
 
-    /// Returns the scripted errors first, and then succeeds.
+    /// Fails with each of the given errors in turn, starting with the last, and then succeeds.
     struct ScriptedTarget(Mutex<Vec<PutError>>);
 
     impl ImportTarget for ScriptedTarget {
