@@ -1,4 +1,4 @@
-//! Minimal reproductions of bugs that the simulator found.
+//! Minimal reproductions of bugs that the simulator or a review found.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use gossip::membership::ContactRecord;
 use model::{Hlc, WriterId};
 use storage::MemoryEngine;
 
-use crate::support::{TestCluster, id, key};
+use crate::support::{TestCluster, id, key, sessions_only};
 
 /// After a pause or a network delay, a connection from a killed process can arrive later than one from its
 /// successor. The node must not mistake the successor for the older incarnation and reject its frames
@@ -115,4 +115,16 @@ fn value_expiring_below_stalled_watermark_is_purged() {
     cluster.run_for(Duration::from_secs(60));
     assert_eq!(tombstone_stats(&cluster).awaiting_purge, 0);
     assert_eq!(cluster.get(id(1), &key("k")), None);
+}
+
+/// A cluster of more than 64 members limits the rate of status updates. The progress of a session must not
+/// leave a deadline that is due but has no effect, because the node would then wake in a busy loop.
+#[test]
+fn session_progress_causes_no_busy_loop_in_large_cluster() {
+    let mut cluster = TestCluster::new(66, 1, sessions_only());
+    cluster.run_for(Duration::from_secs(4));
+    cluster.put(id(1), &key("k"), "v", None);
+    cluster.run_for(Duration::from_secs(4));
+    let copies = (1..=66).filter(|n| cluster.get(id(*n), &key("k")).is_some()).count();
+    assert!(copies > 1, "no session has repaired the key");
 }

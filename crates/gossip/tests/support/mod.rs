@@ -27,6 +27,8 @@ pub use clock::TestClock;
 
 pub const DIGEST_KEY: DigestKey = DigestKey([7; 32]);
 const START_MS: u64 = 1_700_000_000_000;
+/// More wakes than this without any passage of time indicate a busy loop.
+const WAKES_PER_INSTANT_MAX: u32 = 100_000;
 
 pub struct TestNode {
     pub core: Core,
@@ -380,6 +382,7 @@ impl TestCluster {
     /// Advances virtual time by `duration`, delivering packets and firing timers.
     pub fn run_for(&mut self, duration: Duration) {
         let end = self.now + duration;
+        let mut wakes_at_this_instant = 0;
         loop {
             let next_timer = self
                 .nodes
@@ -393,7 +396,9 @@ impl TestCluster {
                 .flatten()
                 .min();
             let Some(deadline) = next.filter(|deadline| *deadline <= end) else { break };
-            self.now = self.now.max(deadline);
+            if deadline > self.now {
+                (self.now, wakes_at_this_instant) = (deadline, 0);
+            }
             if let Some(packet_key) = next_packet.filter(|queued| queued.0 <= deadline) {
                 let (to, packet) = self.in_flight.remove(&packet_key).unwrap();
                 if self.nodes.get(&to).is_none_or(|node| !node.is_up) {
@@ -413,6 +418,8 @@ impl TestCluster {
                     }
                 }
             } else if let Some((_, node_id)) = next_timer {
+                wakes_at_this_instant += 1;
+                assert!(wakes_at_this_instant < WAKES_PER_INSTANT_MAX, "a timer of {node_id} stays due");
                 self.handle_event(node_id, Event::Wake);
             }
         }

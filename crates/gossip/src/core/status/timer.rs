@@ -43,9 +43,7 @@ impl StatusTimer {
         let is_due = if node.status_dirty {
             bypasses_rate_limit || now >= self.last_status_at + large_cluster_status_interval(peers)
         } else {
-            self.has_session_progress
-                && now >= self.last_status_at + PROGRESS_STATUS_INTERVAL
-                && bypasses_rate_limit
+            self.progress_deadline(peers).is_some_and(|deadline| now >= deadline)
         };
         if is_due {
             self.last_serving_state = Some(serving);
@@ -57,11 +55,19 @@ impl StatusTimer {
 
     /// Returns the time at which a deferred status update is due.
     pub(in crate::core) fn next_deadline(&self, node: &LocalNode, peers: &Peers) -> Option<Duration> {
-        let progress_deadline =
-            self.has_session_progress.then_some(self.last_status_at + PROGRESS_STATUS_INTERVAL);
         node.status_dirty
             .then(|| self.last_status_at + large_cluster_status_interval(peers))
-            .or(progress_deadline)
+            .or(self.progress_deadline(peers))
+    }
+
+    /// Returns the time at which the progress of a repair session must be reported.
+    fn progress_deadline(&self, peers: &Peers) -> Option<Duration> {
+        let interval = if peers.is_large_cluster() {
+            large_cluster_status_interval(peers)
+        } else {
+            PROGRESS_STATUS_INTERVAL
+        };
+        self.has_session_progress.then_some(self.last_status_at + interval)
     }
 }
 
