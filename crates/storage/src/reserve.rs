@@ -83,7 +83,7 @@ impl Reserve {
     }
 
     /// Releases half of the reserve if a write of `bytes` bytes might not fit.
-    pub(crate) fn make_space_for(&self, bytes: u64) {
+    pub fn make_space_for(&self, bytes: u64) {
         let half = self.size / 2;
         // Do not release twice. File systems round allocations up, so slightly more than half may remain
         // allocated after a release. The reserve therefore counts as released if at most three quarters of it

@@ -24,6 +24,7 @@ use storage::{CompactionScheduler, DiskState, DiskUsage, Reserve, Store};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::files::NodeFiles;
 use crate::driver::state::NodeState;
 use crate::driver::telemetry::metrics;
 use crate::settings::Settings;
@@ -189,18 +190,15 @@ impl DiskSpace {
 pub fn spawn_monitor(
     node_state: &Arc<NodeState>,
     settings: &Settings,
-    engine_dir: PathBuf,
+    files: &NodeFiles,
     stop: CancellationToken,
 ) {
     let configured_min_free = settings.disk_kept_free;
-    let reserve = engine_dir
-        .parent()
-        .filter(|_| configured_min_free != Some(0))
-        .map(|dir| Arc::new(Reserve::open(dir)));
+    let reserve = (configured_min_free != Some(0)).then(|| files.open_reserve());
     let display_engine_dir = settings.data_dir.join("engine");
     let monitor = Arc::new(DiskMonitor {
         node_state: Arc::clone(node_state),
-        engine_dir,
+        engine_dir: files.engine_dir(),
         display_engine_dir,
         reserve,
         configured_min_free,

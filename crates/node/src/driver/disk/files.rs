@@ -2,12 +2,12 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use gossip::meta::Meta;
 use model::{ClusterId, Entry, Key, NodeId};
 use storage::small_file::{self, SmallFileError};
-use storage::{DamagedRecord, DataDir, DataDirError, EngineKind, QuarantineError, QuarantineWriter};
+use storage::{DamagedRecord, DataDir, DataDirError, EngineKind, QuarantineError, QuarantineWriter, Reserve};
 
 use crate::driver::runtime::clock::SharedClock;
 use crate::exit::FatalError;
@@ -35,6 +35,7 @@ pub struct DamagedFileError {
 /// | `clock` | an upper bound on the timestamps that the clock has issued |
 /// | `engine/` | the store |
 /// | `quarantine` | unreplicated values, set aside for an operator after this node was removed or restored from a backup |
+/// | `reserve` | no data, only disk space that is released when the disk is full |
 /// | `damaged` | the raw bytes of damaged records |
 #[derive(Debug)]
 pub struct NodeFiles {
@@ -43,6 +44,8 @@ pub struct NodeFiles {
     save_lock: Mutex<()>,
     /// The writer of the quarantine file, which is opened on first use.
     quarantine: Mutex<Option<QuarantineWriter>>,
+    /// Unset if the operator has disabled the reserve.
+    reserve: OnceLock<Arc<Reserve>>,
 }
 
 impl NodeFiles {
@@ -59,7 +62,12 @@ impl NodeFiles {
                 FatalError::DataDirUnusable { path, reason: source.to_string(), is_transient }
             }
         })?;
-        Ok(Self { dir, save_lock: Mutex::new(()), quarantine: Mutex::new(None) })
+        Ok(Self { dir, save_lock: Mutex::new(()), quarantine: Mutex::new(None), reserve: OnceLock::new() })
+    }
+
+    /// Opens the reserve file, whose space [`NodeFiles::save_meta`] then uses if the disk is full.
+    pub fn open_reserve(&self) -> Arc<Reserve> {
+        Arc::clone(self.reserve.get_or_init(|| Arc::new(Reserve::open(&self.dir.file_path("")))))
     }
 
     /// Implements the `require_data` setting: checks that `path` contains both a `member` file and a store.
@@ -171,7 +179,12 @@ impl NodeFiles {
     /// Returns an error if the write fails. The previous metadata then remains on disk.
     pub fn save_meta(&self, meta: &Meta) -> Result<(), SmallFileError> {
         let _guard = self.save_lock.lock();
-        small_file::save(&self.dir.file_path(MEMBER_FILE), FILE_VERSION, &meta.encode())
+        let bytes = meta.encode();
+        // A failed save is fatal, and the disk may have filled up since the disk monitor last measured it.
+        if let Some(reserve) = self.reserve.get() {
+            reserve.make_space_for(bytes.len() as u64);
+        }
+        small_file::save(&self.dir.file_path(MEMBER_FILE), FILE_VERSION, &bytes)
     }
 
     /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them.

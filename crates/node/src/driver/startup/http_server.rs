@@ -32,7 +32,7 @@ impl Node {
     ) -> JoinHandle<()> {
         let (settings, limits) = (&self.settings, connection_limits::from_settings(&self.settings));
         history::History::spawn_sampler(&self.node_state, draining.clone());
-        disk_space::spawn_monitor(&self.node_state, settings, self.files.engine_dir(), draining.clone());
+        disk_space::spawn_monitor(&self.node_state, settings, &self.files, draining.clone());
         systemd::spawn_notifier(&self.node_state, draining.clone());
         let access_policy =
             if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
