@@ -99,11 +99,15 @@ fn node_recovers_from_bit_flips_anywhere_in_store() {
             assert!(wait_all_readable(api, &case), "{case}: the store stopped again");
         }
         cluster.wait_equal_roots();
-        let (is_moved_aside, view) =
-            (dir.join("engine.damaged.1").exists(), api.fetch("/v1/cluster").unwrap().json());
-        let log = cluster.nodes[2].log().split_off(log_offset);
-        let is_logged =
-            log.contains("moved aside") || log.contains("were lost") || log.contains("is damaged");
+        // The scrub may find damage between the two reads, so they are repeated until they agree.
+        let view = wait_until(format!("{case}: the log and the status agree"), WAIT_TIMEOUT, || {
+            let view = api.fetch("/v1/cluster")?.json();
+            let log = cluster.nodes[2].log().split_off(log_offset);
+            let is_logged =
+                log.contains("moved aside") || log.contains("were lost") || log.contains("is damaged");
+            if is_logged == view["damage"].is_null() { Err(log) } else { Ok(view) }
+        });
+        let is_moved_aside = dir.join("engine.damaged.1").exists();
         let outcome = match (is_moved_aside, view["damage"].is_null()) {
             (true, _) if restarted => "the store stopped, and the next start moved the directory aside",
             (true, _) => "the directory was moved aside",
@@ -111,7 +115,6 @@ fn node_recovers_from_bit_flips_anywhere_in_store() {
             (false, true) => "no damage was detected and no data was missing",
         };
         *outcomes.entry(outcome).or_default() += 1;
-        assert_eq!(is_logged, !view["damage"].is_null(), "{case}: {log}");
         cluster.nodes[2].kill9();
     }
     println!("{outcomes:?}");

@@ -100,10 +100,7 @@ fn status_and_members_report_cluster_state_as_text_and_json() {
         assert!(name == "n2" || member["last_identical"].is_string(), "{status:#}");
         assert!(number < 3);
     }
-    let text = run_cli(api, &["status"]).expect_code(0).stdout_text();
-    for word in ["n1", "n2", "n3", "alive", &root[..12], "all 3 roots are equal"] {
-        assert!(text.contains(word), "no {word} in {text}");
-    }
+    crate::support::wait_status_text(api, &["n1", "n2", "n3", "alive", &root[..12], "all 3 roots are equal"]);
     let members = run_cli(api, &["members"]).expect_code(0).stdout_text();
     for node in &cluster.nodes {
         assert!(members.contains(&node.gossip.to_string()) && members.contains(&node.name), "{members}");

@@ -3,7 +3,7 @@
 //! To save screenshots, run `SCREENSHOTS=DIR cargo test -p mangrove --test system dashboard:: -- --ignored`.
 
 use crate::support::{
-    Api, Browser, Cluster, Response, WAIT_TIMEOUT, operator_token, run_cli_with_token,
+    Api, Browser, Cluster, Response, WAIT_TIMEOUT, operator_token, run_cli, run_cli_with_token,
     start_with_access_tokens, wait_until,
 };
 use hyper::Method;
@@ -60,7 +60,7 @@ fn page_shows_partition_and_recovery() {
 
     // The page updates automatically and preserves the keyboard focus.
     browser.run_script("document.querySelector('#members a').focus()");
-    cluster.api(2).isolate("25s");
+    cluster.api(2).isolate("10m");
     browser.wait_text("#verdict.away h1", "n3 is unreachable.");
     cluster.api(0).put("written", "while n3 is away");
     browser.wait_text("#verdict", "n1 and n2 hold the same data.");
@@ -73,6 +73,7 @@ fn page_shows_partition_and_recovery() {
     assert!(bar_width.as_f64() >= Some(6.0), "the outage is only {bar_width} pixels wide in the history bar");
     let before_reconnect = last_identical(cluster.api(0), ["n2", "n3"]);
 
+    cluster.api(2).isolate("1s");
     browser.wait_text("#verdict.same h1", "All 3 members hold the same data.");
     wait_until("n1 learns that n2 and n3 are in sync again", WAIT_TIMEOUT, || {
         let now = last_identical(cluster.api(0), ["n2", "n3"]);
@@ -80,6 +81,8 @@ fn page_shows_partition_and_recovery() {
     });
     cluster.assert_everywhere("written", Some("while n3 is away"));
     browser.wait_text(".ribbon", "Degraded for");
+    // If n2 has repaired n3, then n1 has no repair to list until one is requested.
+    run_cli(cluster.api(0), &["repair", "--peer", "n3"]).expect_code(0);
     browser.wait_text("#repairs table", "n3");
     check_layout_and_screenshot(&browser, "back");
     assert_eq!(browser.take_console_log(), [""; 0]);
@@ -171,9 +174,14 @@ fn edit_form_preserves_content_type_and_expiry() {
         assert_eq!(api.send(Method::PUT, target, headers, value.to_vec()).unwrap().status, 201);
     };
     let submit_and_get = |key: &str| {
+        // The page reloads after a successful write, which clears this flag.
+        browser.run_script("window.isOldPage = true");
         browser.click("#write form button");
-        // The page reloads after a successful write.
-        browser.wait_text("#key", "written just now");
+        wait_until("the page reloads", WAIT_TIMEOUT, || {
+            let has_reloaded =
+                browser.run_script("return !window.isOldPage && document.readyState === 'complete'");
+            if has_reloaded == true { Ok(()) } else { Err(browser.text("#write")) }
+        });
         api.get(key)
     };
     put("/v1/kv/lines?ttl=20m", &[("content-type", "text/csv")], b"a,b\r\n1,2\r\n");

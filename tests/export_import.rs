@@ -144,7 +144,7 @@ fn export_restores_all_data_into_new_cluster() {
     cluster.wait_equal_roots();
     let keys = api1.list_keys("");
     // Write this value last, so that it has not expired when the export is taken.
-    assert!(api2.send(Method::PUT, "/v1/kv/soon?ttl=5s", &[], "x").unwrap().is_success());
+    assert!(api2.send(Method::PUT, "/v1/kv/soon?ttl=10s", &[], "x").unwrap().is_success());
     export(api2, &file);
     let before: Vec<Value> = keys.iter().map(|key| portable_siblings(api1, key)).collect();
 

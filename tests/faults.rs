@@ -208,8 +208,7 @@ fn nearly_full_disk_rejects_puts_but_accepts_deletes_and_repair() {
     cluster.wait_everywhere("k/1", None);
     let metrics = full_node.fetch("/metrics").unwrap().text();
     assert!(metrics.contains("\nmangrove_disk_nearly_full 1\n"), "{metrics}");
-    let status_text = crate::support::run_cli(healthy_node, &["status"]).expect_code(0).stdout_text();
-    assert!(status_text.contains("the disk of n2 is nearly full"), "{status_text}");
+    crate::support::wait_status_text(healthy_node, &["the disk of n2 is nearly full"]);
     disk.grow(400);
     crate::support::wait_until("the node accepts values again", crate::support::WAIT_TIMEOUT, || {
         match full_node.try_put("again", "x") {

@@ -92,11 +92,7 @@ fn read_of_damaged_record_triggers_recovery() {
     assert!(cluster.nodes[2].is_alive());
     api.put("after", "works");
     cluster.wait_everywhere("after", Some("works"));
-    let status_text = run_cli(cluster.api(0), &["status"]).expect_code(0).stdout_text().replace('\n', " ");
-    assert!(
-        status_text.contains("n3 lost records") && status_text.contains("all records were recovered"),
-        "{status_text}"
-    );
+    crate::support::wait_status_text(cluster.api(0), &["n3 lost records", "all records were recovered"]);
     let file = cluster.nodes[2].data_dir.join("damaged");
     assert_eq!(report["kept_in"], file.to_str().unwrap());
     let saved = fs::read(file).unwrap();

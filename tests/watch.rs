@@ -204,9 +204,14 @@ fn restarted_single_node_reports_expiries() {
         let etag = api.get("untouched").header("etag").unwrap().to_owned();
         api.send(Method::GET, "/v1/kv/untouched?wait=1m", &[("if-none-match", &etag)], "").unwrap()
     });
-    let events = watch.read_until("delete untouched");
+    let mut events = watch.read_until("delete untouched");
     for key in &keys {
-        assert_eq!(events.iter().filter(|event| **event == format!("delete {key}")).count(), 1, "{events:?}");
+        let expected = format!("delete {key}");
+        // After a slow restart, the short-lived keys expire last.
+        if !events.contains(&expected) {
+            events.extend(watch.read_until(&expected));
+        }
+        assert_eq!(events.iter().filter(|event| **event == expected).count(), 1, "{events:?}");
     }
     assert_eq!(long_poll.join().unwrap().status, 404);
 }

@@ -6,11 +6,21 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{Api, CommandOutput, WAIT_TIMEOUT, mangrove, run};
+use super::{Api, CommandOutput, WAIT_TIMEOUT, mangrove, run, wait_until};
 
 /// Runs a command against a node.
 pub fn run_cli(api: Api, arguments: &[impl AsRef<OsStr>]) -> CommandOutput {
     run(mangrove().args(arguments).args(["--endpoint", &format!("http://{}", api.address)]), WAIT_TIMEOUT)
+}
+
+/// Runs `mangrove status` until its output contains all `fragments`. A single run is not enough, because the
+/// command omits the report of a member that responds slowly.
+#[track_caller]
+pub fn wait_status_text(api: Api, fragments: &[&str]) {
+    wait_until(format!("the status shows {fragments:?}"), WAIT_TIMEOUT, || {
+        let text = run_cli(api, &["status"]).expect_code(0).stdout_text().replace('\n', " ");
+        if fragments.iter().all(|fragment| text.contains(fragment)) { Ok(()) } else { Err(text) }
+    });
 }
 
 pub fn parse_json(output: &CommandOutput) -> Value {

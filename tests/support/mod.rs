@@ -21,7 +21,7 @@ mod workload;
 pub use access_tokens::{operator_token, run_cli_with_token, start_with_access_tokens};
 pub use browser::Browser;
 pub use cluster::Cluster;
-pub use command::{assert_fails, parse_json, quarantined_keys, run_cli, run_quarantine};
+pub use command::{assert_fails, parse_json, quarantined_keys, run_cli, run_quarantine, wait_status_text};
 pub use directory::copy_dir;
 pub use disk::SmallDisk;
 pub use http::{Api, Response, percent_encode};

@@ -29,7 +29,7 @@ fn acknowledged_writes_survive_crash() {
             for thread in 0..6 {
                 let (store, flusher, acknowledged, clock) = (&store, &flusher, &acknowledged, &clock);
                 scope.spawn(move || {
-                    for i in 0..1000 {
+                    for i in 0..u64::MAX {
                         let key = key(format!("{thread}/{i}"));
                         let time = clock.fetch_add(1, Ordering::Relaxed);
                         let write =

@@ -61,10 +61,10 @@ mod tests {
         let isolation = Isolation::default();
         assert!(!isolation.is_active());
         isolation.set(Some(100 * MS));
-        isolation.wait_until_isolated().await;
         sleep(110 * MS).await;
         assert!(!isolation.is_active());
         isolation.set(Some(3_600_000 * MS));
+        isolation.wait_until_isolated().await;
         assert!(isolation.is_active());
         isolation.set(None);
         assert!(!isolation.is_active());

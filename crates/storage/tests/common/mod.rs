@@ -61,7 +61,8 @@ pub fn list_files(dir: &Path) -> Vec<(PathBuf, u64)> {
             true => files.extend(
                 self::list_files(&entry.path()).into_iter().map(|(file, len)| (name.join(file), len)),
             ),
-            false => files.push((name, entry.metadata().unwrap().len())),
+            // An open engine may remove a file while the directory is being listed.
+            false => files.extend(entry.metadata().ok().map(|metadata| (name, metadata.len()))),
         }
     }
     files.sort();

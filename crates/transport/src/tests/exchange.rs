@@ -112,12 +112,12 @@ async fn keep_connected_flag_dials_peer_without_queued_frames() {
 async fn idle_connection_stays_open() {
     let limits = Limits {
         keepalive_interval: Duration::from_millis(50),
-        idle_timeout: Duration::from_millis(400),
+        idle_timeout: KEEPALIVE_TEST_IDLE_TIMEOUT,
         ..Limits::default()
     };
     let (mut a, mut b) = (start_node_with(1, limits.clone()).await, start_node_with(2, limits).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep_past_idle_timeout().await;
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     assert_eq!((a.counters().dialed, b.counters().dialed), (1, 1));
 }

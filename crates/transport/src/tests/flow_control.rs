@@ -38,7 +38,7 @@ async fn start_gated_node(id: u64, limits: Limits) -> (watch::Sender<u64>, TestN
 async fn frame_waits_until_durable() {
     let limits = Limits {
         keepalive_interval: Duration::from_millis(50),
-        idle_timeout: Duration::from_millis(500),
+        idle_timeout: KEEPALIVE_TEST_IDLE_TIMEOUT,
         ..Limits::default()
     };
     let (durable_seq, a) = start_gated_node(1, limits.clone()).await;
@@ -50,7 +50,7 @@ async fn frame_waits_until_durable() {
     assert_eq!(b.next_frame().await.2, "free");
     durable_seq.send_replace(4);
     b.assert_no_frame().await;
-    tokio::time::sleep(Duration::from_millis(700)).await;
+    sleep_past_idle_timeout().await;
     assert_eq!(a.counters().dialed, 1, "the connection is kept alive meanwhile");
     durable_seq.send_replace(5);
     assert_eq!(b.next_frame().await.2, "five");
@@ -161,7 +161,7 @@ async fn connections_stay_open_while_driver_is_paused() {
     let limits = Limits {
         inbox_events_max: 1,
         keepalive_interval: Duration::from_millis(50),
-        idle_timeout: Duration::from_millis(300),
+        idle_timeout: KEEPALIVE_TEST_IDLE_TIMEOUT,
         ..Limits::default()
     };
     let (mut a, mut b) = (start_node_with(1, limits.clone()).await, start_node_with(2, limits).await);
@@ -174,7 +174,7 @@ async fn connections_stay_open_while_driver_is_paused() {
     for n in 0..5_u8 {
         a.send(2, vec![n]);
     }
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep_past_idle_timeout().await;
     let draining = tokio::spawn(async move { while a.inbox.recv().await.is_some() {} });
     for n in 0..5_u8 {
         assert_eq!(b.next_frame().await.2.as_ref(), [n]);

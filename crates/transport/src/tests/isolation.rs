@@ -2,14 +2,13 @@
 
 use super::*;
 
-const ISOLATION_DURATION: Duration = Duration::from_secs(2);
+const ISOLATION_DURATION: Duration = Duration::from_millis(300);
 
 #[tokio::test]
 async fn blocks_all_traffic_until_isolation_expires() {
     let (mut a, mut b) = (start_node(1).await, start_node(2).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
-    let start = tokio::time::Instant::now();
-    a.transport.isolate(Some(ISOLATION_DURATION));
+    a.transport.isolate(Some(Duration::from_secs(3_600)));
     // A disconnect is a tuple of the peer, its incarnation (run) ID, the direction and the reason.
     let mut disconnects = [a.next_disconnect().await, a.next_disconnect().await];
     disconnects.sort_by_key(|disconnect| disconnect.2 == Direction::Outbound);
@@ -34,7 +33,10 @@ async fn blocks_all_traffic_until_isolation_expires() {
     assert!(b.transport.join(&a.address(), "let me in".into()).await.is_err());
     a.assert_no_frame().await;
     assert_eq!((a.counters().joins, a.counters().datagrams_in, b.counters().datagrams_in), (0, 0, 0));
-    assert!(b.counters().dial_failures > 0, "dialing an isolated node must fail");
+    b.wait_for_counters(|counters| counters.dial_failures > 0).await;
+    // A second call replaces the deadline.
+    let start = tokio::time::Instant::now();
+    a.transport.isolate(Some(ISOLATION_DURATION));
     // The queued frames arrive once the isolation expires. The third field of a frame is its payload.
     assert_eq!(b.next_frame().await.2, "waits");
     assert_eq!(a.next_frame().await.2, "waits too");

@@ -36,6 +36,9 @@ use super::*;
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before concluding that an event does not occur.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
+/// The idle timeout in tests of keepalives. Both nodes share a thread, so neither sends keepalives while the
+/// machine stalls. The timeout must outlast such a stall.
+const KEEPALIVE_TEST_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 struct TestNode {
     transport: Transport,
@@ -74,6 +77,11 @@ async fn start_node_with(id: u64, limits: Limits) -> TestNode {
 
 async fn start_node(id: u64) -> TestNode {
     start_node_with(id, Limits::default()).await
+}
+
+/// Sleeps until a connection without keepalives would have been closed.
+async fn sleep_past_idle_timeout() {
+    tokio::time::sleep(KEEPALIVE_TEST_IDLE_TIMEOUT + Duration::from_millis(500)).await;
 }
 
 fn frame(bytes: impl Into<Bytes>) -> OutFrame {
