@@ -106,7 +106,7 @@ fn import_restores_deleted_keys_only_with_bring_back() {
 
     // `--bring-back` reports the number of deleted values and requires confirmation.
     let bring_back_args = ["import", path, "--bring-back"];
-    assert_fails(run_cli(api1, &bring_back_args), 2, "10 values whose keys were deleted");
+    assert_fails(run_cli(api1, &bring_back_args), 2, "10 values deleted since the export");
     cluster.assert_everywhere("k/00", None);
     assert_eq!(import_counts(&import(api1, &file, &["--bring-back", "--dry-run"])), (10, 47, 5, 0));
     cluster.assert_everywhere("k/00", None);

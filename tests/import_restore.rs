@@ -66,7 +66,7 @@ fn import_restore_resets_prefix_to_exported_state() {
         "app/b brought back: deleted since the export",
         "app/d restored: overwrites a newer value",
         "app/new deleted: added since the export",
-        "4 values of 4 keys processed, 3 to be written, 1 already present",
+        "4 values processed (4 keys), 3 to be written, 1 already present",
     ] {
         assert!(has_line(line), "{line}: {dry_run}");
     }

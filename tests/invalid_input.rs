@@ -249,7 +249,7 @@ fn rejects_data_dir_with_unusable_file_and_names_it() {
         let file_name = file.display().to_string();
         assert_start_fails(
             &mut node.command(),
-            &[&file_name, "is damaged", "move it aside as a whole", "--join"],
+            &[&file_name, "is damaged", "move the whole directory aside", "--join"],
         );
         fs::rename(&backup, &file).unwrap();
     }

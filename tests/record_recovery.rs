@@ -92,7 +92,10 @@ fn read_of_damaged_record_triggers_recovery() {
     assert!(cluster.nodes[2].is_alive());
     api.put("after", "works");
     cluster.wait_everywhere("after", Some("works"));
-    crate::support::wait_status_text(cluster.api(0), &["n3 lost records", "all records were recovered"]);
+    crate::support::wait_status_text(
+        cluster.api(0),
+        &["n3 detected lost records", "all records were recovered"],
+    );
     let file = cluster.nodes[2].data_dir.join("damaged");
     assert_eq!(report["kept_in"], file.to_str().unwrap());
     let saved = fs::read(file).unwrap();

@@ -465,7 +465,7 @@ fn alternate_address_attempts_are_bounded() {
         cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(n), request });
     }
     let usage = cluster.nodes[&id(1)].core.resource_usage();
-    let attempts = usage.iter().find(|resource| resource.name == "members tried at another address").unwrap();
+    let attempts = usage.iter().find(|resource| resource.name == "alternate address attempts").unwrap();
     assert_eq!((attempts.count, attempts.limit), (64, 64));
     assert!(usage.iter().all(|resource| resource.count <= resource.limit), "{usage:?}");
 }

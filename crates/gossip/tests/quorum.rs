@@ -355,8 +355,7 @@ fn pending_requests_are_bounded_and_cancellable() {
     let k = key("k");
     let pending_requests = |cluster: &TestCluster| {
         let usage = cluster.nodes[&id(1)].core.resource_usage();
-        let pending =
-            *usage.iter().find(|resource| resource.name == "requests that wait for members").unwrap();
+        let pending = *usage.iter().find(|resource| resource.name == "pending quorum requests").unwrap();
         (pending.count, pending.limit)
     };
     let limit = pending_requests(&cluster).1;

@@ -594,7 +594,7 @@ mod tests {
             ("{\"op\":\"patch\",\"key\":\"a\"}", BadField, "unknown variant `patch`"),
             ("{\"op\":\"get\",\"key\":\"a\",\"kei\":1}", UnknownField, "unknown field `kei`"),
             ("{\"op\":\"get\",\"key\":\"a\",\"key\":\"b\"}", BadField, "duplicate field `key`"),
-            ("{\"op\":\"get\",\"key\":\"\"}", BadField, "Operation 1: A key has at least 1 byte"),
+            ("{\"op\":\"get\",\"key\":\"\"}", BadField, "Operation 1: A key must not be empty"),
             ("{\"op\":\"get\",\"key\":\"100%\"}", BadField, "%25"),
             ("{\"op\":\"get\",\"key\":\"a\",\"value\":\"\"}", BadField, "'value' is only valid in a put"),
             ("{\"op\":\"get\",\"key\":\"a\",\"text\":\"x\"}", BadField, "true or false"),

@@ -146,7 +146,7 @@ fn snapshot_is_lost_on_unreadable_entry() {
         store.snapshot(snapshot).entries(0, u64::MAX, None, 100),
         Err(SnapshotError::Unreadable(_))
     ));
-    assert_stopped(&store, "cut short");
+    assert_stopped(&store, "truncated");
 }
 
 #[test]

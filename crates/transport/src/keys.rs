@@ -365,31 +365,31 @@ mod frozen {
         let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/proofs.txt"));
         let secrets = Secrets::parse(SECRET).unwrap();
         let secret = secrets.primary();
-        golden.check_encoding("a secret", secret.encode().as_bytes());
-        golden.check_encoding("its id", &secret.id().0);
+        golden.check_encoding("encoded secret", secret.encode().as_bytes());
+        golden.check_encoding("secret ID", &secret.id().0);
         let keys = ClusterKeys::from_secrets(&secrets, NodeId(1)).unwrap();
-        golden.check_encoding("the key of heartbeats", &keys.heartbeat_keys[0].key);
+        golden.check_encoding("heartbeat key", &keys.heartbeat_keys[0].key);
         let (authority, name) = (derive_authority(secret).unwrap(), b"mangrove secret e78e70aa");
         let key = authority.key().public_key_raw();
-        golden.check_encoding("the key of the authority that signs certificates of members", key);
+        golden.check_encoding("CA public key", key);
         assert!(
             authority.der().windows(name.len()).any(|window| window == name),
             "the CA's subject name has changed"
         );
-        golden.check_encoding("the name in the certificate of a member", node_dns_name(NodeId(1)).as_bytes());
-        golden.check_encoding("the name in the certificate of any member", ANY_MEMBER_DNS_NAME.as_bytes());
+        golden.check_encoding("DNS name of one member", node_dns_name(NodeId(1)).as_bytes());
+        golden.check_encoding("DNS name shared by all members", ANY_MEMBER_DNS_NAME.as_bytes());
         let access_token = AccessToken::operator(secret);
         let parse = |text: &[u8]| {
             AccessToken::parse(std::str::from_utf8(text).unwrap()).ok_or("invalid access token")
         };
         golden.check_round_trip(
-            "the operator's access token",
+            "operator access token",
             &access_token,
             access_token.encode().as_bytes(),
             parse,
         );
         // Nodes store only the hash of an access token.
-        golden.check_encoding("what is kept of an access token", access_token.hash().as_bytes());
+        golden.check_encoding("access token hash", access_token.hash().as_bytes());
         golden.finish();
     }
 }

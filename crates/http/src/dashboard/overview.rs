@@ -195,7 +195,7 @@ fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Markup {
     html! {
         p.note.differs {
             "Garbage collection is waiting for " strong { (name) }
-            @if let Some(since) = blocker.since { ", last heard from " (time_ago(since.0, now_ms)) }
+            @if let Some(since) = blocker.since { ", whose progress was last known " (time_ago(since.0, now_ms)) }
             ": "
             // `WaitsWhy` is the reason why garbage collection is waiting for the member.
             @match blocker.why {

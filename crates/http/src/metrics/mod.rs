@@ -418,7 +418,7 @@ pub(crate) mod spec {
 mod tests {
     use super::table::{FLUSH_DURATION, KEYS, MEMBER_UP, WATERMARK_LAG};
     use super::*;
-    use crate::dashboard::overview::tests::{NOW, cluster_view, member, repairs_view};
+    use crate::dashboard::fixtures::{NOW, cluster_view, member, repairs_view};
 
     #[test]
     fn escapes_label_values() {

@@ -23,7 +23,7 @@ use crate::settings::VALUE_BYTES_LIMIT;
 /// Write a value from an argument, a file or stdin
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
-    /// The key, percent-encoded as list prints it
+    /// The key, percent-encoded as in the output of mangrove list
     #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
     key: OsString,
 

@@ -225,7 +225,7 @@ fn accepts_bom_crlf_and_utf16() {
         assert_eq!((settings.name.as_str(), settings.fanout), ("a", 5));
     }
     let message = load_bytes(b"name = 'a'\n# caf\xe9\n".to_vec()).unwrap_err();
-    assert!(message.contains("its line 2 is not in UTF-8"), "{message}");
+    assert!(message.contains("line 2 is not valid UTF-8"), "{message}");
     // An environment file can leave a BOM before its first variable and a carriage return after each
     // value.
     let variables = environment(&[("\u{feff}MANGROVE_NAME", "b\r"), ("MANGROVE_FANOUT", "\u{feff}6")]);
