@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use storage::{
     Batch, CompactionScheduler, DiskState, Engine, EngineKind, EngineOptions, MaintenanceContext, Space,
@@ -12,6 +13,8 @@ use storage::{
 };
 
 use crate::common::*;
+
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(120);
 
 on_each_engine! {
     deleting_most_large_values_shrinks_files,
@@ -54,6 +57,10 @@ fn disk_state(is_low: bool) -> DiskState {
     DiskState { free: 1 << 30, is_low }
 }
 
+fn full_maintenance() -> MaintenanceContext<'static> {
+    MaintenanceContext { disk_is_low: false, may_rewrite_data: true, should_continue: &|| true }
+}
+
 fn compact(store: &Store, scheduler: &mut CompactionScheduler, is_low: bool) {
     assert!((0..30).any(|_| scheduler.step(store, disk_state(is_low)).unwrap()), "no compaction was due");
 }
@@ -61,11 +68,19 @@ fn compact(store: &Store, scheduler: &mut CompactionScheduler, is_low: bool) {
 fn deleting_most_large_values_shrinks_files(kind: EngineKind) {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("engine");
-    let store = open_store(open_engine(kind, &dir));
+    let engine = open_engine(kind, &dir);
+    let store = open_store(engine.clone());
     let mut scheduler = CompactionScheduler::new(&store);
     let expected = write_and_delete(&store, &mut scheduler, 600, 20, 100_000);
     let bytes_before = data_bytes(&dir);
     compact(&store, &mut scheduler, false);
+    // sled frees a segment only after every thread of the process has finished its current sled operation.
+    // Another test can therefore delay that until the compaction is over.
+    let deadline = Instant::now() + RECLAIM_TIMEOUT;
+    while kind == EngineKind::Sled && data_bytes(&dir) >= bytes_before / 2 && Instant::now() < deadline {
+        engine.compact(&full_maintenance()).unwrap();
+    }
+    drop(engine);
     let bytes_after = data_bytes(&dir);
     println!("{bytes_before} bytes before, {bytes_after} after");
     assert!(bytes_after < bytes_before / 2, "{bytes_before} bytes before, {bytes_after} after, 3 MB live");
@@ -82,7 +97,7 @@ fn low_disk_reclaims_small_values_during_writes(kind: EngineKind) {
     let mut scheduler = CompactionScheduler::new(&store);
     let mut expected = write_and_delete(&store, &mut scheduler, 10_000, 4, 4_000);
     let (bytes_before, done) = (data_bytes(&dir), AtomicBool::new(false));
-    std::thread::scope(|scope| {
+    let bytes_after = std::thread::scope(|scope| {
         scope.spawn(|| {
             for time in (3..).take_while(|_| !done.load(Ordering::Relaxed)) {
                 let key = key(format!("new/{}", time % 100));
@@ -90,11 +105,17 @@ fn low_disk_reclaims_small_values_during_writes(kind: EngineKind) {
                 store.flush().unwrap();
             }
         });
-        let compacted = (0..30).any(|_| scheduler.step(&store, disk_state(true)).unwrap_or(true));
+        // The test checks only the space, because sled's maintenance steps can free it without a compaction.
+        let (deadline, mut used_bytes) = (Instant::now() + RECLAIM_TIMEOUT, bytes_before);
+        while used_bytes >= bytes_before * 2 / 3
+            && Instant::now() < deadline
+            && scheduler.step(&store, disk_state(true)).is_ok()
+        {
+            used_bytes = data_bytes(&dir).saturating_sub(store.disk_usage().reusable);
+        }
         done.store(true, Ordering::Relaxed);
-        assert!(compacted);
+        used_bytes
     });
-    let bytes_after = data_bytes(&dir) - store.disk_usage().reusable;
     println!("{bytes_before} bytes before, {bytes_after} after");
     assert!(bytes_after < bytes_before * 2 / 3, "{bytes_before} bytes before, {bytes_after} after");
     assert_contents(&store, &expected);
@@ -145,9 +166,7 @@ fn fjall_recovers_from_damage_in_overwritten_value() {
     assert!(flipped > 0, "the value was not found in any table");
     // Background merges may or may not reach the damaged table. A full merge always reads it.
     let engine = reopen();
-    let maintenance =
-        MaintenanceContext { disk_is_low: false, may_rewrite_data: true, should_continue: &|| true };
-    let result = write_large_values(&*engine, 130..500).and_then(|()| engine.compact(&maintenance));
+    let result = write_large_values(&*engine, 130..500).and_then(|()| engine.compact(&full_maintenance()));
     assert!(result.is_err(), "no merge found the damage: {result:?}");
     drop(engine);
     let engine = reopen();
