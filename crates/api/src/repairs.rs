@@ -106,8 +106,7 @@ pub struct RepairSession {
     pub bytes_received: u64,
     /// The bytes used to find the differences, in both directions.
     pub bytes_find: u64,
-    /// The bytes used to list the names of the differing keys and to request their entries, in both
-    /// directions.
+    /// The bytes used to list the differing keys and to request their entries, in both directions.
     pub bytes_names: u64,
     /// The theoretical minimum of the transfer, in bytes: the size of the keys and values that either side
     /// lacked.
@@ -259,7 +258,8 @@ pub enum Brake {
     Unknown,
 }
 
-/// Formats the human-readable text for [`Governor::reason`].
+/// Formats the human-readable text for [`Governor::reason`]. The documentation lists these texts, so they are
+/// stable. "Longer than they did lately" means that client latency is above its baseline.
 impl fmt::Display for Brake {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {

@@ -3,8 +3,8 @@
 //! A [`Client`] has one or more endpoints (node addresses), and fails over between them:
 //!
 //! - A read moves to the next endpoint if the current one fails. It is also hedged: if the response has not
-//!   started after two seconds ([`Client::next_after`]), the next endpoint is tried in parallel. If all
-//!   endpoints fail, the read is retried for a few seconds with exponential backoff.
+//!   started after two seconds, the next endpoint is tried in parallel. [`Client::next_after`] sets this
+//!   delay. If all endpoints fail, the read is retried for a few seconds with exponential backoff.
 //! - A write moves to the next endpoint only if it was definitely not stored, because a write that is stored
 //!   twice creates two siblings (concurrent values). To avoid sending a write to a hung node, the client
 //!   first probes the endpoints, unless one has responded recently.

@@ -155,7 +155,7 @@ impl Membership {
     /// IDs.
     pub fn add(&mut self, id: NodeId, addition: Addition) -> Result<MembershipChange, MembershipError> {
         check_name(&addition.name)?;
-        // `GC_SENTINEL` is a reserved ID that no node may have.
+        // `GC_SENTINEL` is reserved: its entry in `removes` stores the cutoff of garbage collection.
         if self.removes.contains_key(&id) || id == GC_SENTINEL {
             return Err(MembershipError::Removed(id));
         }
@@ -222,7 +222,7 @@ impl Membership {
     /// # Errors
     /// Returns [`MembershipError::Full`] if the result would have more than [`IDS_HARD_MAX`] IDs.
     pub fn merge(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
-        // No node has the ID `GC_SENTINEL`, so every removal record can be garbage-collected.
+        // Pass an ID that no node has, so that no removal record is exempt from garbage collection.
         self.merge_keeping_own_removal(GC_SENTINEL, other)
     }
 

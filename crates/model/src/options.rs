@@ -27,10 +27,8 @@ pub enum SiblingSelection {
     Winner,
     /// All unexpired siblings.
     All,
-    /// Like `All`, but for a response without a body, such as the response to a HEAD request.
-    ///
-    /// A client gets a context token, which lets it replace the siblings, only if it has seen all of them. A
-    /// response without a body cannot list siblings, so it has no token if the key has more than one.
+    /// Like `All`, but the response has no context token if the key has several siblings. This is for HEAD
+    /// requests: the token would let the client replace siblings that a response without a body cannot show.
     AllWithoutBody,
 }
 

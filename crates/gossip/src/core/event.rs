@@ -23,7 +23,7 @@ use crate::wire::Frame;
 
 use super::{EvictError, EvictionResult, LeaveError, Status};
 
-/// Identifies a pending join, operator or client request. The driver assigns it.
+/// Identifies a pending request from a joining node, an operator or a client. The driver assigns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplyId(pub u64);
 
@@ -169,9 +169,8 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns whether the core can skip checking its timers after this event. This is true for a
-    /// cancellation. It is also true for a request or response about a single key or range, because a client
-    /// is waiting for the result.
+    /// Returns whether the core can skip checking its timers after this event. Cancellations skip the check.
+    /// Quorum reads and range queries, including their frames, also skip it to reduce their latency.
     pub(super) fn can_skip_poll(&self) -> bool {
         match self {
             Self::QuorumRead(_) | Self::RangeQuery(_) | Self::Cancel { .. } => true,

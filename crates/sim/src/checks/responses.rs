@@ -6,7 +6,7 @@
 //! delete removed it without creating a dot (a write ID) of its own.
 //!
 //! An entry's context *covers* the dots that the entry has seen. The *ledger* is the simulator's record of
-//! all writes. The *watermark* is the time up to which tombstones have been garbage-collected.
+//! all writes. The *watermark* is the time up to which every member has every write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -304,9 +304,8 @@ impl World {
         local_writes.find(|(dot, _)| !self.may_have_no_live_value(host, *dot, new_dot)).map(|(dot, _)| dot)
     }
 
-    /// Returns whether the key may have no live value after the write `dot`. That is the case if this write
-    /// or one of its replacements is a delete, has expired, or may have been lost. Ignores `new_dot`, the
-    /// write that is being checked.
+    /// Returns whether the value written by `dot`, or a value that replaced it, might have been deleted, have
+    /// expired or have been lost. Ignores `new_dot`, the write whose precondition is being checked.
     fn may_have_no_live_value(&self, host: HostId, dot: Dot, new_dot: Dot) -> bool {
         let now = Hlc::new(self.expiry_now_ms(host), u16::MAX);
         let mut stack = vec![dot];

@@ -45,8 +45,8 @@ impl World {
     /// Initializes the observed state from a newly opened store, and runs the full checks on it. `is_behind`
     /// is set if the node may lack data and must catch up before it serves.
     pub(crate) fn check_opened_store(&mut self, host: HostId, is_behind: bool) {
-        // A node that is behind must acquire these writes before it serves clients again. A *dot* is the ID
-        // of a write.
+        // A node that is behind must acquire every write that all other members have before it serves clients
+        // again. A *dot* is the ID of a write.
         let required_dots = if is_behind { self.dots_on_all_other_members(host) } else { Default::default() };
         let Some(Ok(Some((_, entries)))) = self.hosts.get(&host).map(durable_entries) else { return };
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
@@ -64,8 +64,8 @@ impl World {
         self.check_whole_summary_vector(host);
         self.check_no_resurrected_keys(host);
         // Compare each entry with the ledger, the simulator's record of all client writes. Every sibling must
-        // be such a write. If the entry's context covers a write that is not a sibling, there must be a valid
-        // reason for its absence.
+        // be such a write. If the context covers a write that the entry no longer contains, there must be a
+        // valid reason for its absence.
         for (key, entry) in entries {
             let is_only_outside_cluster =
                 |dot, write: &LedgerWrite| self.exists_only_outside_cluster(&membership, dot, write);

@@ -183,8 +183,8 @@ impl World {
         self.event_queue.push(now + return_delay, SimEvent::Welcome { conn: id });
     }
 
-    /// Returns whether `new_connection` replaces the connection `id`. `side` is the end of `id` at the host
-    /// that has the new connection.
+    /// Returns whether `new_connection` replaces the connection `id`. `side` is the local host's role,
+    /// dialer or acceptor, in that connection.
     fn is_superseded(&self, id: ConnectionId, side: Side, new_connection: Connection) -> bool {
         let Some(conn) = self.connections.get(&id) else { return false };
         let (dialed, peer_incarnation) = match side {

@@ -128,8 +128,8 @@ fn hex_prefixes(count: usize) -> Vec<String> {
     prefixes.into()
 }
 
-/// Measures the time from the start of a write until all watches have received its event. The result
-/// names call this "told to" the watches.
+/// Measures the time from the start of a write until all watches have received its event. This
+/// latency is reported as "one write told to N watches".
 async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(), CliError> {
     // All watches observe the same key, named "bell".
     let watchers = WatcherPool::start(host, vec!["bell".to_owned(); WATCH_COUNT]).await?;

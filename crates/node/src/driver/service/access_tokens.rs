@@ -194,8 +194,8 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
 }
 
 fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError> {
-    let expiry_time = replica.now_for_expiry();
-    let now = Hlc::new(expiry_time.now_ms, u16::MAX);
+    let now_for_expiry = replica.now_for_expiry();
+    let now = Hlc::new(now_for_expiry.now_ms, u16::MAX);
     let mut query = ListingQuery {
         prefix: key_prefix(),
         include_entries: true,
@@ -215,9 +215,9 @@ fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>
                 let name = key.as_bytes().strip_prefix(key_prefix().as_slice()).unwrap_or_default();
                 let name = String::from_utf8_lossy(name);
                 access_tokens.extend(
-                    coordinator::visible_siblings(entry, expiry_time.now_ms)
+                    coordinator::visible_siblings(entry, now_for_expiry.now_ms)
                         .iter()
-                        .filter_map(|sibling| to_view(&name, sibling, expiry_time)),
+                        .filter_map(|sibling| to_view(&name, sibling, now_for_expiry)),
                 );
             }
         }
@@ -226,7 +226,7 @@ fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>
     }
 }
 
-fn to_view(name: &str, sibling: &Sibling, expiry_time: ExpiryTime) -> Option<service::AccessToken> {
+fn to_view(name: &str, sibling: &Sibling, now_for_expiry: ExpiryTime) -> Option<service::AccessToken> {
     let (_, Rights { read, write, admin }) = StoredAccessToken::decode(sibling)?;
     Some(service::AccessToken {
         name: name.to_owned(),
@@ -235,7 +235,7 @@ fn to_view(name: &str, sibling: &Sibling, expiry_time: ExpiryTime) -> Option<ser
         admin,
         // `made` is the creation time.
         made: Some(UnixMillis(sibling.dot().hlc.millis())),
-        expires: expiry_time.to_wall_ms(sibling.expiry()).map(UnixMillis),
+        expires: now_for_expiry.to_wall_ms(sibling.expiry()).map(UnixMillis),
     })
 }
 

@@ -36,7 +36,8 @@ impl Retry {
 
     /// Calls `attempt` until it succeeds.
     ///
-    /// # Errors Returns the last error if that error is permanent or the timeout has expired.
+    /// # Errors
+    /// Returns the last error if that error is permanent or the timeout has expired.
     pub async fn run<T>(
         &mut self,
         mut attempt: impl AsyncFnMut() -> Result<T, FatalError>,
@@ -73,6 +74,7 @@ impl Retry {
         }
         let remaining =
             humantime::format_duration(Duration::from_secs(remaining.as_secs_f64().ceil() as u64));
+        // Operators search the log for this wording, which means that the error may be temporary.
         tracing::warn!("{reason}; that may pass: trying again for {remaining}");
         systemd::notify_status(&reason);
         self.last_logged = Some((reason, now));
