@@ -5,6 +5,7 @@
 mod backup_restore;
 mod convergence;
 mod cost;
+mod digest_reads;
 mod joining;
 mod leaving;
 mod misbehaving_peer;
