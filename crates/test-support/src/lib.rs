@@ -7,6 +7,7 @@
 //! | `frozen_lines` | | golden-file tests of public names, such as flags and metrics |
 //! | `authority` | `authority` | a certificate authority for TLS tests |
 //! | `fake`, `router` | `http` | an in-memory service, and the HTTP router on top of it |
+//! | `small_disk` | `small-disk` | a small file system for tests that fill a disk |
 //! | `fuzz` | `gossip`, `http`, `merkle` | the entry points of the fuzz targets |
 //!
 //! Some helpers use the types of the crate under test. They work in that crate's integration tests, but not
@@ -29,3 +30,5 @@ pub mod fuzz;
 pub mod golden;
 #[cfg(feature = "http")]
 pub mod router;
+#[cfg(feature = "small-disk")]
+pub mod small_disk;

@@ -271,10 +271,37 @@ impl NodeFiles {
 
 #[cfg(test)]
 mod tests {
-    use model::{Context, Dot, Expiry, Hlc, Sibling, WriterId};
+    use model::{Context, DigestKey, Dot, Expiry, Hlc, Sibling, WriterId};
     use storage::QuarantineReader;
+    use test_support::small_disk::SmallDisk;
 
     use super::*;
+
+    #[test]
+    fn saves_member_file_on_disk_filled_by_another_process() {
+        let Some(disk) = SmallDisk::with_size(64) else {
+            println!("SKIPPED: cannot mount a small disk here");
+            return;
+        };
+        let files = NodeFiles::open(&disk.path().join("data")).unwrap();
+        files.open_reserve().release_or_refill();
+        let mut filler = std::fs::File::create(disk.path().join("filler")).unwrap();
+        std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
+        let meta = Meta {
+            node: NodeId(1),
+            name: "n1".into(),
+            cluster: ClusterId([7; 16]),
+            digest_key: DigestKey([3; 32]),
+            membership: Default::default(),
+            promises: Default::default(),
+            caught_up: true,
+            stability: Default::default(),
+            last_identical_ms: Default::default(),
+            converged_ms: 0,
+            quarantine_pending: false,
+        };
+        files.save_meta(&meta).unwrap();
+    }
 
     #[test]
     fn creates_new_quarantine_file_after_old_one_is_moved() {
