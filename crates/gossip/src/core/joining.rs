@@ -182,10 +182,11 @@ impl Joins {
         peers: &Peers,
         env: Env<'_>,
     ) -> bool {
-        let is_recently_down = |(id, liveness): (NodeId, MemberLiveness)| {
+        let has_changed_state_recently = |(id, liveness): (NodeId, MemberLiveness)| {
             id == member && env.now.mono < liveness.since + DUPLICATE_ADMIT_DELAY
         };
-        self.is_duplicate(request.node, env.now.mono) && peers.liveness().members().any(is_recently_down)
+        self.is_duplicate(request.node, env.now.mono)
+            && peers.liveness().members().any(has_changed_state_recently)
     }
 
     /// Returns whether `member` appears to have exited and the requester now has its address.

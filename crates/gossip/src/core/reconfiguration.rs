@@ -149,7 +149,7 @@ impl Core {
 
     /// Passes the failure detector's output to the state machines that depend on liveness.
     pub(super) fn dispatch_liveness_changes(&mut self, env: Env<'_>) {
-        for (peer, state) in self.peers.take_liveness_changes(&mut self.node) {
+        for (peer, state) in self.peers.process_liveness_output(&mut self.node) {
             self.gc.handle_liveness_change();
             let Some(peer_down) =
                 self.peers.handle_liveness_change(peer, state, &mut self.node, &mut self.repair, env)

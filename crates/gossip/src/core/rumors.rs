@@ -85,7 +85,7 @@ impl Rumors {
     }
 
     pub(super) fn next_deadline(&self, node: &LocalNode) -> Option<Duration> {
-        self.spreader.next_deadline().filter(|_| can_spread_rumors(node))
+        self.spreader.next_deadline().filter(|_| can_exchange_rumors(node))
     }
 
     pub(super) fn poll(
@@ -155,7 +155,7 @@ pub(super) fn handle_rumor(
     peers: &mut Peers,
     env: Env<'_>,
 ) {
-    if !can_spread_rumors(node) {
+    if !can_exchange_rumors(node) {
         return;
     }
     let keys = rumor.items.iter().map(|(key, _)| key.clone()).collect();
@@ -181,7 +181,7 @@ pub(super) fn handle_rumor(
 /// node ignores rumors (`Rule::BehindNodeIgnoresRumors`). When a rumor carries an old value that the receiver
 /// lacks, the receiver concludes that the value was replaced or deleted. A node that is behind may simply
 /// never have received the value.
-fn can_spread_rumors(node: &LocalNode) -> bool {
+fn can_exchange_rumors(node: &LocalNode) -> bool {
     let is_caught_up = node.meta.caught_up || !node.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
     node.is_active_member() && is_caught_up && node.config.fanout > 0
 }

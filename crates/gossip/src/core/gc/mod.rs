@@ -373,15 +373,15 @@ impl GarbageCollector {
         env: Env<'_>,
     ) {
         let horizon = node.meta.stability.horizon;
-        let expiry_time = env.clock.expiry_time(horizon, env.now, node.config.rules);
+        let now_for_expiry = env.clock.expiry_time(horizon, env.now, node.config.rules);
         self.horizon_advance_deadline = None;
-        if expiry_time.ahead_ms == 0 || !node.config.gc_enabled {
+        if now_for_expiry.ahead_ms == 0 || !node.config.gc_enabled {
             return;
         }
         let mut horizon_ms = horizon.millis();
         // The horizon is always a multiple of `STEP_MS`. Raise it once it lags by two such steps.
-        if expiry_time.now_ms >= horizon_ms.saturating_add(2 * STEP_MS) {
-            horizon_ms = expiry_time.now_ms / STEP_MS * STEP_MS;
+        if now_for_expiry.now_ms >= horizon_ms.saturating_add(2 * STEP_MS) {
+            horizon_ms = now_for_expiry.now_ms / STEP_MS * STEP_MS;
             self.raise_gc_bounds(
                 GcBounds { horizon: Hlc::new(horizon_ms, 0), ..GcBounds::default() },
                 node,
@@ -390,7 +390,7 @@ impl GarbageCollector {
             );
             spread_gc_bounds(node, peers, repair, env);
         }
-        let remaining_ms = horizon_ms.saturating_add(2 * STEP_MS).saturating_sub(expiry_time.now_ms);
+        let remaining_ms = horizon_ms.saturating_add(2 * STEP_MS).saturating_sub(now_for_expiry.now_ms);
         self.horizon_advance_deadline = Some(env.now.mono + Duration::from_millis(remaining_ms));
     }
 

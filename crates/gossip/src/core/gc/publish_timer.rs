@@ -99,14 +99,14 @@ impl GarbageCollector {
     /// that a session has shown that its disk is not a restored backup.
     pub(super) fn publish_deadline(&self, node: &LocalNode) -> Option<Duration> {
         let stability = &node.meta.stability;
-        let has_published = || {
+        let is_publication_current = || {
             let publication = self.publications.get_for_version(node.membership_version, node.meta.node);
             // `unvalidated_limit` is set until the node is validated. Once it is validated, the node must
             // replace a publication that is still marked as unvalidated.
             publication
                 .is_some_and(|publication| publication.unvalidated == stability.unvalidated_limit.is_some())
         };
-        let needs_publication_without_gc = || stability.watermark > Hlc::ZERO && !has_published();
+        let needs_publication_without_gc = || stability.watermark > Hlc::ZERO && !is_publication_current();
         (node.config.gc_enabled || needs_publication_without_gc())
             .then_some(self.publish_timer.next_deadline())
     }
@@ -160,9 +160,9 @@ impl GarbageCollector {
 fn can_publication_unblock_gc(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     let stability = &node.meta.stability;
     let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
-    let expiry_now_ms = env.clock.expiry_time(stability.horizon, env.now, node.config.rules).now_ms;
+    let now_ms = env.clock.expiry_time(stability.horizon, env.now, node.config.rules).now_ms;
     // A read error can be ignored here. It stops the store, and the node then stops publishing.
-    let has_expired_values = env.store.has_expired_values(Hlc::new(expiry_now_ms, 0)).unwrap_or(false);
+    let has_expired_values = env.store.has_expired_values(Hlc::new(now_ms, 0)).unwrap_or(false);
     // The watermark must advance if this node has tombstones, may lack data, or is not validated yet.
     let needs_watermark =
         env.store.counts().tombstones > 0 || !node.meta.caught_up || stability.unvalidated_limit.is_some();

@@ -216,7 +216,7 @@ impl GarbageCollector {
         env: Env<'_>,
     ) -> Option<SummaryVector> {
         let peer_published_at = stability.published_at;
-        let recompute_now = self.members.len() <= EAGER_PUBLISH_MEMBERS_MAX;
+        let is_small_cluster = self.members.len() <= EAGER_PUBLISH_MEMBERS_MAX;
         for packed in &stability.publications {
             let Some((member, publication)) = packed.unpack(self.member_index(node), peer_published_at)
             else {
@@ -231,7 +231,7 @@ impl GarbageCollector {
             if self.publications.insert(member, publication.clone(), peer) {
                 self.record_sync_state(member, &publication, has_restarted, env.now.wall_ms, node);
                 // A large cluster defers the recomputation until this node's next publication.
-                self.needs_recompute |= recompute_now;
+                self.needs_recompute |= is_small_cluster;
             }
         }
         let vector = stability

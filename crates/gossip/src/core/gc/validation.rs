@@ -185,7 +185,7 @@ impl GarbageCollector {
 
     /// Returns whether the discovery window has passed and every other member reports being unvalidated, as
     /// after a power failure. Only publications under the current membership version count.
-    fn are_all_peers_unvalidated(&self, now: Duration, node: &LocalNode) -> bool {
+    fn can_unvalidated_peer_validate(&self, now: Duration, node: &LocalNode) -> bool {
         if self.is_in_discovery_window(now) {
             return false;
         }
@@ -224,7 +224,7 @@ impl GarbageCollector {
     /// Each member may have a different part of the lost writes, so the node needs a session with every
     /// member. If it stopped after one session, its vector would claim writes that it still lacks. A backup
     /// taken at that point would preserve the false claim.
-    fn check_own_writes_recovered(
+    fn track_recovery_of_own_writes(
         &mut self,
         session: &Session,
         peer_component: Hlc,
@@ -286,11 +286,12 @@ impl GarbageCollector {
         };
         let previous_state = validation_state(&node.meta);
         let was_caught_up = node.meta.caught_up;
-        let has_recovered_own_writes = self.check_own_writes_recovered(session, peer_component, node);
+        let has_recovered_own_writes = self.track_recovery_of_own_writes(session, peer_component, node);
         if session.merge_mode() == MergeMode::AllBehind && !self.record_all_behind_session(session, node) {
             return;
         }
-        let peer_can_validate = !session.is_peer_unvalidated() || self.are_all_peers_unvalidated(now, node);
+        let peer_can_validate =
+            !session.is_peer_unvalidated() || self.can_unvalidated_peer_validate(now, node);
         // If every member is behind, there is no better source to wait for.
         let validates_disk = session.merge_mode() == MergeMode::AllBehind
             || (peer_can_validate

@@ -121,11 +121,10 @@ impl Peers {
         // Collect in batches of at least a quarter of `membership_gc_threshold`. A cluster with nearly
         // `IDS_MAX` members can never accumulate that many removed IDs. The minimum batch is therefore capped
         // at half of the IDs that current members leave free.
-        let headroom = IDS_MAX.saturating_sub(membership.len()) / 2;
+        let half_of_free_ids = IDS_MAX.saturating_sub(membership.len()) / 2;
         let (collectable_count, cutoff) = membership.collectable_count_and_cutoff(max_cutoff);
-        if collectable_count < (node.config.membership_gc_threshold / 4).min(headroom).max(1)
-            || !is_gc_supported
-        {
+        let min_batch_size = (node.config.membership_gc_threshold / 4).min(half_of_free_ids).max(1);
+        if collectable_count < min_batch_size || !is_gc_supported {
             return None;
         }
         let previous = membership.clone();

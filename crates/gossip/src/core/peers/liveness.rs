@@ -45,7 +45,7 @@ impl Peers {
     }
 
     /// Sends the failure detector's packets, and returns the peers whose state has changed.
-    pub(in crate::core) fn take_liveness_changes(
+    pub(in crate::core) fn process_liveness_output(
         &mut self,
         node: &mut LocalNode,
     ) -> Vec<(NodeId, LivenessState)> {
