@@ -1,11 +1,13 @@
 //! Golden-file tests for the encodings of wire messages and node metadata.
 //!
-//! The expected bytes are in `tests/frozen`. The `each!` macro lists examples in the form
-//! `Variant "label" = value`, and checks that every variant of the enum has one.
+//! These encodings are *frozen*: they must not change. The expected bytes are in `tests/frozen`. The `each!`
+//! macro lists examples in the form `Variant "label" = value`, and checks that every variant of the enum has
+//! one.
 //!
 //! The field values are arbitrary. A *dot* is the ID of a write, and a *promise* is a member's vote to evict
 //! another member. The `stability` module computes the bounds for garbage collection: the *watermark* for
-//! tombstones and the *horizon* for expired values. It also explains *publication* and *behind*.
+//! tombstones and the *horizon* for expired values. A *publication* is a member's gossiped report of its
+//! replication progress, and a node is *behind* if it may lack data.
 
 use std::num::{NonZeroU64, NonZeroU128};
 
@@ -152,8 +154,11 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         tree: *tree_summary(),
         stability: stability_info(),
     };
+    // `DiffMessage` is opaque outside the `merkle` crate, so the example is decoded from bytes.
     let (diff, _): (DiffMessage, _) =
         bincode::serde::decode_from_slice(&[2, 1, 5], bincode::config::standard()).unwrap();
+    // A *remainder* is the digest of the entries that a session found to be identical on both sides.
+    // `RemainderMismatch` means that the two sides computed different remainders.
     let remainder = tree_summary().root;
     let mut frames = each!(SessionFrame {
         Open "SessionFrame::Open" = SessionFrame::Open(Box::new(open)),
@@ -308,6 +313,7 @@ fn join_encoding_is_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/joining.txt"));
     let (node, wire_versions) = (NodeId(5), WireVersions { oldest: 5, newest: 5 });
     let (name, gossip, http) = ("n5".to_owned(), "n5.example:7001".to_owned(), "n5.example:7000".to_owned());
+    // `can_found` means "may create a new cluster".
     let request =
         JoinRequest { node, name, gossip, http, wire_versions, can_found: true, cluster: Some(CLUSTER) };
     golden.check_round_trip("JoinRequest", &request, &request.encode(), JoinRequest::decode);

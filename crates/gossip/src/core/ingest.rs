@@ -42,7 +42,8 @@ pub(super) fn filter_rumor_entry(key: Key, entry: Entry, node: &mut LocalNode, e
     }
 }
 
-/// Issues an action that merges a peer's entries. `op` identifies the operation to continue afterwards.
+/// Issues an action that merges a peer's entries. `op` tells the core what to do once the merge has
+/// completed.
 pub(super) fn merge_entries(
     from: NodeId,
     op: PendingOp,

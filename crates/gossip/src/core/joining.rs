@@ -38,7 +38,8 @@ pub(super) const PENDING_JOINS_MAX: usize = 64;
 /// How long a node must keep requesting a live member's name to count as a duplicate. The failure detector
 /// suspects a stopped member sooner than this, so a legitimate replacement does not count as a duplicate.
 const DUPLICATE_DETECTION_DELAY: Duration = Duration::from_secs(5);
-/// How long a member must be down before its duplicate is admitted. Removing the member ends the wait.
+/// How long a member must be down before its duplicate is admitted. If the member is removed earlier, the
+/// duplicate does not have to wait.
 const DUPLICATE_ADMIT_DELAY: Duration = Duration::from_secs(300);
 /// How long a name conflict is remembered after the node's last request.
 const NAME_CONFLICT_TTL: Duration = Duration::from_secs(60);
@@ -333,10 +334,11 @@ pub(super) fn early_response(
     if is_removed && request.cluster.is_some() {
         return Some(joined_response(node));
     }
-    // A requester that already belongs to this cluster only needs the members' addresses, so this node sends
-    // it the membership. If that membership omits the requester, the requester sends back the record of its
-    // original admission. This node must not admit the requester again (`Rule::NeverReadmitMember`). A
-    // member's writes must be newer than its admission, and the requester may have made writes already.
+    // `request.cluster` is set if the requester already belongs to this cluster. Such a requester only needs
+    // the members' addresses, so this node sends it the membership. If that membership omits the requester,
+    // the requester sends back the record of its original admission. This node must not admit the requester
+    // again (`Rule::NeverReadmitMember`). A member's writes must be newer than its admission, and a second
+    // admission would be later than the writes that the requester has already made.
     //
     // This node responds even if it is *behind* (it may lack data, and `caught_up` is false). Otherwise two
     // nodes that are both behind and have both changed address would never find each other. The same holds

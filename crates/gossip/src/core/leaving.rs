@@ -90,7 +90,8 @@ enum LeavePhase {
     HandingOver { prior_sessions: BTreeSet<SessionId>, next_request_at: Duration },
     /// The node is announcing its removal. Only a forced leave has a `deadline`.
     Announcing { resend_at: Duration, deadline: Option<Duration> },
-    /// The node has left. `driver_notified` is set once `Action::NotifyLeft` has been emitted.
+    /// The node has left. `driver_notified` is set once `Action::NotifyLeft` has been emitted to the driver
+    /// (the code that does the core's I/O).
     Left { driver_notified: bool },
 }
 

@@ -66,6 +66,7 @@ impl Core {
                 self.handle_membership_change(change, env);
                 Some(result)
             }),
+            // The result is `None` for now, because the response is sent when the vote has ended.
             (false, _) => self
                 .evictions
                 .evict_with_majority(reply, target, &mut self.node, &self.peers, &self.gc, env)

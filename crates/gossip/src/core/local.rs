@@ -82,7 +82,8 @@ impl LocalNode {
         self.has_unsaved_meta = true;
     }
 
-    /// Arranges to persist `meta` at `deadline`, unless a write is already scheduled or happens before then.
+    /// Arranges to persist `meta` at `deadline`. An existing deadline is kept. If `meta` is persisted earlier
+    /// for another reason, the deadline is cancelled.
     pub(super) fn persist_later(&mut self, deadline: Duration) {
         self.has_unsaved_meta = true;
         self.timers.set(Timer::DeferredPersist, self.timers.get(Timer::DeferredPersist).unwrap_or(deadline));
@@ -176,9 +177,9 @@ impl LocalNode {
         self.is_member() && self.store_error.is_none() && !self.stopping
     }
 
-    /// Returns whether this node may take part in quorum requests. A quorum request merges a received entry.
-    /// A node that is behind cannot tell which of that entry's values are stale, so it must not take part
-    /// (`Rule::BehindNodeIgnoresRumors`).
+    /// Returns whether this node may take part in quorum requests. Handling one involves merging an entry
+    /// from a peer. A node that is behind cannot tell which of that entry's values are stale, so it must not
+    /// take part (`Rule::BehindNodeIgnoresRumors`).
     pub(super) fn can_serve_quorum(&self) -> bool {
         self.is_active_member() && self.meta.caught_up
     }

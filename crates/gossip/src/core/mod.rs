@@ -171,7 +171,7 @@ pub trait TimeSource {
     /// Ensures that all future timestamps are later than `timestamp`, which an earlier incarnation of this
     /// node may have published.
     fn advance_past(&self, timestamp: Hlc);
-    /// Returns the time against which expiries are checked, given the expiry horizon.
+    /// Returns the current time as used for expiry checks. It depends on the expiry horizon.
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime;
 }
 
@@ -226,8 +226,8 @@ pub struct Core {
     display_names: OnceLock<DisplayNames>,
     /// The store's sequence number when the core last polled its timers.
     last_polled_seq: Seq,
-    /// This node responds with an abort frame to frames of a session that it does not know. This is the ID of
-    /// the last such session.
+    /// The last unknown session that this node rejected. It answers the frames of an unknown session with an
+    /// abort frame.
     last_rejected_session: Option<SessionId>,
 }
 

@@ -73,9 +73,9 @@ impl Core {
         if previous.len() <= 1 {
             self.repair.restart_progress_tracking(env.now.mono);
         }
-        // A node that has lost records keeps serving while it is the only member, because no peer can repair
-        // it. Once it learns of another member, it enters the *behind* state: it rejects clients until a
-        // session has repaired it.
+        // A node whose store has lost data keeps serving while it is the only member, because no peer can
+        // repair it. Once it learns of another member, it enters the *behind* state: it rejects clients until
+        // a session has repaired it.
         if self.node.config.rules.is_enabled(Rule::MarkBehindIfBelowWatermark) && previous.len() == 1 {
             self.gc.mark_behind_if_below_watermark(&mut self.node, &mut self.repair);
         }
@@ -93,9 +93,9 @@ impl Core {
         if was_removed && !self.leave_state.is_announcing_own_removal() {
             self.leave_state.cancel();
             self.node.meta.quarantine_pending = true;
-            // The membership shows that this node left voluntarily, but this node had no record of leaving.
-            // Its disk must have been restored from an earlier backup. The node has therefore not handed over
-            // the writes that it accepted since the restore.
+            // If the membership shows a voluntary leave that this node had no record of, its disk must have
+            // been restored from an earlier backup. The node has then not handed over the writes that it
+            // accepted since the restore.
             if self.node.has_left() {
                 self.gc.mark_restored(&mut self.node, &mut self.repair);
             }
@@ -104,6 +104,7 @@ impl Core {
         self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
         for peer in previous.members().filter(|id| *id != local_id) {
             if !self.node.meta.membership.contains(peer) {
+                // "Roster" means the membership. The docs tell operators to look for this message.
                 tracing::info!(member = %previous.display_name(peer), "removed from the roster");
                 self.end_session_with_peer(peer, env);
                 self.gc.resend_all_publications(peer);
@@ -174,9 +175,10 @@ impl Core {
         if !self.peers.accept_connection(peer, incarnation, address, &mut self.node, env) {
             return;
         }
-        // Accept the incarnation even if this node has recorded it as outdated. `accept_connection` allows
-        // that only on an outbound connection, where the response proves that the incarnation is running. In
-        // that case, this node has processed the connections of two incarnations out of order.
+        // `incarnation` may be the one that this node has recorded as the peer's previous incarnation.
+        // `accept_connection` lets that pass only for an outbound connection, where the peer's response
+        // proves that the incarnation is running. The record is then wrong, because this node processed two
+        // connections out of order. So make `incarnation` the current one in every case.
         if !self.peers.is_current_incarnation(peer, incarnation) {
             self.handle_peer_incarnation(peer, incarnation, env);
         }

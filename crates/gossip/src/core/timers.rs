@@ -20,7 +20,7 @@ pub(super) enum Timer {
     RetryDownMembers,
     /// Batched membership updates are merged and forwarded.
     MembershipUpdates,
-    /// Requests for the members' votes on an eviction are resent or time out.
+    /// This node asks again for the missing votes on an eviction, or the eviction times out.
     Evictions,
     /// Deferred join requests are evaluated again.
     Joins,

@@ -78,8 +78,9 @@ impl UnreplicatedScan {
         self.progress.as_ref().filter(|progress| progress.op_in_flight.is_none()).map(|_| Duration::ZERO)
     }
 
-    /// Requests the scan if this node was evicted, or if its process stopped during a forced leave. In both
-    /// cases, the store may still contain unreplicated values.
+    /// Requests the scan if this node was evicted (removed by another member), or if its process stopped
+    /// during a forced leave (`quarantine_pending` is still set). In both cases, the store may still contain
+    /// unreplicated values.
     pub(super) fn request_if_needed(&mut self, node: &mut LocalNode) {
         let is_removed = node.meta.membership.removal(node.meta.node).is_some();
         if is_removed && (!node.has_left() || node.meta.quarantine_pending) {

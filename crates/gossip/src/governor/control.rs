@@ -11,8 +11,8 @@
 //! repair occasionally pauses. To measure the full rate, it briefly runs unthrottled, which is called a
 //! *probe*.
 //!
-//! Client load is reported in *windows* of about 250 ms. In names, *idle* usually refers to the clients: an
-//! `idle_rate` is a repair rate without client load. Repair rates are in bytes per second.
+//! Client load is reported in *windows* of about 250 ms. In names, *idle* usually refers to the clients:
+//! `previous_idle_rate` is a repair rate without client load. Repair rates are in bytes per second.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,8 +27,8 @@ const INITIAL_SHARE: f64 = 0.25;
 const SHARE_STEP: f64 = 0.02;
 /// The factor by which latency can exceed the baseline before repair slows down.
 const LATENCY_TOLERANCE_FACTOR: f64 = 1.4;
-/// Latency can always exceed the baseline by this many microseconds, so that noise in very low latencies is
-/// ignored.
+/// An increase of up to this many microseconds over the baseline is always tolerated, so that noise in very
+/// low latencies is ignored.
 const TOLERATED_INCREASE_MIN_US: f64 = 200.0;
 /// The smallest factor by which a single sample can scale the share.
 const GRADIENT_MIN: f64 = 0.5;
@@ -389,7 +389,8 @@ impl RateController {
             self.baseline_us = Some(ewma(self.baseline_us, p99_us, BASELINE_WEIGHT));
             self.baseline_measured_at = Some(now);
         } else if let Some(baseline) = self.baseline_us.filter(|baseline| p99_us < *baseline) {
-            // Repair cannot reduce latency, so the baseline was too high.
+            // Latency during repair is below the baseline. Repair never makes clients faster, so the baseline
+            // was too high.
             self.baseline_us = Some(ewma(Some(baseline), p99_us, BASELINE_WEIGHT));
         }
         self.p99_us = Some(ewma(self.p99_us, p99_us, LATENCY_WEIGHT));

@@ -158,6 +158,7 @@ impl Governor {
             throttle_reason: match limit {
                 None => Brake::None,
                 Some(_) if is_adaptive_limit => self.controller.throttle_reason(),
+                // The limit is the operator's `max_bytes_per_second`.
                 Some(_) => Brake::Cap,
             },
             rate_bytes_per_second: round(self.meter.rate(now)),

@@ -4,7 +4,7 @@
 //! data up to that time. Each node regularly *publishes* (gossips) a short form of its vector. From these
 //! publications the core computes the two *GC bounds*:
 //!
-//! * The *watermark*: every member has all writes at or below it, so older tombstones can be collected.
+//! * The *watermark*: the time up to which every member has every write. Older tombstones can be collected.
 //! * The *expiry horizon*: values that expire at or below it have expired on every member.
 //!
 //! When the bounds rise, the store *collects* the tombstones below them, which removes them from the Merkle
@@ -17,7 +17,8 @@
 //! restored backup. A node is *behind* if it may lack data that the other members assume it has. It then
 //! rejects clients until a session has repaired it.
 //!
-//! `docs/internals/forgetting.md` describes the design.
+//! `docs/internals/forgetting.md` describes the design. A `Rule` is a safety rule that only the simulator can
+//! disable.
 
 mod evidence;
 mod publish_timer;
@@ -228,9 +229,8 @@ impl GarbageCollector {
         self.members = members;
         self.publications.retain_members(&node.meta.membership);
         node.meta.stability.vector.prune_collected_members(&node.meta.membership);
-        // Send all publications again, because every member publishes after a reconfiguration. The new
-        // publication of a member that was restored from a backup may be dated earlier than the one that was
-        // already sent.
+        // Every member publishes again after a reconfiguration, so treat all publications as unsent. A
+        // restored member's new publication must be relayed even if it is dated earlier than its old one.
         self.sent_publication_seq.clear();
         let knows_all_members = node.meta.stability.sole_member_since.is_none();
         validation::catch_up_if_sole_member(knows_all_members, node, repair);
@@ -379,7 +379,7 @@ impl GarbageCollector {
             return;
         }
         let mut horizon_ms = horizon.millis();
-        // The horizon is always a multiple of `STEP_MS`. Raise it once it lags by two such steps.
+        // The horizon is always a multiple of `STEP_MS`. Raise it once `now_for_expiry` is two steps past it.
         if now_for_expiry.now_ms >= horizon_ms.saturating_add(2 * STEP_MS) {
             horizon_ms = now_for_expiry.now_ms / STEP_MS * STEP_MS;
             self.raise_gc_bounds(
@@ -475,8 +475,8 @@ fn advance_clock_past(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
 /// Limits the data that an unvalidated node claims to have, after members were removed.
 ///
 /// The watermark no longer waits for a removed member. It can therefore advance past that member's writes,
-/// even if this node's restored disk lacks them. The node therefore caps its own vector component at the
-/// component of each removed member. If the watermark passes that cap, the node marks itself as behind.
+/// even if this node's restored disk lacks them. To detect that, the node caps its own vector component at
+/// the component of each removed member. If the watermark passes that cap, the node marks itself as behind.
 pub(super) fn handle_removals(previous_membership: &Membership, node: &mut LocalNode) {
     let (local_id, stability) = (node.meta.node, &mut node.meta.stability);
     if stability.unvalidated_limit.is_none() {

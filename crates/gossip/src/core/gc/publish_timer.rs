@@ -154,9 +154,9 @@ impl GarbageCollector {
     }
 }
 
-/// Returns whether a publication now could advance a GC bound that something is waiting for. Also returns
-/// true while the last publication is far ahead of the wall clock, because the hybrid logical clock then
-/// needs publications to advance.
+/// Returns whether a publication now could let GC make progress, or help this node to catch up or become
+/// validated. Also returns true while the last publication is far ahead of the wall clock, because the hybrid
+/// logical clock then needs publications to advance.
 fn can_publication_unblock_gc(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     let stability = &node.meta.stability;
     let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);

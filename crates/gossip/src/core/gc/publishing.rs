@@ -4,9 +4,9 @@
 //! writes on disk, up to that timestamp. A *publication* is a short form of the vector, which is gossiped to
 //! all members.
 //!
-//! The *watermark* is the smallest component that any member has published. Tombstones up to that time can be
-//! garbage-collected (GC). The *horizon* is the corresponding time for expired values. The watermark and the
-//! horizon are the *GC bounds*.
+//! The *watermark* is the time up to which every member has every write. It is computed from the smallest
+//! component that any member has published. Tombstones up to that time can be garbage-collected (GC). The
+//! *horizon* is the corresponding time for expired values. The watermark and the horizon are the *GC bounds*.
 //!
 //! A node is *unvalidated* after each start, until an anti-entropy session shows that its disk is not a
 //! restored backup. A `Rule` is a safety rule that only the simulator can disable.
@@ -30,8 +30,8 @@ use crate::stability::{
     SummaryVector, floor_to_step,
 };
 
-/// The delay before a failed publication is retried. A publication needs a new timestamp, so it fails while
-/// the clock is waiting to persist a higher limit for its timestamps.
+/// The delay before a failed publication is retried. A publication needs a new timestamp, and the clock
+/// cannot issue one while its persisted upper bound is being extended.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// In a cluster of up to this many members, a node publishes early if that could raise the watermark. It also
 /// recomputes the watermark whenever it receives a new publication. In a larger cluster, a node does both
@@ -121,8 +121,9 @@ impl GarbageCollector {
         let candidate = self.publication_at(node.meta.stability.published_at, node);
         let last_publication = self.publications.get(node.meta.node);
         // The watermark advances in steps of `STEP_MS`, so a rise within one step would have no effect. The
-        // watermark also waits for the members to agree on the time of each member's last reconfiguration (a
-        // membership change or a restart), so a new hash of those times can raise it too.
+        // watermark also waits until all members publish the same `reconfiguration_times_hash`, which covers
+        // the time of each member's last reconfiguration (a membership change or a restart). Publishing a
+        // changed hash can therefore raise the watermark too.
         let could_raise_watermark = |last: &Publication| {
             floor_to_step(candidate.min_component) > floor_to_step(last.min_component)
                 || candidate.reconfiguration_times_hash != last.reconfiguration_times_hash

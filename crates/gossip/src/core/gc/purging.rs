@@ -5,8 +5,9 @@
 //! 2. After a grace period, the store *purges* the collected tombstones from disk.
 //!
 //! The *watermark* is the time up to which every member has every write. The *expiry horizon* is the time up
-//! to which expired values are removed. These two times are the *GC bounds*. An *advance* is the first stage,
-//! in which the store applies new bounds. A `Rule` is a safety rule that only the simulator can disable.
+//! to which expired values are removed. These two times are the *GC bounds*. The first stage is called an
+//! *advance*, because the store advances to new bounds. A `Rule` is a safety rule that only the simulator can
+//! disable.
 
 use std::time::Duration;
 

@@ -103,8 +103,9 @@ impl GarbageCollector {
     /// The writes of such a member may be below the watermark too. Tombstones below the watermark may have
     /// been garbage-collected, so no member can tell whether those writes were superseded.
     ///
-    /// There is one exception. If this node admitted the member itself but has no record of it, this node's
-    /// disk is a restored backup. This node then marks itself as behind and removes no member.
+    /// There is one exception. If the addition names this node as the admitting member, this node should
+    /// already have known of it, so this node's disk is a restored backup. This node then marks itself as
+    /// behind and removes no member.
     pub(in crate::core) fn remove_late_additions(
         &mut self,
         previous: &Membership,
@@ -183,8 +184,9 @@ impl GarbageCollector {
         if down.is_empty() { awaited } else { down }
     }
 
-    /// Returns whether the discovery window has passed and every other member reports being unvalidated, as
-    /// after a power failure. Only publications under the current membership version count.
+    /// Returns whether a peer that is itself unvalidated may validate this node. It may if the discovery
+    /// window has passed and every other member reports being unvalidated, as after a power failure. Only
+    /// publications under the current membership version count.
     fn can_unvalidated_peer_validate(&self, now: Duration, node: &LocalNode) -> bool {
         if self.is_in_discovery_window(now) {
             return false;
@@ -252,8 +254,9 @@ impl GarbageCollector {
         if let Some(peer_vector) = peer_vector {
             node.meta.stability.vector.merge(peer_vector, &node.meta.membership);
         }
-        // A session can validate this node only if the peer was up to date (modes `UpToDate` and `Behind`),
-        // or if every member was behind (mode `AllBehind`).
+        // A session can validate this node only if the peer was up to date, or if every member was behind
+        // (`AllBehind`). The peer is up to date in `UpToDate`, and also in `Behind`, which means that only
+        // this node is behind.
         if matches!(session.merge_mode(), MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind) {
             let peer_component = peer_vector.map_or(Hlc::ZERO, |peer_vector| peer_vector.get(node.meta.node));
             self.validate_after_session(session, peer_component, env.now.mono, node, repair);

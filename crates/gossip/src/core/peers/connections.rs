@@ -174,12 +174,12 @@ impl Peers {
         let local_id = node.meta.node;
         // A removed node has no reason to announce its address.
         let stored = node.meta.membership.contact(local_id).filter(|_| node.is_member())?;
-        // If the stored record differs, the other members have not learned of this incarnation. A restore
-        // from backup can also cause this. The clock may be behind the stored timestamp, so the new timestamp
-        // is forced above it.
+        // If the stored record differs, the other members have not learned of this incarnation. This also
+        // happens after a restore from a backup.
         if *stored == self.local_contact {
             return None;
         }
+        // The new record must win the merge, even if the clock is behind the stored timestamp.
         let (Some(timestamp), Some(min_timestamp)) = (env.clock.tick(env.now.wall_ms), stored.stamp.next())
         else {
             return None;

@@ -72,6 +72,7 @@ impl Peers {
         for peer in &node.other_members().collect::<Vec<_>>() {
             self.peer_states.entry(*peer).or_default();
             if !previous.contains(*peer) {
+                // "Roster" means the membership. The docs tell operators to look for this message.
                 tracing::info!(member = %node.meta.membership.display_name(*peer), "added to the roster");
                 self.add_peer(*peer, node, env);
             } else {

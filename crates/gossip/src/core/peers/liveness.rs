@@ -103,7 +103,8 @@ impl Peers {
                     (true, _) => {}
                     (false, true) => tracing::warn!(%member, "down"),
                     // This node never suspected the peer, so other members reported it down. The peer may
-                    // have sent them a goodbye, so this is not a warning.
+                    // have sent them a goodbye, so this is not a warning. The docs tell operators to look for
+                    // this exact message.
                     (false, false) => tracing::info!(%member, "down, as others say"),
                 }
                 if !peer_state.goodbye_received {

@@ -71,6 +71,7 @@ pub(super) struct Peers {
     peer_states: BTreeMap<NodeId, PeerState>,
     /// The clock skew of each writer whose timestamps were too far ahead of this node's clock.
     skews_ms: BTreeMap<WriterId, u64>,
+    /// A cache of the peers that are not down.
     live_peers: OnceLock<Arc<[NodeId]>>,
     /// A cache of the version that identifies the current set of contact records.
     contacts_version: OnceLock<MembershipVersion>,
@@ -224,7 +225,8 @@ impl Peers {
         (peer_state.reported_root, peer_state.reported_behind) = (Some(root), Some(behind));
     }
 
-    /// Records a completed session, and returns whether it was the first since `peer` joined or came back up.
+    /// Clears `needs_first_session` after a session has completed. Returns whether that session was the first
+    /// since `peer` joined or came back up.
     pub(super) fn take_first_session_flag(&mut self, peer: NodeId) -> bool {
         std::mem::take(&mut self.peer_states.entry(peer).or_default().needs_first_session)
     }

@@ -47,6 +47,8 @@ impl Peers {
         // The cutoff is a time that replaces old removal records: if a member joined before the cutoff and is
         // not listed, it counts as removed. An update lists only the changed members, so its cutoff would
         // wrongly remove the rest.
+        //
+        // Compared with an empty membership, every ID counts as changed, so `subset` keeps all members.
         let without_cutoff = (update.gc_cutoff() > Hlc::ZERO)
             .then(|| update.subset(&update.changed_ids(&Membership::default())));
         let update = without_cutoff.as_ref().unwrap_or(update);

@@ -66,8 +66,8 @@ struct QuorumProgress {
     responded: usize,
     /// The number of other members that must respond.
     required: usize,
-    /// The number of responses that an error message counts for this node itself. It is 1, or 0 for a write
-    /// while this node is leaving.
+    /// This node's own contribution to the count in `QuorumError::TooFewResponses`. It is normally 1, but 0
+    /// if the request is a write and this node is leaving.
     local_responses: usize,
 }
 
@@ -300,8 +300,8 @@ impl QuorumCoordinator {
         // * This node has become behind since the request, so it must not merge the entry
         //   (`Rule::BehindNodeIgnoresRumors`). The pending request then fails.
         // * This node is *unvalidated* (its disk may be a restored backup), and the replica has a higher
-        //   watermark (the time up to which tombstones may be garbage-collected). This node may then have
-        //   values whose tombstones the replica has already dropped. An anti-entropy session will soon
+        //   watermark (the time up to which every member has every write). This node may then have values
+        //   whose tombstones the replica has already garbage-collected. An anti-entropy session will soon
         //   resolve the difference.
         let stability = &cx.node.meta.stability;
         if !cx.node.can_serve_quorum()
@@ -450,11 +450,11 @@ impl QuorumCoordinator {
     /// Responds to the client if the request has its quorum and, for a read, the result covers the client's
     /// context.
     fn try_complete_request(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) {
-        // This node must not respond if it was removed or has become behind since the request started
-        // (`Rule::BehindNodeRejectsClients`).
         let has_quorum = self
             .progress(request_id, cx.node)
             .is_some_and(|progress| progress.responded >= progress.required);
+        // Even with a quorum, this node must not respond if it was removed or has become behind since the
+        // request started (`Rule::BehindNodeRejectsClients`).
         if !has_quorum || !cx.node.can_serve_quorum() {
             return;
         }

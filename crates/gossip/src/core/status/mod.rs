@@ -126,8 +126,9 @@ impl LastExchange {
 /// Shows whether this node regularly completes sessions with a majority of the members, counting itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityRepairStatus {
-    /// The latest time since which this node has completed sessions with enough peers to form a majority, as
-    /// a [`crate::clock::Now::mono`] value. Until that first happens, this is when the node first had a peer.
+    /// The oldest of this node's sync times with the N most recently synced peers, where N peers and this
+    /// node form a majority. Until N peers have synced, this is when the node first had a peer. It is a
+    /// [`crate::clock::Now::mono`] value.
     pub completed_at: Duration,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::max_expected_gap`].
@@ -173,7 +174,7 @@ pub struct Status {
     /// The time up to which every member is known to have all members' writes, in Unix milliseconds.
     pub converged_ms: Option<u64>,
     /// The time up to which this node is known to have the data of a majority of the members, counting
-    /// itself, in Unix milliseconds. `None` in a cluster of one, and while this node may lack records.
+    /// itself, in Unix milliseconds. `None` in a cluster of one, and while `has_complete_data` is false.
     pub majority_synced_ms: Option<u64>,
     /// The members that were removed or have left, most recent first.
     pub removed: Arc<[RemovedStatus]>,
@@ -200,7 +201,8 @@ pub struct Status {
     /// the values that may exist only on this node.
     pub quarantine_pending: bool,
     /// Whether this node, since its start, has recovered from a state in which all members were behind. If
-    /// so, data that this node lost may still be missing, because no member was sure to have it.
+    /// so, data that this node lost may still be missing, because the recovery could only merge the members'
+    /// incomplete copies.
     pub recovered_after_all_members_were_behind: bool,
     /// The reason why the store has failed, if it has. It is set regardless of `serving`.
     pub store_error: Option<String>,
@@ -212,7 +214,7 @@ pub struct GcStatus {
     /// Whether this node collects tombstones, and gossips the progress reports that the other members need to
     /// collect theirs.
     pub enabled: bool,
-    /// The watermark. Every member has all writes at or below it.
+    /// The time up to which every member has every write.
     pub watermark: Hlc,
     /// The expiry horizon. Values that expire at or below it have expired on every member.
     pub horizon: Hlc,

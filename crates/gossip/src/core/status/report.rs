@@ -226,7 +226,7 @@ impl Core {
 /// times:
 ///
 /// * this node's `has_all_data_until_ms`, which covers all members;
-/// * the latest time since which this node has synced with enough peers to form a majority.
+/// * the Nth most recent `last_identical_ms` of the peers, where N peers and this node form a majority.
 pub(super) fn majority_synced_ms(members: &[MemberStatus], local_id: NodeId) -> Option<u64> {
     let has_all_data_until_ms =
         members.iter().find(|member| member.id == local_id).and_then(|local| local.has_all_data_until_ms);
