@@ -132,13 +132,13 @@ impl RumorSpreader {
         let (local_id, fanout) = (self.local_id, self.fanout);
         self.pending.retain(|key, rumor| {
             rumor.informed.insert(local_id);
-            let (chosen, has_uninformed_left) = choose_targets(live, &rumor.informed, fanout, rng);
+            let (chosen, has_more_uninformed) = choose_targets(live, &rumor.informed, fanout, rng);
             rumor.informed.extend(chosen.iter().copied());
             let informed: Vec<NodeId> = rumor.informed.iter().copied().collect();
             for to in chosen {
-                groups.entry((to, informed.clone(), has_uninformed_left)).or_default().push(key.clone());
+                groups.entry((to, informed.clone(), has_more_uninformed)).or_default().push(key.clone());
             }
-            has_uninformed_left
+            has_more_uninformed
         });
         if !self.pending.is_empty() {
             self.next_round_at = Some(now + RESEND_INTERVAL);
@@ -206,8 +206,8 @@ fn choose_targets(
     }
     let uninformed: Vec<NodeId> = live.iter().copied().filter(|id| !informed.contains(id)).collect();
     chosen.extend(uninformed.sample(rng, fanout));
-    let has_uninformed_left = uninformed.len() > chosen.len();
-    (chosen, has_uninformed_left)
+    let has_more_uninformed = uninformed.len() > chosen.len();
+    (chosen, has_more_uninformed)
 }
 
 #[cfg(test)]

@@ -882,7 +882,7 @@ impl Session {
         frames.extend(close.map(SessionFrame::Close));
         let mut actions = self.build_quarantine_actions(orphans);
         actions.extend(self.build_send_actions(frames));
-        if poll == ExchangePoll::Ready || self.flow.should_grant_credit(env.budget) {
+        if poll == ExchangePoll::MoreWork || self.flow.should_grant_credit(env.budget) {
             actions.push(SessionAction::ScheduleResume);
         }
         if close.is_some() {

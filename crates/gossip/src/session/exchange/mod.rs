@@ -134,7 +134,7 @@ impl ExchangeEnv<'_> {
     /// Extracts the `Entry` from `current`, which was read from the store. Sets `has_read_newer_entry` if the
     /// entry has changed since the snapshot. An unchanged entry is durable, because the session waited for
     /// the snapshot to be durable.
-    pub fn unwrap_and_track_if_newer(
+    pub fn extract_entry(
         &mut self,
         snapshot_digest: Option<u128>,
         current: Option<StoredEntry>,
@@ -159,9 +159,9 @@ impl ExchangeEnv<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExchangePoll {
     /// More work can be done as soon as the rate limit for repair allows it.
-    Ready,
+    MoreWork,
     /// The exchange is waiting for the peer.
-    Pending,
+    WaitingForPeer,
 }
 
 /// The local side of an exchange.

@@ -43,7 +43,7 @@ pub struct Offerer {
     entries: Vec<DiffEntry>,
     has_more_differences: bool,
     /// Whether `entries` is the whole snapshot. If so, the snapshot is not read again and can be released.
-    offers_whole_snapshot: bool,
+    holds_whole_snapshot: bool,
     offered_count: usize,
     all_offers_sent: bool,
     offer_batch: Vec<Offer>,
@@ -77,7 +77,7 @@ impl Offerer {
         Self {
             entries,
             has_more_differences,
-            offers_whole_snapshot: false,
+            holds_whole_snapshot: false,
             offered_count: 0,
             all_offers_sent: snapshot_root.is_zero(),
             offer_batch: Vec::new(),
@@ -101,7 +101,7 @@ impl Offerer {
         snapshot_root: RangeDigest,
         remote_entry_count: u64,
     ) -> Self {
-        Self { offers_whole_snapshot: true, ..Self::new(entries, false, snapshot_root, remote_entry_count) }
+        Self { holds_whole_snapshot: true, ..Self::new(entries, false, snapshot_root, remote_entry_count) }
     }
 
     pub fn close_frame(&self) -> Option<CloseFrame> {
@@ -201,10 +201,10 @@ impl Offerer {
             .checked_sub(1)
             .ok_or(SessionError::Protocol("more entries than announced"))?;
         let needs_whole_entry = merge_filter.needs_whole_entry_reply(delta);
-        if self.offers_whole_snapshot && !needs_whole_entry {
+        if self.holds_whole_snapshot && !needs_whole_entry {
             return Ok(());
         }
-        let digest = match self.offers_whole_snapshot {
+        let digest = match self.holds_whole_snapshot {
             true => None,
             false => snapshot.entry_digest(token, key.as_bytes()).map_err(|_| SessionError::SnapshotLost)?,
         };
@@ -253,7 +253,7 @@ impl Offerer {
             && self.pending_replies.len() < PENDING_REPLIES_MAX;
         let can_reply =
             !(self.pending_replies.is_empty() && self.outbox.is_empty()) && env.flow.can_send_data();
-        Ok(if can_offer || can_reply { ExchangePoll::Ready } else { ExchangePoll::Pending })
+        Ok(if can_offer || can_reply { ExchangePoll::MoreWork } else { ExchangePoll::WaitingForPeer })
     }
 
     fn send_offers(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
@@ -276,7 +276,7 @@ impl Offerer {
             for (diff_entry, stored) in batch.zip(stored_entries) {
                 // Track whether the entry has changed since the snapshot, because it may then not be durable
                 // yet.
-                let entry = env.unwrap_and_track_if_newer(Some(diff_entry.digest), stored);
+                let entry = env.extract_entry(Some(diff_entry.digest), stored);
                 let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
                 self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });
             }
@@ -309,7 +309,7 @@ impl Offerer {
         env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len());
         for stored in stored_entries {
             let Some(reply) = self.pending_replies.pop_front() else { break };
-            let entry = env.unwrap_and_track_if_newer(reply.digest, stored);
+            let entry = env.extract_entry(reply.digest, stored);
             // If this node is behind, drop the entry's *orphans*: old siblings that the up-to-date peer has
             // never seen.
             let entry = entry.map(|entry| env.remove_orphans(&reply.key, entry, &reply.remote_summary));

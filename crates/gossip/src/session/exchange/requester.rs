@@ -195,7 +195,7 @@ impl Requester {
         self.is_finished |= all_keys_joined && is_out_of_keys && self.outbox.is_empty();
         let has_work =
             !self.is_finished && (!is_out_of_keys || !self.outbox.is_empty()) && env.flow.can_send_data();
-        Ok(if has_work { ExchangePoll::Ready } else { ExchangePoll::Pending })
+        Ok(if has_work { ExchangePoll::MoreWork } else { ExchangePoll::WaitingForPeer })
     }
 
     /// Merge-joins the local entries with the offers received so far.
@@ -284,7 +284,7 @@ impl Requester {
             env.entry_budget -= 1;
             self.remainder.exclude(digest);
             env.counters.differing_keys += 1;
-            let entry = env.unwrap_and_track_if_newer(digest, current_entry).unwrap_or_default();
+            let entry = env.extract_entry(digest, current_entry).unwrap_or_default();
             let Some((offer_index, remote_summary)) = offer else {
                 // The key was not offered, so the peer's entry is unknown. Send the whole local entry. If
                 // this node is catching up, it omits *stable* values: those old enough that every member
