@@ -5,8 +5,8 @@
 //! have received it so far. These members are *informed*, and no node forwards the rumor to them. If the
 //! cluster is no larger than the fanout, each member therefore receives the rumor only once.
 //!
-//! Losing a rumor is harmless, because anti-entropy also delivers every write. Every table here may therefore
-//! drop items when it is full.
+//! Losing a rumor is harmless, because anti-entropy also delivers every write. The queues in this module can
+//! therefore drop items when they are full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,8 +31,8 @@ pub const KEYS_PER_RUMOR_MAX: usize = 1_024;
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// The interval between rounds for keys that have not been sent to all members.
 pub const RESEND_INTERVAL: Duration = Duration::from_millis(100);
-/// Targets are chosen by rejection sampling if the number of live members exceeds this multiple of the
-/// informed members plus the fanout. A round in a large cluster then avoids scanning all members.
+/// Targets are chosen by rejection sampling if `live members > ratio * (informed members + fanout)`. A round
+/// in a large cluster then avoids scanning all members.
 const REJECTION_SAMPLING_RATIO: usize = 4;
 
 #[derive(Clone, Debug, Default)]

@@ -52,7 +52,7 @@ pub enum Frame {
     },
     /// The sender is shutting down and can be marked as down immediately.
     Goodbye,
-    /// Hashes of the sender's membership. If the membership is large, the sender sends these hashes instead.
+    /// Hashes of the sender's membership. They are sent in place of a large membership.
     MembershipVersions {
         /// The hash of the set of members.
         members_version: MembershipVersion,
@@ -217,6 +217,7 @@ mod tests {
             let body = SessionFrame::Data(Bytes::from(vec![0; bytes]).into());
             let frame = Frame::Session { id: SessionId { initiator: NodeId(1), number: 7 }, body };
             let unpacked = frame.clone().into_unpacked();
+            // Unpacking caches the decoded items in the frame, so an unpacked frame compares unequal.
             assert_eq!(unpacked != frame, is_unpacked, "{bytes} bytes");
             assert_eq!(encode(&unpacked), encode(&frame));
         }

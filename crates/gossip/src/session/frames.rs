@@ -150,7 +150,7 @@ pub struct OpenRequest {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StabilityInfo {
     /// The time up to which every member has every write. Both sides must agree on it before data flows. This
-    /// field and `horizon` are encoded as numbers of 10-second steps.
+    /// field and `horizon` are encoded in units of 10 seconds.
     #[serde(with = "as_step_number")]
     pub watermark: Hlc,
     /// The time up to which expired values can be removed. Both sides must agree on it before data flows.
@@ -243,7 +243,7 @@ pub enum AbortReason {
     TooSlow,
     /// The sender or its store has stopped.
     Stopped,
-    /// The two sides' `CloseFrame::remainder` values differ even after a diff with full-width digests.
+    /// Even a diff with full-width digests missed some keys: the two `CloseFrame::remainder` values differ.
     RemainderMismatch,
     /// The receiver is not in the sender's membership.
     NotMember,

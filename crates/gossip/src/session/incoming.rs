@@ -59,6 +59,7 @@ impl DeltaReceiver {
             };
             match delta.resolve(&stored_entry.unwrap_or_default()) {
                 Ok(entry) if entry.is_blank() => {}
+                // The store admits an entry unless it lacks the disk space for it.
                 Ok(entry) if store.admit_from_peer(&key, &entry) => entries.push((key, entry)),
                 Ok(_) => {
                     (self.disk_full_keys, self.unmerged_keys) =
@@ -92,7 +93,8 @@ impl DeltaReceiver {
                 merge_filter.orphaned_dots(&stored_entry, &remote_summary)
             });
             if !dots.is_empty() {
-                orphans.push((item.key.clone(), split_siblings(&stored_entry, &dots).1));
+                let (_retained, orphaned) = split_siblings(&stored_entry, &dots);
+                orphans.push((item.key.clone(), orphaned));
             }
         }
         Ok(orphans)

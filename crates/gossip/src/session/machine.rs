@@ -301,8 +301,8 @@ impl Session {
         &self.span
     }
 
-    /// Records the diff method, the reason for choosing it, and the estimated number of differences in the
-    /// report and the tracing span.
+    /// Updates the report and the tracing span with the diff method, the reason for choosing it, and the
+    /// estimated number of differences.
     fn record_method(&mut self, method: RepairMethod, reason: String, estimate: u64) {
         let report = self.reporter.report_mut();
         if report.method == Some(method) && report.reason == reason {
@@ -441,7 +441,7 @@ impl Session {
 }
 
 // The diff phase. The diff runs a few steps at a time, so that a large one does not delay heartbeats and
-// client writes. A bulk transfer skips the diff if one side is nearly empty.
+// client writes. If one side is nearly empty, a bulk transfer replaces the diff.
 
 /// The maximum number of differing keys that one side handles per session. The next session, which starts
 /// immediately, handles the rest. This bounds a session's memory to tens of megabytes.
@@ -479,6 +479,7 @@ impl Session {
             if self.local_tree.root.count < self.remote_tree.root.count {
                 // The smaller side has already read all of its entries from the snapshot.
                 env.store.release_snapshot(self.snapshot_id);
+                // Let the store size its Merkle tree in advance.
                 env.store.set_expected_entries(self.remote_tree.root.count);
             }
             return self.poll_exchange(env);
@@ -873,7 +874,7 @@ impl Session {
         let poll = exchange.poll(&mut exchange_env)?;
         let (mut frames, orphans) = (exchange_env.outgoing, exchange_env.orphans);
         if exchange_env.has_read_newer_entry {
-            // The exchange read an entry that changed after the snapshot, and may send it only once it is
+            // The exchange read an entry that changed after the snapshot, and may send it only after it is
             // durable. `last_seq` is called after the reads, so it covers every write that they saw.
             self.required_durable_seq = env.store.last_seq();
         }
@@ -920,8 +921,8 @@ impl Session {
             if self.counters.diff_attempts >= 2 || !self.rules.is_enabled(Rule::RetryDiffAtFullWidth) {
                 return Err(SessionError::RemainderMismatch);
             }
-            // The diff missed a key because two truncated digests collided. `docs/operations.md` quotes this
-            // message.
+            // The diff missed a key because two truncated digests collided. The message below says so,
+            // and must keep its wording because `docs/operations.md` quotes it.
             tracing::info!(peer = %self.peer, "what differs was not all named; searching again at full width");
             self.counters.differing_keys = 0;
             return self.start_diff(DigestWidth::Full, env);

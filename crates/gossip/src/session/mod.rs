@@ -7,18 +7,19 @@
 //! ```text
 //! I  Open      The membership version and the root of the initiator's snapshot.
 //! R  Opened    If the roots are equal, the session ends after this round trip. Otherwise the diff starts.
-//!              If the memberships or the GC bounds differ, the sides agree on them and the session restarts.
+//!              If the memberships or the GC bounds differ, the sides merge them and the session restarts.
 //! *  Diff      One tree level per message, until both sides know which keys differ.
 //! O  Offers    The differing keys, each with a summary of the offerer's entry.
 //! Q  Requests  The offered keys for which the requester lacks data.
 //! *  Data      The data that the other side lacks, in both directions concurrently.
-//! *  Close     The remainder: the snapshot's root minus the digests of all exchanged keys. Equal remainders
+//! *  Close     The remainder: the snapshot's root minus the digests of all differing keys. Equal remainders
 //!              prove that the diff missed nothing. Otherwise the diff repeats with full-width digests.
 //! *  Done      All received data is durable. Both sides then record that they were in sync as of the start
 //!              of the session.
 //! ```
-//! The *GC bounds* are the times up to which tombstones (the *watermark*) and expired values (the *expiry
-//! horizon*) have been garbage-collected.
+//! The *GC bounds* are two times. The *watermark* is the time up to which every member has every write, so
+//! older tombstones are garbage-collected. The *expiry horizon* is the time up to which expired values are
+//! garbage-collected.
 //!
 //! For anti-entropy, see Demers et al. 1987, section 1.3. For the tree, see Merkle, "A Digital Signature
 //! Based on a Conventional Encryption Function", 1987. The remainder check is specific to Mangrove. It is

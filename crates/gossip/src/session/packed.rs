@@ -742,8 +742,8 @@ mod tests {
 
     #[test]
     fn rejects_malformed_frames() {
-        // Each frame has one field that is too large for it. In order, they are the writer count, the sibling
-        // count, the component count and the key length.
+        // Each frame announces more content than it has. The oversized fields are, in order, the writer
+        // count, the sibling count, the component count and the key length.
         let huge_varint = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
         let frame = |parts: &[&[u8]]| Bytes::from(parts.concat());
         assert_eq!(unpack_offers(frame(&[&[0], &huge_varint])), Err(UnpackError::Truncated));

@@ -114,9 +114,9 @@ impl SessionReporter {
 
     /// Returns the report as of `now`.
     ///
-    /// The remaining time is computed from `remaining_entries`. If the caller does not know that number, it
-    /// defaults to the estimated number of differing keys minus `exchanged_entries`. If the estimate is
-    /// already used up, the report omits the remaining time.
+    /// The remaining time is computed from `remaining_entries`. If that is `None`, the estimated number of
+    /// differing keys minus `exchanged_entries` is used instead. If this difference is not positive, the
+    /// report omits the remaining time.
     pub fn build_report(
         &self,
         phase: RepairPhase,

@@ -128,8 +128,8 @@ pub struct ConvergenceReport {
 impl ConvergenceReport {
     /// Builds the report from states that are sorted by member.
     ///
-    /// `root_matched_at_ms` returns when a member was last verified to have the local node's Merkle root, or
-    /// `None` if the roots differ.
+    /// `root_matched_at_ms` returns the time at which a member was last verified to have the local node's
+    /// Merkle root, or `None` if the roots differ.
     pub fn from_states(
         states: &[(NodeId, MemberSyncState)],
         root_matched_at_ms: impl Fn(NodeId) -> Option<u64>,

@@ -2,8 +2,8 @@
 //! the local node is behind.
 //!
 //! A *sibling* is one value of a key, and its *dot* is the ID and timestamp of the write. The *watermark* is
-//! the time up to which every member has seen every write. A sibling or dot is *stable* if it is at or below
-//! the watermark. An up-to-date node has seen every stable sibling. A stable sibling that such a node does
+//! the time up to which every member has every write. A sibling or dot is *stable* if it is at or below the
+//! watermark. An up-to-date node has seen every stable sibling. A stable sibling that such a node does
 //! not store must therefore have been superseded (replaced or deleted).
 //!
 //! This reasoning does not hold for a node in the *behind* state. Such a node may lack data because it has

@@ -8,8 +8,8 @@
 //!   Architecture for Distributed Information Services", 1992).
 //! * A node's *own component* is its component for itself: the time up to which it has its own writes.
 //! * Each member periodically gossips a *publication*, which is a short extract of its vector.
-//! * The *watermark* is the smallest component in the vectors of all members. Every member has seen every
-//!   write at or below it. So tombstones up to that time can be garbage-collected, and contexts (version
+//! * The *watermark* is the time up to which every member has every write. It is the smallest component in
+//!   the vectors of all members. Tombstones up to that time can be garbage-collected, and contexts (version
 //!   vectors) can be compacted. If a peer lacks a value at or below the watermark, the peer has seen that
 //!   value and has since replaced or deleted it.
 //! * The *horizon* is the time up to which expired values can be removed.
@@ -111,8 +111,8 @@ impl StabilityState {
         self.unvalidated_limit.get_or_insert(self.published_at);
     }
 
-    /// Returns this node's own component to report at the local time `time`. The result is capped while the
-    /// node is unvalidated, because a restored disk lacks the writes that the node made after the backup.
+    /// Returns this node's own component as of the local time `time`. The result is capped while the node is
+    /// unvalidated, because a restored disk lacks the writes that the node made after the backup.
     #[must_use]
     pub fn own_component_at(&self, time: Hlc) -> Hlc {
         self.unvalidated_limit.map_or(time, |limit| limit.min(time))
@@ -168,13 +168,12 @@ impl StabilityState {
     /// Lowers `unvalidated_limit` to `removed_component`, which is this node's component for a member that
     /// was just removed.
     ///
-    /// If this disk is a backup, it may lack later writes of the removed member. The removal takes that
-    /// member out of the vector, so the watermark could pass those writes unnoticed. Lowering the limit caps
-    /// this node's own component instead, so the node can still detect that it may lack writes below the
-    /// watermark.
+    /// If this disk is a backup, it may lack later writes of the removed member. The node detects missing
+    /// writes by comparing its components with the watermark, but that check skips removed members. The
+    /// lowered limit caps this node's own component, which takes the place of the removed one in the check.
     ///
-    /// A component below the watermark is ignored. If that member had counted towards the watermark, the
-    /// watermark could not have passed its component.
+    /// A component below the watermark is ignored. The watermark never passes a component that counts towards
+    /// it, so the removed member cannot have counted.
     pub fn handle_member_removed(&mut self, removed_component: Hlc) {
         if removed_component >= self.watermark {
             self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.min(removed_component));
@@ -408,8 +407,8 @@ mod horizon_tests {
     const WALL_MS: u64 = 1_700_000_000_000;
     const YEAR_MS: u64 = 31_536_000_000;
 
-    /// Passes the filter a wall clock that is `ahead_ms` fast, `secs` seconds into the test. Returns how far
-    /// the trusted time is ahead of the true time.
+    /// Calls the filter `secs` seconds into the test, with a wall clock that is `ahead_ms` ahead. Returns how
+    /// far the trusted time is ahead of the true time.
     fn trusted_skew_ms(filter: &mut ClockJumpFilter, horizon_ms: u64, secs: u64, ahead_ms: u64) -> u64 {
         let true_ms = WALL_MS + secs * 1_000;
         let now = Now { mono: Duration::from_secs(secs), wall_ms: true_ms + ahead_ms };

@@ -1,9 +1,9 @@
 //! A compact serde encoding for a list of *distances*, which are signed differences between hybrid logical
 //! clock timestamps.
 //!
-//! A timestamp consists of milliseconds and a counter. The counter is usually zero, so the two parts are
-//! encoded separately. The first number holds the zigzag-encoded milliseconds, shifted left by one bit. Its
-//! lowest bit is a flag: if it is set, a second number with the counter part follows.
+//! A timestamp consists of milliseconds and a counter. The counter is usually zero, so each distance is
+//! encoded as one or two numbers. The first holds the zigzag-encoded milliseconds, shifted left by one bit.
+//! Its lowest bit is a flag: if it is set, a second number with the counter part follows.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -1,12 +1,12 @@
-//! Publications: fixed-size extracts of the members' summary vectors.
+//! Publications: short extracts of the members' summary vectors.
 //!
 //! A *summary vector* has one time, or *component*, per member: the time up to which a node has that member's
 //! data. Nodes gossip the publications of all members when they open anti-entropy sessions. From the
 //! publications, each node computes the *watermark*, the time up to which every member has every write.
 //!
-//! A *reconfiguration* is the moment at which a member learns of a membership change or a restart. The member
-//! records that time on its own clock. A vector *covers* the reconfiguration if the vector's component for
-//! that member has reached the recorded time.
+//! A *reconfiguration* is a membership change or a member's restart. Each member records the time at which it
+//! learned of the reconfiguration, by its own clock. A vector *covers* that member's reconfiguration if the
+//! vector's component for the member has reached the recorded time.
 //!
 //! The watermark needs only two facts about a vector: its minimum component, and whether it covers each
 //! member's last reconfiguration.
@@ -135,8 +135,8 @@ impl PublicationTable {
     /// a node can decode only publications of its current version (see [`super::PackedPublication::unpack`]).
     pub fn insert(&mut self, member: NodeId, publication: Publication, source: NodeId) -> bool {
         let record = self.by_member.get(&member);
-        // Times are not compared across versions, because a member that was restored may restart with an
-        // earlier clock.
+        // Times are not compared across versions, because a restart changes the version, and a restored
+        // member may restart with its clock set back.
         let is_up_to_date = |current: &Publication| {
             current.membership_version == publication.membership_version
                 && current.published_at >= publication.published_at

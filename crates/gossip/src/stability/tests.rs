@@ -5,8 +5,8 @@
 //!
 //! * A *summary vector* has one time, or *component*, per member: the time up to which a node has that
 //!   member's data. Members gossip extracts of their vectors, called *publications*.
-//! * The *watermark* is the smallest component in any member's vector, rounded down to 10 seconds. The
-//!   *blocker* is the member that keeps it from advancing.
+//! * The *watermark* is the time up to which every member has every write. It is the smallest component in
+//!   any member's vector, rounded down to 10 seconds. The *blocker* is the member that holds it back.
 //! * The *horizon* is the time up to which expired values are removed.
 //! * A *reconfiguration* is a membership change, a restart or a loss of records.
 //! * A node is *behind* if it may lack data from before the watermark.
@@ -469,7 +469,7 @@ fn stability_state(watermark: u64, published_at: u64, components: &[(u64, u64)])
     }
 }
 
-/// Member 2 is restored from a backup whose last publication was at 355, and starts at 500. It may claim to
+/// Member 2 is restored from a backup whose last publication was at 355, and starts at 500. It can claim to
 /// have its own writes only up to 355 (`Rule::CapOwnComponentUntilValidated`). It is therefore behind once
 /// the watermark is 450.
 #[test]

@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::membership::Membership;
 
-/// The granularity of the two garbage collection bounds: the *watermark*, up to which tombstones are removed,
-/// and the *expiry horizon*, up to which expired values are removed. Coarse steps let members usually compute
-/// the same bounds. An idle node also advances its own time in its summary vector in these steps.
+/// The granularity of the two garbage collection bounds: the *watermark* (the time up to which every member
+/// has every write) and the *expiry horizon* (the time up to which expired values are removed). The steps are
+/// coarse so that members usually compute the same bounds. An idle node also advances its own time in its
+/// summary vector in these steps.
 pub const STEP_MS: u64 = 10_000;
 
 /// Rounds a time down to a multiple of `STEP_MS`.
@@ -100,8 +101,8 @@ impl SummaryVector {
     /// Takes the component-wise maximum. Call this only after a session has shown that the local node has
     /// everything that the peer had.
     ///
-    /// Ignores IDs that are not in `membership`. A removed member still counts until its record in the
-    /// membership is garbage-collected.
+    /// Ignores IDs that are not in `membership`. A removed member's component is still merged until its
+    /// record in the membership is garbage-collected.
     ///
     /// Also ignores a component at or below its default value, which is the time at which its member was
     /// added. The default does not prove that any data arrived, and it can even be too high. For example, two

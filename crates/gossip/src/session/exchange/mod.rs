@@ -5,9 +5,9 @@
 //! own differing keys, so it knows both versions of each key. It immediately sends the data that the offerer
 //! lacks, and requests the data that it lacks itself.
 //!
-//! A session ends with a check: each side subtracts the differing keys from the Merkle root of its snapshot,
-//! and the results must match. Both sides must therefore know all differing keys. So if the requester has a
-//! differing key that was not offered, it sends that key in a data item, even if there is no data to go with
+//! A session ends with a check: each side subtracts the digests of the differing keys from the Merkle root of
+//! its snapshot, and the results must match. Both sides must therefore know all differing keys. So if the
+//! requester has a differing key that was not offered, it sends that key even if it has no data to send with
 //! it. Keys are always compared in full, never by token alone.
 //!
 //! | Module | Contents |

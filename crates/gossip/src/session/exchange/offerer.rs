@@ -274,8 +274,8 @@ impl Offerer {
             let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
             env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len().max(1));
             for (diff_entry, stored) in batch.zip(stored_entries) {
-                // Track whether the entry has changed since the snapshot, because it may then not be durable
-                // yet.
+                // If the entry has changed since the snapshot, `extract_entry` makes the offer wait until the
+                // change is durable.
                 let entry = env.extract_entry(Some(diff_entry.digest), stored);
                 let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
                 self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });
@@ -310,8 +310,8 @@ impl Offerer {
         for stored in stored_entries {
             let Some(reply) = self.pending_replies.pop_front() else { break };
             let entry = env.extract_entry(reply.digest, stored);
-            // If this node is behind, drop the entry's *orphans*: old siblings that the up-to-date peer has
-            // never seen.
+            // If this node is behind, quarantine the entry's *orphans* instead of sending them. Orphans are
+            // old siblings that the up-to-date peer has never seen.
             let entry = entry.map(|entry| env.remove_orphans(&reply.key, entry, &reply.remote_summary));
             let delta = match reply.needs_whole_entry {
                 true => Some(entry.unwrap_or_default().to_complete_delta_for(&reply.remote_summary)),

@@ -155,6 +155,7 @@ impl Requester {
                     let snapshot_digest = snapshot
                         .entry_digest(key.token().0, key.as_bytes())
                         .map_err(|_| SessionError::SnapshotLost)?;
+                    // An unrequested reply is valid only for a key that is in the local snapshot.
                     let remaining =
                         self.unrequested_replies_allowed.checked_sub(1).filter(|_| snapshot_digest.is_some());
                     self.unrequested_replies_allowed =
@@ -288,7 +289,7 @@ impl Requester {
             let Some((offer_index, remote_summary)) = offer else {
                 // The key was not offered, so the peer's entry is unknown. Send the whole local entry. If
                 // this node is catching up, it omits *stable* values: those old enough that every member
-                // should have them. The peer would not accept such values from this node.
+                // should have them. If the peer lacks such a value, the value was deleted or replaced.
                 self.unrequested_replies_allowed += 1;
                 let delta = entry
                     .into_delta_for(&EntrySummary::default())

@@ -1,9 +1,9 @@
 //! Tests of the filters that keep deleted values from returning through rumors (pushed writes) and
 //! anti-entropy sessions.
 //!
-//! The *watermark* is the time up to which every member has seen every write. A sibling is *stable* if it is
-//! at or below the watermark. A node is *behind* if it may lack data. In a session with such a node, the side
-//! that is up to date is the *authority*.
+//! The *watermark* is the time up to which every member has every write. A sibling is *stable* if it is at or
+//! below the watermark. A node is *behind* if it may lack data. In a session with such a node, the side that
+//! is up to date is the *authority*.
 //!
 //! `dot(50, 1)` is the ID of a write at second 50 by writer 1, and `at(100)` is the timestamp of second 100.
 //! `entry` takes the dots of the siblings, and then the dots of superseded writes. The number in `Accept` and
