@@ -263,7 +263,7 @@ const CHUNKED_BODY_END: &[u8] = b"\n\r\n0\r\n\r\n";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ListingStats {
     /// The number of listed keys, as reported by the listing's last line.
-    pub(crate) lines: u64,
+    pub(crate) key_count: u64,
     pub(crate) bytes: u64,
     pub(crate) elapsed: Duration,
 }
@@ -290,15 +290,15 @@ impl Host {
             tail.extend_from_slice(chunk.get(chunk.len().saturating_sub(TAIL_BYTES)..).unwrap_or(chunk));
             tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
             if tail.ends_with(CHUNKED_BODY_END) {
-                let lines = parse_line_count(&tail).ok_or(RequestError::InvalidResponse)?;
-                return Ok(ListingStats { lines, bytes: total_bytes, elapsed: started_at.elapsed() });
+                let key_count = parse_key_count(&tail).ok_or(RequestError::InvalidResponse)?;
+                return Ok(ListingStats { key_count, bytes: total_bytes, elapsed: started_at.elapsed() });
             }
         }
     }
 }
 
 /// Returns the `count` field of the listing's last line, or `None` unless that line has `"complete":true`.
-fn parse_line_count(tail: &[u8]) -> Option<u64> {
+fn parse_key_count(tail: &[u8]) -> Option<u64> {
     let text = String::from_utf8_lossy(tail);
     let (_, after_count_label) = text.rsplit_once("{\"complete\":true,\"count\":")?;
     after_count_label.split(',').next()?.parse().ok()
@@ -382,8 +382,8 @@ mod tests {
     }
 
     #[test]
-    fn parses_line_count_from_last_line() {
-        let parse = |text: &str| parse_line_count(text.as_bytes());
+    fn parses_key_count_from_last_line() {
+        let parse = |text: &str| parse_key_count(text.as_bytes());
         assert_eq!(parse("x\"}\n{\"complete\":true,\"count\":12,\"next\":null}\n\r\n0\r\n\r\n"), Some(12));
         assert_eq!(parse("{\"complete\":false,\"count\":12,\"next\":\"a\"}\n\r\n0\r\n\r\n"), None);
     }

@@ -28,7 +28,7 @@ const MEMBERS_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE_DELAY: Duration = Duration::from_millis(1_500);
 
 /// Runs all cases on local nodes. A case combines a repair method, a round-trip time, a number of differing
-/// keys and a *shape* (the pattern in which the nodes differ).
+/// keys and a divergence pattern (which keys differ, and on which node).
 pub(super) async fn run_on_local_cluster(
     nodes: &mut BenchCluster,
     plan: &BenchPlan,
@@ -52,11 +52,11 @@ pub(super) async fn run_on_local_cluster(
             }
             needs_initial_fill = false;
             let control_clients = wait_all_ready(nodes, plan).await?;
-            for shape in &plan.divergence_patterns {
+            for pattern in &plan.divergence_patterns {
                 for differing_count in &plan.differing_counts {
-                    let case = local_case(plan, *differing_count, shape.as_str(), *method, *rtt);
+                    let case = local_case(plan, *differing_count, pattern.as_str(), *method, *rtt);
                     let samples =
-                        measure_case(nodes, plan, &control_clients, &mut key_set, *differing_count, *shape)
+                        measure_case(nodes, plan, &control_clients, &mut key_set, *differing_count, *pattern)
                             .await?;
                     emit(CaseResult { case, samples })?;
                 }
@@ -69,14 +69,14 @@ pub(super) async fn run_on_local_cluster(
 fn local_case(
     plan: &BenchPlan,
     differing_count: u64,
-    shape: &'static str,
+    pattern: &'static str,
     method: Method,
     rtt: Duration,
 ) -> BenchCase {
     BenchCase {
         key_count: plan.key_count,
         differing_count,
-        divergence_pattern: shape,
+        divergence_pattern: pattern,
         requested_method: method.as_str(),
         node_count: plan.node_count,
         rtt: Some(rtt),
@@ -109,7 +109,7 @@ async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<(), 
 }
 
 /// Restarts node 0 and starts the other nodes, which are empty and copy all keys from it. Returns the cost of
-/// the copy to node 1, as a case with the shape "empty".
+/// the copy to node 1, as a case with the pattern "empty".
 async fn measure_initial_fill(
     nodes: &mut BenchCluster,
     plan: &BenchPlan,
@@ -189,13 +189,13 @@ async fn measure_case(
     control_clients: &[Client],
     key_set: &mut KeySet,
     differing_count: u64,
-    shape: DivergencePattern,
+    pattern: DivergencePattern,
 ) -> Result<Vec<Sample>, CliError> {
     let mut samples = Vec::new();
     let hosts = (0..plan.node_count).map(|index| nodes.host(index)).collect::<Result<Vec<_>, _>>()?;
     for _ in 0..plan.runs_per_case {
         let keys_before_run = key_set.count();
-        let writes = key_set.diverge(differing_count, shape, plan.node_count)?;
+        let writes = key_set.diverge(differing_count, pattern, plan.node_count)?;
         let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
         // `put_keys` never asks for an index beyond `writes`, so this fallback is never used.
         let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };

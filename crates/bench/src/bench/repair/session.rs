@@ -71,14 +71,14 @@ pub(super) async fn repair_with_peer(
     peer: &str,
     totals: &mut SessionTotals,
 ) -> Result<(), CliError> {
-    let repair_request = node.repair(peer).await.map_err(explain_write)?;
+    let requested_at_ms = node.repair(peer).await.map_err(explain_write)?.since_ms;
     let deadline = Instant::now() + REPAIR_TIMEOUT;
     let mut poll_interval = SESSION_POLL_INTERVAL_MIN;
     loop {
         sleep(poll_interval).await;
         poll_interval = (poll_interval * 2).min(SESSION_POLL_INTERVAL_MAX);
         let mut sessions = node.repairs().await?.repairs;
-        sessions.retain(|session| session.peer == peer && session.started_ms >= repair_request.since_ms);
+        sessions.retain(|session| session.peer == peer && session.started_ms >= requested_at_ms);
         if let Some(failed_session) = sessions.iter().find(|session| is_failure(session)) {
             let reason = failed_session.failure.as_deref().unwrap_or("no reason given");
             return Err(CliError::Failed(format!("a session with {peer} failed: {reason}")));

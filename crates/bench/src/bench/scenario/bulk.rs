@@ -52,19 +52,17 @@ pub(super) async fn measure_bulk(
         let mut fastest = None;
         for _ in 0..LISTING_REPEATS {
             let listing = host.read_listing(target).await.map_err(request_failed_error)?;
-            if listing.lines != config.key_count {
-                let message = format!("{} of {} keys were listed", listing.lines, config.key_count);
+            if listing.key_count != config.key_count {
+                let message = format!("{} of {} keys were listed", listing.key_count, config.key_count);
                 return Err(CliError::Failed(message));
             }
             fastest =
                 fastest.filter(|fastest: &ListingStats| fastest.elapsed <= listing.elapsed).or(Some(listing));
         }
         let Some(fastest) = fastest else { continue };
-        let note =
-            format!("{} keys, {:.0} MB/s", fastest.lines, per_second(fastest.bytes, fastest.elapsed) / 1e6);
-        emit(
-            ResultRow::new(name, per_second(fastest.lines, fastest.elapsed), "keys a second").with_note(note),
-        )?;
+        let ListingStats { key_count, bytes, elapsed } = fastest;
+        let note = format!("{key_count} keys, {:.0} MB/s", per_second(bytes, elapsed) / 1e6);
+        emit(ResultRow::new(name, per_second(key_count, elapsed), "keys a second").with_note(note))?;
     }
     // Measure one client's write rate with single PUTs, then with batches.
     let single_put_rate = measure_sequential_puts(&mut Connection::new(host.clone()), config, 1).await?;
