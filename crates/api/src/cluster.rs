@@ -389,8 +389,8 @@ pub struct WaitingTombstones {
     pub tombstones: u64,
     /// The total size of the tombstones in the tree, in bytes.
     pub tombstone_bytes: u64,
-    /// The number of tombstones that were purged from the Merkle tree but are still on disk. They are deleted
-    /// from disk when the grace period (`forget_grace`) ends.
+    /// The number of tombstones that have left the Merkle tree but are still on disk. They are purged from
+    /// disk when the grace period (`forget_grace`) ends.
     pub purged: u64,
     /// The total size of the tombstones counted in `purged`, in bytes.
     pub purged_bytes: u64,

@@ -45,9 +45,8 @@ impl Problem {
         is_rejection || self.is_for_others()
     }
 
-    /// Returns `true` if the request is one for other nodes to handle, so the client should fail over. The
-    /// responding node rejected the request without applying it, so a retry on another node is safe and may
-    /// succeed.
+    /// Returns `true` if the client should fail over to other nodes. The responding node rejected the request
+    /// without applying it, so a retry on another node is safe and may succeed.
     pub fn is_for_others(&self) -> bool {
         matches!(self.slug(), "not-ready" | "overloaded" | "too-few-members" | "disk-nearly-full")
     }

@@ -64,8 +64,9 @@ impl fmt::Display for FailureReport<'_> {
     }
 }
 
-/// Formats the counters of a run. A write counts as lost if faults destroyed every copy, or if the documented
-/// guarantees do not cover its loss. A quarantine file keeps values that only a removed or restored node had.
+/// Formats the counters of a run. The lost writes are not violations: either faults destroyed every copy, or
+/// the documented guarantees permit the loss. A quarantine file keeps values that only a removed or restored
+/// node had.
 fn format_stats(stats: RunStats) -> String {
     let RunStats {
         steps,

@@ -100,7 +100,7 @@ fn ended_in_sync(session: &RepairSession) -> bool {
 }
 
 /// Waits until a repair session with `peer` has found differences or sent entries, and returns all such
-/// sessions.
+/// sessions. Once the transfer has started, this returns immediately, so callers also use it to poll.
 async fn wait_for_transfer_sessions(
     control_client: &Client,
     peer: &str,

@@ -46,8 +46,7 @@ pub(super) struct KeySet {
     value_version: u64,
 }
 
-/// The search for an unused key in a token range gives up after this many times the expected number of
-/// attempts.
+/// Limits the search for an unused key in a token range, as a multiple of the expected number of attempts.
 const SEARCH_LIMIT_FACTOR: u64 = 64;
 
 impl KeySet {
@@ -69,8 +68,8 @@ impl KeySet {
         node_count: usize,
     ) -> Result<Vec<WriteSpec>, CliError> {
         self.value_version += 1;
-        // `Random` and `Clustered` create half of the keys. Rounding down to an even number gives each of two
-        // nodes the same share.
+        // With `Random` and `Clustered`, half of the differing keys are new. Their number is rounded down to
+        // an even number, so that two nodes get equal shares.
         let create_count = match pattern {
             DivergencePattern::Random | DivergencePattern::Clustered => differing_count / 4 * 2,
             DivergencePattern::Missing => differing_count,
@@ -135,8 +134,8 @@ impl KeySet {
         let token_at = |position: usize| {
             self.key_numbers.get(position).map(|key_number| token_of(&dataset, *key_number))
         };
-        // The range ends at the token of the first key that was not chosen. If the chosen keys wrap around
-        // the end of the token space, it ends at the maximum token instead.
+        // The range ends at the token of the first key that was not chosen. If no key has a higher token
+        // than the chosen keys, the range ends at the maximum token instead.
         let first_token = token_at(0).unwrap_or(0);
         let last_token = token_at(count).filter(|last_token| *last_token > first_token).unwrap_or(u64::MAX);
         (first_token, last_token)

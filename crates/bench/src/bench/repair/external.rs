@@ -197,8 +197,8 @@ impl ExternalCluster<'_> {
                  longer --isolate"
             )));
         }
-        // Only sessions that start after this time are counted. Read the node's clock before the partition
-        // heals, because the repair session may start before this task wakes up.
+        // Read the node's clock, so that earlier repair sessions can be excluded from the totals. Do so
+        // before the partition heals, because the new session may start before this task wakes up.
         let node_time_before_heal_ms = last_node.repairs().await?.now_ms;
         sleep_until(heals_at).await;
         let wall_time = loop {

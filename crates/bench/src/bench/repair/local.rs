@@ -130,7 +130,8 @@ async fn measure_initial_fill(
     let key_count = match key_count_if_converged(&control_clients).await? {
         Some(key_count) => key_count,
         None => {
-            return Err(CliError::Failed(format!("{new_node_name} is ready, but its data differs from n1")));
+            let message = format!("{new_node_name} is ready, but its data differs from the first node's");
+            return Err(CliError::Failed(message));
         }
     };
     let sessions = match control_clients.last() {

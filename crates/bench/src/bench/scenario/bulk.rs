@@ -1,5 +1,6 @@
 //! Measures bulk operations (listings and batched writes) on one node. The flag `--scenario many` selects
 //! this scenario. The names and units of the results are stable identifiers in the `--json` output.
+//! The unit "a second" means "per second".
 
 use std::fmt::Write as _;
 use std::time::Duration;

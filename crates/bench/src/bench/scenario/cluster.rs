@@ -2,7 +2,7 @@
 //!
 //! In a catch-up, a node fetches the writes that it missed while it was down. In a refill, a node has lost
 //! its disk and fetches all data. The names and units of the results are stable identifiers in the `--json`
-//! output. They call a transferred key a "row".
+//! output. In them, a "row" is a transferred key, and "a second" means "per second".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -200,6 +200,7 @@ async fn measure_idle(
     let (bytes_after, elapsed) = (loopback_bytes(), started_at.elapsed());
     let cpu_ms_per_second = nodes.cpu_time_since(&cpu_before).as_secs_f64() * 1000.0 / elapsed.as_secs_f64();
     if let (Some(before), Some(after)) = (bytes_before, bytes_after) {
+        // The network traffic of the idle cluster.
         let rate = per_second(after.saturating_sub(before), elapsed);
         let note = "all loopback traffic, including packet headers and other processes";
         emit(ResultRow::new("idle, between all nodes", rate, "B a second").with_note(note))?;

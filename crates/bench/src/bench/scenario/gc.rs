@@ -4,7 +4,8 @@
 //! leaves the Merkle tree. After a grace period (`--forget-grace`), it is *purged* from disk. The API calls
 //! this garbage collection "forgetting".
 //!
-//! The names and units of the results are stable identifiers in the `--json` output.
+//! The names and units of the results are stable identifiers in the `--json` output. In them, a "row" is a
+//! stored key or tombstone, and "a second" means "per second".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,7 +113,7 @@ impl<'a> GcCluster<'a> {
     }
 
     /// Reports the current resource usage: records on disk, resident memory, file sizes, and the memory of
-    /// the two structures that find differences: the Merkle tree and the sketch (a rateless IBLT).
+    /// the Merkle tree and the sketch (a rateless IBLT that finds differences between nodes).
     async fn report_footprint(&self, stage: &str, emit: RowSink<'_>) -> Result<(), CliError> {
         let views = self.fetch_cluster_views().await?;
         let sum = |field: fn(&ClusterView) -> u64| views.iter().map(field).sum::<u64>() as f64;

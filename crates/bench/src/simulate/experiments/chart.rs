@@ -139,7 +139,7 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
                 Series {
                     class: "rumor",
                     // Unlike in the paper, each rumor carries a list of the nodes that already have it.
-                    name: "Mangrove (rumors list informed nodes)",
+                    name: "Mangrove (with informed-node lists)",
                     points: residue_points(&results.demers_rows),
                 },
             ],

@@ -237,6 +237,8 @@ pub(super) fn to_json(results: &ExperimentResults) -> Value {
             "k": row.k, "residue": row.residue, "traffic": row.traffic, "t_ave": row.t_ave, "t_last": row.t_last,
         })
     };
+    // `wrongly_down` counts the periods in which any member considered a live member down. `wrong_verdicts`
+    // counts each mistaken observer separately. `deaths` counts crashes, and `missed` the undetected ones.
     let detection_json = |(nodes, report): &(usize, DetectionReport)| {
         json!({
             "nodes": nodes, "node_hours": report.node_hours, "wrongly_down": report.false_positive_periods,
