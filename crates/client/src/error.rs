@@ -22,8 +22,8 @@ pub enum Error {
         /// The reason why the argument is invalid.
         reason: String,
     },
-    /// The node returned an error response with a problem document (RFC 9457). Use
-    /// [`Problem::stored_nothing`] to check that a write had no effect; otherwise it may have been stored.
+    /// The node returned an error response with a problem document (RFC 9457). A write may have been
+    /// stored, unless [`Problem::stored_nothing`] returns `true`.
     #[error("{0}")]
     Problem(Box<Problem>),
     /// The connection could not be established or was interrupted, or the request timed out.

@@ -151,7 +151,7 @@ impl Http {
     /// and then each pause in the response body.
     ///
     /// Buffers in the kernel and in proxies hide the progress of an upload. The wait for the response is
-    /// therefore extended by the time that the request body would take on the slowest supported link.
+    /// therefore extended by the time that the request body would take at the minimum transfer rate.
     pub(crate) async fn send_with_idle_timeout(
         &self,
         request: Request<Bytes>,

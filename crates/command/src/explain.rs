@@ -259,7 +259,7 @@ fn unexpected_response_hint(endpoint: &str, reason: &str, is_write: bool) -> Str
             "a proxy rejected the request and may need a client certificate: use the node's own address as --endpoint"
         }
         Some(401 | 403 | 407) => {
-            "a proxy denied access, not the node: check the proxy's rules, or use the node's own address as --endpoint"
+            "a proxy denied access to the node: check the proxy's rules, or use the node's own address as --endpoint"
         }
         Some(413) => {
             "a proxy rejected the request as too large and did not forward it: raise the proxy's limit, or use the \

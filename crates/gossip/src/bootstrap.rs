@@ -7,7 +7,7 @@
 //! | no | any | founds a cluster immediately |
 //! | yes | off | retries the seeds until a member admits the node |
 //! | yes | `on` | retries the seeds, but founds a cluster if no seed appears to be a member |
-//! | yes | `together` | retries the seeds, but founds a cluster if all of them report having none |
+//! | yes | `together` | retries the seeds, but founds a cluster if every seed reports having no cluster |
 //!
 //! `on` sets `can_found`, and `together` also sets `require_all_seeds`.
 //!
@@ -355,8 +355,8 @@ impl Bootstrap {
 
     fn record_rival(&mut self, now: Now, node: NodeId, can_found: bool) {
         self.rivals.retain(|_, last_seen| now.mono.saturating_sub(*last_seen) <= RIVAL_TTL);
-        // Only rivals with smaller IDs matter.
         let has_capacity = self.rivals.len() < RIVALS_MAX || self.rivals.contains_key(&node);
+        // This node defers only to rivals with smaller IDs.
         if can_found && has_capacity && node < self.settings.request.node {
             self.rivals.insert(node, now.mono);
         }
@@ -375,13 +375,14 @@ impl fmt::Display for SeedState {
         match self {
             Self::NotContacted => f.write_str("not contacted yet"),
             Self::Declined(reason) => {
+                // The runbook quotes this text. It means that the seed is up, but declined the connection.
                 write!(f, "the seed is there, but does not talk to this node: {reason}")
             }
             Self::Unreachable(reason) => write!(f, "the seed is unreachable: {reason}"),
             Self::LocalNode => f.write_str("the seed is this node itself"),
             Self::NotJoinedYet => f.write_str("the seed has not joined a cluster yet"),
             Self::Rejected(rejection) => write!(f, "the seed refused: {rejection}"),
-            Self::InvalidResponse => f.write_str("the seed returned a membership that this node is not in"),
+            Self::InvalidResponse => f.write_str("the seed returned a membership without this node"),
         }
     }
 }

@@ -105,9 +105,9 @@ impl Clock {
 
     /// Advances the clock to `timestamp`, ignoring the skew limit.
     ///
-    /// A node calls this with its join time, and with any time that it has reported to its peers. The peers
-    /// assume that they already have all of this node's writes up to those times. They would treat a new
-    /// write with an earlier timestamp as already replaced, and discard it
+    /// A node calls this with the timestamp of its join, and with the timestamps that it has reported to its
+    /// peers. The peers assume that they already have all of this node's writes up to those timestamps. They
+    /// would treat a new write with an earlier timestamp as already replaced, and discard it
     /// (`Rule::ClockStartsAboveWatermark`).
     pub fn advance_past(&mut self, timestamp: Hlc) {
         self.last = self.last.max(timestamp.min(forced_advance_max()));
@@ -149,8 +149,8 @@ fn wall_timestamp(now_wall_ms: u64) -> Hlc {
     Hlc::new(now_wall_ms.min(WALL_MS_MAX), 0)
 }
 
-/// Returns the largest timestamp that `advance_past` accepts. A joining node gets its start time from the
-/// member that admits it. Without the limit, a faulty member could leave the node with no timestamps to
+/// Returns the limit to which `advance_past` clamps its argument. The timestamp of a join comes from the
+/// admitting member. Without the limit, a faulty member could leave the joining node with no timestamps to
 /// issue.
 fn forced_advance_max() -> Hlc {
     Hlc::new(WALL_MS_MAX, 0)

@@ -8,9 +8,9 @@
 //! siblings that the context covers. A write without a context replaces all of the coordinator's siblings. A
 //! client that ignores contexts therefore never accumulates siblings.
 //!
-//! Like a put, a delete creates a *dot* (a unique write ID), so that its tombstone is kept until every member
-//! has seen the delete (`Rule::DeleteMakesDot`). A delete with a context creates a dot even if the key has no
-//! local value, because the value may still be on its way to this node (`Rule::ContextDeleteMakesDot`).
+//! Like a put, a delete creates a *dot* (a unique write ID). Its tombstone is kept until every member has
+//! seen that dot (`Rule::DeleteMakesDot`). A delete with a context creates a dot even if the key has no local
+//! value, because the value may still be on its way to this node (`Rule::ContextDeleteMakesDot`).
 //!
 //! The *watermark* is the time up to which every member has every write. A context is a version vector with
 //! a *floor*: it covers all writes up to the floor, and has one timestamp per *writer* for later writes. A

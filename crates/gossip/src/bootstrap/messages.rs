@@ -84,10 +84,11 @@ pub enum JoinRejection {
     #[error("the name is in use by node {owner}, which is running or stopped only a moment ago")]
     NameInUse { owner: NodeId },
     /// The member with the requested name is down, but too few members have promised to evict it. A promise
-    /// is a persisted vote, as in Paxos.
+    /// is a persisted vote, as in Paxos. The runbook quotes the start of the message, in which "that name" is
+    /// the requested name.
     #[error(
-        "node {owner} of that name is down, but only {promised} of the {needed} members needed promise to remove it: start more \
-         members, or remove it there with `mangrove evict --force`"
+        "node {owner} of that name is down, but only {promised} of the {needed} required members \
+         promised to evict it: start more members, or run `mangrove evict --force` on a member"
     )]
     NoMajority { owner: NodeId, promised: u32, needed: u32 },
     /// The requester's ID was removed from the cluster. The node can rejoin only with an empty data
@@ -97,7 +98,8 @@ pub enum JoinRejection {
     /// The nodes have no wire version in common. The range is that of the seed.
     #[error("the member supports wire versions {} to {}; upgrade the older node", .0.oldest, .0.newest)]
     IncompatibleWire(WireVersions),
-    /// The membership has the maximum number of node IDs. The IDs of removed members count too.
+    /// The membership has the maximum number of node IDs. The IDs of removed members count too. The runbook
+    /// quotes this message.
     #[error("the cluster has had as many members as it can")]
     MembershipFull,
     /// The request is malformed or has an invalid name or address.

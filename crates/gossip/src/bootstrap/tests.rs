@@ -218,7 +218,7 @@ fn accepts_late_join_response() {
     bootstrap.poll(at(0));
     // A response is invalid if its membership does not include this node.
     assert_eq!(bootstrap.handle_result(at(1), 1, joined_result(&membership)), []);
-    assert!(bootstrap.report(at(1)).to_string().contains("this node is not in"));
+    assert!(bootstrap.report(at(1)).to_string().contains("a membership without this node"));
     bootstrap.poll(bootstrap.next_deadline().map(|mono| Now { mono, wall_ms: 0 }).unwrap());
     admit(&mut membership, NodeId(9), Hlc::new(5, 0), bootstrap.request()).unwrap();
     // Attempt 77 was never made, so its result is ignored. Attempt 1 is from an earlier round, but its result

@@ -26,9 +26,9 @@ impl Core {
         // until a peer responds (the startup wait). If anti-entropy sessions are enabled, a session ends that
         // wait. Otherwise any frame ends the wait, except for a `NotMember` abort.
         //
-        // That abort means that this node may have been removed, so the wait must last until the peer's
-        // membership arrives, which it does next. The membership frame can safely end the wait, because this
-        // node merges the membership before it decides whether to serve clients.
+        // That abort means that this node may have been removed, so the wait must last until the peer's next
+        // frame, which carries its membership. That frame can safely end the wait, because this node merges
+        // the membership before it decides whether to serve clients.
         let is_not_member_abort =
             matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
         if !is_not_member_abort && !self.node.config.sessions.enabled {

@@ -131,8 +131,8 @@ impl Evictions {
         }
         let clock_timestamp = env.clock.tick(env.now.wall_ms).ok_or(EvictError::NotReady)?;
         // The target may have tried to evict a member earlier, and this node may have promised to support
-        // that attempt. The new stamp must exceed the stamp of that attempt, which came from the target's
-        // clock and may be in the future.
+        // that attempt. Voters that made such a promise reject the new attempt unless its stamp is higher.
+        // The clock alone does not ensure that, because the earlier stamp came from the target's clock.
         let highest_known_stamp = node
             .meta
             .promises

@@ -161,9 +161,10 @@ impl Core {
         if let SessionFrame::Open(open) = body {
             return self.handle_open_request(from, id, &open, env);
         }
-        // Accept a frame only for an open session, and only from that session's peer. Tombstones stay on disk
-        // only as long as an open session may need them. A delayed frame of an ended session could carry a
-        // deleted value whose tombstone is gone, and so resurrect that value (`Rule::PurgeAfterGrace`).
+        // Accept a frame only for an open session, and only from that session's peer. An open session delays
+        // the purge of garbage-collected tombstones, but an ended session does not. A late frame of an ended
+        // session could therefore carry a deleted value whose tombstone is gone, and so resurrect that value
+        // (`Rule::PurgeAfterGrace`).
         let session_env = self.session_env(env);
         let Some(session) = self.repair.session(id).filter(|candidate| candidate.peer() == from) else {
             // Send an abort if the peer expects a response, so that it does not wait for its timeout.

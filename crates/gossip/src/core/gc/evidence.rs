@@ -142,8 +142,8 @@ impl GarbageCollector {
     }
 
     /// Records the evidence in a member's publication. `has_restarted` means that the member has restarted
-    /// since its previous publication. In a small cluster, a restart also changes the membership. In a large
-    /// cluster, this flag is the only sign of a restart.
+    /// since its previous publication. In a small cluster, a restart also updates the member's contact record
+    /// in the membership. In a large cluster, this flag is the only sign of a restart.
     pub(super) fn record_sync_state(
         &mut self,
         member: NodeId,
@@ -222,7 +222,7 @@ impl GarbageCollector {
 /// it is, but never newer.
 fn to_local_sync_state(publication: &Publication, now_ms: u64) -> MemberSyncState {
     let skew_ms = publication.published_at.millis().saturating_sub(now_ms);
-    // If the clock is clearly fast, allow for the time that the publication took to arrive.
+    // If the publisher's clock is clearly fast, allow for the time that the publication took to arrive.
     let skew_ms = if skew_ms > SKEW_MS_MAX { skew_ms + PROPAGATION_DELAY_MS } else { skew_ms };
     MemberSyncState {
         sync_times: publication.sync_times.shifted_back(skew_ms),
