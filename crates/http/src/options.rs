@@ -24,7 +24,7 @@ use crate::target::Query;
 pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
 
 pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Result<WriteOptions, Problem> {
-    reject_if_unmodified_since(headers)?;
+    reject_date_only_condition(headers)?;
     let conditions = Preconditions {
         if_match: parse_etags(headers, &header::IF_MATCH)?,
         if_none_match: parse_etags(headers, &header::IF_NONE_MATCH)?,
@@ -100,7 +100,7 @@ pub(crate) fn parse_etags(headers: &HeaderMap, name: &HeaderName) -> Result<Opti
 /// because the write would silently become unconditional. The other date conditions need no error: RFC 9110
 /// says to ignore `If-Unmodified-Since` if `If-Match` is present (13.1.4), and to ignore `If-Modified-Since`
 /// on writes (13.1.3).
-fn reject_if_unmodified_since(headers: &HeaderMap) -> Result<(), Problem> {
+fn reject_date_only_condition(headers: &HeaderMap) -> Result<(), Problem> {
     if !headers.contains_key(header::IF_UNMODIFIED_SINCE) || headers.contains_key(header::IF_MATCH) {
         return Ok(());
     }

@@ -412,10 +412,10 @@ pub enum DiffError {
         bytes: usize,
     },
     /// The peer sent too many cell requests, or it requested cells that were already sent or do not exist.
-    #[error("the peer sent an invalid request for the cells up to index {cells}")]
+    #[error("the peer sent an invalid request for the cells up to index {end}")]
     InvalidCellsRequest {
         /// The requested end index.
-        cells: u64,
+        end: u64,
     },
     /// The peer's units are malformed or out of range, or there are too many of them for the number of cells
     /// that this side sent.

@@ -20,7 +20,7 @@ use super::message::{
     READS_PER_STEP, SPANS_PER_PAGE,
 };
 use super::plan::{DiffMethod, DigestWidth, MethodChoice, MethodPreference, SearchPlan, initial_cell_count};
-use super::sketch_exchange::{CollectUnitsJob, SketchReceiver, SketchSender};
+use super::sketch_exchange::{ScanUnitsJob, SketchReceiver, SketchSender};
 use crate::sketch::{SketchField, sketch_cell_count};
 use crate::snapshot::{SnapshotEntry, SnapshotError, SnapshotReader, TreeSummary};
 use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, TokenPrefix};
@@ -267,7 +267,9 @@ impl DiffSearch {
                 break NextAction::Resume;
             }
             if let Some(job) = self.jobs.front_mut() {
-                if job.step(snapshot, self.digest_width, &mut self.mismatches, &mut output)? {
+                let is_job_finished =
+                    job.step(snapshot, self.digest_width, &mut self.mismatches, &mut output)?;
+                if is_job_finished {
                     self.jobs.pop_front();
                 }
                 continue;
@@ -316,7 +318,7 @@ pub(crate) struct Segment {
     pub(crate) depth: u8,
     prefixes: VecDeque<u64>,
     /// If the start of the first range is already resolved, this is the first unresolved token of that range.
-    resume_token: Option<u64>,
+    first_unresolved_token: Option<u64>,
 }
 
 /// The front of the frontier.
@@ -381,7 +383,7 @@ impl Frontier {
         let segment = self.segments.front_mut().filter(|segment| segment.prefixes.len() >= count)?;
         let prefixes = segment.prefixes.drain(..count).collect();
         if count > 0 {
-            segment.resume_token = None;
+            segment.first_unresolved_token = None;
         }
         if segment.prefixes.is_empty() {
             self.segments.pop_front();
@@ -393,8 +395,8 @@ impl Frontier {
     pub(crate) fn span(&self, index: usize) -> Option<TokenSpan> {
         let segment = self.segments.front()?;
         let range = TokenPrefix::new(segment.depth, *segment.prefixes.get(index)?)?;
-        let resume_token = segment.resume_token.filter(|_| index == 0);
-        Some(TokenSpan { first: resume_token.unwrap_or(range.first_token()), last: range.last_token() })
+        let first = segment.first_unresolved_token.filter(|_| index == 0).unwrap_or(range.first_token());
+        Some(TokenSpan { first, last: range.last_token() })
     }
 
     /// Marks the start of the first range as resolved, up to and including `last_token`. Returns false, and
@@ -402,7 +404,7 @@ impl Frontier {
     pub(crate) fn advance_past(&mut self, last_token: u64) -> bool {
         let is_inside = self.span(0).is_some_and(|span| span.first <= last_token && last_token < span.last);
         if let Some(segment) = self.segments.front_mut().filter(|_| is_inside) {
-            segment.resume_token = last_token.checked_add(1);
+            segment.first_unresolved_token = last_token.checked_add(1);
         }
         is_inside
     }
@@ -417,7 +419,7 @@ impl Frontier {
 
 impl Segment {
     pub(crate) fn new(depth: u8) -> Segment {
-        Segment { depth, prefixes: VecDeque::new(), resume_token: None }
+        Segment { depth, prefixes: VecDeque::new(), first_unresolved_token: None }
     }
 
     pub(crate) fn push(&mut self, prefix: u64) {
@@ -455,7 +457,7 @@ impl StepOutput {
 pub(super) enum ScanJob {
     CollectMismatches(CollectMismatchesJob),
     CompareFingerprints(CompareFingerprintsJob),
-    CollectUnits(CollectUnitsJob),
+    ScanUnits(ScanUnitsJob),
 }
 
 impl ScanJob {
@@ -469,7 +471,7 @@ impl ScanJob {
     ) -> Result<bool, DiffError> {
         match self {
             ScanJob::CollectMismatches(job) => job.step(snapshot, output),
-            ScanJob::CollectUnits(job) => job.step(snapshot, output),
+            ScanJob::ScanUnits(job) => job.step(snapshot, output),
             ScanJob::CompareFingerprints(job) => job.step(snapshot, width, mismatches, output),
         }
     }

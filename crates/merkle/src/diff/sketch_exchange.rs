@@ -186,7 +186,7 @@ impl DiffSearch {
                     receiver.reply = SketchReply::SendUnits(units, next_index);
                     self.state = TurnState::Sending { messages_in_turn: messages_in_turn + 1 };
                 } else {
-                    self.jobs.push_back(ScanJob::CollectUnits(CollectUnitsJob::new(receiver.field, units)));
+                    self.jobs.push_back(ScanJob::ScanUnits(ScanUnitsJob::new(receiver.field, units)));
                     self.state = TurnState::Finishing;
                 }
                 Ok(DiffMessage(MessageBody::Units { has_more, units: Blob(bytes) }))
@@ -234,7 +234,7 @@ impl SketchSender {
         self.cell_request_count += 1;
         let end_max = self.cells_max.min(self.cells_sent + cells_per_turn(self.field)) as u64;
         if end <= self.cells_sent as u64 || end > end_max || self.cell_request_count > CELL_REQUESTS_MAX {
-            return Err(DiffError::InvalidCellsRequest { cells: end });
+            return Err(DiffError::InvalidCellsRequest { end });
         }
         self.turn_end = end as usize;
         Ok(())
@@ -309,7 +309,7 @@ impl DiffSearch {
             }
             MessageBody::Units { has_more, units } => {
                 let units = sender.handle_units(&units, has_more)?;
-                self.jobs.push_back(ScanJob::CollectUnits(CollectUnitsJob::new(sender.field, units)));
+                self.jobs.push_back(ScanJob::ScanUnits(ScanUnitsJob::new(sender.field, units)));
                 if has_more { TurnState::Receiving { messages_in_turn: 0 } } else { TurnState::Finishing }
             }
             MessageBody::TreeFallback if sender.units_received == 0 => {
@@ -377,17 +377,17 @@ fn decode_units(bytes: &[u8], mut min_unit: u64, unit_limit: u64) -> Option<Vec<
 
 /// Reports all local entries in the given units.
 #[derive(Debug)]
-pub(super) struct CollectUnitsJob {
+pub(super) struct ScanUnitsJob {
     field: SketchField,
     units: Vec<u32>,
     unit_index: usize,
     reader: PageReader,
 }
 
-impl CollectUnitsJob {
+impl ScanUnitsJob {
     /// `units` must be in ascending order.
-    pub(super) fn new(field: SketchField, units: Vec<u32>) -> CollectUnitsJob {
-        CollectUnitsJob { field, units, unit_index: 0, reader: PageReader::default() }
+    pub(super) fn new(field: SketchField, units: Vec<u32>) -> ScanUnitsJob {
+        ScanUnitsJob { field, units, unit_index: 0, reader: PageReader::default() }
     }
 
     /// Reads one batch of entries. Returns true if the job is finished.
@@ -551,10 +551,10 @@ mod tests {
         let cases = [
             (
                 MessageBody::CellsRequest { end: cells_sent as u64 },
-                DiffError::InvalidCellsRequest { cells: cells_sent as u64 },
+                DiffError::InvalidCellsRequest { end: cells_sent as u64 },
             ),
-            (MessageBody::CellsRequest { end: 769 }, DiffError::InvalidCellsRequest { cells: 769 }),
-            (MessageBody::CellsRequest { end: u64::MAX }, DiffError::InvalidCellsRequest { cells: u64::MAX }),
+            (MessageBody::CellsRequest { end: 769 }, DiffError::InvalidCellsRequest { end: 769 }),
+            (MessageBody::CellsRequest { end: u64::MAX }, DiffError::InvalidCellsRequest { end: u64::MAX }),
             (cells_body(LAST, vec![0; 9]), DiffError::UnexpectedMessage),
             (MessageBody::Mismatches { mismatches: Blob(vec![]) }, DiffError::UnexpectedMessage),
             (units_body(MORE, vec![1; 10]), DiffError::InvalidUnits { bytes: 10 }),
@@ -587,7 +587,7 @@ mod tests {
         let end = cells_sent as u64 + u64::from(CELL_REQUESTS_MAX) + 1;
         assert_eq!(
             deliver(&mut search, &local, MessageBody::CellsRequest { end }).unwrap_err(),
-            DiffError::InvalidCellsRequest { cells: end }
+            DiffError::InvalidCellsRequest { end }
         );
     }
 

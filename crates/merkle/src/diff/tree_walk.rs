@@ -155,7 +155,7 @@ impl DiffSearch {
                 continue;
             }
             let Some(span) = self.frontier.span(complete_span_count) else { break };
-            match batch.add_partial_span(snapshot, self.digest_width, span, byte_budget)? {
+            match batch.add_span_until_full(snapshot, self.digest_width, span, byte_budget)? {
                 SpanFit::Complete => complete_span_count += 1,
                 SpanFit::UpTo(last_token) => {
                     batch.last_token = Some(last_token);
@@ -193,7 +193,7 @@ impl DigestPage {
     ///
     /// If the first span alone exceeds a page, this returns 1 but records no count for that span.
     /// [`FingerprintBatch::add_complete_spans`] then adds nothing, and the caller reads the span with
-    /// `add_partial_span`.
+    /// `add_span_until_full`.
     fn read(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -285,7 +285,7 @@ impl FingerprintBatch {
     }
 
     /// Adds as many of a span's fingerprints as fit, without splitting the entries of one token.
-    fn add_partial_span(
+    fn add_span_until_full(
         &mut self,
         snapshot: &impl SnapshotReader,
         width: DigestWidth,

@@ -180,7 +180,8 @@ impl SketchDecoder {
             if let Some(cell_state) = self.cell_states.get_mut(index as usize) {
                 cell_state.is_queued = false;
             }
-            if self.peel::<P>(index) {
+            let counts_against_budget = self.try_peel::<P>(index);
+            if counts_against_budget {
                 remaining -= 1;
             }
             if self.peeled.len() > self.cells.len() + PEEL_LIMIT_SLACK {
@@ -213,7 +214,7 @@ impl SketchDecoder {
 
     /// Peels the unit in a cell if the cell is pure. Returns true if the attempt traversed an index sequence,
     /// even if nothing was peeled. Only such attempts count against the step's budget.
-    fn peel<const P: u64>(&mut self, index: u32) -> bool {
+    fn try_peel<const P: u64>(&mut self, index: u32) -> bool {
         let Some(moments) = self.cells.get(index as usize).copied().filter(looks_pure::<P>) else {
             return false;
         };
