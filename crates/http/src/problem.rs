@@ -290,8 +290,8 @@ fn limit_problem(error: &ServiceError) -> Problem {
             format!(
                 "This node's disk has {} MiB left, and this write would use part of the {} MiB reserved for \
                  deletes, repair and compaction (--disk-kept-free plus the engine's headroom). Nothing was \
-                 stored. Write to another node, or delete keys or free disk space on this one. It accepts \
-                 values again automatically once there is enough space.",
+                 stored. Write to another node, or delete keys or free disk space on this one. The node \
+                 accepts values again automatically once there is enough space.",
                 free_bytes >> 20,
                 reserved_bytes >> 20
             ),
@@ -415,7 +415,8 @@ const MAYBE_STORED: Option<bool> = None;
 const STORED: Option<bool> = Some(true);
 
 /// Defines `ProblemKind`. Each row has a doc comment that describes the cause, followed by the variant name,
-/// status, slug, title, whether anything was stored, and the remedy.
+/// status, slug, title, whether anything was stored, and the remedy. Clients match on the slugs, so a slug
+/// stays as it is even where the variant has a clearer name.
 macro_rules! kinds {
     ($($(#[doc = $description:literal])* $name:ident $status:ident $slug:literal $title:literal $stored:ident $remedy:literal;)*) => {
         /// The type of a problem. The slug and status of each type are part of the stable API.

@@ -52,7 +52,7 @@ routes! {
     PUT    "/v1/kv/"               KeyAccess      Put         kv::put::<S>, undocumented();
     GET    "/v1/kv/"               KeyAccess      Get         kv::get::<S>, undocumented();
     DELETE "/v1/kv/"               KeyAccess      Delete      kv::delete::<S>, undocumented();
-    // PUT needs `?key=`. With `?key=`, GET and DELETE operate on that key too, and otherwise on a range.
+    // PUT requires `?key=`. GET and DELETE operate on one key with `?key=`, and on a range without it.
     PUT    "/v1/kv"                KeyAccess      Put         kv::put::<S>;
     GET    "/v1/kv"                KeyAccess      List        list::list::<S>;
     DELETE "/v1/kv"                KeyAccess      DeleteRange list::delete::<S>;
@@ -67,7 +67,7 @@ routes! {
     POST   "/v1/cluster/evict"     Admin          Cluster     cluster::evict::<S>;
     GET    "/v1/repairs"           AnyAccessToken Cluster     cluster::repairs::<S>;
     POST   "/v1/repairs"           Admin          Cluster     cluster::start_repair::<S>;
-    // A drill is a simulated network partition.
+    // A drill is a simulated network partition. `isolate` starts one by disconnecting this node.
     GET    "/v1/drills"            AnyAccessToken Cluster     cluster::drills::<S>;
     POST   "/v1/drills"            Admin          Cluster     cluster::isolate::<S>;
     GET    "/v1/tree"              Admin          Cluster     tree::tree::<S>;

@@ -185,7 +185,9 @@ pub async fn serve(
             if let Some(rejection_permit) =
                 Arc::clone(&rejection_permits).try_acquire_owned().ok().filter(|_| options.tls.is_none())
             {
+                // The connection is served as usual, and `check_connection_limit` rejects its request.
                 let send_rejection = timeout(REJECTION_TIMEOUT, serve_http(socket, context, &options));
+                // The task holds the permit until the response has been sent or has timed out.
                 connections.spawn_rejected(async move { drop((send_rejection.await, rejection_permit)) });
             }
             continue;

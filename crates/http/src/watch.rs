@@ -202,7 +202,7 @@ fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
             Some(id),
             &WatchInterruption { reason, detail: reset_detail(reason).to_owned() },
         ),
-        // A line that starts with a colon is a comment, so a heartbeat only updates the client's last ID.
+        // Clients ignore the comment line `: beat`. The `id` line updates their last event ID.
         WatchEvent::Heartbeat { id } => format!(": beat\nid: {id}\n\n").into(),
         WatchEvent::Disconnect { reason, detail } => {
             // On the wire, the disconnect event is called `cut`.
@@ -228,7 +228,7 @@ fn reset_detail(reason: ResetReason) -> &'static str {
     }
 }
 
-/// How long a browser should wait before it reconnects after a rejection.
+/// How long a browser should wait before it reconnects after a temporary error.
 const RETRY_DELAY_MS: u32 = 2_000;
 
 /// Encodes a disconnect event that also sets the client's reconnection delay.

@@ -159,8 +159,8 @@ impl Sketch {
     }
 
     /// Records a changed digest. While the tree is being resized, `new_chunk` is the chunk that is being
-    /// filled. The caller passes that chunk only if the resize has already scanned past `token`, and would
-    /// miss the change.
+    /// filled. The caller passes that chunk only if the resize has already scanned past `token`. Otherwise
+    /// the resize will see the new digest itself.
     pub(crate) fn update(
         &mut self,
         token: u64,

@@ -1,8 +1,10 @@
 //! Point-in-time snapshots of the Merkle tree, and the interface through which a diff reads them.
 //!
-//! A snapshot does not copy the tree. It records later changes and undoes them when it is read. A *token* is
-//! a key's hash position, and the *sketch* is a rateless IBLT of all entries. The sketch is an array of
-//! *cells*, which hold sums modulo a prime (in a *prime field*). A larger store uses a larger prime.
+//! A snapshot does not copy the tree. It records later changes. To answer a read, it reads the *live*
+//! (current) tree and undoes those changes in the result.
+//!
+//! A *token* is a key's hash position, and the *sketch* is a rateless IBLT of all entries. The sketch is an
+//! array of *cells*, which hold sums modulo a prime (in a *prime field*). A larger store uses a larger prime.
 
 use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
@@ -142,7 +144,7 @@ pub trait SnapshotReader {
 /// The number of key bytes that a snapshot budgets for each changed key. The tracked keys can take up to
 /// `changes_max * KEY_BYTES_PER_CHANGE + KEY_BYTES_SLACK` bytes in total.
 const KEY_BYTES_PER_CHANGE: usize = 64;
-/// Leaves space for one key of the maximum length, even if `changes_max` is small.
+/// Extra space for one key of the maximum length, even if `changes_max` is small.
 const KEY_BYTES_SLACK: usize = 1024;
 
 /// The digest of a key when the snapshot was taken, and its current digest.

@@ -7,7 +7,7 @@
 //! choose one of two methods. The initiator learns the method from the type of the responder's first message.
 //!
 //! The **sketch** method (a rateless IBLT) is used if at most a fifth of the keys differ. A sketch is an
-//! array of *cells*, and the responder sends an initial batch of its own. The initiator subtracts its own
+//! array of *cells*. The responder sends the first cells of its sketch. The initiator subtracts its own
 //! cells and *peels* the result, which recovers the differences one by one. It requests more cells until it
 //! has recovered all differences. It then sends the *units* (small token ranges) that differ, and each side
 //! reports all of its entries in those units. If the sketch does not decode, the initiator tells the

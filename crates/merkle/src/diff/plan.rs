@@ -303,8 +303,8 @@ pub(super) fn next_cell_count(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DigestWidth {
     /// Three bytes of a range's sum of digests, and four bytes of an entry's digest. The search then misses
-    /// about one in 16 million differing ranges. The session's final check detects such a miss: it compares
-    /// the roots without the reported keys (see `RootRemainder`).
+    /// about one in 16 million differing ranges. The session's final check detects such a miss: each side
+    /// subtracts the reported keys from its root, and the results must be equal (see `RootRemainder`).
     Truncated,
     /// The complete sum and count of a range, and the complete digest of an entry. This is used to repeat a
     /// search whose final check failed.

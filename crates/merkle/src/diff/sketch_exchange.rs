@@ -310,6 +310,7 @@ impl DiffSearch {
             MessageBody::Units { has_more, units } => {
                 let units = sender.handle_units(&units, has_more)?;
                 self.jobs.push_back(ScanJob::ScanUnits(ScanUnitsJob::new(sender.field, units)));
+                // These messages are not counted against the turn, because `handle_units` limits them.
                 if has_more { TurnState::Receiving { messages_in_turn: 0 } } else { TurnState::Finishing }
             }
             MessageBody::TreeFallback if sender.units_received == 0 => {
@@ -390,7 +391,7 @@ impl ScanUnitsJob {
         ScanUnitsJob { field, units, unit_index: 0, reader: PageReader::default() }
     }
 
-    /// Reads one batch of entries. Returns true if the job is finished.
+    /// Reads one page (a bounded batch) of entries. Returns true if the job is finished.
     pub(super) fn step(
         &mut self,
         snapshot: &impl SnapshotReader,

@@ -97,7 +97,8 @@ impl SketchDecoder {
             SketchField::Large => self.record_occupancy::<P30>(cells),
         }
         self.cells.extend_from_slice(cells);
-        // New cells may help to undo a false unit, so every cell becomes eligible for peeling again.
+        // `enqueue` limits how often a cell is peeled. Reset the counts, because the new cells may help to
+        // undo a false unit.
         self.cell_states.iter_mut().for_each(|cell_state| cell_state.peel_count = 0);
         self.cell_states.resize(self.cells.len(), CellState::default());
         self.scanned_count = 0;

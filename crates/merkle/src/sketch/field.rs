@@ -75,7 +75,7 @@ pub(super) fn mul<const P: u64>(a: u32, b: u32) -> u32 {
     (u64::from(a) * u64::from(b) % P) as u32
 }
 
-/// Returns whether `a² = bc` modulo P. The arguments must be reduced, so that no product exceeds 2^60.
+/// Returns whether `a² = bc` modulo P. The arguments must be below P, so that no product exceeds 2^60.
 pub(super) fn square_equals_product<const P: u64>(a: u32, b: u32, c: u32) -> bool {
     let (square, product) = (u64::from(a) * u64::from(a), u64::from(b) * u64::from(c));
     (square + P * P - product).is_multiple_of(P)

@@ -8,8 +8,8 @@
 use super::sequence::inclusion_probability;
 
 /// The histogram groups adjacent cells into blocks. A block that starts at cell `i` has
-/// `i / BLOCK_LEN_DIVISOR` cells. The load falls as the cell index grows, and this length keeps it about
-/// equal within each block.
+/// `i / BLOCK_LEN_DIVISOR` cells. The load falls as the cell index grows. With this block length, all cells
+/// of a block have about the same load.
 const BLOCK_LEN_DIVISOR: u64 = 8;
 /// The number of bisection steps for the estimate, which gives a precision of 0.1%.
 const BISECTION_STEPS: u32 = 14;

@@ -42,9 +42,8 @@ fn first_token_in_field<const P: u64>(unit: u64) -> u64 {
 
 /// Maps a digest to a nonzero field element, or a missing entry to 0.
 ///
-/// The result depends mainly on the most significant of the digest's low 64 bits. The Merkle tree search
-/// compares different bits of the digest, so the sketch and the tree are unlikely to miss the same
-/// difference.
+/// The result depends mainly on bits 32 to 63 of the digest. The Merkle tree search compares other bits, so
+/// the sketch and the tree are unlikely to miss the same difference.
 fn digest_to_value<const P: u64>(digest: Option<u128>) -> u32 {
     digest.map_or(0, |digest| 1 + ((u128::from(digest as u64) * u128::from(P - 1)) >> 64) as u32)
 }
