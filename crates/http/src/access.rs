@@ -105,8 +105,8 @@ pub(crate) fn set_cookie_header(access_token: &str, https: bool) -> Result<Heade
 pub(crate) fn unauthorized(reason: &str) -> Problem {
     let detail = format!(
         "{reason}. This node needs an access token: send 'Authorization: Bearer TOKEN', or set \
-         MANGROVE_TOKEN for the command line. `mangrove token operator SECRET-FILE` prints the initial admin \
-         token, and `mangrove token new` creates more."
+         MANGROVE_TOKEN for the command line. `mangrove token operator SECRET-FILE` prints the built-in \
+         admin token, and `mangrove token new` creates more."
     );
     Problem::new(ProblemKind::Unauthorized, detail).with_header(header::WWW_AUTHENTICATE, CHALLENGE)
 }

@@ -133,7 +133,7 @@ struct OperationMeta {
     pub value_may_be_plain_text: bool,
 }
 
-/// The hint that the result of a put includes if `value_may_be_plain_text` is set.
+/// The hint that is added to a put's result if `value_may_be_plain_text` is set.
 const PLAIN_TEXT_VALUE_HINT: &str = "'value' was decoded as base64, and the result is not text. If you meant \
     to store the string itself, write it again using 'text'.";
 

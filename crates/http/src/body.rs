@@ -42,7 +42,7 @@ const PREALLOCATE_BYTES_MAX: usize = 1024 * 1024;
 /// client that sends nothing still reserves nothing.
 const RESERVE_AHEAD_FACTOR: usize = 16;
 
-/// How long a body may stall before its request releases its permit under the server's concurrency limit.
+/// How long a body may stall before its request releases its concurrency permit.
 const PERMIT_RELEASE_DELAY: Duration = Duration::from_millis(50);
 
 /// How long a request may wait to reacquire its permit after the whole body has arrived.
@@ -61,8 +61,8 @@ pub(crate) struct RequestBody {
     pub client_ip: Option<IpAddr>,
 }
 
-/// A request's permit under the concurrency limit. It is released while the body is stalled, so that slow
-/// clients do not block other requests.
+/// A request's permit from the semaphore that limits concurrent requests. It is released while the body is
+/// stalled, so that slow clients do not block other requests.
 #[derive(Debug, Default)]
 struct RequestPermit {
     acquired: Option<OwnedSemaphorePermit>,

@@ -1,8 +1,8 @@
 //! Memory budgets for request and response bodies, and per-address limits.
 //!
 //! Each body reserves memory from a shared budget, and its request is rejected if the budget is exhausted.
-//! One client address may use only part of the memory and of the connections, so that it cannot starve other
-//! clients.
+//! Each client address is limited to a share of that memory and a share of the server's connections, so that
+//! one client cannot starve the others.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};

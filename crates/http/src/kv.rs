@@ -158,9 +158,8 @@ async fn get_immediately<S: Service>(
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
-    // The `Mangrove-As-Of` header gives a time such that the response reflects every write that a majority of
-    // members had by then. Sample the time before the read, because a later time could cover a write that the
-    // read missed.
+    // The response reflects every write that a majority of members had at the time in `Mangrove-As-Of`. Get
+    // that time before the read, because a later time could cover a write that the read missed.
     let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
     match (read_key(app, access, key, options, headers).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
@@ -306,6 +305,7 @@ fn siblings_response(key: &Key, entry: &GetResponse, headers: &HeaderMap) -> Res
         value: sibling.value.clone(),
         content_type: sibling.content_type.clone(),
         etag: sibling.etag.clone(),
+        // The dot is the ID of the write, and contains its timestamp.
         dot: sibling.dot.to_string(),
         time: rfc3339(sibling.dot.hlc.millis()),
         expires: sibling.expires_ms.and_then(rfc3339),

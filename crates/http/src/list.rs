@@ -49,8 +49,8 @@ pub(crate) async fn list<S: Service>(
     mut request: Request,
 ) -> Result<Response, Problem> {
     if has_any_param(request.uri().query(), &["key"]) {
-        let key = request.extract_parts().await?;
-        return kv::get(State(app), key, request).await;
+        let key_request = request.extract_parts().await?;
+        return kv::get(State(app), key_request, request).await;
     }
     let (parts, _) = request.into_parts();
     list_range(&app, &parts, &access).await.map(with_vary_accept)
@@ -182,8 +182,8 @@ pub(crate) async fn delete<S: Service>(
     mut request: Request,
 ) -> Result<Response, Problem> {
     if !is_range_delete(request.uri().query()) {
-        let key = request.extract_parts().await?;
-        return kv::delete(State(app), key, request).await;
+        let key_request = request.extract_parts().await?;
+        return kv::delete(State(app), key_request, request).await;
     }
     reject_single_key_headers(request.headers())?;
     let mut query = Query::parse(request.uri().query(), &DELETE_PARAMETERS)?;
@@ -264,14 +264,14 @@ fn spawn_stream_body<S: Service>(
     first_page: ListPage,
     permit: OwnedSemaphorePermit,
 ) -> Body {
-    let revoked = service.wait_for_revocation(&listing.access);
+    let revocation = service.wait_for_revocation(&listing.access);
     let (sender, receiver) = mpsc::channel(QUEUED_PAGES_MAX);
     tokio::spawn(async move {
         let _permit = permit;
         tokio::select! {
             // A send error means that the client has disconnected.
             _ = listing.send_pages(&service, first_page, &sender) => {}
-            () = revoked => {}
+            () = revocation => {}
         }
     });
     Body::from_stream(unfold(receiver, async |mut receiver| {

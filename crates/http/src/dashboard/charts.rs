@@ -156,6 +156,7 @@ mod tests {
             .map(|intervals_ago| sample(intervals_ago, usize::from(intervals_ago == 50)))
             .collect();
         let markup = render_timeline(&history, Severity::Unavailable, SAMPLE_TIME_MS).into_string();
+        // The CSS class `same` marks a healthy segment, and `away` marks an outage.
         let (_, after_healthy_segments) = markup.rsplit_once(r#"class="same""#).unwrap();
         for part in [r#"class="away" x="301" width="8""#, r#"class="away" x="352" width="8""#] {
             assert!(after_healthy_segments.contains(part), "{markup}");

@@ -1,11 +1,11 @@
-//! Sample views of a cluster, for the tests of the dashboard and the metrics. The field names are those of
+//! Example views of a cluster, for the tests of the dashboard and the metrics. The field names are those of
 //! the JSON API.
 
 use api::{Liveness, RepairMethod, RepairPhase, RepairSession, Repairs};
 use model::{ClusterId, NodeId};
 use service::{ClusterView, GcView, MemberView, NodeView, UnixMillis};
 
-/// The current time in all samples, in Unix milliseconds.
+/// The current time in all fixtures, in Unix milliseconds.
 pub(crate) const NOW: u64 = 1_700_000_000_000;
 
 /// Returns a member that was last verified in sync `sync_age_ms` ago (`last_identical`), and has all writes
@@ -44,7 +44,8 @@ pub(crate) fn cluster_view(
             id: NodeId(1),
             name: "n1".into(),
             version: "0.1.0".into(),
-            wire: Some([1; 2]),
+            // The oldest and newest supported versions of the wire protocol.
+            wire: Some([1, 1]),
             uptime_ms: 5_000,
             http: "127.0.0.1:7710".into(),
             gossip: "127.0.0.1:7711".into(),

@@ -2,7 +2,8 @@
 //!
 //! The `data-*` attributes are read by `script.js`. Elements with `data-script` need JavaScript, and stay
 //! hidden until the script reveals them. If a form has the attribute `data-writes`, the script submits it
-//! through the HTTP API.
+//! through the HTTP API. `data-put` or `data-remove` holds the key to write or delete, and `data-context` and
+//! `data-match` hold the `WritePrecondition`.
 
 use maud::{Markup, html};
 use model::Key;
@@ -88,7 +89,7 @@ fn render_row(row: &ListRow, prefix: &[u8], now_ms: u64) -> Markup {
     }
 }
 
-/// Returns `key` relative to the last slash in `prefix`.
+/// Returns `key` without the directory part of `prefix`, which ends at the last slash in `prefix`.
 fn relative_key(key: &Key, prefix: &[u8]) -> String {
     let directory_len = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |index| index + 1);
     let rest = key.as_bytes().get(directory_len..).unwrap_or_default();
@@ -96,6 +97,7 @@ fn relative_key(key: &Key, prefix: &[u8]) -> String {
 }
 
 fn render_metadata(item: &ListItem, now_ms: u64) -> Markup {
+    // The dot is the ID of the write, and `hlc` is its hybrid logical clock timestamp.
     html! {
         td.number { (format_bytes(item.size)) }
         td { bdi { (item.content_type.as_deref().unwrap_or("\u{2013}")) } @if item.sibling_count > 1 { " " span.state.differs { (item.sibling_count) " siblings" } } }

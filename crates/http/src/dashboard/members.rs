@@ -3,6 +3,8 @@
 //!
 //! In the JSON API's field names, `last_identical` is the time of that verification, and `holds_until` is the
 //! time up to which a member has every member's writes.
+//!
+//! The CSS classes are `same` (green, healthy), `differs` (amber, degraded) and `away` (red, unavailable).
 
 use std::collections::BTreeMap;
 
@@ -17,8 +19,8 @@ use super::summary::is_unreachable;
 const MEMBER_ROWS_MAX: usize = 40;
 /// The largest cluster whose sync matrix is a table. Larger clusters get a heatmap.
 const MATRIX_TABLE_MEMBERS_MAX: usize = 10;
-/// A pair counts as in sync if its last verification is recent. The maximum age is this base plus
-/// `IN_SYNC_PER_MEMBER_MS` for each member of the cluster.
+/// A pair counts as in sync if its last verification is no older than
+/// `IN_SYNC_BASE_MS + IN_SYNC_PER_MEMBER_MS * member count`.
 const IN_SYNC_BASE_MS: u64 = 60_000;
 const IN_SYNC_PER_MEMBER_MS: u64 = 10_000;
 /// The number of pairs that are listed next to the heatmap.

@@ -156,6 +156,7 @@ fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
     let gc = &view.forgetting;
     // `waiting` counts the tombstones that are still stored.
     let backlog = gc.waiting;
+    // `is_idle` means that the watermark lags only because there are no tombstones to collect.
     let blocker = gc
         .waits_for
         .as_ref()
@@ -195,7 +196,9 @@ fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Markup {
     html! {
         p.note.differs {
             "Garbage collection is waiting for " strong { (name) }
-            @if let Some(since) = blocker.since { ", whose progress was last known " (time_ago(since.0, now_ms)) }
+            @if let Some(since) = blocker.since {
+                ", whose last known progress dates from " (time_ago(since.0, now_ms))
+            }
             ": "
             // `WaitsWhy` is the reason why garbage collection is waiting for the member.
             @match blocker.why {

@@ -61,6 +61,7 @@ pub(super) fn sample_severity(
 
 pub(super) fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
     let now_ms = repairs.now_ms;
+    // `own` returns this node's entry in the member list.
     let local = view.own();
     let not_ready_details: Vec<String> =
         view.node.reason.iter().map(|not_ready_reason| capitalize(not_ready_reason)).collect();
@@ -162,8 +163,8 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
     }
 }
 
-/// Returns the members that have not been compared recently. Such a member either rejects connections from
-/// this node, or reported the same Merkle root as this node too long ago to count as in sync.
+/// Returns the members that have not been compared recently. Either such a member rejects connections from
+/// this node, or its last reported Merkle root matches this node's but is too old to prove anything.
 ///
 /// Returns an empty list if a member that accepts connections has a different root, because the members are
 /// then known to differ.

@@ -235,8 +235,8 @@ fn members_with_series(cluster: &ClusterView, now_ms: u64) -> Vec<&MemberView> {
         return peers(cluster).collect();
     }
     let local = cluster.own();
-    // Root hashes are not compared here, because they differ briefly during writes. Each scrape would select
-    // different members, and Prometheus would accumulate series for all of them.
+    // Root hashes are not compared here, because they differ briefly during writes. If they were, each scrape
+    // would select different members, and Prometheus would accumulate series for all of them.
     let has_diverged = |member: &MemberView| {
         let in_sync_at = local.and_then(|local| in_sync_until(member, local)).or(member.joined);
         // A member that refuses this node's connections cannot sync with it.
@@ -253,8 +253,8 @@ fn encode_node(encoder: &mut MetricsEncoder, cluster: &ClusterView) {
     let has_warning =
         |kind: WarningType| cluster.node.warnings.iter().any(|warning| warning.kind == kind.name());
     encoder.write_series(&WARNING, WarningType::ALL.map(|kind| ([kind.name()], has_warning(kind))));
-    // A node is *behind* while it may lack data and answers 503. The JSON status reports this state in
-    // `forgetting`, its section on tombstone garbage collection.
+    // A node that may lack data is *behind*, and answers 503 until it has caught up. The JSON status reports
+    // this state in `forgetting`, its section on tombstone garbage collection.
     encoder.write_value(&BEHIND, cluster.forgetting.behind.is_some());
     encoder.write_series(&BUILD_INFO, [([&cluster.node.version], 1_u64)]);
     encoder.write_value(&KEYS, cluster.keys);
@@ -359,8 +359,8 @@ fn encode_governor(encoder: &mut MetricsEncoder, repairs: &Repairs) {
 }
 
 /// Writes the metrics of tombstone garbage collection, which the JSON status calls `forgetting`. The
-/// *watermark* is the time up to which every member has all writes, so older tombstones can be collected. The
-/// *quarantine* is a file of values that only a removed or restored node had. They are kept but not served.
+/// *watermark* is the time up to which every member has every write, so older tombstones can be collected.
+/// The *quarantine* file keeps values that existed only on a removed or restored node. They are not served.
 fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
     let gc = &cluster.forgetting;
     encoder.write_value(&GC_ENABLED, gc.on);
@@ -506,8 +506,8 @@ mod tests {
         assert_eq!(member_series(&large_cluster), [""; 0]);
         large_cluster.members[6].liveness = Liveness::Down;
         large_cluster.members[7].clock_ahead_ms = 7_000;
-        // `holds_until` is the time up to which a member has all data. This member was last known to be in
-        // sync more than half an hour ago.
+        // `holds_until` is the time up to which a member has every write. This member was last known to be
+        // in sync more than half an hour ago.
         (large_cluster.members[8].last_identical, large_cluster.members[8].holds_until) =
             (None, Some(UnixMillis(NOW - 2_000_000)));
         let lines = member_series(&large_cluster);

@@ -9,7 +9,7 @@
 //!   differences.
 //! - The *scrub* is a background task that checks stored records for damage.
 //! - The *sketch* is an invertible Bloom lookup table that sessions use to find the keys that differ.
-//! - The *watermark* is the time up to which every member has all writes, so older tombstones can be
+//! - The *watermark* is the time up to which every member has every write, so older tombstones can be
 //!   garbage-collected.
 //! - A *resurrection* is the return of a value that was deleted or replaced long ago.
 //! - The *quarantine* is a file of values that existed only on a removed node, or on a node that was restored
@@ -144,8 +144,8 @@ table! {
             "The current rate limit for repair. Absent while repair is not throttled.";
         REPAIR_THROTTLE Gauge "mangrove_repair_brake" ["brake"]
             "1 for the current reason why repair is throttled: none, cap (the configured limit), foreground \
-             (client latency is higher than usual), recovering (the rate is rising again after that), or \
-             floor (repair is at its minimum rate).";
+             (client latency is higher than usual), recovering (latency is normal again and the rate is \
+             rising), or floor (repair is at its minimum rate).";
         REPAIR_SESSIONS Counter "mangrove_repair_sessions_total" ["outcome"]
             "Finished sessions by outcome: identical (the nodes are in sync), more (another session will \
              continue), busy (the peer had no capacity), aborted (by the peer), or failed.";
@@ -172,9 +172,9 @@ table! {
             "1 if the node garbage-collects tombstones. If any member has this disabled, the watermark of \
              every node stops at the time at which that member last started.";
         WATERMARK_LAG Gauge "mangrove_watermark_lag_seconds" []
-            "The age of the watermark, the time up to which tombstones are garbage-collected. Up to five \
-             minutes is normal in an idle cluster. Absent if there is no watermark yet, or if garbage \
-             collection is disabled.";
+            "The age of the watermark, the time up to which every member has every write. Older \
+             tombstones are garbage-collected. An age of up to five minutes is normal in an idle cluster. \
+             Absent if there is no watermark yet, or if garbage collection is disabled.";
         WATERMARK_BLOCKER_REPORT_AGE Gauge "mangrove_watermark_waits_seconds" ["member"]
             "The age of the latest report from the member that holds the watermark back, or the uptime of \
              this process if there is no report.";

@@ -33,7 +33,7 @@ pub(crate) const COMMON_PROBLEMS: &[ProblemKind] =
 /// ready.
 pub(crate) const STATUS_PROBLEMS: &[ProblemKind] =
     &[UnknownParameter, BadPercentEncoding, Overloaded, Internal];
-/// The problems that a request can return if it stores the data in its body.
+/// The problems that a write with a request body can return.
 pub(crate) const WRITE_BODY_PROBLEMS: &[ProblemKind] =
     &[BadBody, BodyTooLarge, UnsupportedMediaType, RequestTimeout, WritesStopped, DiskNearlyFull];
 /// The problems that a request with a small JSON body can return.
