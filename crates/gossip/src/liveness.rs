@@ -241,10 +241,10 @@ impl Liveness {
         let is_rejected_by_foca = result.is_err();
         self.process_foca_output(now, result);
         let Identity { node: sender, epoch } = filtered.header.src;
-        let is_live_with_sender_epoch =
+        let is_live_in_this_epoch =
             |liveness: &MemberLiveness| liveness.epoch == epoch && liveness.state != LivenessState::Down;
         if !filtered.overflow_updates.is_empty()
-            && self.members.get(&sender).is_some_and(is_live_with_sender_epoch)
+            && self.members.get(&sender).is_some_and(is_live_in_this_epoch)
         {
             let updates = filtered.overflow_updates.into_iter();
             let result = self.foca.apply_many(updates, BROADCAST, &mut self.runtime);
@@ -441,7 +441,7 @@ impl Liveness {
                     (member.id().node, self.connections.effective_state(member.id().node, liveness.state));
                 liveness.state = state;
                 if state == LivenessState::Down {
-                    self.connections.discard_unless_repairing(node);
+                    self.connections.forget_unless_in_long_repair(node);
                 }
                 if previous_state != self.connections.effective_state(node, state) {
                     liveness.since = now.mono;
@@ -689,7 +689,7 @@ impl PeerConnections {
     }
 
     /// Stops counting a member's current connections as a sign of life, unless a repair is using them.
-    fn discard_unless_repairing(&mut self, node: NodeId) {
+    fn forget_unless_in_long_repair(&mut self, node: NodeId) {
         if self.by_peer.get(&node).is_some_and(|connection| !connection.in_long_repair) {
             self.by_peer.remove(&node);
         }

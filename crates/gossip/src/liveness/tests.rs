@@ -354,7 +354,7 @@ fn rejects_beacons_from_non_members_and_own_id() {
 fn rejects_invalid_packets_with_specific_error() {
     let mut net = converged_net(2, 11);
     let now = net.now();
-    let valid = net.build_packet(1, 0);
+    let valid = net.build_announcement(1, 0);
     let mut other_cluster = valid.clone();
     other_cluster[3] ^= 1;
     let mut other_version = valid.clone();
@@ -362,7 +362,7 @@ fn rejects_invalid_packets_with_specific_error() {
     let oversized = vec![HEARTBEAT_VERSION; PACKET_BYTES_MAX + 1];
     let mut with_trailing_bytes = valid.clone();
     with_trailing_bytes.extend([0; 5]);
-    let own_packet = net.build_packet(0, 1);
+    let own_packet = net.build_announcement(0, 1);
     let node = net.node(0);
     assert_eq!(node.handle_packet(now, &[]), Err(PacketError::InvalidSize(0)));
     assert_eq!(node.handle_packet(now, &oversized), Err(PacketError::InvalidSize(PACKET_BYTES_MAX + 1)));

@@ -546,7 +546,7 @@ impl RepairScheduler {
             SessionOutcome::Partial => (RepairOutcome::More, None),
             SessionOutcome::EntriesUnmerged if session.counters().disk_full_keys > 0 => {
                 let message = "this node's disk has no space for the values";
-                self.peers.refresh_last_exchange(now);
+                self.peers.set_last_exchange_at(now);
                 self.record_failure(session, "disk_full".to_owned(), message.to_owned(), now);
                 (RepairOutcome::Failed, Some(message.to_owned()))
             }

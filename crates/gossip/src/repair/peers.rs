@@ -114,7 +114,7 @@ impl PeerRepairStates {
     }
 
     /// Sets the time of the last data exchange, without clearing any peer's error or backoff.
-    pub fn refresh_last_exchange(&mut self, now: Duration) {
+    pub fn set_last_exchange_at(&mut self, now: Duration) {
         self.last_exchange_at = now;
     }
 

@@ -120,7 +120,7 @@ impl TestNetwork {
     }
 
     /// Returns an announcement packet from `from` to `to`, without sending it.
-    pub fn build_packet(&mut self, from: u64, to: u64) -> Vec<u8> {
+    pub fn build_announcement(&mut self, from: u64, to: u64) -> Vec<u8> {
         let now = self.now();
         let node = self.node(from);
         node.announce_to(now, NodeId(to));
