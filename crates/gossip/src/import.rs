@@ -3,8 +3,9 @@
 //!
 //! A value is imported as a client write with a new *dot* (write ID) and an empty *context* (the version
 //! vector of writes that it replaces). Its original dot cannot be reused, because that dot may be below the
-//! *watermark* (the time up to which every member has every write). Members would then assume that the value
-//! was replaced, and reject it (`Rule::RejectStaleRumorSiblings`, `Rule::ClockStartsAboveWatermark`).
+//! *watermark* (the time up to which every member has every write). A member that lacks such a write assumes
+//! that it was replaced, and rejects it (`Rule::RejectStaleRumorSiblings`,
+//! `Rule::ClockStartsAboveWatermark`).
 //!
 //! Values that are already present are skipped, which makes an import idempotent. Values that have since been
 //! replaced or deleted are skipped too, unless the operator asks to restore them.
@@ -153,6 +154,7 @@ mod tests {
         Dot { hlc: Hlc::new(millis, 0), writer: WriterId(writer) }
     }
 
+    /// Applies a write to `entry`. If `context` is `None`, the write replaces all siblings.
     fn with_write(
         mut entry: Entry,
         context: Option<&Context>,
@@ -193,7 +195,8 @@ mod tests {
             (&old, true, 0, ImportStatus::Present),
             (&tombstone, true, 0, ImportStatus::Deleted),
             (&newer, true, 0, ImportStatus::Superseded),
-            // The tombstone was purged, or the write was lost with the disks that stored it.
+            // The key is absent. At or below the watermark, the write must have been deleted. Above it, the
+            // write may have been lost with the disks that stored it.
             (&Entry::default(), true, 60, ImportStatus::Deleted),
             (&Entry::default(), true, 49, ImportStatus::Missing),
             (&single_value(dot(60, 2), "concurrent"), true, 0, ImportStatus::Missing),

@@ -7,12 +7,12 @@
 //! Foca would track every node that it hears of. This module therefore drops packets from non-members, and
 //! updates about non-members, before foca sees them. It also adds the following:
 //!
-//! * A node keeps announcing itself to members that are down, even if it sees no live member, so that the
-//!   cluster reconnects after a partition.
+//! * A node keeps *announcing* itself (sending a SWIM join message) to members that are down, even if it sees
+//!   no live member, so that the cluster reconnects after a partition.
 //! * A node's SWIM identity is its ID plus an increasing *epoch*. A node that learns that it was declared
 //!   down rejoins with the next epoch. After a restore from backup, peers may remember a later epoch than the
 //!   node's current one. The node then skips past that epoch.
-//! * Time during which this process was paused does not count toward the peers' timeouts
+//! * If this process was paused, the pause does not count as silence from the peers
 //!   ([`Liveness::poll_timers`]).
 //! * An idle cluster sends few packets and suspends unneeded timers. A small cluster sends one-way
 //!   keepalives, called *beacons*, instead of probes (see `idle`).
@@ -44,7 +44,7 @@ pub use api::Liveness as LivenessState;
 
 /// The maximum number of gossip rounds in which a stopping node sends its goodbye.
 const GOODBYE_ROUNDS_MAX: usize = 12;
-/// The values for the argument of foca's `apply_many` that says whether to gossip the applied updates.
+/// These flags tell foca's `apply_many` whether to gossip the updates that it applies.
 const BROADCAST: bool = true;
 const NO_BROADCAST: bool = false;
 
@@ -61,7 +61,7 @@ pub struct MemberLiveness {
 /// The output accumulated since the last [`Liveness::take_output`].
 #[derive(Clone, Debug, Default)]
 pub struct LivenessOutput {
-    /// The datagrams to send, in order. Any of them may be lost.
+    /// The datagrams to send, in order. Delivery is best-effort.
     pub packets: Vec<(NodeId, Vec<u8>)>,
     /// The state changes, in order. The same state is never reported twice in a row for one member.
     pub changes: Vec<(NodeId, LivenessState)>,
@@ -362,8 +362,8 @@ impl Liveness {
         self.set_timer(now.mono.saturating_add(self.config.announce_period), LivenessTimer::Announce);
     }
 
-    /// Advances the local epoch past `epoch`. Peers already know this node by that epoch, so they ignore its
-    /// packets from earlier epochs.
+    /// Advances the local epoch past `epoch`. Peers have already seen `epoch` for this node, so they ignore
+    /// its packets from any earlier epoch.
     fn advance_epoch_past(&mut self, now: Now, epoch: u64) {
         if let Some(epoch) = epoch.checked_add(1) {
             let identity = Identity { node: self.local_id, epoch };
@@ -731,7 +731,7 @@ impl Liveness {
         self.connections.by_peer.entry(node).or_default().in_long_repair = true;
     }
 
-    /// Records that the repair with the member has ended.
+    /// Records that the long repair with the member has ended (see [`Liveness::record_transfer`]).
     pub fn finish_transfer(&mut self, node: NodeId) {
         if let Some(connection) = self.connections.by_peer.get_mut(&node) {
             connection.in_long_repair = false;
@@ -743,8 +743,8 @@ impl Liveness {
         self.connections.by_peer.contains_key(&node)
     }
 
-    /// If the member is considered alive only because of its connections, returns the time of its last state
-    /// change.
+    /// Returns the time of the last state change if the member counts as alive only because it is connected,
+    /// while its heartbeats are missing. Otherwise returns `None`.
     pub fn connection_only_since(&self, node: NodeId) -> Option<Duration> {
         let liveness = self.members.get(&node).filter(|liveness| liveness.state == LivenessState::Down)?;
         (self.state(node) != LivenessState::Down).then_some(liveness.since)

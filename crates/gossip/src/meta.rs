@@ -42,16 +42,16 @@ pub struct Meta {
     /// session, in Unix milliseconds on the local clock.
     pub last_identical_ms: BTreeMap<NodeId, u64>,
     /// The latest time at which the cluster is known to have converged, in Unix milliseconds, or 0 if there
-    /// is none. Every member now has all the data that any member had at that time. When a node joins or
-    /// restarts, this value is reset to 0 until that node has reported its state.
+    /// is none. Every member now has all the data that any member had at that time. When any node joins or
+    /// restarts, this value is reset, and stays 0 until that node has reported its state.
     pub converged_ms: u64,
     /// Whether this node was evicted and has yet to write its quarantine file, which preserves the data that
     /// no other node has.
     pub quarantine_pending: bool,
 }
 
-/// The error returned when the metadata cannot be decoded. The messages call the metadata "the node's
-/// record".
+/// The error returned when the metadata cannot be decoded. In the messages, "the node's record" means the
+/// metadata. The wording must stay, because `docs/upgrades.md` tells operators to look for it.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum MetaError {
     /// The metadata has an unknown format version.
@@ -146,8 +146,9 @@ impl Meta {
 
     /// Like `mark_data_lost`, but lets the simulator disable safety rules.
     pub fn mark_data_lost_with_rules(&mut self, rules: Rules) {
-        // Set `caught_up` to false, unless the simulator has disabled the rule.
-        self.caught_up &= !rules.is_enabled(Rule::MarkBehindIfBelowWatermark);
+        if rules.is_enabled(Rule::MarkBehindIfBelowWatermark) {
+            self.caught_up = false;
+        }
         self.stability.handle_lost_records(rules);
         self.last_identical_ms.clear();
         self.converged_ms = 0;

@@ -16,15 +16,15 @@
 //! The evictor counts member M as established in two cases:
 //!
 //! * M was added at or below the *watermark*, the time up to which every member has every write.
-//! * Every other member has been verified to be in sync with the evictor, and knew of M at that time.
+//! * The evictor has been in sync with each of the other members at a time when that member knew of M.
 //!
 //! A voter promises only if all of the following hold:
 //!
 //! 1. The voter has the same membership as the evictor, the evictor is a member, and the voter considers the
 //!    target down.
 //! 2. The voter has not promised to evict the evictor.
-//! 3. The request has a later timestamp (*stamp*) than every eviction that the target itself started and that
-//!    the voter promised to support.
+//! 3. If the voter has promised to support evictions that the target itself started, the request has a later
+//!    timestamp (*stamp*) than all of them.
 //!
 //! These conditions rule out cycles of evictions under one membership. Suppose that A evicts B and B evicts
 //! C. The two majorities share a voter. That voter must have accepted B's request before A's: after promising
@@ -74,7 +74,7 @@ pub enum PromiseDecision {
     Rejected(PromiseRejection),
 }
 
-/// The reason why a member refuses a promise.
+/// The reason why a member refuses a promise. In the messages, "it" is that member.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PromiseRejection {
     /// The memberships differ. The evictor should retry after they have been merged.

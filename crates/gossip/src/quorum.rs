@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use storage::{Seq, Store, StoreError};
 use thiserror::Error;
 
-/// The first byte of an encoded [`DigestCheck`] without a trace context.
+/// The first byte of an encoded [`DigestCheck`] without a tracing span.
 const DIGEST_CHECK_VERSION: u8 = 1;
-/// The first byte of an encoded [`DigestCheck`] with a trace context.
+/// The first byte of an encoded [`DigestCheck`] with a tracing span.
 const DIGEST_CHECK_TRACED_VERSION: u8 = 2;
 
 /// Returns the digest that members use to compare their entries for a key. An absent entry has the digest 0.
@@ -31,7 +31,7 @@ pub struct DigestCheck {
 }
 
 impl DigestCheck {
-    /// Encodes the check. It takes 17 bytes plus the key, or 41 bytes plus the key with a trace context.
+    /// Encodes the check. It takes 17 bytes plus the key, or 41 bytes plus the key with a tracing span.
     pub fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(41 + self.key.as_bytes().len());
         bytes.put_u8(if self.trace.is_some() { DIGEST_CHECK_TRACED_VERSION } else { DIGEST_CHECK_VERSION });
@@ -130,7 +130,8 @@ pub enum KeyResponse {
         /// The responder's entry, or `None` if it is absent or equal to the coordinator's.
         entry: Option<Entry>,
     },
-    /// The entry is too large for a frame and must be fetched by an anti-entropy session.
+    /// The entry is too large for a frame and must be fetched by an anti-entropy session. `context` is the
+    /// entry's causal context, the set of writes that it has seen.
     TooLarge { digest: u128, context: Context },
 }
 

@@ -11,7 +11,7 @@
 //!
 //! The rules use these terms (see `docs/internals/forgetting.md`):
 //!
-//! - The *watermark* is the time up to which every member knows every write. Tombstones at or below it are
+//! - The *watermark* is the time up to which every member has every write. Tombstones at or below it are
 //!   *collected* (removed from the Merkle tree), and later *purged* (removed from disk).
 //! - The *expiry horizon* is the time up to which expired values are removed.
 //! - A node's *summary vector* records, for each member, the time up to which the node has all of that
@@ -78,8 +78,8 @@ rules! {
     /// Writes on both sides of a partition can together exceed the sibling limit. If merges enforced the
     /// limit, the replicas would never converge.
     MergeAcceptsAnySize(H5) = "limits apply to client writes, never to merges between members",
-    /// Under continuous writes, the live roots of two nodes are never equal. Comparing them would keep
-    /// sessions from completing and stall the watermark.
+    /// Under continuous writes, the current Merkle roots of two nodes are never equal. Comparing them would
+    /// keep sessions from completing and stall the watermark.
     SessionUsesSnapshotRoots(H6) = "a session compares the roots of the snapshots taken when it started",
     /// Two different digests can be equal after they are truncated for the diff. A retry with the same
     /// truncation would miss the difference again.
@@ -130,8 +130,9 @@ rules! {
     /// A node restored from a backup would otherwise claim to have all of its own writes. It would not notice
     /// that it is behind, and its next write to a key would replace a value that it has never seen.
     CapOwnComponentUntilValidated(H25) = "until a session validates its disk, a node claims only what that disk last published",
-    /// A member that is restored from a backup can lose a write that it had not yet forwarded. All summary
-    /// vectors could otherwise look complete although a third member has never received that write.
+    /// Suppose that only B and C have a write, and C is restored from a backup that lacks it. A then syncs
+    /// with C, and does not get the write. Without this rule, all summary vectors could later look complete
+    /// although A still lacks the write.
     RestartIsReconfiguration(H26) = "every member that learns of a new incarnation treats it like a membership change",
     /// A joining node knows the watermark before it has the data. If a rumor brought a value below the
     /// watermark, the node would treat the value as already replaced, and would cause other members to drop
@@ -184,9 +185,9 @@ rules! {
     /// If UDP is blocked but TCP works, the members would otherwise consider each other down and stop
     /// replicating.
     ConnectionImpliesAlive(H44) = "a member with a working connection counts as alive even if its heartbeats are lost",
-    /// A member can admit a node and then be evicted. Another member could otherwise admit that node again
-    /// with a later timestamp. The second member would then wrongly assume that the node wrote nothing before
-    /// that timestamp.
+    /// Suppose that a member admits a node and is then evicted. Without this rule, a second member could
+    /// admit that node again with a later timestamp, and would wrongly assume that the node wrote nothing
+    /// before that timestamp.
     NeverReadmitMember(H45) = "a join request from a node that is already in the cluster returns the membership and never adds the node again",
     /// A quorum write could otherwise count a copy on a node that is no longer a member.
     IgnoreAcksOfRemovedMembers(H46) = "a response does not count towards a quorum if its sender has since been removed",
@@ -196,9 +197,9 @@ rules! {
     /// After a fast clock is corrected, expiry and tombstone collection would otherwise stall until the
     /// clocks reach the old, incorrect time.
     AdvanceByElapsedTime(H48) = "a horizon or published time that is ahead of the clock advances by elapsed time",
-    /// The membership eventually drops the records of removed members. If a node dropped them up to its
-    /// current time, it would mistake a member that was added on the other side of a partition for a removed
-    /// one.
+    /// The membership eventually drops the records of removed members. After that, an unknown ID that was
+    /// added before a cutoff time counts as removed. If the cutoff were the node's current time, a member
+    /// that was added on the other side of a partition would count as removed.
     CollectRemovedMembers(H49) = "removed IDs are collected only up to a time for which every member knows all additions",
 }
 

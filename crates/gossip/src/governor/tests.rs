@@ -5,8 +5,9 @@
 //! short *probes*. It also *pauses* repair to measure the *baseline*, the client latency without repair.
 //! *Credit* is the number of bytes that the receiver allows the sender to send (flow control).
 //!
-//! `Brake` is the reason for throttling. `Foreground` means that client requests are slow, `Floor` means that
-//! repair is at its minimum share, and `Recovering` means that the limit is rising again.
+//! `ForegroundLoad` is the number and latency of client requests. `Brake` is the reason for throttling.
+//! `Foreground` means that client requests are slow, `Floor` means that repair is at its minimum share, and
+//! `Recovering` means that the limit is rising again.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -336,7 +337,7 @@ fn one_second_without_requests_counts_as_idle() {
     node.run_with_repair(&mut governor, &mut now, 20);
     assert_ne!(governor.status(now).throttle_reason, Brake::None);
     governor.record_foreground_load(now + 250 * MS, ForegroundLoad::default());
-    // The driver reports less often while there are no requests.
+    // The node reports its load less often while there are no requests.
     governor.record_foreground_load(now + 1_250 * MS, ForegroundLoad::default());
     assert_eq!(governor.status(now + 1_250 * MS).throttle_reason, Brake::None);
 }
@@ -459,7 +460,7 @@ fn does_not_throttle_without_load_reports() {
 fn repair_continues_when_load_reports_stop() {
     let mut node = NodeModel::new(7);
     let (mut now, mut governor) = (Duration::ZERO, adaptive_governor());
-    // The governor has no baseline yet, so it pauses repair. The driver then stops reporting load.
+    // The governor has no baseline yet, so it pauses repair. The node then stops reporting load.
     node.run_with_repair(&mut governor, &mut now, 1);
     let mut transferred = 0;
     let end = now + 60_000 * MS;

@@ -2,7 +2,8 @@
 //!
 //! A node's *epoch* increases with each restart, and starts at `1 << 32` in these tests. In a small cluster,
 //! idle nodes send one-way keepalives, called *beacons*, instead of SWIM probes. A *goodbye* announces a
-//! shutdown. The first 9 bytes of a packet are the version and the cluster ID prefix.
+//! shutdown. The first 9 bytes of a packet are the version and the cluster ID prefix. `net.partition(n)`
+//! separates the first `n` nodes from the others.
 
 mod frozen;
 mod net;
@@ -420,7 +421,7 @@ fn disconnect(net: &mut TestNetwork, is_outbound: bool) {
     net.collect_output(0);
 }
 
-/// `connection_only_since` returns the time since which only its connections have kept a member alive.
+/// `connection_only_since` returns `Some` while a member is connected but its heartbeats are missing.
 #[test]
 fn member_without_heartbeats_is_alive_while_connected_both_ways() {
     let mut net = TestNetwork::new(2, 1);

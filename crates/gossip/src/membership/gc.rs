@@ -31,7 +31,8 @@ impl Membership {
         self.adds.get(&GC_SENTINEL).map_or(Hlc::ZERO, |addition| addition.added_at)
     }
 
-    /// Returns whether `addition` belongs to a removed ID that this membership has already collected.
+    /// Returns whether `addition` belongs to a removed ID that this membership has already collected: the
+    /// addition is at or before the cutoff, and this membership has no such addition for `id`.
     pub fn has_collected(&self, id: NodeId, addition: &Addition) -> bool {
         let cutoff = self.gc_cutoff();
         cutoff > Hlc::ZERO
@@ -39,8 +40,8 @@ impl Membership {
             && self.adds.get(&id).is_none_or(|existing| existing.added_at > cutoff)
     }
 
-    /// Returns the number of IDs that were both added and removed by `cutoff`, and the lowest cutoff that
-    /// would collect all of them.
+    /// Counts the IDs that were both added and removed at or before `cutoff`. Also returns the lowest cutoff
+    /// that would collect all of them.
     pub fn collectable_count_and_cutoff(&self, cutoff: Hlc) -> (usize, Hlc) {
         let collectable = self.removals().filter(|(id, removal)| self.is_collectable(*id, *removal, cutoff));
         collectable.fold((0, Hlc::ZERO), |(count, latest), (id, removal)| {
@@ -53,8 +54,8 @@ impl Membership {
     /// membership.
     ///
     /// If `id` has been collected, the result includes its addition and removal records again. A removed node
-    /// never drops these two records, so without them the two memberships would never be equal. Also, a node
-    /// that runs an older release does not understand the cutoff, and needs the records to learn of its
+    /// keeps its own records, so its membership would otherwise never equal the one that it receives. Also, a
+    /// node that runs an older release does not understand the cutoff, and needs the records to learn of its
     /// removal.
     pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
         let mut membership = self.clone();
@@ -66,8 +67,8 @@ impl Membership {
         membership
     }
 
-    /// Collects the IDs that were added and removed by `cutoff`, except for `local_id`. Every member must
-    /// already know all additions up to `cutoff`.
+    /// Collects the IDs that were added and removed at or before `cutoff`, except for `local_id`. Every
+    /// member must already know all additions up to `cutoff`.
     pub fn collect_removed(&mut self, cutoff: Hlc, local_id: NodeId) {
         self.raise_gc_cutoff(cutoff);
         self.prune_collected(local_id);

@@ -3,8 +3,8 @@
 //! A *contact* is the record of a member's addresses. A member gives that record a new timestamp whenever it
 //! starts a new *incarnation* (one run of the node). An *introducer* is the member that admitted a node.
 //!
-//! Garbage collection drops the records of removed IDs and keeps only a *cutoff* time. If an ID was added by
-//! that time but has no record, it counts as removed.
+//! Garbage collection drops the records of removed IDs and keeps only a *cutoff* time. If an ID was added at
+//! or before that time but has no record, it counts as removed.
 
 use proptest::prelude::*;
 
@@ -335,6 +335,7 @@ fn memberships_with_gc() -> impl Strategy<Value = [Membership; 3]> {
                         }
                     }
                 }
+                // No node has the ID `GC_SENTINEL`, so no ID is exempt from collection as the local one.
                 membership.collect_removed(at(cutoff), GC_SENTINEL);
                 membership
             })

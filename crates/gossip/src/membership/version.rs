@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Addition, ContactRecord, Membership, Removal};
 
-/// A hash of a membership. Memberships with equal versions agree on which nodes were added, were removed and
-/// are leaving. Contact records (the members' addresses) are hashed separately.
+/// A hash of part of a membership. Unless stated otherwise, it is the [`Membership::member_set_hash`], which
+/// covers the added, removed and leaving nodes. The hashes that cover contact records (the members'
+/// addresses) use the same type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct MembershipVersion(pub [u8; 16]);
 

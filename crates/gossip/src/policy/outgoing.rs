@@ -265,7 +265,8 @@ mod tests {
     fn push(queue: &mut SendQueue<()>, text: &'static str, required_capabilities: Capabilities) {
         let frame =
             OutFrame { bytes: text.into(), required_seq: Seq(0), required_capabilities, best_effort: false };
-        queue.push(frame, (), 3, 9).unwrap();
+        let (frames_max, bytes_max) = (3, 9);
+        queue.push(frame, (), frames_max, bytes_max).unwrap();
     }
 
     #[test]

@@ -68,8 +68,8 @@ impl ReadCoordinator {
     /// Selects the siblings of `entry` that the client receives, and decides whether it gets a context token.
     ///
     /// A write that presents the context token replaces every sibling of the entry. The client therefore gets
-    /// a token only if it receives the values of all siblings. This includes siblings that this node hides as
-    /// expired, because this node's clock may be fast and other nodes may still return them.
+    /// a token only if it receives the values of all siblings. If a sibling is hidden as expired, the client
+    /// gets no token either: this node's clock may be fast, and other nodes may still return that sibling.
     pub fn select<'a>(&self, entry: &'a Entry, selection: SiblingSelection) -> ReadOutcome<'a> {
         let mut siblings = visible_siblings(entry, self.now_ms);
         siblings.reverse();
@@ -77,6 +77,7 @@ impl ReadCoordinator {
         if selection == SiblingSelection::Winner {
             siblings.truncate(1);
         }
+        // `AllWithoutBody` serves HEAD requests, whose response can describe only one sibling.
         let returned_value_count = match selection {
             SiblingSelection::All => sibling_count,
             SiblingSelection::Winner | SiblingSelection::AllWithoutBody => sibling_count.min(1),

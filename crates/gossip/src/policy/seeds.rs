@@ -79,6 +79,7 @@ impl SeedRound {
                     round.foreign_seeds.push((seed, remote));
                     continue;
                 }
+                // The seed is this node itself.
                 SeedResult::Response(JoinResponse::NotJoinedYet { node, .. }) if node == local_id => continue,
                 SeedResult::Response(JoinResponse::Joined { cluster, membership, .. })
                     if cluster == local_cluster =>
@@ -108,7 +109,9 @@ impl SeedRound {
             .map_or(SeedDecision::Continue, SeedDecision::Exit)
     }
 
-    /// Returns the seeds' cluster if all seeds are foreign and at least one of them is a reason to exit.
+    /// Returns the seeds' cluster if all seeds are foreign and at least one of them is a reason to exit. A
+    /// seed is no reason to exit if it is a member that lost its disk, or if it will dissolve its own
+    /// cluster.
     fn conflicting_cluster(&self, local: ClusterSummary, members: &[MemberStatus]) -> Option<ClusterSummary> {
         let is_member_address =
             |seed: &str| members.iter().any(|member| member.gossip.as_deref() == Some(seed));

@@ -1,7 +1,7 @@
 //! Starts a member: opens its store, removes damaged records, and advances its clock past all timestamps that
 //! it has used before.
 //!
-//! The node records a data loss in its metadata before it removes the damaged records. Otherwise a crash
+//! The node notes a data loss in its metadata before it removes the damaged records. Otherwise a crash
 //! between the two steps would leave no sign that the node lacks data.
 
 use std::error::Error;
@@ -14,8 +14,8 @@ use crate::core::TimeSource;
 use crate::meta::Meta;
 use crate::rules::{Rule, Rules};
 
-/// Records data loss in `meta` and persists it with `save`. Does nothing if no other member could have the
-/// lost data; see `Meta::should_record_data_loss`.
+/// Notes a data loss in `meta` and persists it with `save`. Does nothing if no other member could hold a copy
+/// of the data; see `Meta::should_record_data_loss`.
 pub fn persist_data_loss<E>(
     meta: &mut Meta,
     rules: Rules,

@@ -279,8 +279,8 @@ fn new_members_cannot_outvote_established_members() {
     assert!(!eviction.can_remove(&membership));
 }
 
-/// Two members lose their disks in quick succession. Node 0 has replaced the first. The second, node 1, is
-/// still down, so the watermark cannot advance.
+/// Two members lose their disks in quick succession. Node 0 is the replacement for the first. The second,
+/// node 1, is still down, so the watermark cannot advance.
 #[test]
 fn member_known_to_all_is_established_without_the_watermark() {
     let membership = new_membership(3);

@@ -12,7 +12,8 @@
 //! Concurrent downloads may fetch the same entries. Three rules limit that waste and keep the permits
 //! available:
 //!
-//! * No other repair starts while a repair is new, or while it fetches as fast as this node can store.
+//! * No other repair starts while a repair is new, or while it downloads as fast as this node can store the
+//!   data.
 //! * Of two concurrent downloads, the newer one ends after a time slice, unless it is fast and the older one
 //!   is slow.
 //! * A slow repair that holds the last permit ends after a time slice, so that short repairs always get a
@@ -68,13 +69,13 @@ const THROTTLED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const RECEIVING_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The lowest throughput that counts as progress: a quarter of the capacity of a 64 kbit/s link.
 const BYTES_PER_SEC_MIN: u64 = 2_000;
-/// The maximum number of sent bytes that the timeouts assume to be in transit. A receiver returns
-/// flow-control credit before it has accepted more than this.
+/// The maximum number of sent bytes that the timeouts assume to be in transit. A receiver sends flow-control
+/// credit at least once per this many bytes.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 1 << 20;
 /// How long a session runs before it can be preempted.
 const TIME_SLICE: Duration = Duration::from_secs(10);
 
-/// If the received values did not fit on the disk, the backoff is this multiple of the session's duration.
+/// The backoff after a session fails on a full disk, as a multiple of that session's duration.
 const DISK_FULL_BACKOFF_FACTOR: u32 = 4;
 const DISK_FULL_BACKOFF_MIN: Duration = Duration::from_secs(10);
 
@@ -422,7 +423,7 @@ impl RepairScheduler {
         self.budget(now).is_ready.then(|| self.runnable.pop_front()).flatten()
     }
 
-    /// Returns the throttled sessions if their keepalive is due.
+    /// Returns the sessions that are waiting for the governor and are due to send a keepalive.
     pub fn poll_throttled_keepalives(&mut self, now: Duration) -> Vec<SessionId> {
         if self.runnable.is_empty() || now < self.throttled_keepalive_deadline || self.budget(now).is_ready {
             return Vec::new();
@@ -546,6 +547,7 @@ impl RepairScheduler {
             SessionOutcome::Partial => (RepairOutcome::More, None),
             SessionOutcome::EntriesUnmerged if session.counters().disk_full_keys > 0 => {
                 let message = "this node's disk has no space for the values";
+                // The peer did deliver data, so the session counts as an exchange although it failed.
                 self.peers.set_last_exchange_at(now);
                 self.record_failure(session, "disk_full".to_owned(), message.to_owned(), now);
                 (RepairOutcome::Failed, Some(message.to_owned()))
@@ -616,8 +618,8 @@ impl RepairScheduler {
     }
 
     /// Returns when this node last exchanged data with any peer. Progress in a running session counts too.
-    /// The exception is a peer whose last two sessions failed, because a series of failing sessions must not
-    /// look like progress.
+    /// It does not count if the last two sessions with that peer failed, because a series of failing sessions
+    /// must not look like progress.
     pub fn last_exchange(&self) -> Duration {
         let is_progressing =
             |slot: &&SessionSlot| !slot.session.is_opening() && !self.peers.is_failing(slot.session.peer());

@@ -22,7 +22,7 @@ pub struct LastSessionError {
     pub kind: String,
     /// A description of the failure.
     pub message: String,
-    /// The time of the failure, on [`crate::clock::Now::mono`].
+    /// The time of the failure, as a [`crate::clock::Now::mono`] value.
     pub at: Duration,
 }
 
@@ -88,6 +88,7 @@ impl PeerRepairStates {
         }
     }
 
+    /// Records a failed session. `had_opened` is false if it failed while it was still being opened.
     pub fn record_failure(&mut self, error: LastSessionError, had_opened: bool) {
         let peer = self.peers.entry(error.peer).or_default();
         peer.failures_after_open = peer.failures_after_open.saturating_add(u32::from(had_opened));

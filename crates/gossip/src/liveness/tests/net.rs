@@ -16,7 +16,7 @@ pub struct TestNetwork {
     pub rejection_counts: BTreeMap<String, usize>,
     pub max_packet_bytes: usize,
     pub sent_packets: usize,
-    /// How often the timers of any node were polled.
+    /// The number of timer polls, summed over all nodes.
     pub wakeups: usize,
     pub sent_bytes: usize,
     /// An FNV-style hash of all packets sent, in order.
