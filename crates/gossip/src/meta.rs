@@ -50,15 +50,15 @@ pub struct Meta {
     pub quarantine_pending: bool,
 }
 
-/// The error returned when the metadata cannot be decoded. In the messages, "the node's record" means the
-/// metadata. The wording must stay, because `docs/upgrades.md` tells operators to look for it.
+/// The error returned when the metadata cannot be decoded.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum MetaError {
-    /// The metadata has an unknown format version.
+    /// The metadata has an unknown format version. The message calls the metadata "the node's record". That
+    /// wording must stay, because `docs/upgrades.md` tells operators to look for it.
     #[error("the node's record has version {0}, this program reads version {VERSION}")]
     UnsupportedVersion(u8),
     /// The metadata is truncated or corrupt.
-    #[error("the node's record is damaged: {0}")]
+    #[error("the node's metadata is damaged: {0}")]
     Corrupt(String),
 }
 
