@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn client_context_is_satisfied_once_entry_or_gc_bounds_cover_its_writes() {
+    fn client_context_is_satisfied_if_its_writes_are_stored_or_collectable() {
         let client_context = ClientContext::from_entry(&entry_with_sibling_below_floor(), 7);
         let complete_entry = entry_with_sibling_below_floor();
         let mut partial_entry = Entry::default();

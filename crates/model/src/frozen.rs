@@ -58,7 +58,7 @@ fn sample_entries() -> Vec<(&'static str, Entry)> {
 }
 
 #[test]
-fn record_encoding_is_unchanged() {
+fn on_disk_encoding_is_unchanged() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/records.txt"));
     for (name, entry) in sample_entries() {
         golden.check_round_trip(name, &entry, &stored::encode(&entry), stored::decode);

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn expiries_sort_by_time_and_value_is_expired_at_its_expiry_time() {
+    fn expiries_are_ordered_and_inclusive() {
         assert!(Expiry::NEVER > Expiry::at(Hlc::new(Hlc::MILLIS_MAX, 0)));
         assert!(Expiry::UNSET < Expiry::at(Hlc::new(1, 0)));
         assert!(!Expiry::NEVER.is_expired_at(Hlc::MAX));

@@ -71,7 +71,7 @@ fn remove_entries(store: &mut StaticStore, indices: &BTreeSet<usize>) {
 /// Runs a search with the given method preference, and asserts that it reports every differing entry. The
 /// search may also report a few equal entries, because the sketch identifies only small ranges of key hashes,
 /// not single keys.
-fn run_checked_search(
+fn run_search_with_preference(
     base: &StaticStore,
     diff_count: u64,
     seed: u64,
@@ -127,7 +127,7 @@ fn cost_table_with_preference(
     preference: MethodPreference,
 ) -> String {
     format_cost_table(diff_counts, seed_count, |diff_count, seed| {
-        run_checked_search(base, diff_count, seed, preference)
+        run_search_with_preference(base, diff_count, seed, preference)
     })
 }
 

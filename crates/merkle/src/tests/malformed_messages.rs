@@ -96,8 +96,8 @@ proptest! {
         let (initiator_summary, responder_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
         let mut initiator = SearchDriver::new(&a, DiffSearch::initiator(&initiator_summary, &responder_summary, width));
         let mut responder = SearchDriver::new(&b, DiffSearch::responder(&responder_summary, &initiator_summary, width, MethodPreference::Tree));
-        initiator.advance(None).unwrap();
-        responder.advance(None).unwrap();
+        initiator.start().unwrap();
+        responder.start().unwrap();
         let mut message_index = 0;
         let mut rounds = 0;
         // Each `delivered_to_*` variable holds the number of messages in the last delivery. The loop ends on

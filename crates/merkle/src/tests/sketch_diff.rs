@@ -142,9 +142,9 @@ fn retry_with_full_digests_finds_difference_that_sketch_misses() {
 
 /// Simulates a store that has grown so much since a snapshot was taken that its sketch now uses a different
 /// prime field. The snapshot's cells can then no longer be read.
-struct FieldChangedStore(StaticStore);
+struct StoreWithUnreadableSketch(StaticStore);
 
-impl SnapshotReader for FieldChangedStore {
+impl SnapshotReader for StoreWithUnreadableSketch {
     fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
         self.0.tree_summary()
     }
@@ -176,10 +176,10 @@ impl SnapshotReader for FieldChangedStore {
 fn unreadable_sketch_falls_back_to_tree() {
     let (a, b) =
         (build_store((0..3_000).map(|n| (n, 0)), 3_000), build_store((7..3_000).map(|n| (n, 0)), 3_000));
-    let field_changed = FieldChangedStore(a.clone());
+    let unreadable = StoreWithUnreadableSketch(a.clone());
     for result in [
-        search_with_preference(&field_changed, &b, DigestWidth::Truncated, MethodPreference::Auto).unwrap(),
-        search_with_preference(&b, &field_changed, DigestWidth::Truncated, MethodPreference::Auto).unwrap(),
+        search_with_preference(&unreadable, &b, DigestWidth::Truncated, MethodPreference::Auto).unwrap(),
+        search_with_preference(&b, &unreadable, DigestWidth::Truncated, MethodPreference::Auto).unwrap(),
     ] {
         assert_eq!(result.choice.unwrap().method, DiffMethod::Tree);
         assert_eq!(result.initiator_entries.len() + result.responder_entries.len(), 7);

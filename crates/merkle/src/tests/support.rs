@@ -179,6 +179,11 @@ impl<'a, S: SnapshotReader> SearchDriver<'a, S> {
         SearchDriver { snapshot, search, differing: Vec::new(), outbox: Vec::new(), is_done: false }
     }
 
+    /// Starts the search, and runs it until it finishes or has to wait for the peer.
+    pub fn start(&mut self) -> Result<(), DiffError> {
+        self.advance(None)
+    }
+
     /// Starts the search if `message` is `None`, and otherwise handles the message. Then runs the search
     /// until it finishes or has to wait for the peer.
     pub fn advance(&mut self, message: Option<DiffMessage>) -> Result<(), DiffError> {
@@ -236,8 +241,8 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
     );
     let summary_bytes = summary_len(&initiator_summary) + summary_len(&responder_summary);
     let mut message_sizes_by_turn = Vec::new();
-    initiator.advance(None)?;
-    responder.advance(None)?;
+    initiator.start()?;
+    responder.start()?;
     assert!(initiator.outbox.is_empty());
     loop {
         let messages = std::mem::take(&mut responder.outbox);

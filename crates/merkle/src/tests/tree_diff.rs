@@ -187,8 +187,8 @@ fn search_is_deterministic() {
             &b,
             DiffSearch::responder(&b_summary, &a_summary, DigestWidth::Truncated, MethodPreference::Tree),
         );
-        initiator.advance(None).unwrap();
-        responder.advance(None).unwrap();
+        initiator.start().unwrap();
+        responder.start().unwrap();
         let mut sent = Vec::new();
         while !(initiator.is_done && responder.is_done) {
             for bytes in std::mem::take(&mut responder.outbox) {

@@ -63,7 +63,7 @@ enum InputFormat {
 impl RequestChunk {
     /// Rewrites a node's error message to refer to a position in the input file. The node's own line and
     /// operation numbers are relative to the start of the request.
-    fn with_input_position(&self, input_format: InputFormat, reason: &str) -> String {
+    fn rewrite_error_position(&self, input_format: InputFormat, reason: &str) -> String {
         let line_noun = if input_format == InputFormat::Ndjson { "line" } else { "operation" };
         let chunk_range =
             format!("{line_noun}s {} to {}", self.first_line, self.first_line + self.line_count - 1);
@@ -137,7 +137,7 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
         let responses = responses.map_err(|error| match explain_write(error) {
             CliError::Failed(reason) => CliError::Failed(format!(
                 "{file_name}, {}; {completed} earlier operations were completed",
-                chunk.with_input_position(input_format, &reason)
+                chunk.rewrite_error_position(input_format, &reason)
             )),
             other => other,
         })?;

@@ -55,7 +55,7 @@ pub(crate) struct DeleteArgs {
 
 /// The output of `delete --prefix --json`.
 #[derive(Debug, Serialize)]
-struct DeletedView {
+struct PrefixDeleteReport {
     /// The number of keys that were deleted, or would be deleted in a dry run.
     keys: u64,
     dry_run: bool,
@@ -124,7 +124,7 @@ async fn delete_by_prefix(
 fn print_result(key_count: u64, arguments: &DeleteArgs) -> Result<(), CliError> {
     let dry_run = arguments.dry_run;
     if arguments.json {
-        return output::print_json(&DeletedView { keys: key_count, dry_run });
+        return output::print_json(&PrefixDeleteReport { keys: key_count, dry_run });
     }
     output::print(format!("{key_count} keys {}\n", if dry_run { "would be deleted" } else { "deleted" }))
 }

@@ -60,7 +60,8 @@ pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
             ));
         }
     }
-    let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, arguments.json);
+    let is_quiet = arguments.json;
+    let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, is_quiet);
     let comparison = compare::compare(&nodes, arguments.settle_time, &mut progress).await?;
     drop(progress);
     let skipped_nodes = Vec::new();
