@@ -64,7 +64,7 @@ pub struct Tree {
     inner_levels: Vec<Level>,
     pub(crate) leaves: Level,
     resize: Option<Resize>,
-    /// The prefix length that the expected number of keys needs. The tree should not shrink below it.
+    /// The tree should not shrink below this prefix length, which [`Tree::set_expected_keys`] sets.
     min_leaf_bits: u8,
 }
 

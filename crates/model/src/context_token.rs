@@ -12,7 +12,7 @@
 //! * The hash of the cluster's membership when the token was issued (8).
 //! * The entry's maximum expiry, which is the latest expiry of any write that the entry has seen (8).
 //! * The entry's causal context, in the canonical encoding.
-//! * The dots of the oldest siblings (16 each). [`ClientContext`] explains which ones, and why.
+//! * The dots of the siblings at or below the context's floor (16 each); see [`ClientContext`].
 //! * The MAC (16). It is a keyed BLAKE3 hash of the version, cluster ID, key length (2), key, and all fields
 //!   between the version and the MAC.
 
@@ -25,12 +25,12 @@ use crate::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling
 /// The writes to a key that a client has seen.
 ///
 /// A causal context has a *floor*: a timestamp up to which the writes of all writers count as seen. The floor
-/// comes from the GC *watermark*, the time up to which every member knows every write.
+/// comes from the GC *watermark*, the time up to which every member has every write.
 ///
-/// That guarantee holds only for one membership. A node that is unaware of its own removal may accept writes
-/// below the floor, and no member has seen those writes. A client context therefore records the hash of the
-/// membership for which its floor is valid. It also lists the dots of the returned siblings at or below the
-/// floor. A write can then replace those siblings without relying on the floor.
+/// A floor is valid only for the set of members for which it was computed. A node that is unaware of its own
+/// removal may accept writes below the floor, and no member has seen those writes. A client context therefore
+/// records the hash of that membership. It also lists the dots of the returned siblings at or below the
+/// floor, so that a write can replace those siblings without relying on the floor.
 ///
 /// Finally, a client context records the entry's maximum expiry. A fully expired entry is removed from all
 /// disks. A node that lacks the entry needs this expiry to tell whether the entry has expired or has not
@@ -90,11 +90,10 @@ impl ClientContext {
     /// or below `watermark`. All writes count as seen if the client's entry had fully expired by `horizon`,
     /// the time up to which expired values may be removed.
     ///
-    /// Returns `false` if the node would still return a replaced sibling at `now_ms`. A sibling is known to
-    /// be replaced if the client's floor covers it but the client did not receive it. A node can have all of
-    /// the client's dots and still store such a sibling, so this case needs its own check. It arises after a
-    /// write with the client's token, which gives the node the client's dots but not always the client's
-    /// floor; see [`ClientContext::to_write_context`].
+    /// Returns `false` if the node stores a replaced sibling that has not expired by `now_ms`. A sibling is
+    /// known to be replaced if the client's floor covers it but the client did not receive it. Comparing dots
+    /// does not detect such a sibling: if the client has written to the node, the node has all of the
+    /// client's dots, but may lack the client's floor (see [`ClientContext::to_write_context`]).
     pub fn is_satisfied_by(
         &self,
         stored_entry: Option<&Entry>,

@@ -278,8 +278,8 @@ impl Entry {
     /// expiry of `new_sibling`; a delete never expires.
     ///
     /// `write_context` may cover writes that the entry has not seen. Their expiry is unknown, so in that case
-    /// the entry never expires. Otherwise the entry could expire while other replicas still store those
-    /// writes. Nothing would then record that they were replaced, and their values could reappear.
+    /// the entry never expires. If the entry expired while other replicas still stored those writes, nothing
+    /// would record that they were replaced, and their values could reappear.
     pub fn write(&mut self, write_context: &Context, dot: Dot, new_sibling: Option<Sibling>) {
         if !self.context.includes(write_context) {
             self.max_expiry = Expiry::NEVER;

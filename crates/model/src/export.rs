@@ -92,6 +92,7 @@ pub enum ExportItem {
 }
 
 /// The error returned when an export is corrupt or truncated. All items read before the error are valid.
+/// In the messages, "it" is the export, which the caller is expected to name first.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("it is damaged at byte {offset}: {reason}")]
 pub struct ExportFormatError {

@@ -1,5 +1,5 @@
 //! The on-disk encoding of an entry: a version byte, followed by the entry's fields in bincode's standard
-//! format. A *record* is this encoding as it is stored on disk, where the store puts a header before it.
+//! format. On disk, the store puts a header before this encoding. The two together are a *record*.
 //!
 //! An entry starts with its causal context, which consists of a version vector and a *floor* (a timestamp up
 //! to which the writes of all writers count as seen).

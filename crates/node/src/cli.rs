@@ -108,6 +108,7 @@ fn parse_command_line() -> Result<CommandLine, clap::Error> {
 #[must_use]
 pub fn run() -> ExitCode {
     let subcommand = std::env::args_os().nth(1);
+    // clap's errors quote the offending argument, which may be a credential or a value to be stored.
     let parsed = parse_command_line().map_err(|error| keys::redact_parse_error(error, subcommand.as_deref()));
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
     let result = build_runtime(&command).and_then(|runtime| {

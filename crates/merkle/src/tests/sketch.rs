@@ -154,6 +154,7 @@ fn cyclic_peeling_terminates() {
         run_decoder(&mut decoder),
         DecodeStatus::NeedsMoreCells | DecodeStatus::PeelLimitExceeded
     ));
+    // The decoder stops once it has peeled more units than the cell count plus `PEEL_LIMIT_SLACK` (64).
     assert!(decoder.peeled_count() <= 365);
 }
 

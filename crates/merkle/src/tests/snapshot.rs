@@ -78,7 +78,7 @@ impl SnapshotReader for LiveStore {
     }
 
     fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError> {
-        // `roll_back` undoes the writes since the snapshot in a copy of the live cells.
+        // Copy the live cells, and undo all writes that were made after the snapshot.
         Ok(self.snapshot.cells(&self.tree, from, to)?.roll_back())
     }
 

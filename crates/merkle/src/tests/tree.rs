@@ -250,7 +250,7 @@ fn shrinking_detects_drift() {
     let mut tree = Tree::with_capacity(KEYS_PER_LEAF_MAX << 5);
     tree.update(5 << 60, None, Some(1));
     tree.start_shrinking();
-    // The step omits the entry. The error names its range: the 4-bit prefix 5.
+    // The batch omits the entry, so the step reports drift in that entry's range (the 4-bit prefix 5).
     assert_eq!(tree.clone().resize_step([], None), Err(ResizeError::Drifted { bits: 4, value: 5 }));
     assert!(!tree.resize_step([], Some(5 << 60)).unwrap());
     assert!(tree.resize_step([(5 << 60, 1)], None).unwrap());

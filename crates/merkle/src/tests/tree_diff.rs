@@ -37,7 +37,7 @@ fn entries_in_one_leaf(top_bits: u64, len: u64) -> Vec<SnapshotEntry> {
     (0..len).map(entry).collect()
 }
 
-/// Generates values for `expected_keys` that give a tree between 2^4 and 2^12 leaves. A tree with 2^4 leaves
+/// Generates values for `expected_keys` that result in trees with 2^4 to 2^12 leaves. A tree with 2^4 leaves
 /// holds up to 192 keys.
 fn any_expected_key_count() -> impl Strategy<Value = u64> {
     (0..9_u32).prop_map(|shift| 192 << shift)

@@ -65,6 +65,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
             let exec_error = restart_as_user(arguments, uid, gid);
             CliError::Refused(format!("{error}, and the command cannot continue as that user: {exec_error}"))
         }
+        // Report the path that the user gave, because `path` is "." after a restart as the owner.
         DataDirError::InUse { pid, .. } => {
             CliError::Refused(DataDirError::InUse { path: arguments.data_dir.clone(), pid }.to_string())
         }

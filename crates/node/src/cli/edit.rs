@@ -29,7 +29,7 @@ use crate::settings::VALUE_BYTES_LIMIT;
 ///
 /// The edit replaces only the value that you saw. If another client writes in the meantime, both values are
 /// kept. Siblings are shown together, so that you can merge them. The value is written if the editor succeeds
-/// and the text has changed, and it keeps its content type and expiry.
+/// and the text has changed. The content type and expiry are preserved.
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {
     /// The key, percent-encoded as in the output of mangrove list. A missing key is created
