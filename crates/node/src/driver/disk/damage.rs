@@ -57,7 +57,7 @@ impl DamageTracker {
         self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update(&self, update: impl FnOnce(&mut DamageReport)) {
+    fn record_damage(&self, update: impl FnOnce(&mut DamageReport)) {
         let mut report = self.lock();
         let report = report.get_or_insert_default();
         (report.detected_at_ms, report.resolved) = (wall_ms(), false);
@@ -69,7 +69,7 @@ impl DamageTracker {
         tracing::error!(losses = %description, "records were lost");
         let has_unresolved_bulk_loss =
             self.lock().as_ref().is_some_and(|report| report.is_bulk_loss && !report.resolved);
-        self.update(|report| {
+        self.record_damage(|report| {
             // After the engine salvages a damaged directory, the store also reports that records are missing.
             // Keep the first description, because it names the real cause.
             if !has_unresolved_bulk_loss {
@@ -92,7 +92,7 @@ impl DamageTracker {
                 .map_or_else(|| format!("an invalid key of {} bytes", raw_key.len()), Key::to_string);
             tracing::error!(%key, why = %reason, kept = %saved_path.display(), "a record is damaged, and taken out of the store");
         }
-        self.update(|report| {
+        self.record_damage(|report| {
             report.damaged_record_count += records.len() as u64;
             report.unchecked_keys.extend(records.iter().filter_map(|record| record.key.clone()));
             report.saved_path = Some(saved_path.display().to_string());
@@ -156,7 +156,9 @@ impl DamageTracker {
                     tracing::warn!(%key, "cannot recover a lost record: no other member has an entry for its key");
                 }
                 // The store has stopped again. The keys are put back for the next incarnation to check.
-                Err(_) => return self.update(|report| report.unchecked_keys.extend(keys.iter().cloned())),
+                Err(_) => {
+                    return self.record_damage(|report| report.unchecked_keys.extend(keys.iter().cloned()));
+                }
             }
         }
         let mut report = self.lock();

@@ -232,9 +232,9 @@ fn run_renewal_loop(clock: &Weak<SharedClock>) {
     thread::sleep(RENEWAL_INTERVAL);
     let mut last_logged: Option<Instant> = None;
     while let Some(clock) = clock.upgrade() {
-        let needs_renewal =
+        let is_active =
             clock.recently_used.swap(false, Ordering::AcqRel) || clock.last_save_error().is_some();
-        if needs_renewal {
+        if is_active {
             match clock.renew() {
                 Err(error) if last_logged.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL) => {
                     tracing::error!(%error, "the clock's reservation cannot be written: writes are rejected until a retry succeeds");
@@ -247,7 +247,7 @@ fn run_renewal_loop(clock: &Weak<SharedClock>) {
             }
         }
         drop(clock);
-        if needs_renewal {
+        if is_active {
             thread::sleep(RENEWAL_INTERVAL);
         } else {
             // No wakeup is lost: if the clock was used or dropped since the check, `park` returns

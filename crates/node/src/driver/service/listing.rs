@@ -27,9 +27,9 @@ pub(crate) const WRITES_PER_YIELD: usize = 32;
 
 pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<ListPage, ServiceError> {
     let ListRequest { range, reverse, delimiter, show, limit } = request;
-    let expiry_time = replica.now_for_expiry();
+    let now_for_expiry = replica.now_for_expiry();
     // The maximum logical counter makes the timestamp cover the whole current millisecond.
-    let now = Hlc::new(expiry_time.now_ms, u16::MAX);
+    let now = Hlc::new(now_for_expiry.now_ms, u16::MAX);
     let query = ListingQuery {
         reverse,
         delimiter,
@@ -41,7 +41,7 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
         ListingRow::CommonPrefix(prefix) => Some(ListRow::CommonPrefix(prefix)),
         ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
         ListingRow::Key(key, Some(entry)) => {
-            Some(ListRow::Key(key, Some(to_list_item(&entry, expiry_time, show)?)))
+            Some(ListRow::Key(key, Some(to_list_item(&entry, now_for_expiry, show)?)))
         }
     };
     read_page(replica, query, limit, move |page| ListPage {
@@ -172,8 +172,8 @@ async fn read_page<T: Send + 'static>(
 }
 
 /// Converts an entry to a listing item. Returns `None` if all of its values have expired.
-fn to_list_item(entry: &Entry, expiry_time: ExpiryTime, show: Show) -> Option<ListItem> {
-    let visible = coordinator::visible_siblings(entry, expiry_time.now_ms);
+fn to_list_item(entry: &Entry, now_for_expiry: ExpiryTime, show: Show) -> Option<ListItem> {
+    let visible = coordinator::visible_siblings(entry, now_for_expiry.now_ms);
     // The *winner* is the sibling that a plain get returns.
     let winner = *visible.last()?;
     Some(ListItem {
@@ -184,6 +184,6 @@ fn to_list_item(entry: &Entry, expiry_time: ExpiryTime, show: Show) -> Option<Li
         // The dot is the ID of the write that stored the value.
         dot: winner.dot(),
         sibling_count: visible.len(),
-        expires_ms: expiry_time.to_wall_ms(winner.expiry()),
+        expires_ms: now_for_expiry.to_wall_ms(winner.expiry()),
     })
 }

@@ -136,12 +136,12 @@ async fn summarize_local_range(
         let snapshot = SnapshotGuard { store: &replica.store, id };
         let listed_entries_max = ranges::effective_entry_limit(&replica.store, range, entries_max);
         ranges::summarize(&snapshot.store.snapshot(id), range, listed_entries_max)
-            .map_err(|error| snapshot_error(&error))
+            .map_err(|error| convert_snapshot_error(&error))
     });
     task.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
 }
 
-fn snapshot_error(error: &SnapshotError) -> ServiceError {
+fn convert_snapshot_error(error: &SnapshotError) -> ServiceError {
     match error {
         SnapshotError::Unreadable(reason) => ServiceError::WritesStopped { reason: reason.clone() },
         SnapshotError::Overflowed => ServiceError::NotReady {

@@ -30,12 +30,12 @@ pub fn spawn_notifier(replica: &Arc<Replica>, draining: CancellationToken) {
 async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {
     loop {
         let Some(strong_replica) = replica.upgrade() else { return };
-        let log_expired_keys = move || {
+        let append_to_change_log = move || {
             // The maximum logical counter makes the timestamp cover the whole current millisecond.
             strong_replica.store.log_expired_keys(Hlc::new(strong_replica.now_for_expiry().now_ms, u16::MAX))
         };
         // An error means that the store has failed or closed, so there is nothing more to report.
-        let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(log_expired_keys).await else { return };
+        let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(append_to_change_log).await else { return };
         sleep(SCAN_INTERVAL_MIN).await;
         let wait_for_expiry = async {
             match next_expiry {
