@@ -103,9 +103,9 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     if !startup::open_store::wait_for_data_dir(&settings, &shutdown).await {
         return Ok(());
     }
-    // The transport delays outgoing frames until their writes are durable, so it needs `NodeState` to reach
-    // the store. `NodeState` in turn needs the transport's bound address. `node_state_cell` is filled in
-    // later, which breaks this cycle.
+    // The transport's *durability gate* holds back an outgoing frame until the writes in it are durable. The
+    // gate reaches the store through `NodeState`, which in turn needs the transport's bound address.
+    // `node_state_cell` is filled in later, which breaks this cycle.
     let node_state_cell: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
     let acquire =
         NodeResources::acquire(&settings, startup::resources::durability_gate(Arc::clone(&node_state_cell)));
@@ -173,7 +173,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let _ = server.await;
     tokio::join!(node.transport.shutdown(DRAIN_TIMEOUT), telemetry::traces::shutdown_exporter(exporter));
     let Some(member) = node.node_state.member() else { return result };
-    // Nothing writes to the store after this point.
+    // Flush and close the store, and record that the shutdown was clean.
     let flushed = tokio::task::spawn_blocking(move || member.replica.store.record_clean_stop()).await;
     result.and(match flushed {
         Ok(Ok(())) => Ok(()),
@@ -270,6 +270,7 @@ impl Node {
             .ok_or_else(|| self.files.unusable_dir_error("the clock's reservation cannot be written"))?;
         // The contact record announces this node's addresses to the other members.
         let contact = self.join_request.contact(start_timestamp);
+        // Give the transport the identity that it presents to peers.
         self.set_identity(&meta, incarnation, &contact, is_process_restart).await?;
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (status_tx, status_rx) = watch::channel(initial_status(&meta));

@@ -37,8 +37,8 @@ pub struct Replica {
     pub acknowledges_before_flush: bool,
     /// The clients that are watching keys for changes.
     pub watches: Arc<Watches>,
-    /// Whether the replica may serve watches. It is false if the store has stopped, or if the node is behind
-    /// (may lack data and answers 503). Dropping the sender ends all watches.
+    /// Whether the replica may serve watches. It is false if the store has stopped, or while the node rejects
+    /// clients because it may lack data. Dropping the sender ends all watches.
     pub serving: watch::Receiver<bool>,
     /// Supplies the time that decides which values have expired. See `now_for_expiry`.
     pub clock: Arc<dyn TimeSource + Send + Sync>,

@@ -57,6 +57,7 @@ impl DamageTracker {
         self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Marks the report as unresolved, sets its detection time to now, and then applies `update`.
     fn record_damage(&self, update: impl FnOnce(&mut DamageReport)) {
         let mut report = self.lock();
         let report = report.get_or_insert_default();
@@ -90,6 +91,7 @@ impl DamageTracker {
             let key = key
                 .as_ref()
                 .map_or_else(|| format!("an invalid key of {} bytes", raw_key.len()), Key::to_string);
+            // The runbook quotes this line. `kept` is the file that now holds the record's raw bytes.
             tracing::error!(%key, why = %reason, kept = %saved_path.display(), "a record is damaged, and taken out of the store");
         }
         self.record_damage(|report| {

@@ -9,9 +9,8 @@
 //! - `min_free` is the `disk_kept_free` setting. A value of 0 disables all limits.
 //! - The engine's *headroom* is the free space that the engine needs for compaction.
 //!
-//! Values from other members have a lower threshold, because a node that rejects them diverges from its
-//! peers. The node rejects these values only when little more than half of the headroom is free. Deletes are
-//! always accepted.
+//! A lower threshold applies to values from other members, because a node that rejects them diverges from its
+//! peers. That threshold is half of the headroom plus a few megabytes. Deletes are always accepted.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -42,8 +41,8 @@ const HEADROOM_BYTES_MAX: u64 = 4 << 30;
 /// Once free space is low, client writes resume only when it exceeds the threshold by
 /// `min_free / HYSTERESIS_DIVISOR`.
 const HYSTERESIS_DIVISOR: u64 = 10;
-/// A write temporarily needs up to this many times the size of its value. The value is in the engine's log
-/// and in a page or table, and it also increases the headroom.
+/// A write temporarily needs up to this many times the size of its value. The engine stores the value both in
+/// its log and in its data files, and then needs more headroom to compact those files.
 const WRITE_AMPLIFICATION: u64 = 4;
 /// The approximate size of a record and its index keys, excluding the key and value themselves.
 const RECORD_OVERHEAD_BYTES: u64 = 128;

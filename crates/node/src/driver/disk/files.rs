@@ -136,7 +136,8 @@ impl NodeFiles {
         Ok(node)
     }
 
-    /// Writes a marker file beside the data directory, so that a later start can detect an unmounted volume.
+    /// Writes a marker file beside the data directory. If a later start finds the marker but no data, the
+    /// data volume is probably not mounted.
     ///
     /// A failure is logged as a warning only at the first start, and only if `require_data` is off. That
     /// setting detects an unmounted volume without the marker.

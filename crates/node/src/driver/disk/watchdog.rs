@@ -116,11 +116,11 @@ impl Watchdog {
                 let reason = watchdog.check(&mut observations, &data_dir);
                 match (watchdog.hang_reason(), &reason) {
                     (None, None) => last_healthy = Instant::now(),
-                    (None, Some(reason)) => tracing::error!("{reason}; writes are refused until it returns"),
+                    (None, Some(reason)) => tracing::error!("{reason}; writes are refused in the meantime"),
                     (Some(_), None) => {
                         tracing::info!(
                             refused_s = last_healthy.elapsed().as_secs(),
-                            "the disk responds again; writes are accepted"
+                            "the disk is responsive again; writes are accepted"
                         );
                     }
                     (Some(_), Some(_)) => {}
@@ -149,6 +149,7 @@ impl Watchdog {
             .find(|(_, (_, unchanged_checks))| *unchanged_checks >= HANG_THRESHOLD_CHECKS)?;
         let (path, description, seconds) =
             (data_dir.display(), operation.description(), (CHECK_INTERVAL * HANG_THRESHOLD_CHECKS).as_secs());
+        // The runbook quotes this message. It refers to the disk that holds the data directory.
         Some(format!("the disk of {path} hangs: {description} has not returned for more than {seconds} s"))
     }
 }

@@ -212,6 +212,8 @@ impl TimeSource for IncarnationClock {
         self.clock.advance_past(timestamp);
     }
 
+    /// Returns the current time for expiry checks. The cluster has already removed the values that expired
+    /// before `horizon`.
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
         self.expiry.lock().unwrap_or_else(PoisonError::into_inner).time_at(horizon, now, rules)
     }

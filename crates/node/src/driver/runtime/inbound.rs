@@ -2,7 +2,7 @@
 //!
 //! Decoding includes *unpacking*, which expands the compact payload of a repair session's data frame. Large
 //! frames are decoded on other threads while the protocol thread handles earlier messages. Order is
-//! preserved, except that heartbeats overtake other messages, as they do in the transport's inbox.
+//! preserved, except that datagrams (heartbeats) overtake other messages, as in the transport's inbox.
 
 use std::ops::RangeInclusive;
 

@@ -97,8 +97,8 @@ impl Drop for MergePool {
 impl Merger {
     fn merge(&self, op: u64, entries: &[(Key, Entry)]) {
         let (event, dot_collisions) = gossip::policy::store::merge(&self.store, op, entries);
-        // A dot identifies one write. A collision means that two different values have the same dot, which is
-        // what "two contents" means in the log line.
+        // A dot identifies one write. The runbook quotes the log line below, which means that two different
+        // values have the same dot.
         if dot_collisions > 0 {
             tracing::error!(
                 dots = dot_collisions,

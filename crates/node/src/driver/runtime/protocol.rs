@@ -222,7 +222,8 @@ impl ProtocolDriver {
     }
 }
 
-/// Executes the actions of `Core` using real threads, sockets and files.
+/// Executes the actions of `Core` using real threads, sockets and files. An `op` parameter is the ID by which
+/// `Core` matches a completion event to its action.
 struct NodeRuntime<'a> {
     driver: &'a mut ProtocolDriver,
     background: &'a mut BackgroundWork,
@@ -258,6 +259,7 @@ impl Runtime for NodeRuntime<'_> {
         }
     }
 
+    /// Returns immediately, and sends `Event::Durable` once the store is durable up to `seq`.
     fn await_durable(&mut self, op: u64, seq: Seq) {
         let completion_tx = self.background.completion_tx.clone();
         let on_durable = move |result: Result<(), StoreError>| {

@@ -39,8 +39,8 @@ impl WrittenKeyQueue {
         }
     }
 
-    /// Removes and returns the newest keys, which are the last batch to be sent at shutdown. See
-    /// [`WrittenKeys::take_newest`].
+    /// Removes and returns one batch of the newest keys, to be sent at shutdown. Any older keys reach the
+    /// peers through repair instead.
     pub fn take_final_batch(&self) -> Vec<Key> {
         self.lock().take_newest()
     }

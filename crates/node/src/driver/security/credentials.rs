@@ -73,7 +73,7 @@ impl CredentialReloader {
         let loaded = reload::load(|| source.read(), |credentials| source.build_keys(credentials)).await;
         let (current, keys) = loaded.map_err(FatalError::InvalidSettings)?;
         // A certificate outside its validity period does not prevent startup, because it may become valid or
-        // be replaced.
+        // be replaced. `reason` is "has expired" or "is not valid yet".
         if let Some(reason) = keys.validity_error() {
             tracing::error!(
                 "the certificate of tls_cert {reason}: other nodes reject this node until it has a valid certificate"

@@ -84,10 +84,11 @@ impl DataService for NodeService {
         watches::watch_key(&self.replica_for_read()?, &key)
     }
 
+    /// Returns the time up to which this node is known to have the data of a majority of the members.
     fn majority_sync_time_ms(&self) -> Option<u64> {
         let member = self.node_state.member()?;
         let status = member.status.borrow();
-        // A single node is its own majority.
+        // A single node is its own majority, so its data is always current.
         let synced_ms = if status.members.len() == 1 { Some(wall_ms()) } else { status.majority_synced_ms };
         synced_ms.filter(|time_ms| *time_ms <= wall_ms())
     }

@@ -30,7 +30,7 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_ROWS: usize = 2_048;
 
-/// Streams all entries that have a value.
+/// Streams the entries whose keys start with `prefix`, except tombstones.
 ///
 /// A full export is in token (key hash) order. An export of a prefix is in key order, which avoids reading
 /// other keys. A blocking thread produces the chunks at the client's pace, and exits when the stream is
@@ -158,7 +158,7 @@ impl<'a> Exporter<'a> {
 /// Imports exported entries one by one, not atomically. Returns once the writes meet the node's durability
 /// setting.
 ///
-/// `watermark` is the garbage collection watermark: every member has seen all writes up to that time.
+/// `watermark` is the time up to which every member has every write.
 pub async fn import(
     member: &Arc<ActiveMember>,
     watermark: Hlc,
@@ -216,6 +216,7 @@ fn write_siblings<'a>(
             content_type: sibling.content_type().map(str::to_owned),
             expiry: sibling.expiry(),
         };
+        // A dot is the ID of a write. `incarnation` is this node's writer ID for its current run.
         let (dot, empty_context) = (Dot { hlc, writer: member.incarnation }, Context::default());
         // A write without a causal context replaces all values. A write with an empty context replaces none.
         let context = if replace && index == 0 { None } else { Some(&empty_context) };
@@ -372,7 +373,8 @@ impl Importer<'_> {
         self.report.refused.push(Refused { key: key.to_percent(), reason });
     }
 
-    /// Wraps `error` to report how many entries were already stored, if any.
+    /// Wraps `error` to report how many entries were already stored, if any. The wrapper is `Timeout`, the
+    /// error which tells a client that its request may have taken effect.
     fn partial_import_error(&self, error: ServiceError) -> ServiceError {
         if self.changed_keys.is_empty() {
             return error;

@@ -58,6 +58,8 @@ impl ActiveMember {
             Err(error) => return Err(no_response_error(error)),
         }
         let mut status = self.status.clone();
+        // Wait until the node has left and written its quarantine file, or until the store has failed while
+        // that file is still pending.
         let is_finished = |status: &Status| {
             let has_left = status.leaving == Some(LeavingStatus::Left);
             (has_left && !status.quarantine_pending)
@@ -68,7 +70,8 @@ impl ActiveMember {
         let status = self.status.borrow().clone();
         // The move to the quarantine file cannot complete if the store has failed.
         if let (true, Some(_)) = (status.quarantine_pending, &status.store_error) {
-            return Err(ServiceError::WritesStopped { reason: leave_progress(&status).1 });
+            let (_, reason) = leave_progress(&status);
+            return Err(ServiceError::WritesStopped { reason });
         }
         let has_left = status.leaving == Some(LeavingStatus::Left);
         let unreplicated_keys = if has_left || force {
@@ -303,7 +306,7 @@ pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
     let handover_targets: Vec<_> = others().filter(|member| !member.leaving).collect();
     let target_names = || handover_targets.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
     let any_reachable = handover_targets.iter().any(|member| member.state != LivenessState::Down);
-    // The word "Node" comes first so that the node's name is not capitalized as the start of a sentence.
+    // Each sentence starts with "Node", because capitalizing the node's name would change it.
     let subject = format!("Node {}", status.name);
     let prefix = format!("{subject} is leaving the cluster and no longer accepts writes");
     match status.leaving {

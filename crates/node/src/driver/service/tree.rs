@@ -55,8 +55,7 @@ pub async fn read_tree_range(
     permits: &Arc<Semaphore>,
 ) -> Result<TreeRange, ServiceError> {
     let (cluster, digest_key) = (replica.cluster, replica.digest_key.clone());
-    // A `TreePart` is the count and hash of a range. The first value describes the whole range, and `parts`
-    // describes its subranges.
+    // `count` and `hash` describe the whole range. `parts` has the count and hash of each subrange.
     let (TreePart { count, hash }, parts, entries) = to_hashed_range(
         summarize_local_range(replica, to_token_prefix(path)?, CLIENT_LISTED_ENTRIES_MAX, permits).await?,
         &digest_key.0,
@@ -134,6 +133,7 @@ async fn summarize_local_range(
         let _permit = permit;
         let (id, _) = replica.store.take_snapshot().map_err(|error| to_service_error(&error))?;
         let snapshot = SnapshotGuard { store: &replica.store, id };
+        // No entries are listed if the scan would have to skip too many tombstones.
         let listed_entries_max = ranges::effective_entry_limit(&replica.store, range, entries_max);
         ranges::summarize(&snapshot.store.snapshot(id), range, listed_entries_max)
             .map_err(|error| convert_snapshot_error(&error))

@@ -136,6 +136,7 @@ pub(crate) async fn reserve_clock(
     member: &Arc<ActiveMember>,
     required_reservation: ReservationRequired,
 ) -> Result<(), ServiceError> {
+    // Writers queue on this lock, so that only one of them at a time occupies a blocking thread.
     let (clock, _guard) = (Arc::clone(&member.clock), member.write_gate.disk_wait_lock.lock().await);
     let tracker = member.clock_save_tracker.clone();
     let result = tokio::task::spawn_blocking(move || {

@@ -48,6 +48,7 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
     let settings = BootstrapSettings {
         request: node.join_request.clone(),
         seeds: node.settings.join.clone(),
+        // The node uses this cluster ID and this hash key only if it founds a cluster.
         cluster: identity::cluster_id(random_bytes(), rules),
         digest_key: DigestKey(random_bytes()),
         // The `--found` setting controls when this node may create a cluster. With `Together`, all seeds must
@@ -275,6 +276,7 @@ async fn handle_seed_round(
                 .iter()
                 .filter(|(seed, remote)| previous_foreign_seeds.get(seed) != Some(&remote.cluster))
             {
+                // The runbook quotes this line. It means that the seed belongs to another cluster.
                 tracing::error!(%seed, ours = %local_cluster, theirs = %remote.cluster, "the seed is of another cluster; the two never merge: correct --join on one of them");
             }
             for membership in round.memberships {

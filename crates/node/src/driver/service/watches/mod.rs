@@ -200,8 +200,8 @@ impl Watches {
         registry
     }
 
-    /// Scans the next batch of changes. Returns the watched keys, deduplicated and ordered by their latest
-    /// change, and the sequence number at which the batch ends.
+    /// Scans the next batch of changes. Returns the changed keys that have a subscriber, and the sequence
+    /// number at which the batch ends. Each key appears once, at the position of its latest change.
     ///
     /// Returns `None` if there is nothing to scan. The next change or subscription then wakes the dispatcher.
     fn scan_changes(&self, store: &Store) -> Option<(Vec<WatchedChange>, Seq)> {
@@ -218,9 +218,9 @@ impl Watches {
             registry.delivered_seq = registry.scanned_seq;
             let reset =
                 WatchEvent::Reset { id: self.event_id(registry.delivered_seq), reason: ResetReason::TooMany };
-            // If a subscriber's queue is full, the reset event is dropped and its stream replays the log from
-            // the event's sequence number. `Seq(1)` is no longer in the log, so that subscriber is
-            // disconnected instead of silently missing changes.
+            // A full queue drops the reset event, and its subscriber then tries to replay the log from the
+            // sequence number passed to `push`. The log no longer contains `Seq(1)`, so the replay fails and
+            // the subscriber is disconnected instead of silently missing changes.
             registry
                 .subscribers
                 .iter()
