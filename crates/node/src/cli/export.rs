@@ -534,8 +534,8 @@ impl DirectoryExportSummary {
         );
         let mut text = format!("{}\n", screen.paint(Colour::Green, &line));
         if self.keys_with_siblings > 0 {
-            let keys = pluralize(self.keys_with_siblings, "key has", "keys have");
-            text.push_str(&format!("{keys} siblings; only the latest was written\n"));
+            let count_and_verb = pluralize(self.keys_with_siblings, "key has", "keys have");
+            text.push_str(&format!("{count_and_verb} siblings; only the latest was written\n"));
         }
         text
     }

@@ -43,7 +43,7 @@ pub(crate) struct ImportArgs {
     file: Option<PathBuf>,
 
     #[command(flatten)]
-    export_options: from_export::FromExportArgs,
+    file_options: from_export::FromExportArgs,
 
     /// Import this directory instead of an export file
     #[arg(long, value_name = "DIR")]
@@ -72,7 +72,7 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
         return from_export::run(
             file,
             &prefix,
-            &arguments.export_options,
+            &arguments.file_options,
             arguments.json,
             &arguments.endpoints,
         )

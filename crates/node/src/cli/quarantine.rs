@@ -484,7 +484,7 @@ fn plan_outcome(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
     let is_present = current.siblings.iter().any(|sibling| {
         let is_same_value = sibling.value == *item.sibling.value()
             && sibling.content_type.as_deref() == item.sibling.content_type();
-        sibling.dot == dot || (is_same_value && lives_at_least_as_long(item, sibling))
+        sibling.dot == dot || (is_same_value && lives_at_least_as_long(sibling, item))
     });
     match remaining_ttl(item) {
         _ if is_present => ImportOutcome::AlreadyPresent,
@@ -494,7 +494,7 @@ fn plan_outcome(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
 }
 
 /// Returns whether `existing_sibling` lives at least as long as the quarantined value would.
-fn lives_at_least_as_long(item: &QuarantinedValue, existing_sibling: &client::Sibling) -> bool {
+fn lives_at_least_as_long(existing_sibling: &client::Sibling, item: &QuarantinedValue) -> bool {
     let Some(expires) = &existing_sibling.expires else { return true };
     let expires = expires.parse::<Timestamp>().ok().and_then(|at| u64::try_from(at.as_millisecond()).ok());
     match (item.sibling.expiry().time(), expires) {

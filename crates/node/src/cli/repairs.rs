@@ -358,14 +358,14 @@ fn format_ago(seconds: u64) -> String {
 /// Turns consecutive polls into one line per change, for logs and pipes.
 struct ChangeTracker {
     sessions: BTreeMap<String, RepairSession>,
-    governor_reason: String,
+    throttle_reason: String,
 }
 
 impl ChangeTracker {
     /// Creates a tracker that reports changes relative to `view`.
     fn new(view: &Repairs) -> Self {
         let sessions = view.repairs.iter().map(|session| (session.id.clone(), session.clone())).collect();
-        Self { sessions, governor_reason: governor_reason(view) }
+        Self { sessions, throttle_reason: throttle_reason(view) }
     }
 
     /// Returns a line for each session that started, progressed or finished since the previous poll, and a
@@ -384,7 +384,7 @@ impl ChangeTracker {
             .map(|session| session_line(view.now_ms, session))
             .collect();
         lines.reverse();
-        if governor_reason(view) != self.governor_reason {
+        if throttle_reason(view) != self.throttle_reason {
             lines.push(format!("{} {}\n", format_timestamp(view.now_ms), describe_governor(view)));
         }
         *self = Self::new(view);
@@ -407,7 +407,7 @@ fn progress_fields(session: &RepairSession) -> impl PartialEq + use<> {
     (session.phase, session.outcome, session.method, session.found, sent, received)
 }
 
-fn governor_reason(view: &Repairs) -> String {
+fn throttle_reason(view: &Repairs) -> String {
     view.governor.as_ref().map(|governor| governor.reason.clone()).unwrap_or_default()
 }
 

@@ -73,8 +73,8 @@ pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<Director
 fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
     let is_visible = |entry: &DirEntry| {
         let has_internal_prefix = entry.depth() > 0 && entry.file_name().as_bytes().starts_with(b"..");
-        let data_dir = entry.path().parent().filter(|_| has_internal_prefix).and_then(kubernetes_data_dir);
-        data_dir.is_none_or(|data_dir| entry.path() != data_dir && entry.file_name() != KUBERNETES_DATA_LINK)
+        let files_dir = entry.path().parent().filter(|_| has_internal_prefix).and_then(kubernetes_files_dir);
+        files_dir.is_none_or(|dir| entry.path() != dir && entry.file_name() != KUBERNETES_DATA_LINK)
     };
     WalkDir::new(directory).sort_by_file_name().into_iter().filter_entry(is_visible).filter(|entry| {
         // Skip the root directory itself.
@@ -86,12 +86,12 @@ fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEnt
 ///
 /// A directory counts as a volume only if `..data` points to a direct subdirectory whose name starts with two
 /// dots, and each file in that subdirectory has a visible link.
-fn kubernetes_data_dir(directory: &Path) -> Option<PathBuf> {
+fn kubernetes_files_dir(directory: &Path) -> Option<PathBuf> {
     let link_target = std::fs::read_link(directory.join(KUBERNETES_DATA_LINK)).ok()?;
     let is_internal_entry_name = link_target.file_name() == Some(link_target.as_os_str())
         && link_target.as_os_str().as_bytes().starts_with(b"..");
-    let data_dir = directory.join(&link_target);
-    if !is_internal_entry_name || !data_dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+    let files_dir = directory.join(&link_target);
+    if !is_internal_entry_name || !files_dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
         return None;
     }
     let has_link = |file: std::io::Result<std::fs::DirEntry>| {
@@ -103,16 +103,15 @@ fn kubernetes_data_dir(directory: &Path) -> Option<PathBuf> {
                 .is_ok_and(|link_target| link_target == Path::new(KUBERNETES_DATA_LINK).join(name))
         })
     };
-    std::fs::read_dir(&data_dir).ok()?.all(has_link).then_some(data_dir)
+    std::fs::read_dir(&files_dir).ok()?.all(has_link).then_some(files_dir)
 }
 
 /// Returns whether `link` points into the data directory of the Kubernetes volume that contains it.
 fn is_kubernetes_link(link: &Path) -> bool {
-    let data_dir =
-        link.parent().and_then(kubernetes_data_dir).and_then(|data_dir| data_dir.canonicalize().ok());
-    data_dir
+    let files_dir = link.parent().and_then(kubernetes_files_dir).and_then(|dir| dir.canonicalize().ok());
+    files_dir
         .zip(link.canonicalize().ok())
-        .is_some_and(|(data_dir, link_target)| link_target != data_dir && link_target.starts_with(data_dir))
+        .is_some_and(|(dir, link_target)| link_target != dir && link_target.starts_with(dir))
 }
 
 impl DirectoryScan {
@@ -129,7 +128,7 @@ impl DirectoryScan {
     }
 
     fn add_file(&mut self, path: &Path, metadata: Option<Metadata>, directory: &Path, prefix: &[u8]) {
-        if !metadata.as_ref().is_none_or(Metadata::is_file) {
+        if metadata.as_ref().is_some_and(|metadata| !metadata.is_file()) {
             return self.skip(path, SkipReason::NotRegularFile);
         }
         let relative = path.strip_prefix(directory).unwrap_or(path);
