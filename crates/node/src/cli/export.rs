@@ -135,7 +135,7 @@ async fn stream_export(
     json: bool,
 ) -> Result<ExportSummary, CliError> {
     let started = Instant::now();
-    // The number of keys with a prefix is unknown, which the progress line represents as a total of 0.
+    // For a prefix export, the key count is not known in advance. A total of 0 means "unknown".
     let total_keys = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
     let mut progress = StatusLine::new(total_keys, json);
     let mut reader = ExportReader::default();
@@ -358,7 +358,7 @@ async fn compare_with_cluster(
     } else {
         vec![true; EXPORT_RANGE_COUNT]
     };
-    // `bring_back` would restore deleted values. Without it, the dry run counts them as deleted.
+    // With `bring_back: false`, values that were deleted after the export are counted in `deleted`.
     let mode = ImportMode::Merge(ImportOptions { bring_back: false, dry_run: true });
     // The first byte of a token is the index of its range.
     let is_in_changed_range =
@@ -380,6 +380,7 @@ async fn compare_with_cluster(
         ..VerifyReport::default()
     };
     let difference_count = report.replaced + report.deleted + report.missing + report.uncomparable_entries;
+    // The dry run sees only the exported keys, so added keys show up only as a higher key count.
     report.equal =
         difference_count == 0 && current_keys.is_none_or(|current| current <= report.exported_keys);
     Ok(report)

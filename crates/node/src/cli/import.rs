@@ -392,7 +392,7 @@ impl SkipReason {
             Self::KeyTooLong => "its key would be longer than 1,024 bytes".to_owned(),
             Self::TooLarge => "larger than the node accepts (--value-bytes-max, 1 MiB by default)".to_owned(),
             Self::Unreadable(message) => format!("unreadable: {}", sanitize(message)),
-            Self::InvalidPath => "the key after the prefix is not a valid relative path".to_owned(),
+            Self::InvalidPath => "without its prefix, the key is not a valid relative path".to_owned(),
             Self::NameTooLong => "the file name would be too long".to_owned(),
             Self::PathBlocked => {
                 "its path conflicts with a directory, a link or another key's file".to_owned()

@@ -142,6 +142,7 @@ fn render_rows(screen: Screen, rows: Vec<Row>, arguments: &ListArgs) -> Result<S
         return rows.into_iter().map(json_row).collect();
     }
     let cells = |row: &Row| -> Vec<String> {
+        // A row's name is its key or, with `--delimiter`, the common prefix of a group of keys.
         let mut cells = vec![row.name().to_percent()];
         if arguments.long {
             cells.extend(long_columns(row));
@@ -152,7 +153,7 @@ fn render_rows(screen: Screen, rows: Vec<Row>, arguments: &ListArgs) -> Result<S
         cells.iter().map(|cell| sanitize(cell)).collect()
     };
     if arguments.long && screen.is_terminal {
-        let mut header = vec!["key", "bytes", "written", "values", "content type", "expires"];
+        let mut header = vec!["key", "bytes", "written", "siblings", "content type", "expires"];
         header.extend(arguments.values.then_some("value"));
         let table_row = |row: &Row| cells(row).into_iter().map(TableCell::plain).collect();
         return Ok(screen.table(&header, rows.iter().map(table_row).collect()));

@@ -164,8 +164,8 @@ impl SourceArgs {
         self.file.is_dir() && !known_files.iter().any(|name| self.file.join(name).exists())
     }
 
-    /// Returns the names of older quarantine files. A node renames a quarantine file that is damaged or comes
-    /// from another cluster.
+    /// Returns the names of older quarantine files (`quarantine.*`). If a node finds that its quarantine file
+    /// is damaged or from another cluster, it adds a suffix to the name and starts a new file.
     fn older_quarantine_files(&self) -> Vec<String> {
         let files = std::fs::read_dir(&self.file).into_iter().flatten().flatten();
         let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
@@ -367,8 +367,8 @@ impl ImportReport {
         match self.refused {
             0 => Ok(()),
             refused => Err(CliError::Failed(format!(
-                "{refused} of {} values were refused for the reasons above: fix those or choose another node with --endpoint, \
-                 and run the import again; it does not add duplicates",
+                "{refused} of {} values were refused for the reasons above: fix the causes or choose another \
+                 node with --endpoint, and run the import again; it does not add duplicates",
                 self.values.len()
             ))),
         }

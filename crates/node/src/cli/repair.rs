@@ -86,8 +86,7 @@ async fn wait_for_completion(
                 }
                 RepairState::Waiting { blocked_by: None } => {}
                 RepairState::WrongNode => {
-                    let reason =
-                        "a different node is responding now; pass only the node to repair with --endpoint";
+                    let reason = "a different node is responding now; specify a single node in --endpoint";
                     return Err(CliError::Failed(reason.to_owned()));
                 }
             },
@@ -96,8 +95,8 @@ async fn wait_for_completion(
         }
         if last_activity.elapsed() >= INACTIVITY_TIMEOUT {
             return Err(CliError::Failed(format!(
-                "no session with {} started within {} s: it may be busy with other repairs or unreachable; check the logs and \
-                 `mangrove repairs`",
+                "no session with {} started within {} s: the peer may be unreachable or busy with other \
+                 repairs; check the logs and `mangrove repairs`",
                 output::sanitize(&accepted_request.peer),
                 INACTIVITY_TIMEOUT.as_secs()
             )));
@@ -165,7 +164,7 @@ impl RepairProgress {
 
 /// Formats the progress line. The remaining time is the node's own estimate, or `-` if it has none yet.
 fn progress_message(session: &RepairSession) -> String {
-    // `sent` and `received` count entries.
+    // `sent` and `received` count entries. An entry is a key with its values.
     let transferred_entries = session.sent.saturating_add(session.received);
     let rate = format_bytes(session.rate_bytes_per_second);
     // `found` counts the differing keys found so far. `estimate` is the initial estimate of that count.

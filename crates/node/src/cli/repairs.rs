@@ -108,6 +108,7 @@ fn render(screen: Screen, view: &Repairs) -> String {
         text.push('\n');
     }
     if !finished.is_empty() {
+        // The first column holds the peer's name. Its heading serves as the title of the table.
         let header = [
             "recent",
             "initiator",
@@ -132,6 +133,7 @@ fn render(screen: Screen, view: &Repairs) -> String {
         }
         text.push('\n');
     }
+    // Wrap only at the width of the terminal.
     text.push_str(&screen.wrap(&describe_totals(view), usize::MAX));
     text.push('\n');
     text.push_str(&screen.paint(governor_colour(view), &screen.wrap(&describe_governor(view), usize::MAX)));
@@ -143,6 +145,7 @@ fn render(screen: Screen, view: &Repairs) -> String {
 pub(crate) fn render_running(screen: Screen, view: &Repairs) -> String {
     let running = view.repairs.iter().filter(|session| session.outcome.is_none());
     let rows: Vec<_> = running.map(|session| running_cells(session, &view.node)).collect();
+    // The first column holds the peer's name. Its heading serves as the title of the table.
     let header = [
         "running",
         "initiator",
@@ -162,7 +165,7 @@ pub(crate) fn render_running(screen: Screen, view: &Repairs) -> String {
 
 fn describe_totals(view: &Repairs) -> String {
     let node = sanitize(&view.node);
-    // `checks` counts the sessions that found equal roots.
+    // Sessions that found equal roots are not listed in `repairs`. They are only counted, in `checks`.
     let summary = match (view.repairs.is_empty(), view.checks) {
         (true, 0) => format!("{node} has had no sessions yet"),
         (true, equal_root_sessions) => {
@@ -230,6 +233,7 @@ fn finished_cells(session: &RepairSession, view: &Repairs) -> Vec<TableCell> {
     let mut cells = vec![peer_cell(session), TableCell::plain(initiator_name(session, &view.node))];
     cells.push(TableCell::plain(format_ago(seconds_ago)));
     let colour = match session.outcome {
+        // `Identical` means that the two members were in sync when the session ended.
         Some(RepairOutcome::Identical) => Colour::Green,
         // `More` means that another session must follow.
         Some(RepairOutcome::More | RepairOutcome::Busy) => Colour::Yellow,

@@ -121,7 +121,7 @@ fn find_obstacles(
         view.difference_age_ms.filter(|divergence_age_ms| *divergence_age_ms > limit_ms)
     {
         let seconds = divergence_age_ms / 1_000;
-        obstacles.push(format!("members may have differed for {seconds} s: see `mangrove status`"));
+        obstacles.push(format!("members may have been out of sync for {seconds} s: see `mangrove status`"));
     }
     obstacles
 }

@@ -52,6 +52,7 @@ pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<Director
             &"it is not a directory; write a single file with mangrove put KEY --file FILE",
         ));
     }
+    // An unreadable root directory is an error. An unreadable subdirectory is only skipped.
     std::fs::read_dir(directory).map_err(|error| import_error(&error))?;
     let mut scan = DirectoryScan::default();
     for entry in walk_entries(directory) {
@@ -106,7 +107,8 @@ fn kubernetes_files_dir(directory: &Path) -> Option<PathBuf> {
     std::fs::read_dir(&files_dir).ok()?.all(has_link).then_some(files_dir)
 }
 
-/// Returns whether `link` points into the data directory of the Kubernetes volume that contains it.
+/// Returns whether `link` is in a Kubernetes volume and points to one of the volume's current files or
+/// subdirectories.
 fn is_kubernetes_link(link: &Path) -> bool {
     let files_dir = link.parent().and_then(kubernetes_files_dir).and_then(|dir| dir.canonicalize().ok());
     files_dir
@@ -313,7 +315,7 @@ mod tests {
         assert_eq!(scan_directory(&temp_dir.path().join("none"), b"").unwrap_err().exit_code(), 2);
     }
 
-    /// Fails with each of the given errors in turn, starting with the last, and then succeeds.
+    /// A target whose `put` pops and returns one error per call, and succeeds once none are left.
     struct ScriptedTarget(Mutex<Vec<PutError>>);
 
     impl ImportTarget for ScriptedTarget {

@@ -96,7 +96,7 @@ pub(super) async fn run(
     match report.refused_entries {
         0 => Ok(()),
         count => Err(CliError::Failed(format!(
-            "{count} entries were refused for the reasons above: fix those, and run the import again; {}",
+            "{count} entries were refused for the reasons above: fix the causes and run the import again; {}",
             rerun_note(arguments.restore)
         ))),
     }
@@ -259,6 +259,7 @@ impl ImportChunk {
         if self.entry_count == 0 {
             return Ok(());
         }
+        // The trailer of a chunk has a placeholder root hash and no range hashes.
         self.writer.finish(&Default::default(), &[], &mut self.bytes);
         let imported = import_with_retry(&remote.client, self.bytes.into(), mode).await.map_err(|error| {
             let reason = error.message().unwrap_or_default();
@@ -293,7 +294,8 @@ async fn restore(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<Impo
     restore_pass(job, arguments.delete_added, /* dry_run */ false).await
 }
 
-/// Runs one pass of a restore. Added keys are deleted only after the whole export has been read.
+/// Runs one pass of a restore. With `delete_added`, it then deletes the keys that are in the cluster but not
+/// in the export.
 async fn restore_pass(
     job: &ImportJob<'_>,
     delete_added: bool,

@@ -32,7 +32,8 @@ pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, 
     Ok(StatusReport { converged_at, ..StatusReport::new(cluster, rows) })
 }
 
-/// Returns a row for each member, and the cluster view of each node that responded, keyed by node ID.
+/// Returns a row for each member, and the cluster view of each node that responded, keyed by node ID. The
+/// views include that of the queried node.
 pub(crate) async fn collect_member_rows(
     remote: &RemoteClient,
     view: &ClusterView,

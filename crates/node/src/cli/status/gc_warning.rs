@@ -4,8 +4,8 @@
 //! member publishes *updates* about which writes it has. The *blocker* is the member that keeps the watermark
 //! from advancing. The *queried node* is the node from which the command fetched the membership.
 //!
-//! In the API, `Forgetting` is the state of garbage collection, `WaitsFor` is the blocker, and `WaitsWhy` is
-//! the reason why it blocks.
+//! In the API, `Forgetting` is the state of garbage collection, `WaitsFor` is the blocker, `WaitsFor::since`
+//! is the time of its last update, and `WaitsWhy` is the reason why it blocks.
 
 use client::{Forgetting, WaitsFor, WaitsWhy};
 use jiff::Timestamp;
@@ -93,9 +93,11 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
         Some(WaitsWhy::Behind) => {
             "; it is behind: it needs a repair session with an up-to-date member; see its log".to_owned()
         }
+        // `--forget-deletes off` disables garbage collection of tombstones.
         Some(WaitsWhy::Silent) => format!(
-            "; it is reachable, but does not publish which writes it has: restart it without \
-             --forget-deletes off, or check that {name} knows all members"
+            "; it is reachable, but does not publish which writes it has: if it runs with \
+             --forget-deletes off, restart it without that flag; otherwise check that {name} knows all \
+             members"
         ),
         // A restarted member may be running from an old backup, and only another member can detect that.
         Some(WaitsWhy::Started) => {

@@ -73,6 +73,7 @@ impl StatusReport {
         let header = ["name", "liveness", "keys", "root", sync_header, "repair", "http"];
         let mut text = screen.table(&header, rows) + "\n";
         let mut push_line = |colour: Option<Colour>, line: &str| {
+            // Wrap only at the width of the terminal.
             let line = screen.wrap(line, usize::MAX);
             text += &colour.map_or_else(|| line.clone(), |colour| screen.paint(colour, &line));
             text.push('\n');
@@ -148,7 +149,7 @@ impl StatusReport {
             return (Colour::Red, roots_summary);
         }
         if unreachable.is_empty() && self.current_members().any(MemberRow::is_isolated) {
-            return (Colour::Red, format!("{roots_summary}, and repair does not reach all members"));
+            return (Colour::Red, format!("{roots_summary}, and repair cannot reach an isolated member"));
         }
         if unreachable.is_empty() {
             return (Colour::Yellow, format!("{roots_summary}; repair will bring them in sync"));
@@ -208,7 +209,8 @@ impl MemberRow {
         let name = sanitize(&self.name);
         self.disk_nearly_full.then(|| {
             format!(
-                "the disk of {name} is nearly full: it refuses values, and accepts only deletes and repair"
+                "the disk of {name} is nearly full: it refuses new values, and accepts only deletes and \
+                 repair traffic"
             )
         })
     }
@@ -221,6 +223,7 @@ impl MemberRow {
         // `healed` means that recovery has finished. `held_again` counts the records that were recovered from
         // other members, and `held_by_none` counts the records that no other member had.
         let recovery = match (damage.healed, damage.held_by_none) {
+            // The runbook quotes this text. It means that recovery has not finished.
             (false, _) => "not healed yet".to_owned(),
             (true, _) if damage.records == 0 => "recovered from other members".to_owned(),
             (true, 0) => "all records were recovered from other members".to_owned(),
@@ -245,6 +248,7 @@ impl MemberRow {
     fn clock_warning(&self) -> Option<String> {
         let seconds_ahead = self.clock_ahead_ms.div_ceil(1_000);
         let name = sanitize(&self.name);
+        // The runbook quotes this message. "The asked node" is the queried node.
         (seconds_ahead > 0).then(|| {
             format!(
                 "timestamps from {name} were {seconds_ahead} s ahead of the asked node's clock; check both clocks"

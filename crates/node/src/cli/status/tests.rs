@@ -11,8 +11,8 @@ use super::watch::render_sync_matrix;
 use crate::cli::output::Screen;
 
 /// Returns a garbage collection status (`Forgetting` in the public API) in which n3 has blocked the watermark
-/// for 20 minutes. The watermark is the time up to which tombstones can be removed. `WaitsFor` identifies the
-/// blocking member, and `WaitsWhy` is the reason.
+/// for 20 minutes. The watermark is the time up to which every member has every write. `WaitsFor` identifies
+/// the blocking member, and `WaitsWhy` is the reason.
 fn blocked_gc(reason: WaitsWhy) -> Forgetting {
     let waits_for = WaitsFor {
         id: "0000000000000003".parse().unwrap(),
@@ -307,7 +307,8 @@ fn reports_nearly_full_disk() {
         .render(Screen::PLAIN, now());
     assert!(
         text.ends_with(
-            "\nthe disk of n2 is nearly full: it refuses values, and accepts only deletes and repair\n"
+            "\nthe disk of n2 is nearly full: it refuses new values, and accepts only deletes and repair \
+             traffic\n"
         ),
         "{text}"
     );
