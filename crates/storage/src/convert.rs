@@ -85,8 +85,8 @@ fn copy_rows(
         loop {
             let rows = read_rows(source, space, after.as_deref())?;
             let Some((last_key, _)) = rows.last() else { break };
-            if let (Space::Entries, Some((token, _))) = (space, last_key.split_first_chunk::<4>()) {
-                totals.copied_fraction = u64::from(u32::from_be_bytes(*token));
+            if let (Space::Entries, Some((top_bits, _))) = (space, last_key.split_first_chunk::<4>()) {
+                totals.copied_fraction = u64::from(u32::from_be_bytes(*top_bits));
             }
             after = Some(last_key.clone());
             totals.rows += rows.len() as u64;

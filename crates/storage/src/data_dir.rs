@@ -27,7 +27,7 @@ pub struct DataDir {
     path: PathBuf,
     pinned: PinnedDir,
     /// The engine directory, while an engine is using it.
-    watched_engine: Mutex<Option<PinnedDir>>,
+    watched_engine_dir: Mutex<Option<PinnedDir>>,
     /// The OS releases the lock when this handle closes, even if the process crashes.
     lock: File,
 }
@@ -135,7 +135,7 @@ impl DataDir {
             Err(error) if is_disk_full(&error) && EngineKind::has_data(&dir.join(ENGINE_DIR)) => {}
             result => result.map_err(not_writable)?,
         }
-        Ok(DataDir { path: path.into(), pinned, watched_engine: Mutex::new(None), lock })
+        Ok(DataDir { path: path.into(), pinned, watched_engine_dir: Mutex::new(None), lock })
     }
 
     /// Checks that a small file can be written and synced.
@@ -167,13 +167,13 @@ impl DataDir {
     /// point.
     pub fn watch_engine_dir(&self) -> io::Result<()> {
         let engine = PinnedDir::open(&self.engine_path())?;
-        *self.watched_engine() = Some(engine);
+        *self.watched_engine_dir() = Some(engine);
         Ok(())
     }
 
     /// Stops checking the engine directory. Call this before that directory is replaced or removed.
     pub fn unwatch_engine_dir(&self) {
-        *self.watched_engine() = None;
+        *self.watched_engine_dir() = None;
     }
 
     /// Returns an explanation if the configured path no longer resolves to the files that this process is
@@ -183,12 +183,12 @@ impl DataDir {
         if let Some(reason) = self.pinned.path_change_reason() {
             return Some(format!("the path of the data directory, {}, {reason}", self.path.display()));
         }
-        let reason = self.watched_engine().as_ref()?.path_change_reason()?;
+        let reason = self.watched_engine_dir().as_ref()?.path_change_reason()?;
         Some(format!("the path of the engine directory, {}, {reason}", self.path.join(ENGINE_DIR).display()))
     }
 
-    fn watched_engine(&self) -> MutexGuard<'_, Option<PinnedDir>> {
-        self.watched_engine.lock().unwrap_or_else(PoisonError::into_inner)
+    fn watched_engine_dir(&self) -> MutexGuard<'_, Option<PinnedDir>> {
+        self.watched_engine_dir.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -201,15 +201,15 @@ fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// Returns the user who would own a file that this process creates in `dir`, or `fallback_uid` if that cannot
-/// be determined.
-fn file_creator_uid(dir: &Path, fallback_uid: u32) -> u32 {
+/// Returns the user who would own a file that this process creates in `dir`, or `data_owner_uid` if that
+/// cannot be determined.
+fn file_creator_uid(dir: &Path, data_owner_uid: u32) -> u32 {
     let owner = |file: File| file.metadata().map(|metadata| metadata.uid());
     // A pipe belongs to the effective user of the process that creates it.
     let process_uid = io::pipe()
         .and_then(|(pipe_end, _)| owner(std::os::fd::OwnedFd::from(pipe_end).into()))
-        .unwrap_or(fallback_uid);
-    if process_uid == fallback_uid {
+        .unwrap_or(data_owner_uid);
+    if process_uid == data_owner_uid {
         return process_uid;
     }
     // Some file systems, such as NFS with `root_squash`, give new files a different owner. Create a file to

@@ -139,7 +139,7 @@ fn recover_into<E: DiskEngine>(
     E::copy_for_recovery(dir, staging).map_err(to_error)?;
     let engine = open_and_flush::<E>(staging, options)?;
     // If the copy has no rows at all, nothing was recovered.
-    if verify_all_rows(&engine).map_err(OpenError::from_engine_error)? {
+    if verify_and_count_rows(&engine).map_err(OpenError::from_engine_error)? > 0 {
         Ok(())
     } else {
         Err(OpenError::Damaged(reason.into()))
@@ -152,8 +152,8 @@ fn open_and_flush<E: DiskEngine>(dir: &Path, options: &EngineOptions) -> Result<
     Ok(engine)
 }
 
-/// Reads every row. Returns whether the engine contains any rows.
-fn verify_all_rows(engine: &dyn Engine) -> Result<bool, EngineError> {
+/// Checks that every row is readable, and returns the number of rows.
+fn verify_and_count_rows(engine: &dyn Engine) -> Result<u64, EngineError> {
     let mut rows = 0_u64;
     for space in Space::ALL {
         engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut |_, _| {
@@ -161,7 +161,7 @@ fn verify_all_rows(engine: &dyn Engine) -> Result<bool, EngineError> {
             ControlFlow::Continue(())
         })?;
     }
-    Ok(rows > 0)
+    Ok(rows)
 }
 
 /// Fails unless the disk has space to recover a copy of `bytes` bytes. `reason` describes the damage.

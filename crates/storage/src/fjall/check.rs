@@ -17,7 +17,7 @@ use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
 use std::path::Path;
 
 use lsm_tree::{AbstractTree, Config, SeqNo, SequenceNumberCounter};
-use rustix::fs::{SeekFrom as Seek, seek};
+use rustix::fs::{SeekFrom as SparseSeek, seek};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
@@ -189,13 +189,13 @@ pub(super) fn last_missing_flush(scans: &[JournalScan]) -> u64 {
 fn end_of_written_data(file: &File, from: u64) -> io::Result<u64> {
     let (len, mut offset, mut written_end) = (file.metadata()?.len(), from, from);
     while offset < len {
-        let data_start = match seek(file, Seek::Data(offset)) {
+        let data_start = match seek(file, SparseSeek::Data(offset)) {
             Ok(data_start) => data_start,
             Err(Errno::NXIO) => break,
             Err(_) => offset,
         };
-        let data_end =
-            seek(file, Seek::Hole(data_start)).map_or(len, |data_end| data_end.clamp(data_start + 1, len));
+        let data_end = seek(file, SparseSeek::Hole(data_start))
+            .map_or(len, |data_end| data_end.clamp(data_start + 1, len));
         let mut position = data_start;
         JournalReader::new(file, data_start)?.visit_bytes(data_end - data_start, |bytes| {
             if let Some(index) = bytes.iter().rposition(|byte| *byte != 0) {

@@ -50,9 +50,9 @@ const ROUND_BYTES_MAX: u64 = 8 * SEGMENT_LEN;
 /// When disk space is low, maintenance moves one page each time that other writes have appended this many
 /// bytes to the log.
 const APPENDED_BYTES_PER_MOVE: u64 = 2 << 10;
-/// If at most 1/`SPARSE_DIVISOR` of the file is live, a compaction can run in the file's free segments and
+/// If at most 1/`IN_PLACE_DIVISOR` of the file is live, a compaction can run in the file's free segments and
 /// needs no extra disk space.
-const SPARSE_DIVISOR: u64 = 8;
+const IN_PLACE_DIVISOR: u64 = 8;
 /// A compaction stops when the disk has less free space than this. The limit includes one segment, because
 /// sled buffers a whole segment before writing it.
 const FREE_BYTES_MIN: u64 = SEGMENT_LEN + CHECK_INTERVAL_BYTES;
@@ -127,7 +127,7 @@ impl SledEngine {
         let (disk_free_bytes, file_bytes) = (free_bytes(&self.dir), self.file_bytes());
         let should_compact = |live_bytes: u64| {
             (disk_free_bytes >= compaction_growth_bytes(live_bytes) + free_bytes_to_keep(live_bytes)
-                || live_bytes <= file_bytes / SPARSE_DIVISOR)
+                || live_bytes <= file_bytes / IN_PLACE_DIVISOR)
                 && compacted_bytes_max(live_bytes) + file_bytes / MIN_RECLAIM_DIVISOR <= file_bytes
                 && (maintenance.disk_is_low || live_bytes <= SHRINKABLE_LIVE_BYTES_MAX)
         };
