@@ -151,13 +151,14 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns the path of the engine directory. Use it only for file operations.
+    /// Returns the path of the engine directory. See [`DataDir::file_path`].
     #[must_use]
     pub fn engine_path(&self) -> PathBuf {
         self.file_path(ENGINE_DIR)
     }
 
-    /// Returns the path of a file in the data directory. Use it only for file operations.
+    /// Returns the path of a file in the data directory. Do not show it in messages, because it may start
+    /// with `/proc/self/fd`.
     #[must_use]
     pub fn file_path(&self, name: &str) -> PathBuf {
         self.pinned.path().join(name)
@@ -266,7 +267,7 @@ const MOUNT_MARKER_TEXT: &[u8] = b"The data directory of a Mangrove node is on a
 /// unmounted volume for a new directory.
 pub fn write_location_markers(dir: &Path, file_name: &str) -> io::Result<()> {
     let Some(markers) = MarkerPaths::for_dir(dir) else {
-        return Err(io::Error::other("it has no parent directory"));
+        return Err(io::Error::other("the data directory has no parent directory"));
     };
     let ensure_mount_marker = |marker: &Path| {
         if is_mount_marker(marker) { Ok(()) } else { recreate_marker(marker, write_mount_marker) }

@@ -402,8 +402,8 @@ impl PanicGuard {
     }
 }
 
-/// Runs `call` and converts a panic into an error. Engines panic when their assertions about data read from
-/// disk fail.
+/// Runs `call` and converts a panic into an error. Corrupt data on disk can make an engine fail an assertion
+/// and panic.
 pub(crate) fn catch_panic<T>(
     operation: &'static str,
     call: impl FnOnce() -> Result<T, EngineError>,

@@ -64,7 +64,7 @@ use crate::reserve::free_bytes;
 /// is never 0.
 const FLUSH_COUNT_KEY: [u8; 1] = [0];
 
-/// An open fjall database. `FjallEngine` replaces it when it closes and reopens the directory.
+/// An open fjall database. `FjallEngine` creates a new instance each time it reopens the directory.
 struct OpenDatabase {
     // This field must be dropped first, because the pacer's thread uses the trees and the database.
     pacer: WritePacer,
@@ -359,8 +359,8 @@ fn read_recovered_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
         min_flush_count = min_flush_count.min(flush_count.unwrap_or_default());
     }
     let mut large_value_rows = trees.large_values.range((Bound::Excluded(FLUSH_COUNT_KEY), Bound::Unbounded));
-    // If the row is unreadable, assume that a large value exists instead of returning an error. The damage
-    // may affect only an old, overwritten value, so it must not prevent the database from opening.
+    // An unreadable first row counts as a large value, not as an error. The damage may be limited to an old,
+    // overwritten value, so it must not prevent the database from opening.
     Ok((min_flush_count, large_value_rows.next().is_some()))
 }
 

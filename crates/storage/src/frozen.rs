@@ -102,7 +102,8 @@ fn small_file_formats_are_stable() {
 fn store_row_formats_are_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/store.txt"));
     let open = |engine, gc_bounds| Store::open(engine, DIGEST_KEY, gc_bounds, &mut |_| {}).unwrap();
-    // Tombstones up to the watermark are garbage-collected, and so are values that expired by the horizon.
+    // The watermark is the time up to which every member has every write, so older tombstones are
+    // garbage-collected. The horizon is the corresponding limit for removing expired values.
     let gc_bounds = GcBounds { watermark: Hlc::new(10, 0), horizon: Hlc::ZERO };
     let engine = Arc::new(MemoryEngine::new());
     let store = open(engine.clone(), GcBounds::default());
@@ -116,8 +117,8 @@ fn store_row_formats_are_stable() {
     let (golden_engine, mut batch) = (Arc::new(MemoryEngine::new()), Batch::new());
     for space in Space::ALL {
         let name = ["entries", "key index", "expiry", "metadata", "tombstones"][space.index()];
-        // The identity row identifies the digest key (the secret for hashing entries). Earlier releases do
-        // not write this row, so it is checked separately below and left out of the second store.
+        // The identity row stores a hash of the digest key (the secret for hashing entries). Earlier releases
+        // do not write this row, so it is checked separately below and left out of the second store.
         for (index, (key, value)) in
             read_rows(&*engine, space).into_iter().filter(|row| row.0 != IDENTITY_KEY).enumerate()
         {

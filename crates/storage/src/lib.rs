@@ -8,9 +8,9 @@
 //!   damaged record, the store permanently stops writing and reports the reason.
 //!   [`Store::open_with_recovery`] reopens the same engine without the damaged records.
 //! * [`Flusher`] implements group commit.
-//! * [`ChangedKeys`] lists recently changed keys, which watch requests read from the change log.
-//! * [`QuarantineWriter`] saves values that this node still has, but that the rest of the cluster may have
-//!   deleted, to a separate file.
+//! * [`ChangedKeys`] lists recently changed keys from the change log, which serves watch requests.
+//! * [`QuarantineWriter`] writes a separate file of values that this node still has, but that the rest of the
+//!   cluster may have deleted.
 //! * [`save_damaged_records`] saves the bytes of damaged records for operators to inspect.
 //! * [`small_file`] and [`DataDir`] manage the node's other files.
 //!

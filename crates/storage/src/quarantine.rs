@@ -252,7 +252,7 @@ impl QuarantineReader {
             return Err(self.damaged_error("it is cut short"));
         };
         if frame_hash(self.cluster, self.offset, body).as_bytes() != stored_hash {
-            return Err(self.damaged_error("it does not match its hash"));
+            return Err(self.damaged_error("a frame does not match its hash"));
         }
         frame.truncate(length);
         Ok(Some(frame))

@@ -41,6 +41,7 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
 ) -> Result<(), EngineError> {
     let to_error = |error: io::Error| EngineError::io(OPERATION, &error);
     if let Some(obstacle) = find_link_or_mount(dir).map_err(to_error)? {
+        // The runbook quotes this message. It means that an operator must replace the engine directory.
         let reason =
             format!("{reason}; the node does not replace the engine's folder itself, because {obstacle}");
         return Err(EngineError::Damaged { operation: "open the engine", reason });
@@ -54,7 +55,8 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
     } else {
         Err(OpenError::Damaged(reason.into()))
     };
-    // The log message below reports what replaced the directory.
+    // This text describes the new directory in the `instead` field of the log line below. The runbook quotes
+    // that line.
     let replacement_description = match recovery_result {
         Ok(()) => "what can be read of it",
         Err(OpenError::Damaged(_)) if options.allow_empty_replacement => {
@@ -134,6 +136,7 @@ fn recover_into<E: DiskEngine>(
     ignore_not_found(fs::remove_dir_all(staging)).map_err(to_error)?;
     let Some(bytes) = E::recoverable_bytes(dir) else { return Err(OpenError::Damaged(reason.into())) };
     check_free_space(dir, bytes, reason)?;
+    // The runbook quotes this message, in which "mending" means recovering.
     tracing::warn!(why = reason, bytes, "the engine's folder is damaged: mending a copy of it");
     create_dir_durably(staging).map_err(to_error)?;
     E::copy_for_recovery(dir, staging).map_err(to_error)?;

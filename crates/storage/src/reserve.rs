@@ -51,7 +51,7 @@ impl Reserve {
         let reserve =
             Reserve { dir: dir.into(), size, allocated: 0.into(), preallocation_unsupported: false.into() };
         if free_bytes(dir) < size && fs::remove_file(reserve.path()).is_ok() {
-            tracing::warn!("the disk is full: the reserve file was released for this start");
+            tracing::warn!("the disk is full: the reserve file was released so that the node can start");
         }
         reserve.refresh_allocated();
         reserve

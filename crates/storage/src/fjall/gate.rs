@@ -62,8 +62,8 @@ impl MergeGate {
 
     fn wait_for_space(&self, bytes: u64) -> io::Result<()> {
         let GateState { dir, paused_merges, disabled } = &*self.0;
-        // The gate is disabled only when the database closes. No more writes need space then, so the merge
-        // may run until the disk is full.
+        // The gate is disabled only while the database is closing or is being compacted offline. No writes
+        // need space then, so the merge may run until the disk is full.
         if disabled.load(Ordering::Relaxed) || free_bytes(dir) >= FREE_BYTES_MIN + bytes {
             return Ok(());
         }

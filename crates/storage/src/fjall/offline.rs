@@ -2,8 +2,9 @@
 //!
 //! fjall starts merging (compacting) its SSTables as soon as it opens. If a delete is only in the memtable, a
 //! merge still copies the deleted value. The merge may therefore run out of space even though the live data
-//! would fit. fjall also keeps up to 64 MB of journal (write-ahead log), however small the disk is. Opening
-//! the database without its worker threads avoids both problems.
+//! would fit. fjall also keeps up to 64 MB of journal (write-ahead log), however small the disk is. To avoid
+//! both problems, this module opens the database without its worker threads. It flushes the memtables,
+//! removes the journals, and only then merges.
 
 use std::fs::{self, File};
 use std::io;
@@ -44,7 +45,7 @@ pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(
     {
         return Ok(());
     }
-    // Flush the memtables, remove the journals, and then merge. The merge may need the journals' disk space.
+    // The journals are removed before the merge, which may need their disk space.
     let flushed = run_offline(dir, options, OpenDatabase::flush_offline)?;
     if flushed
         && warn_on_error(
@@ -73,6 +74,7 @@ fn run_offline(
         })))
 }
 
+/// Returns whether a step completed. An error is logged and counts as false.
 fn warn_on_error(result: Result<bool, EngineError>) -> bool {
     result
         .inspect_err(|error| tracing::warn!(%error, "the store could not be compacted before it was opened"))

@@ -74,6 +74,7 @@ impl WritePacer {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let old_offset = self.bytes_written.fetch_add(bytes, Ordering::Relaxed);
         let new_offset = old_offset + bytes;
+        // Notify the sync thread only if this write has crossed into a new window.
         if self.sync_thread.window_start(new_offset) > old_offset {
             self.sync_thread.advance_to(new_offset)
         } else {

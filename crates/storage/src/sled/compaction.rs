@@ -41,14 +41,13 @@ const PASSES_MAX: usize = 3;
 const CHANGES_PER_REWRITE: usize = 10;
 /// A pass rewrites the page of every Nth row. Pages have 4 to 16 rows, so most are rewritten once.
 const ROWS_PER_REWRITE: usize = 6;
-/// A freed segment is truncated once the log has advanced by this many segments.
+/// sled removes a freed segment from the end of the file once the log has advanced by this many segments.
 const TRUNCATION_LAG_SEGMENTS: u64 = 3;
-/// The number of pages that a round of `drain_segments` moves is the file size divided by this number.
+/// A round of `drain_segments` moves one page per this many bytes of file size.
 const FILE_BYTES_PER_MOVE: u64 = 32 << 10;
 /// A round of moving pages stops early after writing this many bytes.
 const ROUND_BYTES_MAX: u64 = 8 * SEGMENT_LEN;
-/// When disk space is low, maintenance moves one page each time that other writes have appended this many
-/// bytes to the log.
+/// When disk space is low, maintenance moves one page per this many bytes that other writes have logged.
 const APPENDED_BYTES_PER_MOVE: u64 = 2 << 10;
 /// If at most 1/`IN_PLACE_DIVISOR` of the file is live, a compaction can run in the file's free segments and
 /// needs no extra disk space.
@@ -179,6 +178,7 @@ impl SledEngine {
         let disk_free_bytes_min = disk_free_bytes_min.max(FREE_BYTES_MIN);
         // sled may truncate a drained segment before the moved pages are durable. Until the log reaches
         // `truncation_risk_end`, `SledLog` therefore syncs all earlier segments before a new one is written.
+        // That offset is unknown until the compaction ends, so it is set to the maximum for now.
         self.log.truncation_risk_end.store(i64::MAX, Ordering::Relaxed);
         let result =
             work(&mut Compaction { engine: self, maintenance, disk_free_bytes_min, last_check_offset: 0 });
@@ -272,8 +272,8 @@ impl Compaction<'_> {
         Ok(())
     }
 
-    /// Rewrites most pages, which drops their removed values and leaves the remaining pages in sparse
-    /// segments. Returns the size of the live data.
+    /// Rewrites most pages, which drops their removed values. The old segments then become sparse, because
+    /// only the pages that were not rewritten are still live there. Returns the size of the live data.
     fn rewrite_pages(&mut self, pass: usize) -> Result<u64, CompactionError> {
         let (engine, mut live_bytes) = (self.engine, 0);
         for tree in engine.trees() {
