@@ -107,7 +107,7 @@ impl Store {
             let keys_needed = rows_max.saturating_sub(page.rows.len()).saturating_add(1);
             let keys = self.read_key_index(&cursor, keys_needed.clamp(KEYS_PER_READ_MIN, keys_per_read))?;
             let Some(last_key) = keys.last().cloned() else { return Ok(page) };
-            let needs_entries = query.include_entries || self.may_have_expired_or_stale_keys(query.now)?;
+            let needs_entries = query.include_entries || self.key_index_may_need_filtering(query.now)?;
             for key in keys {
                 if cursor.is_under_last_common_prefix(&key) || key.is_reserved() != query.list_reserved_keys {
                     continue;
@@ -134,7 +134,7 @@ impl Store {
 
     /// Returns whether the key index may contain keys that a listing must omit, because their values have
     /// expired or their records are missing.
-    fn may_have_expired_or_stale_keys(&self, now: Hlc) -> Result<bool, StoreError> {
+    fn key_index_may_need_filtering(&self, now: Hlc) -> Result<bool, StoreError> {
         // If the store stopped in the middle of a write, an index row may exist without its record.
         if self.stop_reason().is_some() {
             return Ok(true);

@@ -14,7 +14,7 @@ use crate::engine::{Space, ValuePart};
 /// count has doubled, which takes one write per existing entry. So if each write processes more than one
 /// entry, a resize finishes before the next is due. Processing an entry costs about as much as the write's
 /// own bookkeeping.
-const RESIZE_ENTRIES_PER_WRITE: usize = 8;
+const RESIZE_ENTRIES_PER_TXN_MIN: usize = 8;
 /// The maximum number of entries that one transaction processes while the tree is resizing.
 const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
 /// The number of entries that one call of [`Store::maintain`] processes while the tree is resizing.
@@ -22,7 +22,7 @@ pub(super) const RESIZE_ENTRIES_PER_STEP: usize = 512;
 
 /// Returns how many entries the resize processes after a transaction with `write_count` changes.
 pub(super) fn resize_entries_per_txn(write_count: usize) -> usize {
-    (write_count * 4).clamp(RESIZE_ENTRIES_PER_WRITE, RESIZE_ENTRIES_PER_TXN_MAX)
+    (write_count * 4).clamp(RESIZE_ENTRIES_PER_TXN_MIN, RESIZE_ENTRIES_PER_TXN_MAX)
 }
 
 /// A page of `(token, digest)` pairs in token order, and the token at which the next page starts, if any.

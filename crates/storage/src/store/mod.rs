@@ -16,7 +16,7 @@
 //! |---|---|
 //! | `txn` | write transactions, which update records, indexes, the tree, counters and snapshots together |
 //! | `merge` | merging batches of entries from other nodes |
-//! | `versions` | detecting whether a record has changed since a writer read it outside the lock |
+//! | `write_counters` | detecting whether a record has changed since a writer read it outside the lock |
 //! | `record` | the encoding of entries in the engine |
 //! | `damage` | stopping the store, removing damaged records, and scrubbing |
 //! | `open`, `open_report` | opening a store, and the report of what was found |
@@ -53,7 +53,7 @@ mod record;
 mod scan;
 mod snapshot;
 mod txn;
-mod versions;
+mod write_counters;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -81,7 +81,7 @@ pub use reclaim::{CompactionScheduler, DiskState};
 pub use scan::read_all;
 pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, SnapshotRow, StoreSnapshot};
 use txn::{EntryStats, PreviousRecord, WriteTxn};
-use versions::{StripedWriteCounters, WriteCount};
+use write_counters::{StripedWriteCounters, WriteCount};
 
 use crate::change_log::SharedChangeLog;
 use crate::checksum::Checksum;

@@ -213,7 +213,7 @@ fn scan_records(
             Ok(true) if matches_clean_stop => {}
             // A *gap*: every record is intact, but some writes are missing.
             Ok(_) => scan_result.report.gap = Some(GapStatus::Detected),
-            Err(error) => scan_result.report.record_read_failure(&[], &error),
+            Err(error) => scan_result.report.add_read_failure(&[], &error),
         }
     }
     (scan_result, gc_cursor)

@@ -101,7 +101,7 @@ impl OpenReport {
         })
     }
 
-    pub(super) fn record_read_failure(&mut self, last_key: &[u8], error: &EngineError) {
+    pub(super) fn add_read_failure(&mut self, last_key: &[u8], error: &EngineError) {
         self.read_failure = Some(ReadFailure { reason: error.to_string(), is_damage: error.is_damage() });
         self.add_damaged_record(last_key, format!("nothing after this record can be read: {error}"));
     }

@@ -162,7 +162,7 @@ pub(super) fn scan_all(
         .iter()
         .for_each(|(engine_key, reason)| scan_result.report.add_damaged_record(engine_key, reason.clone()));
     if let Some((engine_key, error)) = read_failure {
-        scan_result.report.record_read_failure(&engine_key, &error);
+        scan_result.report.add_read_failure(&engine_key, &error);
     }
     scan_result
 }
