@@ -5,9 +5,9 @@
 //! check the client's [`Access`] (its permissions) before they call the node. Only the handle can create an
 //! `Access`.
 //!
-//! A front end parses requests and maps errors to its protocol. The node assigns write IDs, groups listed
-//! keys by delimiter, evaluates preconditions and enforces limits. A front end therefore needs to know
-//! nothing about storage or replication.
+//! A front end parses requests and maps errors to its protocol. The node assigns write IDs, applies the
+//! delimiter of a list request, evaluates preconditions and enforces limits. A front end therefore needs to
+//! know nothing about storage or replication.
 
 mod access;
 mod admin;

@@ -115,7 +115,8 @@ impl FromStr for EventId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ResetReason {
-    /// The client's last event came from another node, or from a previous incarnation of this node.
+    /// The client's last event came from another node, or from a previous incarnation of this node. The
+    /// JSON value is part of the API, and says "life" for incarnation.
     #[serde(rename = "other-life")]
     OtherIncarnation,
     /// The client's last event is no longer in the change log.

@@ -99,8 +99,8 @@ pub enum OpResult {
     Refused(String),
     /// The values that a read returned, and the context token that came with them.
     Read(Vec<Bytes>, Option<ReceivedContextToken>),
-    /// The write was applied, and will be acknowledged once it is durable. Contains the write's dot, unless
-    /// the write created none.
+    /// The write was applied, and will be acknowledged once it is durable. Contains the write's dot, or
+    /// `None` for a delete that needed no dot.
     Written(Option<Dot>),
     /// Too few members are available (HTTP 503), or a precondition failed (HTTP 412). Nothing was stored.
     RequirementUnmet(String),
@@ -263,7 +263,7 @@ impl World {
         let is_put = matches!(write_op, WriteOp::Put { .. });
         let context_token = request.sent_context_token();
         self.stats.requests += 1;
-        if let Some(reason) = self.refusal_reason(host, true) {
+        if let Some(reason) = self.refusal_reason(host, /* is_write */ true) {
             return OpResult::Refused(reason);
         }
         let required_members = match self.required_members(host, options) {
@@ -285,7 +285,8 @@ impl World {
             Err(rejection) => return *rejection,
         };
         let entry = &updated.entry;
-        if self.retain_context_tokens_from_writes && should_issue_context_token(entry, usize::from(is_put)) {
+        let own_sibling_count = usize::from(is_put);
+        if self.retain_context_tokens_from_writes && should_issue_context_token(entry, own_sibling_count) {
             let sibling_dots = entry.siblings().iter().map(Sibling::dot).collect();
             let member = self.hosts.get(&host).and_then(|h| h.member());
             let context_token = member.map(|member| mint_context_token(member, key, entry, sibling_dots));
@@ -298,7 +299,7 @@ impl World {
         let client_seen_dots =
             context_token.map_or(previous_dots, |context_token| context_token.returned_dots.clone());
         let mut replaced_dots = client_seen_dots.clone();
-        replaced_dots.extend(self.covered_deleted_or_expired_dots(cluster, key, client_context.as_ref()));
+        replaced_dots.extend(self.unreadable_dots_in_context(cluster, key, client_context.as_ref()));
         // Keep the dot only if the entry recorded it. A delete may not need one.
         let dot = Some(dot).filter(|dot| updated.changed && updated.entry.context().covers(*dot));
         self.record_write(host, cluster, key, dot.map(|dot| (dot, &updated.entry)), &replaced_dots);
@@ -377,7 +378,7 @@ impl World {
 
     /// Returns the dots of the deletes and expired values that the client's context covers. Reads do not
     /// return such writes, but the client's next write still replaces them.
-    fn covered_deleted_or_expired_dots(
+    fn unreadable_dots_in_context(
         &self,
         cluster: ClusterId,
         key: &Key,
@@ -408,7 +409,7 @@ impl World {
         let Some(node) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.node) else {
             return;
         };
-        // The GC watermark is the time up to which every member has every write. Peers treat a new write at
+        // The *watermark* is the time up to which every member has every write. Peers treat a new write at
         // or below the watermark as already replaced. If the node had no way to learn that watermark, the
         // write is expected to be lost.
         let is_loss_expected = self.is_below_watermark_unknown_to_node(host, dot);

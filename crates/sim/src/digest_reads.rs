@@ -107,6 +107,7 @@ impl World {
         if (member.cluster, member.node) != (request.cluster, request.peer_node) {
             return;
         }
+        // `admit` returns `None` if the coordinator is not a member. Such a request gets no response.
         let admit = |status| DigestResponder::admit(status, request.coordinator_node);
         let responder = member.status.as_ref().and_then(admit);
         let Some((responder, check)) = responder.zip(DigestCheck::decode(&request.payload)) else { return };
@@ -141,8 +142,8 @@ impl World {
     fn finish_digest_read(&mut self, host: HostId, reply: ReplyId, local_entry: Option<&Entry>) {
         let Some(PendingOp::Read(read)) = self.pending_ops.remove(&reply) else { return };
         self.trace.log(self.now, || format!("{host} finds that all digests of {} match", read.key));
-        // Cancel the full read if it has already started.
-        if read.unstarted_full_read.is_none() {
+        let has_full_read_started = read.unstarted_full_read.is_none();
+        if has_full_read_started {
             self.schedule_core_event(host, Event::Cancel { reply });
         }
         self.complete_quorum_read(host, *read, local_entry);

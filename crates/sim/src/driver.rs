@@ -247,7 +247,8 @@ impl World {
         true
     }
 
-    /// Writes the member metadata to the host's disk. Returns `false` if the disk is full.
+    /// Writes the member metadata to the host's disk. Returns `false` if the disk is full. The write blocks,
+    /// so a slow or hung disk pauses the host.
     pub(crate) fn persist_meta(&mut self, id: HostId, meta: Rc<Meta>) -> bool {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return false };
@@ -377,13 +378,15 @@ impl World {
     pub(crate) fn queue_written_key(&mut self, id: HostId, key: Key) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        if member.written_keys.push(key) {
+        let was_queue_empty = member.written_keys.push(key);
+        if was_queue_empty {
             let at = now.max(member.last_write_notification + WRITE_BATCH_INTERVAL);
             self.event_queue.push(at, SimEvent::WriteNotification { host: id, epoch });
         }
     }
 
-    /// Passes the next batch of written keys to the core, which spreads them as rumors.
+    /// Passes the next batch of written keys to the core, which spreads them as rumors. `take_keys` selects
+    /// the batch: the oldest or the newest keys.
     pub(crate) fn deliver_written_keys(&mut self, id: HostId, take_keys: fn(&mut WrittenKeys) -> Vec<Key>) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
@@ -451,6 +454,7 @@ impl World {
             (member.flusher.waiters.release(Some(flushed_seq)), member.flusher.requested_seq);
         self.trace.hash_event(self.now, id, "flushed", flushed_seq.0);
         ready.for_each(|waiter| self.wake_waiter(id, waiter));
+        // Send the frames that were waiting for this flush.
         self.drain_all_queues(id);
         self.request_flush(id, requested_seq);
     }

@@ -360,8 +360,8 @@ impl World {
             return;
         };
         if force {
-            // The invariant checks read the ledger, the simulator's record of the run. Note there that this
-            // removal was forced.
+            // The invariant checks read the ledger, the simulator's record of the run. They need to know that
+            // this removal was forced.
             self.ledger.forced_removals.insert((requesting_node, target_node));
         }
         let reply = ReplyId(0);
@@ -401,7 +401,7 @@ impl World {
                 self.schedule_fault_end(*duration, fault);
             }
             Fault::DropDatagrams { duration, .. } => {
-                self.apply_datagram_filter(fault, true);
+                self.apply_datagram_filter(fault, /* enabled */ true);
                 self.schedule_fault_end(*duration, fault);
             }
             Fault::ResetConnections { a, b } => {
@@ -463,7 +463,7 @@ impl World {
                 self.net.frame_size_limits.retain(|path, _| *path != (*a, *b) && *path != (*b, *a));
                 self.resume_stalled_connections();
             }
-            Fault::DropDatagrams { .. } => self.apply_datagram_filter(fault, false),
+            Fault::DropDatagrams { .. } => self.apply_datagram_filter(fault, /* enabled */ false),
             Fault::LossyNetwork { .. } => {
                 (self.net.config.loss_permille, self.net.config.duplicate_permille) = (0, 0)
             }

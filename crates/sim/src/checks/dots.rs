@@ -1,8 +1,8 @@
 //! Checks dots and contexts. A dot is the unique id of a write, and an entry's context is the set of dots
 //! that the entry has seen (dotted version vectors). A context *covers* the dots in that set.
 //!
-//! The watermark is the time up to which every member knows every write. A context may cover all dots up to
-//! the watermark, so the timestamp of a new write must be above the watermark.
+//! The watermark is the time up to which every member has every write. A context may cover all dots up to the
+//! watermark, so the timestamp of a new write must be above the watermark.
 //!
 //! The checks compare the nodes with the ledger, which is the simulator's record of every write.
 
@@ -20,8 +20,8 @@ use crate::ledger::{Ledger, LedgerWrite};
 use crate::world::World;
 
 // The `dots` check: dots are unique, and their timestamps increase. This holds for each writer id (the id of
-// one run of a node), and also for each node across its restarts. Contexts and the in-memory collections of
-// the protocol core stay within their size limits.
+// one run of a node), and also for each node across its restarts. The check also enforces the size limits of
+// contexts, and of the protocol core's in-memory collections.
 
 impl World {
     /// Checks the dot that was just assigned to a write.
@@ -66,8 +66,8 @@ impl World {
     /// treat such a write as already replaced, so the checks allow it to be lost.
     ///
     /// This happens if the node was restored from an old backup and its clock is also slow. It also happens
-    /// if every disk that stored the highest watermark was restored from a backup. In the second case, the
-    /// lost watermark still has an effect, because clients may hold context tokens from before the restore.
+    /// if every disk that stored the highest watermark was restored from a backup. In the second case, a
+    /// client may still hold a context token from before the restore, which covers dots up to that watermark.
     pub(crate) fn is_below_watermark_unknown_to_node(&self, host: HostId, dot: Dot) -> bool {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
             return false;
@@ -203,7 +203,8 @@ impl World {
         self.record_acquired_writes(host, key, &context_of(previous.as_ref()), &context_of(current.as_ref()));
         self.check_purged(host, key, previous.as_ref(), current.as_ref());
         let writer_count = current.as_ref().map_or(0, |entry| entry.context().writer_count());
-        // Only client writes enforce the limit. Merges can exceed it, so the check allows twice as many.
+        // A node enforces `context_writers_max` only on client writes. Merges can exceed that limit, so the
+        // check allows twice as many writers.
         if writer_count > limits.context_writers_max * 2 {
             self.record_check(
                 "dots",
@@ -226,8 +227,9 @@ impl World {
     ///
     /// - A removed member coordinated the write, or still has the write after a fault destroyed another copy.
     ///   That member's disk is retained for operators to inspect.
-    /// - A node that is unknown to `membership` has the write. This happens if the member that admitted the
-    ///   node then lost its own disk. The node is removed and must join again (`Rule::RemoveLateAdditions`).
+    /// - A node that is unknown to `membership` has the write. This happens if a member admits the node and
+    ///   then loses its own disk. The admitted node will be removed and must join again
+    ///   (`Rule::RemoveLateAdditions`).
     pub(crate) fn exists_only_outside_cluster(
         &self,
         membership: &Membership,
@@ -257,12 +259,12 @@ impl World {
         };
         let has_sibling = |entry: &Entry| entry.sibling(dot).is_some();
         let covers = |entry: &Entry| entry.context().covers(dot);
-        let has_outside_source = is_removed(write.node)
+        let is_linked_to_non_member = is_removed(write.node)
             || any_host_has_entry(&|meta| membership.addition(meta.node).is_none(), &covers)
             || (write.lost_a_copy && any_host_has_entry(&|meta| is_removed(meta.node), &covers));
         let is_non_orphan_member =
             |meta: &Meta| membership.contains(meta.node) && !self.is_orphan(meta, dot.hlc);
-        has_outside_source && !any_host_has_entry(&is_non_orphan_member, &has_sibling)
+        is_linked_to_non_member && !any_host_has_entry(&is_non_orphan_member, &has_sibling)
     }
 
     /// Returns whether the node is an orphan at time `at`: the cluster's watermark has reached `at` without

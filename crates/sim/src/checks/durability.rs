@@ -6,7 +6,7 @@
 //! lost in the ledger (`is_loss_expected`), and the checks no longer require it.
 //!
 //! - A *dot* is the unique id of a write. An entry's context *covers* the dots that the entry has seen.
-//! - The *watermark* is the time up to which every member knows every write, so older tombstones can be
+//! - The *watermark* is the time up to which every member has every write, so older tombstones can be
 //!   garbage-collected. The *horizon* is the time up to which expired values can be removed.
 //! - A write is *settled* if no node needs to keep a trace of it. For example, the write has expired, or it
 //!   was deleted and the tombstone was garbage-collected.
@@ -41,7 +41,7 @@ pub(crate) fn durable_entries(host: &Host) -> Result<Option<(ClusterId, DurableE
     let durable = engine.durable_copy();
     // A corrupted record counts as lost even before the node detects it. So does an intact record whose
     // newer, unflushed version is corrupted, because the next flush could persist that version, or it could
-    // survive a crash.
+    // survive a crash. Calling `corrupt` with `None` removes such a record from the copy.
     let corrupted =
         host.disk.corrupted_keys_in(&durable).into_iter().chain(host.disk.corrupted_keys_in(engine));
     corrupted.for_each(|raw_key| durable.corrupt(Space::Entries, &raw_key, None));
@@ -77,8 +77,8 @@ fn any_disk_has_value(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: 
 }
 
 impl World {
-    /// Returns the durable entries of all hosts. Skips `except`, and leaving nodes that have handed over
-    /// their data.
+    /// Returns the durable entries of all hosts. Skips the host `except`, and any node that has handed over
+    /// its data in order to leave.
     fn entries_on_disks(&self, except: Option<HostId>) -> Result<EntriesByKey, String> {
         let mut disks = EntriesByKey::new();
         for (_, host) in self.hosts.iter().filter(|(id, host)| Some(**id) != except && !host.has_handed_over)
@@ -177,9 +177,9 @@ impl World {
         let Some((cluster, node)) = sim_host.stored_meta().map(|meta| (meta.cluster, meta.node)) else {
             return;
         };
-        // A context implicitly covers every dot up to some timestamp, so the members' contexts may cover a
-        // write although only a removed node has its value. If this node is removed and coordinated the
-        // write, another disk therefore counts as a copy only if it has the value itself.
+        // If this node has been removed from the cluster and coordinated the write, another disk counts as a
+        // copy only if it has the value itself. Covering the dot is not enough: a context implicitly covers
+        // every dot up to some timestamp, including writes whose value only the removed node has.
         let is_removed = self.ledger.removed_nodes.contains(&node);
         let mut context = Context::default();
         let entries =
@@ -334,9 +334,8 @@ pub(crate) struct ReplicationExpectation {
     start_state: RequestStartState,
 }
 
-/// The state of the cluster at the start of a quorum request: the members that the coordinator knows, and the
-/// number of disks or records lost so far. The checks capture the same state again at the end, to detect
-/// changes during the request.
+/// The members that a coordinator knows, and the number of disks or records lost so far. The checks capture
+/// this at the start and at the end of a quorum request, to detect changes during the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestStartState {
     pub(crate) membership: BTreeSet<NodeId>,
@@ -344,14 +343,14 @@ pub(crate) struct RequestStartState {
 }
 
 impl World {
-    /// Captures the state for a request that starts now at this host.
+    /// Captures the current state, with the membership as this host knows it.
     pub(crate) fn capture_request_start_state(&self, host: HostId) -> Option<RequestStartState> {
         let member = self.hosts.get(&host)?.member()?;
         let membership = member.core.meta().membership.members().collect();
         Some(RequestStartState { membership, data_loss_count: self.ledger.data_loss_count })
     }
 
-    /// Returns the durable entries of `key` on the disks of the given members.
+    /// Returns the durable entries of `key` on the disks of the given members of `host`'s cluster.
     pub(crate) fn durable_entries_on_members(
         &self,
         host: HostId,
@@ -448,6 +447,7 @@ impl World {
             ))
         };
         self.record_check("copies", result);
+        // If a majority stored the write, record who the members were. The check of quorum reads needs them.
         if let Some(write) =
             self.ledger.writes.get_mut(dot).filter(|_| reported_copies > members_throughout_request.len() / 2)
         {

@@ -61,7 +61,8 @@ impl World {
         // members may have advanced the watermark without waiting for the orphan.
         //
         // A node must have no resurrected values once it is validated or has caught up. The same holds for an
-        // orphan once it has learned the cluster's watermark.
+        // orphan once it has learned the cluster's watermark. That has just happened if the previous metadata
+        // made the node an orphan at its new watermark.
         let orphan_learned_watermark = self.is_orphan(previous, current.stability.watermark);
         if became_validated || (current.caught_up && !previous.caught_up) || orphan_learned_watermark {
             self.check_no_resurrected_keys(host);
@@ -99,17 +100,15 @@ impl World {
             // already checked.
             let is_new_removal =
                 previous.membership.contains(removed_node) && !previously_removed.contains(&removed_node);
-            // One more kind of removal needs no promises (`Rule::RemoveLateAdditions`). A node may learn that
-            // a member's addition time is at or below the watermark. That member's writes could be mistaken
-            // for writes that were already superseded, so the node removes the member immediately. Every
-            // other removal is *ordinary*.
+            // Removing a *late addition* needs no promises either (`Rule::RemoveLateAdditions`). An addition
+            // is late if the node has only just learned that its time is at or below the watermark. That
+            // member's writes could be mistaken for superseded writes, so the node removes it immediately.
             let is_added_below_watermark = |meta: &Meta| {
                 let addition = meta.membership.addition(removed_node);
                 addition.is_some_and(|addition| addition.added_at <= current.stability.watermark)
             };
-            let is_ordinary_new_removal =
-                is_new_removal && (is_added_below_watermark(previous) || !is_added_below_watermark(current));
-            if is_ordinary_new_removal && removal.removed_by == current.node && needs_promises {
+            let is_late_addition = !is_added_below_watermark(previous) && is_added_below_watermark(current);
+            if is_new_removal && !is_late_addition && removal.removed_by == current.node && needs_promises {
                 let result = self.verify_promises(previous, removed_node);
                 self.record_check("roster", result.map_err(|reason| format!("{host} {reason}")));
             }
@@ -221,8 +220,8 @@ impl World {
         };
         let established: Vec<&NodeId> = members.iter().filter(is_established).collect();
         let established_promise_count = established.iter().filter(|id| has_promised(id)).count();
-        // `established` may miss some members, because all members can also know of an addition above the
-        // watermark. The ledger records which members are really known to all, so the check accepts a
+        // `established` may be incomplete: a member whose addition is above the watermark can already be
+        // known to all. The ledger records which members are really known to all, so the check accepts a
         // majority of those too.
         let is_known_to_all = |id: &&NodeId| {
             members.iter().all(|member| self.ledger.known_member_pairs.contains(&(*member, **id)))

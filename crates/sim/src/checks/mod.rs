@@ -5,9 +5,9 @@
 //!
 //! - A *dot* is the unique id of a write. An entry's *context* is the set of dots that the entry has seen, or
 //!   *covers*.
-//! - A node's *summary vector* has one time per member, and claims that the node has all data that the member
-//!   had at that time. The earliest of these times is the node's *stable time*.
-//! - The *watermark* is the time up to which every member knows every write.
+//! - A node's *summary vector* holds a timestamp for each member. It claims that the node has all data that
+//!   the member had at that time. The earliest of these timestamps is the node's *stable time*.
+//! - The *watermark* is the time up to which every member has every write.
 //! - A *quarantined* write was moved from the store to a separate file.
 //! - A *promise* is a member's persisted vote for an eviction.
 //!
@@ -25,7 +25,7 @@
 //! | `stability` | `vector` | Every write that a summary vector claims is on the node's disk. | 3 |
 //! | | `watermark` | The watermark only increases, up to the stable time. No write below it is missing. | 4 |
 //! | | `purged` | No up-to-date member has or accepts a value that a purged tombstone deleted. | 5 |
-//! | | `expired` | Values expire at an agreed time, and never before they are written. | 1, 2 |
+//! | | `expired` | Values expire at an agreed time. A new value is never already expired. | 1, 2 |
 //! | `membership` | `roster` | An eviction has the promises of a majority, and member names are unique. | |
 //! | `responses` | `knowing` | A node that started without its data catches up before it serves. | |
 //! | | `shown` | A quorum read reflects each write whose copies overlap with every read quorum. | 9 |
@@ -167,7 +167,7 @@ mod tests {
         let mut world = two_member_world();
         let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
         assert_eq!(violation_text(&world), "");
-        world.merge(HOST, 1, &[(key(1), entry_with_value(dot, "another"))]);
+        world.merge(HOST, /* op */ 1, &[(key(1), entry_with_value(dot, "another"))]);
         assert!(violation_text(&world).contains("different value"), "{}", violation_text(&world));
     }
 
@@ -276,8 +276,8 @@ mod tests {
     fn detects_fewer_copies_than_acknowledged() {
         let mut world = two_member_world();
         let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
-        // `HowMany` is the size of the write quorum.
         let data_loss_count = 0;
+        // `HowMany` is the size of the write quorum.
         let expectation = world.replication_expectation(HOST, dot, HowMany::All, data_loss_count).unwrap();
         world.check_reported_replica_count(HOST, &key(1), &expectation, Ok(()));
         assert_eq!(violation_text(&world), "");
@@ -317,7 +317,7 @@ mod tests {
             let mut world = two_member_world();
             // `If-None-Match` needs the absent key 0, and `If-Match` needs the existing key 1.
             let key = key(u16::from(condition != Condition::IfNoneMatch));
-            let OpResult::Read(_, context_token) = world.get(HOST, &key, true) else {
+            let OpResult::Read(_, context_token) = world.get(HOST, &key, /* all_siblings */ true) else {
                 panic!("expected a read result")
             };
             let options = Some(RequestOptions {

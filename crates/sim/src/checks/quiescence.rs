@@ -4,7 +4,8 @@
 //! The *watermark* is the time up to which every member has every write, so older tombstones can be
 //! garbage-collected. A node is *behind* if it may lack data, and it does not serve clients until it has
 //! caught up. A *dot* is the unique ID of a write. The *ledger* is the simulator's record of every write. A
-//! write is *lost* if faults destroyed it, and a member is *lost* if it will never return.
+//! write is *lost* if faults destroyed it (`is_loss_expected`), and a member is *lost* if it will never
+//! return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -61,8 +62,8 @@ impl World {
                 }
             }
             let verify_gc = |world: &Self, targets: &mut Option<GcTargets>| {
-                let current = targets.take().filter(|current| !world.targets_are_stale(current));
-                let targets = targets.insert(current.unwrap_or_else(|| world.gc_targets()));
+                let reusable = targets.take().filter(|previous| !world.targets_are_stale(previous));
+                let targets = targets.insert(reusable.unwrap_or_else(|| world.gc_targets()));
                 if world.core_config.gc_enabled { world.verify_gc_complete(targets) } else { Ok(()) }
             };
             let convergence = self.convergence();
@@ -210,9 +211,9 @@ impl World {
             {
                 return Ok(());
             }
-            // The node may have been removed from the cluster and then restored from a backup that predates
-            // its admission. Such a node reports that it was removed, and waits for an operator to clear its
-            // data directory.
+            // The joining node may have been removed from the cluster and then restored from a backup that
+            // predates its admission. Such a node reports that it was removed, and waits for an operator to
+            // clear its data directory.
             let node = host.disk.files.borrow().node_id;
             if node.is_some_and(|node| meta.membership.may_have_been_removed(node)) {
                 return Ok(());
@@ -222,7 +223,7 @@ impl World {
             // Find the members that could vote for an eviction that `meta.node` coordinates. Two kinds of
             // member cannot:
             //
-            // - A member that has promised (durably voted) to evict `meta.node` itself. If the node that
+            // - A member that has promised (durably voted) to evict that coordinator. If the node that
             //   requested the vote has lost its disk, the promise remains until an operator retries the
             //   eviction on another member.
             // - A member that two clusters admitted, and that joined the other cluster.
@@ -236,7 +237,7 @@ impl World {
             let watermark = meta.stability.watermark;
             let is_added_up_to_watermark =
                 |id: &NodeId| meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
-            // A member that was added after the watermark can be established too, if anti-entropy sessions
+            // A member whose addition is above the watermark can be established too, if anti-entropy sessions
             // have shown that all members know it.
             let is_established =
                 |id: &NodeId| is_added_up_to_watermark(id) || core.established_members().contains(id);

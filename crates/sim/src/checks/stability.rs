@@ -7,7 +7,7 @@
 //!   member's data. Nodes *publish* (gossip) the vector periodically. A node's *own component* is the time up
 //!   to which it claims to have its own writes.
 //! - A *dot* is the unique id of a write. An entry's context *covers* the dots that the entry has seen.
-//! - The *watermark* is the time up to which every member knows every write. Older tombstones can be purged.
+//! - The *watermark* is the time up to which every member has every write. Older tombstones can be purged.
 //! - The *expiry horizon* is the time up to which expired values can be removed.
 //! - A node is *behind* if it may lack data that the other members rely on. Otherwise it is *caught up*.
 //! - A node is *unvalidated* (`unvalidated_limit` is `Some`) from its start until an anti-entropy session
@@ -149,7 +149,7 @@ impl World {
             let writes =
                 history.writes.iter().skip(start_index).take_while(|acquired| acquired.acquired_at <= to);
             for acquired in writes.filter(|acquired| acquired.lost_at.is_none_or(|lost_at| to < lost_at)) {
-                // The engine is about to be recreated, so there is no data to check.
+                // If the storage engine's directory was lost, there is no data to check.
                 let Some(sim_host) = self.hosts.get(&host).filter(|sim_host| sim_host.disk.engine.is_some())
                 else {
                     return;
@@ -172,7 +172,8 @@ impl World {
         self.record_check("vector", result);
     }
 
-    /// Returns whether `entry` covers the write, or the write may legitimately be missing.
+    /// Returns whether `entry` covers the write, or the write may legitimately be missing. For example, a
+    /// fault may have destroyed the write (it is *exempt*), or it may have expired (it is *settled*).
     fn is_covered_or_may_be_missing(
         &self,
         meta: &Meta,
@@ -203,7 +204,7 @@ impl World {
 
 // The `watermark` check: a node's watermark never decreases, even across crashes. A node that is caught up
 // must meet two more conditions. Its watermark is at or below its *stable time* (the smallest component of
-// its vector), and it knows every write at or below the watermark.
+// its vector), and it has seen every write at or below the watermark.
 
 impl World {
     /// Checks the change of the watermark from the persisted metadata `previous` to `current`.
@@ -231,7 +232,7 @@ impl World {
         self.record_check("watermark", result);
     }
 
-    /// Verifies that the host knows every acknowledged write with a timestamp above `from` and at or below
+    /// Verifies that the host has seen every acknowledged write with a timestamp above `from` and at or below
     /// `to`.
     fn verify_writes_known(&self, host: HostId, meta: &Meta, from: Hlc, to: Hlc) -> Result<(), String> {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return Ok(()) };

@@ -64,7 +64,7 @@ pub struct Story {
 /// Returns an error if an invariant check fails or the servers do not converge.
 pub fn run_story(seed: u64) -> Result<Story, Violation> {
     let mut core = CoreConfig { fanout: 1, ..CoreConfig::default() };
-    // A longer interval lets the rumors finish before the first anti-entropy session starts.
+    // Anti-entropy runs less often than usual, so that the rumors finish before the first session starts.
     core.sessions.interval = Duration::from_secs(3);
     let config = ClusterConfig {
         nodes: SERVERS,

@@ -62,7 +62,7 @@ impl World {
     }
 
     /// Flips one bit in a stored record. `record_permille` selects the record by its position among all
-    /// records, in thousandths. The fault ends after `detected_after`.
+    /// records, in thousandths. A scrub of the store runs after `detected_after`.
     pub(crate) fn inject_bit_rot(
         &mut self,
         id: HostId,
