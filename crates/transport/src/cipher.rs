@@ -102,7 +102,7 @@ struct ReplayState {
 
 /// The state that the cipher needs to send packets to one peer.
 pub(crate) struct CipherPeerState {
-    /// The addresses to which this node sends the peer's packets. The peer may listen on only one of them.
+    /// The addresses to which this node sends the peer's packets. Possibly only one of them reaches it.
     addresses: Vec<SocketAddr>,
     /// The peer's last reported clock value, and the local time at which that value arrived.
     last_reported_clock: Option<(u64, Instant)>,
@@ -118,8 +118,8 @@ pub(super) struct OpenedPacket {
     pub payload: Option<Bytes>,
     /// The packets to send in response, with their destinations.
     pub replies: Vec<(SocketAddr, Vec<u8>)>,
-    /// Whether the packet was too old, was addressed to another node, or was sealed for this node before its
-    /// last restart.
+    /// Whether the packet was stale: too old, or sealed for this node before its last restart. Also set if
+    /// the packet was addressed to another node.
     pub stale: bool,
 }
 

@@ -35,7 +35,8 @@ impl Store {
     pub(super) fn append_to_change_log(&self, txn: &WriteTxn<'_>, write_count: u64, last_seq: Seq) {
         let base_seq = last_seq.0.saturating_sub(write_count);
         let changed_keys = txn.changes.iter().filter_map(|change| {
-            // A write that left the siblings unchanged has no offset and is not logged.
+            // The offset is the write's position in the transaction. It is `None` if the write left the
+            // siblings unchanged, and such a write is not logged.
             let offset = change.change_log_offset?;
             Some((Seq(base_seq + offset + 1), change.key.as_bytes()))
         });

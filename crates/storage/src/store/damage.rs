@@ -51,7 +51,8 @@ pub enum DataLoss<'a> {
 }
 
 impl DataLoss<'_> {
-    /// The message that reports missing records ([`DataLoss::Gap`]) to operators.
+    /// The message that reports missing records ([`DataLoss::Gap`]) to operators. The runbook quotes it. It
+    /// means that the checksum of the records on disk differs from the saved checksum.
     pub const GAP_MESSAGE: &'static str =
         "records are missing: those on disk do not add up to their checksum";
 }
@@ -117,6 +118,7 @@ impl Store {
     /// recovery remains possible.
     pub(super) fn stop_for_damage(&self, reason: &str) -> StoreError {
         let first_reason = self.stop_state.reason.get_or_init(|| {
+            // The runbook quotes this message, which means that the store now rejects all writes.
             tracing::error!(reason, "the store stops writing");
             reason.into()
         });

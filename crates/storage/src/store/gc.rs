@@ -78,6 +78,7 @@ struct IndexedRecord {
     token: u64,
     engine_key: Box<[u8]>,
     loaded: LoadedRecord,
+    /// A summary of `loaded`, for the write that replaces or removes it.
     previous: PreviousRecord,
 }
 
@@ -86,9 +87,11 @@ impl Store {
     /// `gc_bounds`.
     ///
     /// A tombstone is collected if the newest timestamp in its causal context is at or below the watermark.
-    /// It stays on disk. An entry is removed if all of its writes have expired at the horizon. Other entries
-    /// only lose their expired siblings. A call processes at most `limit` entries (but at least one) and
-    /// releases the write lock between batches. Repeat the call until the result is `done`.
+    /// The tombstone stays on disk. An entry is removed if every write that it has seen, even a replaced one,
+    /// has expired at the horizon. Other entries only lose their expired siblings.
+    ///
+    /// A call processes at most `limit` entries (a limit of 0 is treated as 1), and releases the write lock
+    /// between batches. Repeat the call until the result is `done`.
     ///
     /// The bounds never decrease, so passing lower bounds has no effect. Merges use the new bounds
     /// immediately, even before collection is done (see [`Store::merge`]). A merge may then deliver a

@@ -7,7 +7,7 @@ use model::Hlc;
 /// The times up to which garbage can be collected. Neither time ever decreases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GcBounds {
-    /// The time up to which every member knows every write. A tombstone is no longer needed once all
+    /// The time up to which every member has every write. A tombstone is no longer needed once all
     /// timestamps in its causal context are at or below this time.
     pub watermark: Hlc,
     /// The expiry horizon. All members agree that this time has passed, so values that expire at or before it

@@ -10,10 +10,8 @@ use std::ops::{Bound, ControlFlow};
 use super::{GcCursor, Store, StoreError, StoreState, record};
 use crate::engine::{Space, ValuePart};
 
-/// The minimum number of entries by which a write advances a resize. The tree grows again only after the key
-/// count has doubled, which takes one write per existing entry. So if each write processes more than one
-/// entry, a resize finishes before the next is due. Processing an entry costs about as much as the write's
-/// own bookkeeping.
+/// The minimum number of entries that one transaction processes while the tree is resizing. Processing an
+/// entry costs about as much as a write's own bookkeeping.
 const RESIZE_ENTRIES_PER_TXN_MIN: usize = 8;
 /// The maximum number of entries that one transaction processes while the tree is resizing.
 const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
@@ -21,6 +19,9 @@ const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
 pub(super) const RESIZE_ENTRIES_PER_STEP: usize = 512;
 
 /// Returns how many entries the resize processes after a transaction with `write_count` changes.
+///
+/// The tree grows again only after the key count has doubled, which takes one write per existing entry. Each
+/// write processes several entries, so a resize finishes before the next one is due.
 pub(super) fn resize_entries_per_txn(write_count: usize) -> usize {
     (write_count * 4).clamp(RESIZE_ENTRIES_PER_TXN_MIN, RESIZE_ENTRIES_PER_TXN_MAX)
 }
@@ -78,7 +79,7 @@ impl Store {
         let finished = state
             .tree
             .resize_step(digests, next_token)
-            .map_err(|error| self.stop_for_failure(&format!("the tree cannot grow: {error}")))?;
+            .map_err(|error| self.stop_for_failure(&format!("the tree cannot be resized: {error}")))?;
         Ok(!finished || state.tree.should_grow() || (can_shrink && state.tree.should_shrink()))
     }
 

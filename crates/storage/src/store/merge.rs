@@ -12,14 +12,15 @@ use crate::engine::{Space, ValuePart};
 use crate::store::txn::{PreviousRecord, WriteTxn};
 use crate::store::{GcCursor, LoadedRecord, Seq, Store, StoreError, WriteCount};
 
-/// The maximum number of entries per transaction. A client's write may have to wait for one transaction.
+/// The maximum number of entries per transaction. A transaction holds the write lock, so this limits how long
+/// a merge can delay a client's write.
 const ENTRIES_PER_TXN: usize = 128;
 /// The approximate maximum size of the entries in one transaction. A single entry may exceed it.
 const BYTES_PER_TXN: usize = 256 << 10;
 /// A batch with at least this many entries defers its updates to the ordered index of keys (see the
 /// `key_index` module).
 const DEFER_KEY_INDEX_ENTRIES_MIN: usize = 256;
-/// The maximum number of reads of absent keys that `Lookahead` lets pass before it seeks again.
+/// The longest backoff of [`Lookahead`]: the number of reads that find no record before it seeks again.
 const LOOKAHEAD_BACKOFF_MAX: u32 = 64;
 
 /// The result of merging a batch.
@@ -71,7 +72,7 @@ impl Store {
     /// batch order. The fastest input is a batch of hundreds of entries in token order.
     ///
     /// Two timestamps decide what counts as garbage. The *horizon* is the time up to which the cluster agrees
-    /// that values have expired. The *watermark* is the time up to which every member knows every write.
+    /// that values have expired. The *watermark* is the time up to which every member has every write.
     ///
     /// - Siblings that expire at or before the horizon are dropped.
     /// - An entry in which every write has expired is ignored if the key has no stored entry. Otherwise its

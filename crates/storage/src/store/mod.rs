@@ -9,7 +9,7 @@
 //! or a damaged record, the store *stops*: it rejects all further writes. After an orderly shutdown (a *clean
 //! stop*) it is *closed* instead.
 //!
-//! The *watermark* is the time up to which every member knows every write. Tombstones at or below it are
+//! The *watermark* is the time up to which every member has every write. Tombstones at or below it are
 //! garbage-collected.
 //!
 //! | file | contents |

@@ -35,7 +35,7 @@ pub struct StoreSnapshot<'a> {
     id: SnapshotId,
 }
 
-/// A `SnapshotEntry` together with its stored value, if that is available.
+/// One key of a snapshot, with its digest and, if available, its entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotRow {
     /// The key's token.
@@ -215,8 +215,9 @@ impl StoreSnapshot<'_> {
         ReadLimits { part, rows_max, bytes_max }: ReadLimits,
         visit: &mut dyn FnMut(CurrentRow<'_>),
     ) -> Result<u64, SnapshotError> {
-        let (mut row_count, mut bytes, mut current_token, mut last_scanned_token, mut found_truncated_record) =
-            (0, 0, None, last_token, false);
+        let (mut row_count, mut bytes) = (0, 0);
+        let (mut current_token, mut last_scanned_token) = (None, last_token);
+        let mut found_truncated_record = false;
         let after_key = after.map(|(token, key)| record::engine_key(token, key));
         let first_key = record::token_lower_bound(first_token);
         let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);

@@ -369,7 +369,7 @@ pub(super) struct IndexTimes {
     /// The entry's next expiry, if it has one.
     pub(super) expiry: Option<Hlc>,
     /// For a tombstone, the newest timestamp in its context. The tombstone is garbage-collected once every
-    /// member knows every write up to this time.
+    /// member has every write up to this time.
     pub(super) gc_time: Option<Hlc>,
 }
 

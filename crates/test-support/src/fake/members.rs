@@ -91,7 +91,7 @@ pub(crate) fn isolated_warning() -> Warning {
     Warning {
         kind: WarningType::Isolated.name().into(),
         since: Some(UnixMillis(1_700_000_000_000)),
-        detail: "This node has met no other member: b does not answer.".into(),
+        detail: "This node cannot reach any other member: b does not answer.".into(),
     }
 }
 

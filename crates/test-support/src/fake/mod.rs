@@ -196,7 +196,7 @@ fn leave_view(state: LeaveState) -> Leave {
         node: "a".into(),
         node_id: NodeId(1),
         state,
-        detail: "It waits for b to answer.".into(),
+        detail: "Waiting for b to respond.".into(),
         waits_for: vec!["b".into()],
         // The number of keys that may exist only on this node.
         keys_alone: Some(7),
@@ -400,7 +400,7 @@ impl AdminService for FakeService {
     async fn evict(&self, member: String, force: bool) -> Result<EvictionView, ServiceError> {
         self.start_call().await?;
         if !force {
-            let detail = format!("{member} answers. Stop it first.");
+            let detail = format!("{member} is still reachable. Stop it first.");
             return Err(ServiceError::AdminActionRefused { kind: RefusalKind::MemberReachable, detail });
         }
         Ok(EvictionView {

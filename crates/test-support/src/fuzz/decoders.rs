@@ -28,6 +28,7 @@ pub fn decoders(data: &[u8]) {
             // such a frame, so it is skipped.
             let Ok(encoded) = wire::encode(&frame) else { return };
             assert_eq!(wire::decode(&encoded).as_ref(), Ok(&frame));
+            // A receiver may decode a data frame's payload early. That must not change the frame's encoding.
             assert_eq!(wire::encode(&frame.into_unpacked()), Ok(encoded));
         }
         Some("join-request") => {
