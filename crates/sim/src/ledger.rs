@@ -195,9 +195,8 @@ impl Ledger {
             let Some(write) = self.writes.get(&dot).filter(|_| visited.insert(dot)) else { continue };
             // The first visited write is the original one, and all later ones are its successors.
             let is_exempt_successor = visited.len() > 1 && write.is_exempt_from_checks();
-            let has_no_live_value =
-                write.value_hash.is_none() || self.is_expired(write) || is_exempt_successor;
-            if (has_no_live_value && dot.hlc <= watermark) || (visited.len() > 1 && is_covered(dot)) {
+            let leaves_no_value = write.value_hash.is_none() || self.is_expired(write) || is_exempt_successor;
+            if (leaves_no_value && dot.hlc <= watermark) || (visited.len() > 1 && is_covered(dot)) {
                 return true;
             }
             if visited.len() == 1 && self.is_expired(write) {

@@ -81,7 +81,7 @@ impl World {
         };
         let engine = Arc::clone(host.disk.engine.get_or_insert_with(|| Arc::new(new_engine())));
         let (files, wall_clock, address) = (host.disk.files.clone(), host.wall_clock, host.address.clone());
-        let Some(store) = self.open_store(id, &mut meta, engine.clone()) else { return };
+        let Some(store) = self.open_store_or_exit(id, &mut meta, engine.clone()) else { return };
         let clock = NodeClock::start(files);
         // Taking the first timestamp persists an upper bound for the clock (its *reservation*), which can
         // fail.
@@ -136,7 +136,12 @@ impl World {
     /// Opens the store and drops its corrupted records. The new incarnation has a new writer ID, so the
     /// version vectors of its writes do not include the lost writes. Peers therefore send the lost writes
     /// again instead of treating them as superseded.
-    fn open_store(&mut self, id: HostId, meta: &mut Meta, engine: Arc<MemoryEngine>) -> Option<Store> {
+    fn open_store_or_exit(
+        &mut self,
+        id: HostId,
+        meta: &mut Meta,
+        engine: Arc<MemoryEngine>,
+    ) -> Option<Store> {
         let is_disk_full = self.hosts.get(&id).is_some_and(|host| host.disk.files.borrow().is_full);
         let (mut corrupt_count, rules) = (0, self.core_config.rules);
         let mut record_data_loss = |updated: &mut Meta| {

@@ -114,7 +114,7 @@ impl<E: Engine + 'static> Drop for WriteBuffer<E> {
 }
 
 impl BufferState {
-    fn push(&mut self, sealed_batch: SealedBatch) {
+    fn push_sealed(&mut self, sealed_batch: SealedBatch) {
         self.sealed.push_back(Arc::new(sealed_batch));
         self.sealed_count += 1;
     }
@@ -123,7 +123,7 @@ impl BufferState {
     fn seal_active(&mut self) {
         if !self.active.batches.is_empty() {
             let batch = self.active.take();
-            self.push(SealedBatch::new(batch));
+            self.push_sealed(SealedBatch::new(batch));
         }
     }
 
@@ -211,7 +211,7 @@ impl<E: Engine> Shared<E> {
         };
         state.is_applying = true;
         drop(state);
-        self.free_disk_space_for(sealed_batch.bytes);
+        self.release_reserve_if_needed(sealed_batch.bytes);
         let result = catch_panic("write", || self.engine.apply(&sealed_batch.batch));
         let mut state = self.lock();
         state.is_applying = false;
@@ -236,7 +236,7 @@ impl<E: Engine> Shared<E> {
 
     /// Releases reserved disk space if a write of `bytes` needs it. This must happen before the write,
     /// because the store accepts no more writes once one has failed.
-    fn free_disk_space_for(&self, bytes: usize) {
+    fn release_reserve_if_needed(&self, bytes: usize) {
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes as u64);
         }
@@ -367,7 +367,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
             return Ok(());
         }
         state.seal_active();
-        sealed_batch.into_iter().for_each(|sealed_batch| state.push(sealed_batch));
+        sealed_batch.into_iter().for_each(|sealed_batch| state.push_sealed(sealed_batch));
         self.shared.full.store(state.backlog_reaches_limit(), Ordering::Relaxed);
         drop(state);
         self.shared.work_available.notify_one();
@@ -380,7 +380,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         let up_to = state.sealed_count;
         drop(state);
         self.shared.apply_up_to(up_to)?;
-        self.shared.free_disk_space_for(0);
+        self.shared.release_reserve_if_needed(0);
         self.shared.engine.flush().inspect_err(|error| self.shared.fail(self.shared.lock(), error))
     }
 

@@ -110,13 +110,13 @@ fn delete_of_old_value(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), 1, "value", None)?;
     let write_time = world.last_write_time(h(1), 1);
     let watermark_passed = |world: &World| {
-        world.watermark_in_core(h(1)) > write_time && world.watermark_in_core(h(2)) > write_time
+        world.current_watermark(h(1)) > write_time && world.current_watermark(h(2)) > write_time
     };
     if !world.run_until(secs(60), watermark_passed)? {
         return world.scenario_error("the watermark did not pass the write");
     }
-    let previous_watermark = world.watermark_in_core(h(1));
-    world.run_until(secs(60), |world| world.watermark_in_core(h(1)) > previous_watermark)?;
+    let previous_watermark = world.current_watermark(h(1));
+    world.run_until(secs(60), |world| world.current_watermark(h(1)) > previous_watermark)?;
     world.inject(&Fault::Partition { group: vec![h(1)], one_way: false, duration: secs(12) });
     if let OpResult::Refused(reason) = world.delete(h(1), &key(1), None) {
         return world.scenario_error(&reason);
@@ -167,7 +167,7 @@ fn continuous_writes(world: &mut World) -> Result<(), Violation> {
         }
     }
     let watermark_passed =
-        world.watermark_in_core(h(1)) > first_write_time && world.watermark_in_core(h(2)) > first_write_time;
+        world.current_watermark(h(1)) > first_write_time && world.current_watermark(h(2)) > first_write_time;
     let elapsed_secs = (world.now() - started_at).as_secs();
     let result = if watermark_passed {
         Ok(())
@@ -188,7 +188,7 @@ fn advance_watermark_past_write(world: &mut World, key_number: u16) -> Result<()
     world.sync_all_pairs(&all_hosts)?;
     world.run_past_next_publication(secs(1))?;
     world.sync_all_pairs(&all_hosts)?;
-    if all_hosts.iter().all(|host| world.watermark_in_core(*host) > write_time) {
+    if all_hosts.iter().all(|host| world.current_watermark(*host) > write_time) {
         return Ok(());
     }
     world.scenario_error("the watermark did not pass a fully replicated write")
@@ -254,7 +254,7 @@ fn delayed_session_frame(world: &mut World) -> Result<(), Violation> {
     for (a, b) in [(2, 1), (2, 3), (2, 1), (2, 3), (2, 1), (2, 3)] {
         world.run_session(h(a), h(b))?;
     }
-    if world.watermark_in_core(h(3)) <= delete_time || delete_time.millis() == 0 {
+    if world.current_watermark(h(3)) <= delete_time || delete_time.millis() == 0 {
         return world.scenario_error("the watermark did not pass the delete in time");
     }
     world.run_for(secs(15))?;
@@ -282,7 +282,7 @@ fn delayed_rumor(world: &mut World) -> Result<(), Violation> {
     for (a, b) in [(3, 1), (3, 2), (3, 1), (3, 2), (3, 1), (3, 2)] {
         world.run_session(h(a), h(b))?;
     }
-    if [h(1), h(2), h(3)].iter().any(|host| world.watermark_in_core(*host) <= delete_time) {
+    if [h(1), h(2), h(3)].iter().any(|host| world.current_watermark(*host) <= delete_time) {
         return world.scenario_error("the watermark did not pass the delete in time");
     }
     world.run_for(secs(12))?;

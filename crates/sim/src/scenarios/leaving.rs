@@ -31,7 +31,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 remaining member has the delete, and the other was partitioned. If their old summary vectors \
                 still counted, the watermark would pass the delete immediately. The tombstone would be \
                 collected, and the value would reappear.",
-        configure: with_gc_and_short_purge_grace,
+        configure: short_purge_grace_without_rumors,
         script: delete_by_removed_member,
     },
     Scenario {
@@ -46,7 +46,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         description: "A partitioned member admits a new node. The other members evict that member, and their \
                 watermark passes the time of the admission. If the new node remained a member, the others \
                 would overwrite its values without having seen them.",
-        configure: with_gc,
+        configure: gc_without_rumors,
         script: orphan_reaches_cluster_after_partition,
     },
     Scenario {
@@ -54,7 +54,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         description: "A partitioned member admits a new node and is then evicted. The new node later \
                 contacts its seed to find the other members. If the seed admitted it again, its earlier \
                 writes would be treated as if they were made after that second admission.",
-        configure: with_gc,
+        configure: gc_without_rumors,
         script: orphan_contacts_seed,
     },
     Scenario {
@@ -62,7 +62,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         description: "One of three members is partitioned and admits two new nodes, which gives its side \
                 three of five members. If the new nodes could form a majority, each side would evict the \
                 other's members, and the merged membership would contain none of the original three.",
-        configure: with_gc,
+        configure: gc_without_rumors,
         script: majority_of_new_members,
     },
     Scenario {
@@ -79,18 +79,18 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 that write. A client reads at one of them and uses the context token at the evicted node, \
                 which does not know of its eviction. If that node trusted the token's watermark, the client \
                 would overwrite a value that it never saw.",
-        configure: with_gc,
+        configure: gc_without_rumors,
         script: context_token_used_at_removed_member,
     },
 ];
 
-fn with_gc(config: &mut SimConfig) {
+fn gc_without_rumors(config: &mut SimConfig) {
     without_rumors(config);
     config.core.gc_enabled = true;
 }
 
-fn with_gc_and_short_purge_grace(config: &mut SimConfig) {
-    with_gc(config);
+fn short_purge_grace_without_rumors(config: &mut SimConfig) {
+    gc_without_rumors(config);
     config.core.purge_grace = secs(1);
 }
 
@@ -353,7 +353,7 @@ mod tests {
     #[test]
     fn context_token_from_force_evicted_member_does_not_overwrite_unseen_value() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
-        with_gc(&mut config);
+        gc_without_rumors(&mut config);
         let mut world = World::new(&config);
         let mut scenario = || {
             let context_token = world.context_token_covering_unreplicated_write()?;

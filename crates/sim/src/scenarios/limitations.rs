@@ -43,7 +43,7 @@ fn restored_members_remove_newer_member_after_one_minute_of_silence() {
     let write_time = world.restore_two_hosts_from_old_backups(secs(150)).unwrap();
     world.run_for(secs(140)).unwrap();
     // The watermark should have advanced without host 3.
-    assert!(world.watermark_in_core(h(1)) >= write_time, "the watermark still waits for host 3");
+    assert!(world.current_watermark(h(1)) >= write_time, "the watermark still waits for host 3");
     world.run_for(secs(60)).unwrap();
     // Hosts 1 and 2 do not know host 3, although their watermark has passed the time at which it joined. They
     // therefore treat it as removed. Before the restore, host 3 had verified that it was in sync with them.

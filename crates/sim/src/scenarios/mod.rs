@@ -331,7 +331,7 @@ impl World {
 
     /// Returns the watermark that the host's protocol state machine has computed. Compare
     /// `watermark_in_store`.
-    fn watermark_in_core(&self, host: HostId) -> model::Hlc {
+    fn current_watermark(&self, host: HostId) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|host| host.member());
         member.map_or(model::Hlc::ZERO, |member| member.core.meta().stability.watermark)
     }

@@ -149,7 +149,7 @@ fn restored_node_whose_vector_looks_complete(world: &mut World) -> Result<(), Vi
     world.sync_all_pairs(&all_hosts)?;
     world.run_past_next_publication(secs(1))?;
     world.sync_all_pairs(&all_hosts)?;
-    if world.watermark_in_core(h(1)) < write_time {
+    if world.current_watermark(h(1)) < write_time {
         return world.scenario_error("the watermark did not pass the write");
     }
     world.inject(&Fault::Restore { host: h(2), downtime: Duration::from_millis(100) });
@@ -160,7 +160,7 @@ fn restored_node_whose_vector_looks_complete(world: &mut World) -> Result<(), Vi
     world.handle_core_event(h(2), Event::RepairRequest { peer });
     // The node serves immediately if the rule is disabled, and otherwise once it has caught up.
     let is_serving_with_new_watermark =
-        |world: &World| world.watermark_in_core(h(2)) >= write_time && world.accepts_writes(h(2));
+        |world: &World| world.current_watermark(h(2)) >= write_time && world.accepts_writes(h(2));
     if !world.run_until(secs(5), is_serving_with_new_watermark)? {
         return world.scenario_error("the restored node did not start serving");
     }
@@ -193,7 +193,7 @@ fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation
     world.handle_core_event(h(1), Event::RepairRequest { peer });
     // Host 1 overwrites the key as soon as it receives the write or its watermark passes the write.
     let should_overwrite = |world: &World| {
-        world.watermark_in_core(h(1)) >= write_time || world.last_write_time(h(1), 1) >= write_time
+        world.current_watermark(h(1)) >= write_time || world.last_write_time(h(1), 1) >= write_time
     };
     world.run_until(secs(5), should_overwrite)?;
     world.put_acked(h(1), 1, "after", None)?;
@@ -237,7 +237,7 @@ mod tests {
             // move host 2's watermark past the write.
             world.run_past_next_publication(secs(1))?;
             world.run_past_next_publication(secs(1))?;
-            assert!(world.watermark_in_core(h(2)) < write_time, "the watermark passed an unreplicated write");
+            assert!(world.current_watermark(h(2)) < write_time, "the watermark passed an unreplicated write");
             world.run_session(h(2), h(1))?;
             world.restart_with_automatic_sessions()
         };
@@ -254,7 +254,7 @@ mod tests {
             let write_time = world.restore_two_hosts_from_old_backups(secs(40))?;
             world.run_for(secs(38))?;
             assert!(
-                world.watermark_in_core(h(1)) < write_time && world.watermark_in_core(h(2)) < write_time,
+                world.current_watermark(h(1)) < write_time && world.current_watermark(h(2)) < write_time,
                 "the watermark passed a write that only h3 has"
             );
             world.run_for(secs(40))?;
@@ -289,7 +289,7 @@ mod tests {
             world.wait_until_serving(&[h(1), h(3)])?;
             world.run_for(secs(30))?;
             assert!(
-                world.watermark_in_core(h(1)) < write_time && world.watermark_in_core(h(3)) < write_time,
+                world.current_watermark(h(1)) < write_time && world.current_watermark(h(3)) < write_time,
                 "the watermark passed a write that only h2 has"
             );
             world.run_for(secs(40))?;
