@@ -36,7 +36,8 @@ pub(crate) struct LedgerWrite {
     pub(crate) is_loss_expected: bool,
     /// Whether a node moved the write from its store to a quarantine file, which operators can inspect.
     pub(crate) quarantined: bool,
-    /// Whether the write was removed by a delete that created no dot.
+    /// Whether the write was removed by a delete that created no dot. Such a delete is not in the ledger, so
+    /// it cannot appear in `replaced_by`.
     pub(crate) deleted_without_dot: bool,
     /// Whether the write is allowed to reappear after it was replaced or lost. See
     /// `Ledger::allow_resurrection`.
@@ -72,14 +73,15 @@ pub(crate) struct Ledger {
     pub(crate) last_hlc_by_writer: BTreeMap<WriterId, Hlc>,
     pub(crate) last_hlc_by_node: BTreeMap<NodeId, Hlc>,
     pub(crate) acked_deletes: Vec<AckedDelete>,
-    /// The deletes that are not acknowledged yet, by write ID.
+    /// The deletes that are not acknowledged yet, by request number (see `World::last_write_id`).
     pub(crate) pending_deletes: BTreeMap<u64, AckedDelete>,
     /// Every persisted vote (a *promise*) for the eviction of a member, as `(voter, target, evictor)`.
     pub(crate) promises: BTreeSet<(NodeId, NodeId, NodeId)>,
     /// For each member, the latest time at which it *published* (gossiped) its replication progress.
     pub(crate) published_times: BTreeMap<(ClusterId, NodeId), Hlc>,
-    /// The expiry horizon that the members of each cluster have agreed on.
+    /// For each cluster, the highest valid expiry horizon so far, and the limits on how far it may advance.
     pub(crate) horizon_limits: BTreeMap<ClusterId, HorizonLimits>,
+    /// The dots that each member has acquired over time.
     pub(crate) histories: MemberHistories,
     /// The merged contexts of the tombstones that have been purged from at least one disk.
     pub(crate) purged_contexts: BTreeMap<(ClusterId, Key), Context>,
@@ -180,14 +182,15 @@ impl Ledger {
         false
     }
 
-    /// Returns whether a node may legitimately have no trace of a write. The *successors* of a write are the
-    /// writes that replaced it, directly or transitively. The result is true if one of these holds:
+    /// Returns whether a write is *settled*, which means that a node may legitimately have no trace of it.
+    /// The *successors* of a write are the writes that replaced it, directly or transitively. A write is
+    /// settled if one of these holds:
     ///
     /// - Its value has expired.
     /// - It is a delete at or below `watermark`.
     /// - A successor at or below `watermark` is a delete, has expired, or is exempt (see
     ///   `is_exempt_from_checks`).
-    /// - `is_covered` returns `true` for a successor.
+    /// - The node has seen a successor. `is_covered` tells whether the node's version vector covers a dot.
     pub(crate) fn is_settled(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
         let mut stack = vec![dot];
         let mut visited = BTreeSet::new();

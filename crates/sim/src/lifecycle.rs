@@ -1,8 +1,10 @@
 //! The lifecycle of a simulated node: starting, stopping and crashing.
 //!
-//! An incarnation is one run of a member under one writer ID. It ends when the process exits or finds a
-//! corrupted record. A host's `epoch` increases whenever a process or an incarnation starts or ends. The
-//! simulator drops events that were scheduled in an earlier epoch.
+//! An *incarnation* is one run of a member. It is identified by a *writer ID*, under which its writes appear
+//! in version vectors. An incarnation ends when the process exits or finds a corrupted record.
+//!
+//! A host's `epoch` increases whenever a process or an incarnation starts or ends. The simulator drops events
+//! that were scheduled in an earlier epoch.
 
 use std::io;
 use std::rc::Rc;
@@ -172,7 +174,8 @@ impl World {
         Some(store)
     }
 
-    /// Starts a new incarnation on every host whose store stopped only because of corrupted records.
+    /// Starts a new incarnation on every host whose store has stopped after finding a corrupted record. Skips
+    /// stores whose engine has failed.
     pub(crate) fn recover_corrupted_stores(&mut self) {
         if !self.store_stopped.swap(false, Ordering::Relaxed) {
             return;
@@ -238,6 +241,7 @@ impl World {
         }
         self.trace.log(self.now, || format!("{id} stops"));
         self.flush_now(id);
+        // Gossip one last batch of recent writes.
         self.deliver_written_keys(id, WrittenKeys::take_newest);
         self.handle_core_event(id, Event::Stop);
         self.flush_now(id);

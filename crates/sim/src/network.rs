@@ -117,8 +117,8 @@ impl Network {
         }
     }
 
-    /// Creates a network with one random number generator per sender instead of one per path, for large
-    /// clusters.
+    /// Creates a network with one random number generator per sender instead of one per path. A large
+    /// cluster has too many paths for each to have its own.
     pub(crate) fn with_rng_per_sender(config: NetworkConfig, rng_source: RngSource) -> Self {
         Self { uses_rng_per_sender: true, ..Self::new(config, rng_source) }
     }

@@ -90,8 +90,8 @@ impl Plan {
         let hosts = random_hosts(host_count, &mut rng);
         let mut ops = random_workload(host_count, end, &mut rng_source.derive("clients", [0, 0]));
         if options.use_request_options {
-            // Labels such as "terms" only select a random stream. Renaming one would change the plan of every
-            // seed.
+            // "terms" names the random stream for request options. Like the other labels passed to `derive`,
+            // it is a hash input, so renaming it would change the plan of every seed.
             options::add_request_options(host_count, end, &mut ops, &mut rng_source.derive("terms", [0, 0]));
         }
         let mut bulk_rng = rng_source.derive("bulk", [0, 0]);
@@ -158,8 +158,8 @@ fn random_network(rng: &mut StdRng) -> NetworkConfig {
     }
 }
 
-/// Generates the hosts. They start within a few seconds of each other. Some runs add a host that starts
-/// later, and that host sometimes reuses another node's name.
+/// Generates the hosts. They start within a few seconds of each other, and use each other as seed nodes. Some
+/// runs add a host that starts later, and that host sometimes reuses another node's name.
 fn random_hosts(host_count: u16, rng: &mut StdRng) -> Vec<(HostId, HostSettings, Duration)> {
     let seeds = |own_id: u16| {
         (1..=host_count).filter(move |id| *id != own_id).map(|id| crate::world::seed_name(HostId(id)))
@@ -478,6 +478,7 @@ fn random_fault(
 ) -> Fault {
     let host = HostId(rng.random_range(1..=host_count));
     let other_host = HostId(rng.random_range(1..=host_count));
+    // The unflushed writes that survive a crash. The length of a `Prefix` is in thousandths.
     let surviving_writes = match rng.random_range(0..3) {
         0 => SurvivingWrites::Nothing,
         1 => SurvivingWrites::Prefix(rng.random_range(0..=1_000)),

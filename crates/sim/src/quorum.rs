@@ -1,5 +1,6 @@
 //! Simulates client requests that wait for other members. This mirrors the production driver's use of
-//! [`gossip::quorum`]. The *core* is a node's protocol state machine.
+//! [`gossip::quorum`]. The *core* is a node's protocol state machine. A *rumor* is a gossip message that
+//! spreads a new write.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ pub(crate) struct ReplicationTarget {
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     key: Key,
-    /// The data for checking the write's reported replica count against the disks.
+    /// What the checks need in order to verify that as many disks have the write as the response claims.
     expectation: Option<ReplicationExpectation>,
     /// The context token that the client receives if the write succeeds.
     context_token: Option<ReceivedContextToken>,
@@ -73,7 +74,7 @@ impl World {
 
     /// Starts to replicate a write that is durable at its coordinator. The write is not also gossiped as a
     /// rumor, because the replication requests already deliver it to the other members. `dot` is the ID of
-    /// the write.
+    /// the write, or `None` for a delete that needed no ID.
     pub(crate) fn start_replication(
         &mut self,
         host: HostId,

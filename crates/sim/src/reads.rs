@@ -25,7 +25,7 @@ pub(crate) struct PendingRead {
     pub(crate) expectation: crate::checks::ReadExpectation,
     /// The state of the fast path, which compares only the digests of the members' entries.
     pub(crate) digest_read: Option<PendingDigestRead>,
-    /// The parameters of the slow path, or `None` once that read has started.
+    /// The parameters of the slow path (the *full read*), or `None` once the full read has started.
     pub(crate) unstarted_full_read: Option<FullRead>,
 }
 
@@ -164,7 +164,7 @@ impl World {
     }
 
     /// Returns the time that the host's node uses to decide whether a value has expired. It depends on the
-    /// node's clock and on the *horizon*, the time up to which expired values may be garbage-collected.
+    /// node's clock and on the *expiry horizon*, the time up to which expired values can be removed.
     pub(crate) fn expiry_now_ms(&self, host: HostId) -> u64 {
         let Some(host) = self.hosts.get(&host) else { return 0 };
         let Some(member) = host.member() else { return host.wall_clock.unix_ms(self.now) };

@@ -39,7 +39,7 @@ pub(crate) struct SeedRequest {
     epoch: u64,
     /// The seed's host, or `None` if its address did not resolve.
     seed_host: Option<HostId>,
-    /// The encoded `JoinRequest`. Both purposes use this message.
+    /// The encoded `JoinRequest`. A member that only checks its seeds sends this message too.
     request: Bytes,
     purpose: SeedRequestPurpose,
 }
@@ -232,7 +232,7 @@ impl World {
         self.finish_seed_request(request_id, SeedResult::from_bytes(response));
     }
 
-    /// Fails a seed request. Does nothing if the request has already completed.
+    /// Fails a seed request that timed out or was refused. Does nothing if the request has already completed.
     pub(crate) fn handle_seed_timeout(&mut self, request_id: u64) {
         self.finish_seed_request(request_id, SeedResult::Unreachable("no answer in time".into()));
     }

@@ -157,8 +157,9 @@ pub struct World {
     pub(crate) retain_context_tokens_from_writes: bool,
     /// See [`SimConfig::disable_digest_reads`].
     pub(crate) disable_digest_reads: bool,
-    /// The context tokens of writes that are not acknowledged yet, by write ID.
+    /// The context tokens of writes that are not acknowledged yet, by request number.
     pub(crate) pending_write_tokens: BTreeMap<u64, crate::client::ReceivedContextToken>,
+    /// The request number of the most recent client write or delete.
     pub(crate) last_write_id: u64,
     /// The client requests that are waiting for other members.
     pub(crate) pending_ops: BTreeMap<ReplyId, PendingOp>,

@@ -4,7 +4,7 @@
 //! background thread while the caller continues. Small batches, such as client writes, first accumulate as
 //! *active* batches, because waking the thread would take longer than writing a small batch. Once enough
 //! active batches have accumulated, they are joined into one sealed batch. A flush also seals the active
-//! batches, and applies the result on the flushing thread.
+//! batches. It then applies the sealed batches itself, instead of waking the background thread.
 //!
 //! Reads check the buffered batches first and then the engine. A batch leaves the buffer only after it has
 //! been applied to the engine, so no read misses it. A *space* is one of the engine's keyspaces.
@@ -52,7 +52,7 @@ struct Shared<E> {
     /// Whether writers must block because of backpressure. Always false once the engine has failed. It is
     /// modified only while `state` is locked.
     full: AtomicBool,
-    /// Wakes the writer thread when a batch is sealed, or on shutdown.
+    /// Wakes the background thread when a batch is sealed, or on shutdown.
     work_available: Condvar,
     /// Notified when a sealed batch has been applied or the engine has failed.
     batch_applied: Condvar,
@@ -85,7 +85,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
         Ok(buffer)
     }
 
-    /// Creates a buffer without starting its writer thread.
+    /// Creates a buffer without starting its background thread.
     fn new(engine: E) -> WriteBuffer<E> {
         let shared = Arc::new(Shared {
             engine,
@@ -101,8 +101,8 @@ impl<E: Engine + 'static> WriteBuffer<E> {
 }
 
 impl<E: Engine + 'static> Drop for WriteBuffer<E> {
-    /// Joins the writer thread, so that the engine is closed and its directory can be reopened once this
-    /// returns.
+    /// Waits for the background thread to exit, so that the engine is closed and its directory can be
+    /// reopened once this returns.
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         state.seal_active();
@@ -234,8 +234,8 @@ impl<E: Engine> Shared<E> {
         result.map(|()| true)
     }
 
-    /// Releases reserved disk space if a write of `bytes` needs it. This must happen before the write,
-    /// because the store accepts no more writes once one has failed.
+    /// Releases reserved disk space if a write of `bytes` might not fit otherwise. This must happen before
+    /// the write, because the store accepts no more writes once one has failed.
     fn release_reserve_if_needed(&self, bytes: usize) {
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes as u64);
@@ -362,7 +362,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
             return Ok(());
         }
         self.shared.buffered_spaces.fetch_or(space_mask(batch.writes().iter()), Ordering::Release);
-        // A small batch joins the active batches. Nothing more happens until they are large enough to seal.
+        // A small batch is added to the active batches. `add` returns whether they are large enough to seal.
         if sealed_batch.is_none() && !state.active.add(batch, bytes) {
             return Ok(());
         }

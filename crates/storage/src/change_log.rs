@@ -1,5 +1,5 @@
 //! A bounded in-memory log of recently changed keys, in write order. It serves consumers such as clients that
-//! watch keys for changes.
+//! watch keys for changes. The log is a queue of *segments*, each of which holds consecutive changes.
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -83,8 +83,8 @@ impl World {
         Ok(())
     }
 
-    /// Transmits the queued frames that are ready. If there is no connection, dials the peer instead. If a
-    /// frame must wait because its data is not durable yet, requests a flush.
+    /// Transmits the queued frames whose data is durable on the sender's disk, and requests a flush if other
+    /// frames remain. If there is no connection, dials the peer instead.
     pub(crate) fn drain_queue(&mut self, host: HostId, peer: NodeId) {
         let (now, rules) = (self.now, self.core_config.rules);
         let Some(member) = self.hosts.get_mut(&host).and_then(|host| host.member_mut()) else { return };
@@ -126,7 +126,7 @@ impl World {
         }
     }
 
-    /// Drains the host's queues for all peers. Called after a flush, which may have made frames ready.
+    /// Drains the host's queues for all peers. Called after a flush, because frames may have waited for it.
     pub(crate) fn drain_all_queues(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|host| host.member()) else { return };
         let backlogged = member.outbound.iter().filter(|(_, outbound)| !outbound.queue.is_empty());

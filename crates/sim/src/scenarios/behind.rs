@@ -22,15 +22,16 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::DataLossResetsVector,
         description: "A node loses a tombstone and then syncs with the only member that still has the \
-                deleted value. If the node kept its summary vector, the other member would appear to have \
-                seen the delete. The tombstone would be garbage-collected, and the value would reappear.",
+                deleted value. If the node's summary vector still covered the delete, the other member would \
+                copy that claim without receiving the tombstone. The tombstone would be garbage-collected, \
+                and the value would reappear.",
         configure: short_purge_grace,
         script: lost_tombstone,
     },
     Scenario {
         rule: Rule::DigestKeyFromCluster,
-        description: "Two members have the same data. If each used its own digest key, their Merkle roots \
-                would never match.",
+        description: "Two members have the same data. If each hashed the data with its own secret key, their \
+                Merkle roots would never match.",
         configure: default_config,
         script: shared_digest_key,
     },
@@ -38,15 +39,16 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         rule: Rule::DataLossStartsIncarnation,
         description: "A write reaches one member, which is then partitioned. The coordinator loses the \
                 record, catches up from a member that never had it, and writes the key again. If it kept its \
-                writer ID, the second write would claim to have seen the first.",
+                writer ID, the second write's version vector would cover the first write and replace it.",
         configure: default_config,
         script: record_lost_while_running,
     },
     Scenario {
         rule: Rule::BehindNodeIgnoresRumors,
         description: "A key has an old and a new sibling, and a rumor for it reaches a joining node that \
-                knows the watermark but has no data yet. If the node accepted the rumor, it would treat the \
-                old sibling as overwritten and spread that result.",
+                knows the watermark but has no data yet. The node lacks the old sibling although it is below \
+                the watermark. If the node accepted the rumor, it would therefore treat that sibling as \
+                overwritten and spread that result.",
         configure: default_config,
         script: rumor_reaches_joining_node,
     },
@@ -132,6 +134,7 @@ fn record_lost_while_running(world: &mut World) -> Result<(), Violation> {
 
 fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
+    // "old" and "new" are both written with the context token of this value, so they become siblings.
     world.put_acked(h(1), 1, "replaced by both", None)?;
     let (_, context_token) = world.read_all_siblings(h(1), 1)?;
     world.put_acked(h(1), 1, "old", context_token.as_ref())?;

@@ -94,7 +94,8 @@ fn rumors_without_sessions(config: &mut SimConfig) {
     config.core.purge_grace = secs(2);
 }
 
-/// Keeps the default purge grace period, and lets a stalled session stay open for a minute.
+/// Lets a stalled session stay open for a minute. Sessions start only on request, rumors are enabled, and the
+/// purge grace period keeps its default.
 fn long_session_timeout(config: &mut SimConfig) {
     manual_sessions(config);
     config.core.fanout = 4;
@@ -115,6 +116,7 @@ fn delete_of_old_value(world: &mut World) -> Result<(), Violation> {
     if !world.run_until(secs(60), watermark_passed)? {
         return world.scenario_error("the watermark did not pass the write");
     }
+    // Wait until the watermark advances once more.
     let previous_watermark = world.current_watermark(h(1));
     world.run_until(secs(60), |world| world.current_watermark(h(1)) > previous_watermark)?;
     world.inject(&Fault::Partition { group: vec![h(1)], one_way: false, duration: secs(12) });

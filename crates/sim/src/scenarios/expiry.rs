@@ -1,8 +1,8 @@
 //! Scenarios for values with a TTL. The *expiry horizon* is the latest time that the clocks of a majority of
 //! the members have reached. An expired value is removed from disk once the horizon passes its expiry time.
 //!
-//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and `put_acked(host, n,
-//! ..)` writes key n.
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and
+//! `put_acked(host, n, ..)` writes key n.
 
 use std::time::Duration;
 
@@ -126,6 +126,7 @@ fn expiring_value_replaces_permanent_value(world: &mut World) -> Result<(), Viol
 
 fn coordinator_with_slow_clock(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
+    // Timestamps never decrease, so after this jump host 1's timestamps stand still and fall behind.
     world.inject(&Fault::ClockJump { host: h(1), delta_ms: -DAY_MS });
     world.run_for(secs(75))?;
     world.put_acked_with_ttl(h(1), 1, "for thirty seconds", secs(30))?;
@@ -164,13 +165,14 @@ fn majority_of_clocks_briefly_ahead(world: &mut World) -> Result<(), Violation> 
         world.inject(&Fault::ClockJump { host: h(2), delta_ms });
         world.run_for(secs(60))?;
     }
-    check_visibility(world, 1, true)?;
+    check_visibility(world, 1, /* should_be_visible */ true)?;
     world.put_acked_with_ttl(h(1), 2, "for five seconds", secs(5))?;
     world.run_for(secs(8))?;
-    check_visibility(world, 2, false)
+    check_visibility(world, 2, /* should_be_visible */ false)
 }
 
 fn founder_clock_one_year_ahead(world: &mut World) -> Result<(), Violation> {
+    // Host 1 has no seeds, so it creates the cluster.
     world.add_host(
         h(1),
         HostSettings { name: "n1".into(), seeds: Vec::new(), can_create_cluster_despite_seeds: false },
@@ -185,9 +187,9 @@ fn founder_clock_one_year_ahead(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(45))?;
     world.put_acked_with_ttl(h(2), 1, "for five seconds", secs(5))?;
     world.run_for(secs(2))?;
-    check_visibility(world, 1, true)?;
+    check_visibility(world, 1, /* should_be_visible */ true)?;
     world.run_for(secs(5))?;
-    check_visibility(world, 1, false)?;
+    check_visibility(world, 1, /* should_be_visible */ false)?;
     world.run_for(secs(30))?;
     if (1..=3).any(|host| world.has_record(h(host), &key(1))) {
         return world.scenario_error("an expired value is still on disk");

@@ -44,16 +44,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::RemoveLateAdditions,
         description: "A partitioned member admits a new node. The other members evict that member, and their \
-                watermark passes the time of the admission. If the new node remained a member, the others \
-                would overwrite its values without having seen them.",
+                watermark passes the time of the admission. A write replaces all values below the \
+                watermark. If the new node remained a member, the others would therefore overwrite its \
+                values without having seen them.",
         configure: gc_without_rumors,
         script: orphan_reaches_cluster_after_partition,
     },
     Scenario {
         rule: Rule::NeverReadmitMember,
         description: "A partitioned member admits a new node and is then evicted. The new node later \
-                contacts its seed to find the other members. If the seed admitted it again, its earlier \
-                writes would be treated as if they were made after that second admission.",
+                contacts its seed to find the other members. If the seed admitted it again, the seed would \
+                wrongly assume that the node wrote nothing before that second admission.",
         configure: gc_without_rumors,
         script: orphan_contacts_seed,
     },
@@ -178,6 +179,7 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
             .meta(h(2))
             .is_ok_and(|meta: Meta| meta.stability.watermark >= delete_dot.hlc && delete_dot.hlc > Hlc::ZERO)
     };
+    // If the watermark passes the delete, keep host 1 cut off until host 2 has purged the tombstone.
     if world.run_until(secs(30), watermark_passed)? {
         world.inject(&partition(&[1], secs(60)));
         world.run_for(secs(60))?;
@@ -215,6 +217,7 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
     world.inject(&partition(&[1, 4], secs(90)));
     world.add_and_start_host(h(4), "n4", seeds);
     world.wait_until_serving(&[h(4)])?;
+    // This write will end up below the floors of hosts 2 and 3, although they have never seen it.
     world.put_acked(h(4), 1, "under their floors", None)?;
     world.run_for(secs(10))?;
     world.inject(&Fault::Evict { host: h(2), target: h(1), force: false });
@@ -307,6 +310,7 @@ fn two_nodes_leave_concurrently(world: &mut World) -> Result<(), Violation> {
 
 fn context_token_used_at_removed_member(world: &mut World) -> Result<(), Violation> {
     let context_token = world.context_token_covering_unreplicated_write()?;
+    // This write must replace only the values that the client was shown.
     world.put_acked(h(2), 1, "over what was shown", Some(&context_token))?;
     world.run_for(secs(30))
 }

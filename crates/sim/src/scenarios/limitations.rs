@@ -1,7 +1,7 @@
 //! Tests that demonstrate the known limitations listed in `docs/internals/forgetting.md`.
 //!
-//! The *watermark* is the time up to which every member is assumed to have every write. `h(n)` is host n, and
-//! `put_acked(host, n, ..)` writes key n.
+//! The *watermark* is the time up to which every member has every write. These tests show cases in which it
+//! passes a write that some members lack. `h(n)` is host n, and `put_acked(host, n, ..)` writes key n.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Scenarios for joining a cluster, replacing members, failure detection and the pruning of removed node IDs.
 //!
-//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and `put_acked(host, n,
-//! ..)` writes key n.
+//! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n, and
+//! `put_acked(host, n, ..)` writes key n.
 
 use std::time::Duration;
 
@@ -65,7 +65,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::CollectRemovedMembers,
         description: "A partitioned member admits a new node. On the other side, nodes join and leave until \
-                the members start to prune removed IDs. If they pruned up to their current time, they would \
+                the members start to prune removed IDs. An unknown ID that was added before the pruning \
+                cutoff counts as removed. If the cutoff were their current time, the members would therefore \
                 treat the new node as already removed when they learn of it.",
         configure: low_id_pruning_threshold,
         script: join_during_id_pruning,
@@ -205,8 +206,8 @@ fn low_id_pruning_threshold(config: &mut SimConfig) {
 }
 
 impl World {
-    /// Adds hosts without starting them. A partition applies only to the hosts that exist when it is
-    /// injected. A host that will start during a partition must therefore be added beforehand.
+    /// Adds hosts without starting them. A partition separates its group only from the hosts that exist when
+    /// it is injected. A host that will start later, outside the group, must therefore be added beforehand.
     fn add_stopped_hosts(&mut self, host_numbers: impl IntoIterator<Item = u16>) {
         for id in host_numbers {
             let seeds = vec![seed_name(h(1))];
@@ -429,6 +430,8 @@ mod tests {
         assert!(world.serves_after_start(h(3)).unwrap());
     }
 
+    /// Hosts 1 and 2 lose their disks, and each creates a new cluster by mistake. Host 3 still lists their
+    /// addresses as members, so it must not conclude that its own data belongs to the wrong cluster.
     #[test]
     fn keeps_running_if_seeds_are_members_that_created_new_clusters() {
         let mut world = world_with_two_clusters();

@@ -5,7 +5,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `deletes` | tombstones, and the ways in which deleted values could reappear |
-//! | `vectors` | the watermark (a time up to which every member has every write), and the per-member progress reports (summary vectors) from which it is computed |
+//! | `vectors` | the watermark (the time up to which every member has every write), and the per-member progress reports (summary vectors) from which it is computed |
 //! | `writes` | client writes and their replication |
 //! | `expiry` | values with a TTL, and when they may be removed |
 //! | `behind` | nodes that may lack data because they lost a record or have just joined |
@@ -163,7 +163,7 @@ impl World {
         self.scenario_error(&format!("timed out after three minutes waiting until {description}"))
     }
 
-    /// Returns the watermark that the host's store currently applies. The watermark is a time up to which
+    /// Returns the watermark that the host's store currently applies. The watermark is the time up to which
     /// every member has every write.
     fn watermark_in_store(&self, host: HostId) -> Hlc {
         let member = self.hosts.get(&host).and_then(|host| host.member());
@@ -329,8 +329,8 @@ impl World {
         self.run_for(secs(10) - offset + margin)
     }
 
-    /// Returns the watermark that the host's protocol state machine has computed. Compare
-    /// `watermark_in_store`.
+    /// Returns the watermark that the host's protocol state machine has computed. The store can lag behind
+    /// it (see `watermark_in_store`).
     fn current_watermark(&self, host: HostId) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|host| host.member());
         member.map_or(model::Hlc::ZERO, |member| member.core.meta().stability.watermark)

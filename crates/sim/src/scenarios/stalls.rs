@@ -169,6 +169,7 @@ fn joining_node_switches_from_slow_peer_to_fast_peer() {
     world.inject(&Fault::PartitionPair { a: h(2), b: h(3), duration: secs(20) });
     world.add_and_start_host(h(3), "n3", &[h(1)]);
     world.run_for(secs(20)).unwrap();
+    // The repair from the slow peer is still running.
     assert!(world.status(h(3)).repairs.iter().any(|repair| repair.peer == "n1" && repair.outcome.is_none()));
     assert!(world.run_until(secs(30), |world| world.status(h(3)).serving == ServingState::Ready).unwrap());
     assert_eq!(world.key_count(h(3)), 300);
@@ -241,6 +242,7 @@ fn reports_failing_sessions_until_one_completes() {
     world.inject(&Fault::StallConnections { a: h(1), b: h(2), max_frame_bytes: 1_400, duration: secs(200) });
     world.write_20kb_values(h(1), 1);
     world.run_for(secs(60)).unwrap();
+    // Host 2 must keep reporting the stall for as long as the connections are stalled.
     assert!(!world.run_until(secs(130), |world| world.repair_stalled_for(h(2)).is_none()).unwrap());
     let error = world.status(h(2)).majority_repair.last_error.clone().unwrap();
     assert_eq!(error.peer, world.status(h(1)).node);
@@ -322,6 +324,7 @@ fn member_restarted_during_partition_serves_after_two_seconds() {
     let mut world = start_cluster_with_fanout(3, 4);
     world.inject(&partition(&[3], FOREVER));
     world.inject(&Fault::Restart { host: h(3), downtime: secs(1), new_address: false });
+    // The node is down for the first second, so it has then been running for 1.9 seconds.
     world.run_for(Duration::from_millis(2_900)).unwrap();
     assert_eq!(world.status(h(3)).serving, ServingState::Starting);
     world.run_for(Duration::from_millis(200)).unwrap();

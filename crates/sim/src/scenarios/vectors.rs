@@ -1,8 +1,8 @@
 //! Scenarios for summary vectors and the watermark.
 //!
 //! A node's *summary vector* has one component for each member: the time up to which the node has all of that
-//! member's data. Each node *publishes* its vector periodically. The *watermark* is the minimum over all
-//! vectors, so every member has every write up to that time.
+//! member's data. Each node *publishes* its vector periodically. The *watermark* is the time up to which
+//! every member has every write. It is computed as the minimum over all vectors.
 //!
 //! A node cannot tell whether it was only restarted or was restored from a backup. After every start it is
 //! therefore *unvalidated*, until a session (a round of anti-entropy) with a peer shows that its disk is not

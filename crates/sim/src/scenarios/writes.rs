@@ -26,8 +26,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::NoDotReuse,
         description: "A node writes a key, is restored from a backup taken before that write, and writes the \
-                key again while partitioned. If it kept its writer ID, the second write would claim to have \
-                seen the first.",
+                key again while partitioned. If it kept its writer ID, the second write's version vector \
+                would cover the first write and replace it.",
         configure: default_config,
         script: write_after_restore,
     },
@@ -206,11 +206,13 @@ mod tests {
     use super::*;
     use crate::SurvivingWrites;
 
-    /// Enough keys to exceed a session's initial flow-control credit. The receiver finishes all pending
-    /// merges when the session's closing frame arrives. Waiting for more credit delays that frame, so the
-    /// merges stay pending long enough for this test.
+    /// The test needs merges to stay pending for a while, but the receiver finishes them all when the
+    /// session's closing frame arrives. This many keys exceed the sender's initial flow-control credit, which
+    /// delays that frame.
     const KEY_COUNT: u16 = 1_800;
 
+    /// Returns the IDs of host 2's pending merges, in the order in which the end of the session would
+    /// complete them. The IDs increase in the order in which the merges started.
     fn pending_merge_ids(world: &World) -> Vec<u64> {
         let member = world.hosts.get(&h(2)).and_then(|host| host.member());
         member.into_iter().flat_map(|member| &member.pending_merges).map(|(merge_id, _)| *merge_id).collect()
