@@ -71,7 +71,8 @@ impl DnsCache {
         if let Ok(target) = host_port.parse() {
             return SendPlan { targets: vec![target], should_resolve: false, dropped: false };
         }
-        if !self.hosts.contains_key(host_port) && !self.try_free_slot() {
+        let has_slot = self.hosts.contains_key(host_port) || self.evict_if_full();
+        if !has_slot {
             return SendPlan { targets: Vec::new(), should_resolve: false, dropped: true };
         }
         let is_below_lookup_limit = self.lookups_in_flight < CONCURRENT_LOOKUPS_MAX;
@@ -134,7 +135,7 @@ impl DnsCache {
 
     /// Evicts the least recently used host if the cache is full, and returns whether a new host now fits.
     /// Hosts with a lookup in progress are never evicted.
-    fn try_free_slot(&mut self) -> bool {
+    fn evict_if_full(&mut self) -> bool {
         if self.hosts.len() < self.capacity {
             return true;
         }

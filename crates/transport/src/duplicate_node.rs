@@ -39,9 +39,9 @@ const REMAINING_MEMBERS_TIMEOUT: Duration = Duration::from_millis(300);
 /// The maximum number of members that `check_for_duplicate` contacts.
 const MEMBERS_CHECKED_MAX: usize = 8;
 /// The maximum time for which a refused process stays isolated while it repeats the check.
-const RECHECK_ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
+const ISOLATION_DURING_RECHECK: Duration = Duration::from_secs(10);
 /// The isolation period for a process that must exit. The process exits long before the period ends.
-const EXIT_ISOLATION_TIMEOUT: Duration = Duration::from_secs(600);
+const ISOLATION_UNTIL_EXIT: Duration = Duration::from_secs(600);
 
 impl Shared {
     /// Checks whether the sender of `hello` (a handshake request) duplicates a running process. If this node
@@ -50,8 +50,8 @@ impl Shared {
     pub(super) async fn find_live_duplicate(&self, identity: &Identity, hello: &Hello) -> Option<String> {
         let existing_connection = self
             .inbound_links
-            .connected_incarnation(hello.from)
-            .or_else(|| self.peer(hello.from)?.connected_incarnation());
+            .incarnation_and_address(hello.from)
+            .or_else(|| self.peer(hello.from)?.incarnation_and_address());
         let (other_incarnation, address) =
             existing_connection.filter(|(incarnation, _)| *incarnation != hello.incarnation)?;
         let probe = dial(self, identity, hello.from, &address, ConnectionPurpose::Rpc);
@@ -95,7 +95,7 @@ impl Transport {
     /// accepted this process.
     pub fn should_yield_to_duplicate(&self, refused_by: NodeId) -> bool {
         let peers = lock(&self.shared.peers);
-        !peers.range(..refused_by).any(|(_, peer)| peer.connected_incarnation().is_some())
+        !peers.range(..refused_by).any(|(_, peer)| peer.is_connected())
     }
 
     /// Isolates this process and repeats the duplicate check with the member that refused it.
@@ -107,9 +107,9 @@ impl Transport {
     pub async fn isolate_and_recheck_duplicate(&self, refused_by: NodeId) -> Option<Refusal> {
         let local = self.shared.local_incarnation()?;
         let address = lock(&self.shared.peer(refused_by)?.state).address.clone();
-        self.isolate(Some(RECHECK_ISOLATION_TIMEOUT));
+        self.isolate(Some(ISOLATION_DURING_RECHECK));
         let refusal = self.check_for_duplicate(&local.identity, &[(refused_by, address)]).await;
-        self.isolate(refusal.is_some().then_some(EXIT_ISOLATION_TIMEOUT));
+        self.isolate(refusal.is_some().then_some(ISOLATION_UNTIL_EXIT));
         refusal
     }
 }

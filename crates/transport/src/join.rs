@@ -93,7 +93,7 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
                 keep_most_informative(&mut best_error, DialError::BadResponse { remote, reason });
             }
             Err(error) => {
-                shared.record_tls_failure(&error);
+                shared.record_if_tls_failure(&error);
                 keep_most_informative(&mut best_error, error);
             }
         }

@@ -265,7 +265,7 @@ impl Transport {
 
     /// Returns whether the outbound frame connection to a peer is established.
     pub fn is_connected(&self, peer: NodeId) -> bool {
-        self.shared.peer(peer).is_some_and(|peer| peer.connected_incarnation().is_some())
+        self.shared.peer(peer).is_some_and(|peer| peer.is_connected())
     }
 
     /// Closes the connections with a peer and drops its queued frames. The driver receives an event for each

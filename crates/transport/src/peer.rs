@@ -150,7 +150,7 @@ impl Peer {
     /// incarnations of the peer, which means that the peer has restarted.
     pub(super) fn close_if_superseded(&self, shared: &Shared, newer: Connection) {
         let outbound =
-            self.connected_incarnation().map(|(incarnation, _)| Connection { dialed: true, incarnation });
+            self.incarnation_and_address().map(|(incarnation, _)| Connection { dialed: true, incarnation });
         if let Some(reason) = outbound.and_then(|outbound| outbound.superseded_by(newer)) {
             self.close(shared, reason.into());
         }
@@ -183,9 +183,13 @@ impl Peer {
     }
 
     /// Returns the peer's incarnation and address if the outbound connection is established.
-    pub(super) fn connected_incarnation(&self) -> Option<(WriterId, String)> {
+    pub(super) fn incarnation_and_address(&self) -> Option<(WriterId, String)> {
         let state = lock(&self.state);
         state.connection.as_ref().map(|(_, incarnation)| (*incarnation, state.address.clone()))
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        lock(&self.state).connection.is_some()
     }
 
     fn needs_connection(&self) -> bool {
@@ -289,10 +293,10 @@ async fn handle_dial_error(
     error: DialError,
 ) -> Result<(), InboxClosed> {
     increment(&shared.counters.dial_failures);
-    shared.record_tls_failure(&error);
+    shared.record_if_tls_failure(&error);
     let not_ready =
         matches!(&error, DialError::Refused { refusal, .. } if refusal.code == RefusalCode::NotReady);
-    let should_log = !matches!(error, DialError::Isolated) && retry.should_log();
+    let should_log = !matches!(error, DialError::Isolated) && retry.try_acquire_log_slot();
     if should_log && not_ready {
         // The peer is usually just starting up, so this is not a warning.
         tracing::info!(peer = %peer.id, address, "a peer is not ready for connections yet: {error}");
@@ -374,7 +378,8 @@ impl DialRetry {
         DialRetry { backoff, last_logged: None }
     }
 
-    fn should_log(&mut self) -> bool {
+    /// Returns true at most once per `LOG_INTERVAL`.
+    fn try_acquire_log_slot(&mut self) -> bool {
         let is_due = self.last_logged.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL);
         if is_due {
             self.last_logged = Some(Instant::now());

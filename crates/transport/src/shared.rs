@@ -173,7 +173,7 @@ impl Shared {
     }
 
     /// Increments a bad-input counter if TLS caused the dial error.
-    pub(super) fn record_tls_failure(&self, error: &DialError) {
+    pub(super) fn record_if_tls_failure(&self, error: &DialError) {
         if let DialError::Untrusted { tls_error, .. } = error {
             self.counters.record_bad_input(tls_error.kind);
         }

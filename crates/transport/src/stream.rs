@@ -66,7 +66,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for ReadTimeout<R> {
     }
 }
 
-/// The result of [`FrameProgress::next`].
+/// The result of [`FrameProgress::read_frame_or_progress`].
 pub(super) enum ReadOutcome {
     /// A whole frame, an error, or the end of the stream.
     Frame(Option<io::Result<BytesMut>>),
@@ -87,7 +87,7 @@ pub(super) struct FrameProgress {
 impl FrameProgress {
     /// Reads the next frame, or reports progress on an incomplete one. No timer is needed, because progress
     /// is checked whenever bytes arrive.
-    pub(super) async fn next<R: AsyncRead + Unpin>(
+    pub(super) async fn read_frame_or_progress<R: AsyncRead + Unpin>(
         &mut self,
         reader: &mut FramedRead<R, LengthDelimitedCodec>,
     ) -> ReadOutcome {

@@ -74,7 +74,7 @@ impl InboundLinks {
     }
 
     /// Returns the incarnation and advertised address of the peer's link.
-    pub(crate) fn connected_incarnation(&self, peer: NodeId) -> Option<(WriterId, String)> {
+    pub(crate) fn incarnation_and_address(&self, peer: NodeId) -> Option<(WriterId, String)> {
         lock(&self.by_peer).get(&peer).map(|link| (link.incarnation, link.advertised_address.clone()))
     }
 

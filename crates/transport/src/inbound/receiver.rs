@@ -108,7 +108,7 @@ async fn read_frames(
 ) -> DisconnectReason {
     let mut frame_progress = FrameProgress::default();
     loop {
-        let frame = match frame_progress.next(reader).await {
+        let frame = match frame_progress.read_frame_or_progress(reader).await {
             ReadOutcome::Frame(frame) => frame,
             ReadOutcome::Partial(byte_count) => {
                 let event = TransportEvent::PartialFrame { peer: link.peer, bytes: byte_count };

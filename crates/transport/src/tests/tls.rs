@@ -13,7 +13,7 @@ use crate::secret::{Secret, Secrets};
 use crate::tls::{PeerStream, connect};
 use test_support::authority::TestAuthority;
 
-fn secret_set(accepted_secrets: &[&Secret]) -> Secrets {
+fn to_secrets(accepted_secrets: &[&Secret]) -> Secrets {
     let texts: Vec<String> = accepted_secrets.iter().map(|secret| secret.encode()).collect();
     Secrets::parse(&texts.join("\n")).unwrap()
 }
@@ -30,7 +30,7 @@ async fn start_with_keys_and_limits(id: u64, keys: ClusterKeys, limits: Limits) 
 }
 
 fn node_keys(id: u64, accepted_secrets: &[&Secret]) -> ClusterKeys {
-    ClusterKeys::from_secrets(&secret_set(accepted_secrets), NodeId(id)).unwrap()
+    ClusterKeys::from_secrets(&to_secrets(accepted_secrets), NodeId(id)).unwrap()
 }
 
 async fn start_with_secret(id: u64, secret: &Secret) -> TestNode {
@@ -219,7 +219,7 @@ fn issue_certificates(
 #[tokio::test]
 async fn verifies_issuer_and_host_name_of_operator_certificates() {
     let (our_ca, other_ca, secrets) =
-        (TestAuthority::new(), TestAuthority::new(), secret_set(&[&Secret::random()]));
+        (TestAuthority::new(), TestAuthority::new(), to_secrets(&[&Secret::random()]));
     let keys_for_host = |id, host, files: &Certificates| {
         ClusterKeys::from_certificates(&secrets, files, NodeId(id), &format!("{host}:7711"))
     };
