@@ -34,6 +34,7 @@ pub(super) enum DialError {
     Resolve { address: String, source: io::Error },
     #[error("{remote}: {source}")]
     Io { remote: SocketAddr, source: io::Error },
+    /// A `Refusal` is displayed as "refused: " and its reason.
     #[error("{remote} {refusal}")]
     Refused { remote: SocketAddr, refusal: Refusal },
     #[error("{remote} is not trusted: {}", tls_error.message)]

@@ -10,10 +10,10 @@
 //! member with the lowest node ID breaks the tie. Whichever process that member accepted continues, and the
 //! other process exits.
 //!
-//! Both processes may be refused, each by a different member, but at least one must keep running. A refused
-//! process therefore *isolates* itself: it closes its connections and stops responding. It then asks the
-//! refusing member again, and exits only if the other process still responds to that member's probe. An
-//! isolated process does not respond, so at most one of the two is refused again.
+//! Each process might be refused by a different member, yet one of them must keep running. A refused process
+//! therefore *isolates* itself: it closes its connections and stops responding to probes. It then dials the
+//! refusing member again, and exits only if that member refuses it a second time. A member refuses only if
+//! the other process responds to its probe, so at most one of the two is refused again.
 
 use std::time::Duration;
 
@@ -90,9 +90,9 @@ impl Transport {
         None
     }
 
-    /// Returns whether this process may have to exit because the member `refused_by` has reported a
-    /// duplicate. The lowest node ID breaks ties, so the result is false if a member with a lower ID has
-    /// accepted this process.
+    /// Returns whether this process must act on a duplicate-node refusal from the member `refused_by`. The
+    /// member with the lowest node ID breaks ties, so the refusal can be ignored if a member with a lower ID
+    /// has accepted this process.
     pub fn should_yield_to_duplicate(&self, refused_by: NodeId) -> bool {
         let peers = lock(&self.shared.peers);
         !peers.range(..refused_by).any(|(_, peer)| peer.is_connected())

@@ -30,7 +30,7 @@ pub enum JoinError {
         /// The error for the first resolved address.
         source: io::Error,
     },
-    /// The remote node refused the request.
+    /// The remote node refused the request. A `Refusal` is displayed as "refused: " and its reason.
     #[error("{address} {refusal}")]
     Refused {
         /// The requested `host:port`.
@@ -47,7 +47,7 @@ pub enum JoinError {
         reason: String,
     },
     /// The remote server did not respond with the Mangrove protocol.
-    #[error("{address} answers, but not as a Mangrove node: {reason}")]
+    #[error("{address} responded, but is not a Mangrove node: {reason}")]
     BadResponse {
         /// The requested `host:port`.
         address: String,

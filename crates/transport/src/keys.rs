@@ -350,8 +350,8 @@ fn certificate_params(subject: String, alt_names: Vec<String>) -> Result<Certifi
 
 #[cfg(test)]
 mod frozen {
-    //! Golden-file tests, which ensure that the secret's encoding and the values derived from it never change
-    //! (are *frozen*). See `tests/frozen`.
+    //! Golden-file tests. The secret's encoding and the values derived from the secret are *frozen*: they
+    //! must never change. See `tests/frozen`.
 
     use super::*;
     use test_support::golden::GoldenFile;

@@ -6,7 +6,8 @@
 //!
 //! A *frame* is a length-prefixed protocol message. Each connection carries frames one way only: a node sends
 //! on the connections that it dials, and receives on the connections that peers dial. If two nodes dial each
-//! other at the same time, both connections stay open. Closing one of them could reorder frames.
+//! other at the same time, both connections stay open, because moving a node's traffic from one connection to
+//! the other could reorder its frames.
 //!
 //! A frame is sent at most once. When a connection closes, its queued frames are dropped and the driver
 //! receives [`TransportEvent::Disconnected`]. Frames queued after that use the next connection.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use gossip::capabilities::Capabilities;
 use gossip::policy::outgoing;
 
-/// The transport version that introduced `Capabilities::MEMBER_GC`, the garbage collection of removed members
-/// from the membership. A peer with this version is assumed to support that feature if its handshake has no
-/// list of capabilities (optional protocol features). The wire format is otherwise the same as in version 1.
+/// The transport version that introduced `Capabilities::MEMBER_GC`, the garbage collection of removed members.
+/// If a peer's handshake lists no capabilities (optional protocol features), this version implies
+/// `MEMBER_GC`. The wire format is otherwise the same as in version 1.
 const TRANSPORT_VERSION_MEMBER_GC: u16 = 2;
 
 /// Limits on sizes, counts and durations. The defaults are for production; tests lower them.
@@ -55,8 +55,8 @@ pub struct Limits {
     /// The maximum number of events in the inbox, the queue from the transport to the *driver* (the code that
     /// runs the protocol).
     pub inbox_events_max: usize,
-    /// The maximum total size in bytes of received frames. A frame counts from when it enters the inbox until
-    /// the driver drops it.
+    /// The maximum memory in bytes that received frames may occupy. A frame counts from when it enters the
+    /// inbox until the driver drops it.
     pub inbox_bytes_max: usize,
     /// The maximum number of datagrams in the driver's inbox.
     pub inbox_datagrams_max: usize,

@@ -74,7 +74,7 @@ pub(crate) struct PeerState {
     /// The error of the last dial attempt. Cleared when an attempt succeeds.
     last_dial_error: Option<String>,
     /// The open outbound connection: a handle that closes it, and the peer's incarnation (the ID of its
-    /// current process).
+    /// current run).
     connection: Option<(Arc<Closer>, WriterId)>,
 }
 

@@ -1,9 +1,9 @@
 //! Small request-response calls between peers, on dedicated connections.
 //!
-//! RPCs serve quorum reads. An HTTP client is waiting for each read, so the RPC path avoids the latency of
-//! waking other threads. The connection runs on the requesting task's runtime, and the server handles each
-//! request on the task that reads it. Routing the requests through the threads that run each node's gossip
-//! protocol would make quorum reads five times slower.
+//! RPCs serve quorum reads, where latency matters, so they avoid handing work to other threads. The client
+//! side runs on the requesting task's runtime, and the server handles each request on the task that receives
+//! it. Routing the requests through each node's gossip protocol thread would make quorum reads five times
+//! slower.
 //!
 //! RPCs are only an optimization. If no connection exists or a request gets no response, the caller sends the
 //! request as an ordinary frame (a gossip protocol message) instead. Connections are dialed on demand and
@@ -48,7 +48,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a request has waited this long, the caller receives `RpcReply::Pending`. One timer with this period
 /// checks all requests, because a timer per request would cost as much as the request itself.
 const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_millis(15);
-/// How long an unfinished dial prevents another dial to the same peer.
+/// After a dial starts, no other dial to the same peer starts for this long, unless the first one completes.
 const REDIAL_DELAY: Duration = Duration::from_secs(5);
 
 /// The first result of an RPC: either the response, or a notice that the response is late.

@@ -185,7 +185,7 @@ mod tests {
     fn first_secret_is_primary_and_both_are_accepted() {
         let (one, two, three) = (Secret::random(), Secret::random(), Secret::random());
         let file =
-            format!("# of the web cluster\n\n  {}\n{}\n{}\n", one.encode(), two.encode(), one.encode());
+            format!("# a comment\n\n  {}\n{}\n{}\n", one.encode(), two.encode(), one.encode());
         let secrets = Secrets::parse(&file).unwrap();
         assert_eq!(secrets.primary(), &one);
         assert_eq!(secrets.accepted().collect::<Vec<_>>(), [&one, &two]);

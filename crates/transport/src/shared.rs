@@ -79,6 +79,7 @@ impl Shared {
         let (task_guard, tasks_done) = mpsc::channel(1);
         let cipher = keys.as_ref().map(|keys| {
             let heartbeat_keys = keys.heartbeat_keys.clone();
+            // The cipher's replay protection needs new random values at each start.
             let (boot_id, initial_clock) = (rand::random(), rand::random());
             Mutex::new(DatagramCipher::new(keys.node, heartbeat_keys, boot_id, initial_clock, Instant::now()))
         });

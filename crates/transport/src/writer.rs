@@ -1,6 +1,6 @@
-//! Writes a peer's queued frames (protocol messages) to the outbound connection, in order. A frame may depend
-//! on local writes, and then waits until the store has made them durable. Its *required sequence number* is
-//! that of the last such write.
+//! Writes a peer's queued frames (protocol messages) to the outbound connection, in order. A frame that
+//! depends on local store writes waits until they are durable. The sequence number of the last of those
+//! writes is the frame's *required sequence number*.
 //!
 //! The send queue starts a new *generation* after each disconnect. A connection is bound to one generation,
 //! so it never takes frames that were queued for the next connection.

@@ -29,8 +29,8 @@ pub(super) struct InboundLink {
     /// The gossip address that the peer advertised in its `Hello` (handshake request).
     pub advertised_address: String,
     pub closer: Closer,
-    /// A one-shot signal. It fires (is cancelled) after this connection's `Disconnected` event has been sent
-    /// to the driver, which is the code that runs the protocol.
+    /// Cancelled once this connection's `Disconnected` event has been sent to the driver (the code that runs
+    /// the protocol).
     finished: CancellationToken,
 }
 

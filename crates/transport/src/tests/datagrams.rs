@@ -36,8 +36,8 @@ async fn unresolvable_host_does_not_block_other_datagrams() {
     for _ in 0..100 {
         a.transport.send_datagram(NodeId(2), "no-such-host.invalid:7711", "lost".into());
     }
-    a.transport.send_datagram(NodeId(2), &b.address(), "through".into());
-    assert_eq!(b.next_datagram().await.0, "through");
+    a.transport.send_datagram(NodeId(2), &b.address(), "delivered".into());
+    assert_eq!(b.next_datagram().await.0, "delivered");
     a.wait_for_counters(|counters| counters.datagrams_dropped == 100).await;
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::*;
 
 /// Returns a durability gate, and a sender with which the test sets the highest durable sequence number.
-/// Waiting for `u64::MAX` simulates a disk failure.
+/// The gate fails for the sequence number `u64::MAX`, to simulate a disk failure.
 fn manual_durability_gate() -> (watch::Sender<u64>, DurabilityGate) {
     let (durable_seq_sender, durable_watch) = watch::channel(0);
     let gate = DurabilityGate::new(move |seq| {
@@ -44,10 +44,10 @@ async fn frame_waits_until_durable() {
     let (durable_seq, a) = start_gated_node(1, limits.clone()).await;
     let mut b = start_node_with(2, limits).await;
     a.add_peer(2, &b);
-    for (bytes, required_seq) in [("free", 0), ("five", 5), ("after five", 0), ("nine", 9)] {
+    for (bytes, required_seq) in [("no wait", 0), ("five", 5), ("after five", 0), ("nine", 9)] {
         a.transport.try_send(NodeId(2), frame_requiring_seq(bytes, required_seq)).unwrap();
     }
-    assert_eq!(b.next_frame().await.2, "free");
+    assert_eq!(b.next_frame().await.2, "no wait");
     durable_seq.send_replace(4);
     b.assert_no_frame().await;
     sleep_past_idle_timeout().await;

@@ -32,6 +32,7 @@ fn handshake_encoding_is_frozen() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/hello.txt"));
     // The arguments `1, 1` of the encoders below are the oldest and newest supported transport versions.
     let hello = Hello { to: Some(NodeId(2)), ..hello(1, 100) };
+    // `each!` builds (case name, value) pairs, and fails to compile if a variant of the enum is missing.
     for (name, purpose) in each!(ConnectionPurpose {
         Frames "Hello for frames" = ConnectionPurpose::Frames,
         Rpc "Hello for RPCs" = ConnectionPurpose::Rpc,
@@ -111,7 +112,7 @@ async fn interoperates_with_previous_version() {
     golden.check_encoding("current node: first frame", &first_frame);
 
     let mut old_dialer = RawPeer::connect(&current_node).await;
-    // The old node sends a hello, a keepalive and one frame.
+    // The old node sends a hello, a keepalive and one frame. `check_encoding` returns the recorded bytes.
     let old_bytes = [&framed_hello(&hello(1, 100))[..], b"\0\0\0\0\0\0\0\x04last"].concat();
     let old_bytes =
         golden.check_encoding("old node: hello, keepalive and frame", &old_bytes).unwrap_or(old_bytes);
@@ -145,6 +146,7 @@ fn sealed_heartbeat_encoding_is_frozen() {
     let ((mut first, first_address), (mut second, second_address)) =
         (cipher_and_address(1), cipher_and_address(2));
     let payload = Bytes::from_static(b"a heartbeat");
+    // `seal` encrypts and `open` decrypts. Both yield the packets to send, as (address, bytes) pairs.
     let clock_request = first.seal(NodeId(2), &[second_address], &payload, now).remove(0).1;
     let clock_request = golden.check_encoding("clock request", &clock_request).unwrap_or(clock_request);
     let response = second.open(&clock_request, first_address, now).unwrap().replies.remove(0).1;

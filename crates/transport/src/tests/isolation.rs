@@ -42,7 +42,7 @@ async fn blocks_all_traffic_until_isolation_expires() {
     assert_eq!(a.next_frame().await.2, "waits too");
     assert!(start.elapsed() >= ISOLATION_DURATION, "{:?}", start.elapsed());
     assert!(!a.transport.is_isolated());
-    a.transport.send_datagram(NodeId(2), &b.address(), "through".into());
+    a.transport.send_datagram(NodeId(2), &b.address(), "delivered".into());
     b.wait_for_counters(|counters| counters.datagrams_in == 1).await;
 }
 

@@ -121,8 +121,8 @@ async fn disconnect_fails_pending_requests_and_client_reconnects() {
     assert_eq!(call(&a, "and again").await.unwrap(), "1 and again");
     assert_eq!(a.counters().dialed, 3);
     b.transport.set_identity(identity(2, 201)).unwrap();
-    // The new incarnation ID simulates a restart of node b, which closes the connection. This request may be
-    // lost, because node a may not have noticed yet.
+    // The new incarnation ID simulates a restart of `b`, which closes the connection. This request may be
+    // lost, because `a` may not have noticed yet.
     let _ = call(&a, "lost").await;
     assert_eq!(call(&a, "restarted").await.unwrap(), "1 restarted");
     b.add_peer(1, &a);
