@@ -11,7 +11,7 @@
 //! protocol features that it supports.
 //!
 //! The caller sends its incarnation (the ID of its current run) once, in the handshake, rather than in each
-//! frame. All frames of a connection therefore belong to one incarnation, so the receiver knows the
+//! frame. All frames of a connection therefore belong to one incarnation, and the receiver knows the
 //! sender's incarnation for frames of every type.
 
 use bytes::{BufMut, Bytes, BytesMut};

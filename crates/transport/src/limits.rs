@@ -7,7 +7,7 @@ use std::time::Duration;
 use gossip::capabilities::Capabilities;
 use gossip::policy::outgoing;
 
-/// The transport version that introduced `Capabilities::MEMBER_GC`, the garbage collection of removed members.
+/// The transport version that introduced `Capabilities::MEMBER_GC`, garbage collection of removed members.
 /// If a peer's handshake lists no capabilities (optional protocol features), this version implies
 /// `MEMBER_GC`. The wire format is otherwise the same as in version 1.
 const TRANSPORT_VERSION_MEMBER_GC: u16 = 2;

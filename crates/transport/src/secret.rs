@@ -184,8 +184,7 @@ mod tests {
     #[test]
     fn first_secret_is_primary_and_both_are_accepted() {
         let (one, two, three) = (Secret::random(), Secret::random(), Secret::random());
-        let file =
-            format!("# a comment\n\n  {}\n{}\n{}\n", one.encode(), two.encode(), one.encode());
+        let file = format!("# a comment\n\n  {}\n{}\n{}\n", one.encode(), two.encode(), one.encode());
         let secrets = Secrets::parse(&file).unwrap();
         assert_eq!(secrets.primary(), &one);
         assert_eq!(secrets.accepted().collect::<Vec<_>>(), [&one, &two]);
