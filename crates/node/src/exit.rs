@@ -15,7 +15,8 @@ pub use command::error::{EXIT_CODES, EXIT_FAILED, EXIT_INTERRUPTED, EXIT_REFUSED
 pub enum FatalError {
     /// Another process holds the data directory's lock. Nothing was changed.
     #[error(
-        "the data directory {} is in use by another process: stop that one, or choose another with --data-dir",
+        "the data directory {} is in use by another process: stop that process, or choose another \
+         directory with --data-dir",
         path.display()
     )]
     DataDirInUse { path: PathBuf },
@@ -64,7 +65,11 @@ pub enum FatalError {
     },
 
     /// The data directory cannot be created, read or written.
-    #[error("the data directory {} cannot be used: {reason}; check its owner, permissions and free space, look for damaged files, or choose another with --data-dir", path.display())]
+    #[error(
+        "the data directory {} cannot be used: {reason}; check its owner, permissions and free space, look \
+         for damaged files, or choose another directory with --data-dir",
+        path.display()
+    )]
     DataDirUnusable {
         path: PathBuf,
         /// The error from the operating system.
@@ -97,8 +102,8 @@ pub enum FatalError {
 
     /// The node was started as root on data that belongs to another user. Nothing was changed.
     #[error(
-        "the data in {} belongs to the user with id {uid}, who could not use files that root writes there: run the node as that \
-         user, or make root the owner with chown -R",
+        "the data in {} belongs to the user with id {uid}, who would be unable to use files written by root: \
+         run the node as that user, or make root the owner with chown -R",
         path.display()
     )]
     OwnerMismatch {
@@ -119,7 +124,8 @@ pub enum FatalError {
 
     /// A port is already in use. Nothing was changed.
     #[error(
-        "the {listener} port {address} is in use by another process: stop that one, or choose another with {flag}"
+        "the {listener} port {address} is in use by another process: stop that process, or choose another \
+         port with {flag}"
     )]
     PortInUse {
         /// The listener's name: "HTTP" or "gossip".
@@ -220,7 +226,8 @@ mod tests {
         assert_eq!(fatal.exit_code(), 2);
         assert_eq!(
             fatal.to_string(),
-            "the HTTP port 127.0.0.1:7710 is in use by another process: stop that one, or choose another with --http"
+            "the HTTP port 127.0.0.1:7710 is in use by another process: stop that process, or choose another \
+             port with --http"
         );
     }
 

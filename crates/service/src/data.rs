@@ -1,9 +1,10 @@
 //! The interface for reading and writing keys, with its request and response types.
 //!
 //! *Siblings* are the concurrent values of one key. A *dot* is the unique ID of a write. The sibling with the
-//! greatest dot is the *winner*, which a plain get returns. A *context token* is a signed list of the writes
-//! to a key that a client has seen; the token *covers* those writes. [`HowMany`] is a consistency level: a
-//! number of members, such as one or a quorum.
+//! greatest dot is the *winner*, which a plain get returns. A key's *entry* is its stored record: its
+//! siblings or a tombstone. A *context token* is a signed list of the writes to a key that a client has seen;
+//! the token *covers* those writes. [`HowMany`] is a consistency level: a number of members, such as one or a
+//! quorum.
 
 use std::time::Duration;
 
@@ -115,9 +116,8 @@ pub trait DataService {
     /// Same as [`Self::watch`].
     fn watch_key(&self, key: Key) -> impl Future<Output = Result<ChangeStream, ServiceError>> + Send;
 
-    /// Returns how current this node's data is, as a time in Unix milliseconds. This node has all writes that
-    /// a majority of the members had at that time. Returns `None` if no such time is known. Implementations
-    /// must keep this call cheap.
+    /// Returns the time up to which this node is known to have the data of a majority of the members, in Unix
+    /// milliseconds, or `None` if no such time is known. Implementations must keep this call cheap.
     fn majority_sync_time_ms(&self) -> Option<u64>;
 
     /// Returns the configured limits. They do not change while the node runs.

@@ -64,8 +64,8 @@ pub struct ActiveMember {
     pub peer_refusals: PeerRefusals,
     /// The seeds (the addresses in `--join`) that belong to another cluster.
     pub foreign_seeds: ForeignSeeds,
-    /// Lets the disk watchdog detect a hang while the clock saves the upper bound on its timestamps. Client
-    /// writes wait for that save.
+    /// The clock issues timestamps only up to a limit that it has saved on disk, so client writes may wait
+    /// for that save. This tracker lets the disk watchdog detect a save that hangs.
     pub clock_save_tracker: OperationTracker,
     pub files: Arc<NodeFiles>,
 }

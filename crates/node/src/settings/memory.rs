@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 /// The upper limits of the defaults for the cache and for request bodies.
 const DEFAULT_CACHE_BYTES_MAX: u64 = 256 << 20;
 const DEFAULT_BODY_MEMORY_BYTES_MAX: u64 = 256 << 20;
-/// The smallest accepted sizes. A single import may need `BODY_MEMORY_BYTES_MIN`.
+/// The smallest accepted sizes. The minimum for request bodies is enough for one import request.
 pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
 pub(super) const BODY_MEMORY_BYTES_MIN: u64 = 72 << 20;
 

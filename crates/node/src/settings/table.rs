@@ -128,7 +128,7 @@ define_settings! {
 
         name: NodeName {
             summary: "The node's name, unique in its cluster",
-            details: "A data directory keeps the name under which it joined.",
+            details: "Once the node has joined, it keeps the name that is stored in its data directory.",
             syntax: NODE_NAME,
             expected: "a name of 1 to 63 characters (A-Z, a-z, 0-9, '.', '_' and '-') that does not look \
                 like a node id (16 hexadecimal digits)",
@@ -140,8 +140,8 @@ define_settings! {
         insecure: bool {
             summary: "Allow listening on non-loopback addresses without authentication or encryption",
             details: "This applies to the HTTP address without `require_token` and `http_cert`, and the \
-                gossip address without a cluster secret. Anyone who reaches them can read and write, or \
-                join. Use it on private networks only.",
+                gossip address without a cluster secret. Anyone who can reach these addresses can read and \
+                write data, or join the cluster. Use it on private networks only.",
             syntax: SWITCH,
             default: false,
         }
@@ -243,8 +243,8 @@ define_settings! {
 
         require_token: bool {
             summary: "Require clients to present an access token (see mangrove token)",
-            details: "Set it on all nodes, and give them a cluster secret: the first token is derived from \
-                it.",
+            details: "Set it on all nodes, and give them a cluster secret, from which the first token is \
+                derived.",
             syntax: SWITCH,
             default: false,
         }
@@ -314,7 +314,7 @@ define_settings! {
 
         disk_kept_free: Option<u64> {
             summary: "Refuse new values when the disk has less free space than this",
-            details: "The node also keeps free the space that its engine needs for compaction. If this \
+            details: "The node also leaves enough free space for its engine's compaction. If this \
                 setting is given, that extra space is at most 4GiB. Deletes and repair continue. `0` \
                 disables this limit and the reserve file (space set aside for a full disk).",
             syntax: OPTIONAL_SIZE,
@@ -371,7 +371,7 @@ define_settings! {
 
         watches_max: Option<usize> {
             summary: "The maximum number of watches and waiting reads; further ones get 503",
-            details: "Each uses up to 4 MiB while its reader is slow.",
+            details: "Each one buffers up to 4 MiB if its client reads slowly.",
             syntax: LIMIT,
             expected: "a number from 1 to 1000000",
             default: None,
@@ -413,7 +413,7 @@ define_settings! {
 
         cache_memory: u64 {
             summary: "Memory for the cache of the storage engine",
-            details: "The node needs about as much again for everything else.",
+            details: "The node's total memory use is about twice this size.",
             syntax: SIZE,
             range: CACHE_BYTES_MIN..=1 << 40,
             expected: "a size from 8MiB to 1024GiB, like 64MiB",

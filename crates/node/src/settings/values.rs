@@ -174,8 +174,8 @@ pub(crate) fn format_millionths(millionths: u32) -> String {
     (f64::from(millionths) / 1e6).to_string()
 }
 
-// Path expansion. No shell removes quotes or expands `~/` in an environment file or in TOML, and a shell
-// does not expand `~/` after the `=` of a flag. The functions below therefore do both.
+// Path expansion. The functions below remove quotes and expand `~/`, because values in an environment file or
+// in TOML never pass through a shell, and a shell does not expand `~/` after the `=` of a flag.
 
 /// The description of a valid path, for error messages.
 pub(crate) const PATH_EXPECTED: &str = "a path to a file or directory; a leading '~/' and surrounding \

@@ -1,7 +1,8 @@
 //! Opens a member's store and recovers from any damage found in it.
 //!
 //! Damaged data is moved aside and never deleted. A node that has lost data durably records that it is
-//! *behind* before it continues. In that state it answers 503 until it has caught up with another member.
+//! *behind* before it continues. In that state it answers 503 until it has caught up in a *session* (one
+//! round of anti-entropy) with another member.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -135,8 +136,8 @@ impl StoreOpener {
         // The loss is recorded before the engine recreates its directory, so that a node killed in between
         // still knows that it is behind.
         if !self.files.has_engine_data() {
-            // Report a loss to operators only if the node had data. A node that has just joined is not
-            // `caught_up`. For a node that has just created its cluster, `should_record_data_loss` is false.
+            // Report a loss to operators only if the node had data. The first condition excludes a node that
+            // has just joined, and the second excludes one that has just created its cluster.
             if self.meta.caught_up && self.meta.should_record_data_loss() {
                 self.node_state.damage.record_bulk_loss("the engine directory was missing");
             }
@@ -279,11 +280,13 @@ const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// directory away is the normal way to start over.
 pub(crate) async fn wait_for_data_dir(settings: &Settings, shutdown: &CancellationToken) -> bool {
     let (dir, mut warned) = (&settings.data_dir, false);
-    while let Some(marker) = find_missing_data_marker(dir, NODE_FILE, settings.join.is_empty()) {
+    let wait_if_moved = settings.join.is_empty();
+    while let Some(marker) = find_missing_data_marker(dir, NODE_FILE, wait_if_moved) {
         if !std::mem::replace(&mut warned, true) {
+            // The runbook quotes "what it held was not deleted". It means that the data exists elsewhere.
             let message = format!(
                 "the data directory {} is empty, and what it held was not deleted: its disk is not mounted, or it was moved. \
-                 This node waits for it. To start with an empty directory, delete {}",
+                 This node waits for the data. To start with an empty directory, delete {}",
                 dir.display(),
                 marker.display()
             );

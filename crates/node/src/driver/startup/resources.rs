@@ -90,8 +90,8 @@ pub async fn run_with_data_dir_check(
     stop.cancel();
     let Ok(Some(reason)) = watcher.await else { return result };
     Err(FatalError::Failed(format!(
-        "{reason}. The node stopped. Its data is in the directory that it started with; start it again once the path leads to \
-         the right data"
+        "{reason}. The node stopped. Its data is still in the original directory; restart the node once \
+         the path leads to the right data"
     )))
 }
 

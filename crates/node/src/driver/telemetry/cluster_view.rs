@@ -142,7 +142,7 @@ fn removed_view(removed: &RemovedStatus) -> RemovedView {
 
 /// Describes the garbage collection of tombstones.
 ///
-/// The *watermark* is the time up to which every member has seen every write, so older tombstones can be
+/// The *watermark* is the time up to which every member has every write, so older tombstones can be
 /// removed. The *blocker* is the member that keeps the watermark from advancing. The *horizon* is the time up
 /// to which expired values can be removed.
 fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusals: &PeerRefusals) -> GcView {
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_root_does_not_imply_convergence() {
+    fn equal_roots_do_not_imply_convergence_if_stale_or_refused() {
         let (mut status, views) = converged_cluster();
         assert_eq!(
             convergence_time_and_difference_age(&status, &views, NOW),

@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CAUSE_CHANGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The maximum number of items, such as member names, that a message lists. The rest are only counted.
-const LISTED_NAMES_MAX: usize = 3;
+const LISTED_ITEMS_MAX: usize = 3;
 
 /// A period in which this node has exchanged no data with any other member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +41,7 @@ pub struct Isolation {
 impl Isolation {
     /// Returns the message for `/readyz`, `/v1/cluster` and the log, without a full stop.
     pub fn message(&self) -> String {
+        // The runbook quotes the start of this message, in which "nothing" means no data.
         format!(
             "nothing is exchanged with any other member, so writes to this node are not replicated: {}",
             self.reason
@@ -110,7 +111,7 @@ impl ConnectivityLogger {
         self.last_check = Some(now);
         let isolation = node_state.isolation().map(|isolation| isolation.message());
         match isolation {
-            Some(message) if self.record_if_should_log(&message, now) => tracing::warn!("{message}"),
+            Some(message) if self.passes_rate_limit(&message, now) => tracing::warn!("{message}"),
             None if self.last_isolation.take().is_some() => {
                 tracing::info!("this node is no longer isolated from the other members")
             }
@@ -137,8 +138,8 @@ impl ConnectivityLogger {
         }
     }
 
-    /// Returns true if an isolation message should be logged now, and if so records it as logged.
-    fn record_if_should_log(&mut self, message: &str, now: Instant) -> bool {
+    /// Rate-limits isolation messages. If `message` may be logged now, records it as logged and returns true.
+    fn passes_rate_limit(&mut self, message: &str, now: Instant) -> bool {
         let should_log = self.last_isolation.as_ref().is_none_or(|(previous, logged_at)| {
             previous != message && now.duration_since(*logged_at) >= CAUSE_CHANGE_LOG_INTERVAL
         });
@@ -163,11 +164,11 @@ fn members_without_heartbeats(local_member: &ActiveMember) -> Vec<String> {
     };
     let status = local_member.status.borrow();
     // Peers send no heartbeats to a removed node.
-    let is_member = status.serving != ServingState::Removed;
+    let is_still_member = status.serving != ServingState::Removed;
     status
         .members
         .iter()
-        .filter(|_| is_member)
+        .filter(|_| is_still_member)
         .filter(lacks_heartbeats)
         .map(|peer| peer.name.clone())
         .collect()
@@ -227,10 +228,10 @@ fn describe_isolation(status: &Status, connection_to: &dyn Fn(NodeId) -> PeerCon
     format_truncated_list(&peers.map(describe_peer).collect::<Vec<_>>())
 }
 
-/// Joins the first `LISTED_NAMES_MAX` items and appends the number of omitted items.
+/// Joins the first `LISTED_ITEMS_MAX` items and appends the number of omitted items.
 pub(crate) fn format_truncated_list(items: &[String]) -> String {
-    let listed: Vec<&str> = items.iter().take(LISTED_NAMES_MAX).map(String::as_str).collect();
-    match items.len().saturating_sub(LISTED_NAMES_MAX) {
+    let listed: Vec<&str> = items.iter().take(LISTED_ITEMS_MAX).map(String::as_str).collect();
+    match items.len().saturating_sub(LISTED_ITEMS_MAX) {
         0 => listed.join(", "),
         omitted => format!("{} and {omitted} more", listed.join(", ")),
     }
@@ -337,9 +338,8 @@ mod tests {
     #[test]
     fn logs_changed_isolation_cause_at_most_once_per_interval() {
         let (mut logger, start) = (ConnectivityLogger::default(), Instant::now());
-        let mut should_log = |message: &str, seconds| {
-            logger.record_if_should_log(message, start + Duration::from_secs(seconds))
-        };
+        let mut should_log =
+            |message: &str, seconds| logger.passes_rate_limit(message, start + Duration::from_secs(seconds));
         assert!(should_log("n2 is down", 0));
         assert!(!should_log("n2 is down", 100) && !should_log("n2 cannot be resolved", 59));
         assert!(should_log("n2 cannot be resolved", 60) && !should_log("n2 is down", 61));

@@ -25,7 +25,7 @@ impl NodeState {
         let status = member.status.borrow().clone();
         if status.serving == ServingState::Removed {
             let has_left = status.leaving.is_some();
-            return Some(if has_left { leave_progress(&status).1 } else { member.removal_message(&status) });
+            return Some(if has_left { leave_message(&status) } else { member.removal_message(&status) });
         }
         if let Some(reason) = member.replica.store.stop_reason() {
             return Some(format!("the store has stopped: {reason}"));
@@ -51,12 +51,17 @@ impl NodeState {
                     None => behind_reason,
                 })
             }
-            ServingState::Leaving => Some(leave_progress(&status).1),
+            ServingState::Leaving => Some(leave_message(&status)),
             ServingState::Removed => Some(member.removal_message(&status)),
             ServingState::StoreFailed(reason) => Some(format!("the store has stopped: {reason}")),
             ServingState::Stopping => Some("stopping".into()),
         }
     }
+}
+
+fn leave_message(status: &Status) -> String {
+    let (_awaited_members, message) = leave_progress(status);
+    message
 }
 
 /// Explains why the node is behind and what it is waiting for. A node is behind if it may lack data, and it
@@ -165,7 +170,7 @@ fn format_removal_message(status: &Status, quarantine_bytes: u64) -> String {
         }
     };
     format!(
-        "{REMOVED} Its data directory is kept; start it with an empty one to join again.{quarantine_note}"
+        "{REMOVED} Its data directory is kept; to rejoin, start the node with an empty one.{quarantine_note}"
     )
 }
 
@@ -212,6 +217,6 @@ mod tests {
             format_removal_message(&status, 600)
                 .ends_with("are in its quarantine file (mangrove quarantine list).")
         );
-        assert!(format_removal_message(&status, 0).ends_with("start it with an empty one to join again."));
+        assert!(format_removal_message(&status, 0).ends_with("to rejoin, start the node with an empty one."));
     }
 }

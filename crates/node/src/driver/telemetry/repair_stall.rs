@@ -12,7 +12,7 @@ use super::connectivity::format_truncated_list;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::NodeState;
 
-/// The value of the error label of the repair stall metric if no session has failed.
+/// The stall metric's `last_error` label has this value if no session has failed.
 pub const NO_ERROR_LABEL: &str = "none";
 
 /// An unusually long period in which this node has not completed repairs with a majority of the members.
@@ -59,6 +59,8 @@ fn describe_stall(status: &Status) -> String {
         format!(". The last error, with {peer}: {}", last_error.message)
     });
     let details: String = [down_note, running_note, last_error].into_iter().flatten().collect();
+    // This is the wording of the docs and the alert. It means that the members with which this node has
+    // recently completed a session do not add up to a majority.
     format!(
         "no repair with a majority of the members has completed recently, so this node may lack their writes{details}"
     )

@@ -130,7 +130,7 @@ impl NodeState {
             collector.flushes.in_progress_duration().unwrap_or_default().as_secs_f64(),
         );
         encoder.write_value(&metric::DISK_HUNG, self.watchdog.hang_reason().is_some());
-        // Repair is stalled if it has not completed with a majority of the members for too long.
+        // Repair is stalled if it has been too long since this node synced with a majority of the members.
         let stall = self.repair_stall();
         let (error_label, stall_duration) = stall
             .as_ref()

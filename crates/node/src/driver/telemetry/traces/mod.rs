@@ -4,8 +4,8 @@
 //! for each repair session (one round of anti-entropy). Without a configured collector, tracing is off and
 //! has no cost.
 //!
-//! Tracing adds little traffic between members. A quorum request carries the client's span, and both sides of
-//! a repair derive the trace ID from the session ID.
+//! Tracing adds little traffic between members. A quorum request carries the ID of its parent span, and both
+//! sides of a repair derive the trace ID from the session ID.
 
 mod exporter;
 mod response;

@@ -23,7 +23,7 @@ const ERROR_MESSAGE_FIELD: u64 = 2;
 #[derive(Debug, PartialEq, Eq)]
 pub struct RejectedSpans {
     pub span_count: u64,
-    /// The explanation for the log, in which "it" refers to the collector.
+    /// The explanation for the log.
     pub reason: String,
 }
 
@@ -51,7 +51,8 @@ pub fn parse_rejected_spans(response: &[u8]) -> Option<RejectedSpans> {
         }
         _ => String::new(),
     };
-    Some(RejectedSpans { span_count, reason: format!("it rejected {span_count} of the spans: {message:?}") })
+    let reason = format!("the collector rejected {span_count} of the spans: {message:?}");
+    Some(RejectedSpans { span_count, reason })
 }
 
 /// The value of a Protocol Buffers field.
@@ -110,7 +111,7 @@ mod tests {
     #[test]
     fn parses_rejected_spans_and_treats_other_bodies_as_success() {
         let response = b"\x10\x07\x0a\x07\x12\x02no\x08\xac\x02";
-        let reason = "it rejected 300 of the spans: \"no\"".to_owned();
+        let reason = "the collector rejected 300 of the spans: \"no\"".to_owned();
         assert_eq!(parse_rejected_spans(response), Some(RejectedSpans { span_count: 300, reason }));
         for end in 0..response.len() {
             assert_eq!(parse_rejected_spans(&response[..end]), None, "truncated to {end} bytes");
