@@ -75,7 +75,7 @@ fn node_waits_for_missing_volume_but_starts_empty_after_wipe() {
         cluster.nodes[0].start();
         wait_until("the node is waiting for its volume", WAIT_TIMEOUT, || {
             let log = cluster.nodes[0].log().split_off(log_offset);
-            if log.contains("This node waits for it") { Ok(()) } else { Err(log) }
+            if log.contains("This node waits for the data") { Ok(()) } else { Err(log) }
         });
         assert!(cluster.api(0).fetch("/readyz").is_err() && !dir.exists());
     };

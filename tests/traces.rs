@@ -272,7 +272,7 @@ fn rejected_spans_count_as_lost_and_are_not_retried() {
     let collector = Collector::with_responder(|_| b"\x0a\x09\x08\x01\x12\x05quota".into_response());
     let cluster = collector.start_node(&[]);
     cluster.api(0).put("k", "v");
-    cluster.nodes[0].wait_log("it rejected 1 of the spans: \"quota\"", 1);
+    cluster.nodes[0].wait_log("the collector rejected 1 of the spans: \"quota\"", 1);
     assert_eq!((span_count(cluster.api(0), "sent"), span_count(cluster.api(0), "lost")), (0, 1));
     assert_eq!(collector.spans().len(), 1);
 }

@@ -59,20 +59,20 @@ pub fn is_retryable(error: &Error) -> bool {
     }
 }
 
-/// Treats the request as read-only. Use [`explain_write`] for requests that modify data.
+/// Treats the request as read-only. Use [`explain_write_error`] for requests that modify data.
 impl From<Error> for CliError {
     fn from(error: Error) -> Self {
-        explain_read(error)
+        explain_read_error(error)
     }
 }
 
 /// Converts the error of a read-only request.
-pub fn explain_read(error: Error) -> CliError {
+pub fn explain_read_error(error: Error) -> CliError {
     to_cli_error(error, false)
 }
 
 /// Converts the error of a request that modifies data.
-pub fn explain_write(error: Error) -> CliError {
+pub fn explain_write_error(error: Error) -> CliError {
     to_cli_error(error, true)
 }
 

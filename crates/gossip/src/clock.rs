@@ -185,7 +185,7 @@ pub struct ExpiryClock {
 
 /// A reading of the `ExpiryClock`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExpiryTime {
+pub struct ExpiryClockReading {
     /// The time in Unix milliseconds. Values whose expiry is at or before this time have expired.
     pub now_ms: u64,
     /// How far `now_ms` is ahead of the wall clock.
@@ -194,7 +194,7 @@ pub struct ExpiryTime {
 
 impl ExpiryClock {
     /// Returns the clock's reading at `now`, given the current expiry horizon.
-    pub fn time_at(&mut self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
+    pub fn time_at(&mut self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
         let uptime_ms = u64::try_from(now.mono.as_millis()).unwrap_or(u64::MAX);
         self.horizon_minus_uptime_ms =
             self.horizon_minus_uptime_ms.max(horizon.millis().saturating_sub(uptime_ms));
@@ -206,11 +206,11 @@ impl ExpiryClock {
         } else if ahead_ms < self.ahead_ms || ahead_ms >= self.ahead_ms + EXPIRY_OFFSET_STEP_MS {
             self.ahead_ms = ahead_ms;
         }
-        ExpiryTime { now_ms: now.wall_ms.saturating_add(self.ahead_ms), ahead_ms: self.ahead_ms }
+        ExpiryClockReading { now_ms: now.wall_ms.saturating_add(self.ahead_ms), ahead_ms: self.ahead_ms }
     }
 }
 
-impl ExpiryTime {
+impl ExpiryClockReading {
     /// Converts `expiry` to wall-clock time in Unix milliseconds. Returns `None` if it never expires.
     pub fn to_wall_ms(self, expiry: Expiry) -> Option<u64> {
         expiry.time().map(|expires_at| expires_at.millis().saturating_sub(self.ahead_ms))
@@ -226,7 +226,7 @@ mod expiry_tests {
     const WALL_MS: u64 = 1_700_000_000_000;
     const YEAR_MS: u64 = 31_536_000_000;
 
-    fn time_at(clock: &mut ExpiryClock, horizon_ms: u64, secs: u64) -> ExpiryTime {
+    fn time_at(clock: &mut ExpiryClock, horizon_ms: u64, secs: u64) -> ExpiryClockReading {
         let now = Now { mono: Duration::from_secs(secs), wall_ms: WALL_MS + secs * 1_000 };
         clock.time_at(Hlc::new(horizon_ms, 0), now, Rules::default())
     }
@@ -237,7 +237,7 @@ mod expiry_tests {
         for secs in [0, 7, 5_000] {
             let horizon_ms = WALL_MS + secs * 1_000 + SKEW_MS_MAX;
             let time = time_at(&mut clock, horizon_ms, secs);
-            assert_eq!(time, ExpiryTime { now_ms: WALL_MS + secs * 1_000, ahead_ms: 0 });
+            assert_eq!(time, ExpiryClockReading { now_ms: WALL_MS + secs * 1_000, ahead_ms: 0 });
         }
     }
 
@@ -245,7 +245,7 @@ mod expiry_tests {
     fn expiry_advances_from_future_horizon() {
         let (mut clock, horizon_ms) = (ExpiryClock::default(), WALL_MS + YEAR_MS);
         let start = time_at(&mut clock, horizon_ms, 0);
-        assert_eq!(start, ExpiryTime { now_ms: horizon_ms, ahead_ms: YEAR_MS });
+        assert_eq!(start, ExpiryClockReading { now_ms: horizon_ms, ahead_ms: YEAR_MS });
         let expiry = Expiry::at(Hlc::new(start.now_ms + 5_000, 0));
         assert_eq!(start.to_wall_ms(expiry), Some(WALL_MS + 5_000));
         assert_eq!(start.to_wall_ms(Expiry::NEVER), None);
@@ -267,7 +267,10 @@ mod expiry_tests {
         let mut clock = ExpiryClock::default();
         let now_on_slow_clock = Now { mono: Duration::ZERO, wall_ms: WALL_MS - YEAR_MS };
         assert_eq!(clock.time_at(Hlc::new(WALL_MS, 0), now_on_slow_clock, Rules::default()).now_ms, WALL_MS);
-        assert_eq!(time_at(&mut clock, WALL_MS, 60), ExpiryTime { now_ms: WALL_MS + 60_000, ahead_ms: 0 });
+        assert_eq!(
+            time_at(&mut clock, WALL_MS, 60),
+            ExpiryClockReading { now_ms: WALL_MS + 60_000, ahead_ms: 0 }
+        );
     }
 }
 

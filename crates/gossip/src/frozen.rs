@@ -30,7 +30,7 @@ use crate::session::{
     AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
 };
 use crate::stability::{
-    BehindReason, MemberIndex, PackedPublication, PackedVector, Publication, PublicationTable,
+    BehindReason, MemberNumbering, PackedPublication, PackedVector, Publication, PublicationTable,
     PublisherState, ReconfigurationHash, StabilityState, SummaryVector, SyncTimes,
 };
 use crate::wire::{self, Frame, Rumor};
@@ -99,11 +99,11 @@ fn tombstone() -> Entry {
 fn stability_info() -> StabilityInfo {
     let membership = membership();
     let members: Vec<NodeId> = membership.members().collect();
-    let member_index = MemberIndex { members: &members, version: membership.member_set_hash() };
+    let member_numbering = MemberNumbering { members: &members, version: membership.member_set_hash() };
     let vector: SummaryVector =
         members.iter().zip(1..).map(|(id, n)| (*id, Hlc::new(START_MS + 9_000 * n, n as u16))).collect();
     let publisher = PublisherState {
-        membership_version: member_index.version,
+        membership_version: member_numbering.version,
         reconfigured_at: at(100),
         unvalidated: true,
     };
@@ -116,9 +116,9 @@ fn stability_info() -> StabilityInfo {
         all_behind: false,
         unvalidated: true,
         published_at: at(30_000),
-        vector: Some(PackedVector::pack(member_index, at(30_000), &vector)),
+        vector: Some(PackedVector::pack(member_numbering, at(30_000), &vector)),
         publications: vec![
-            PackedPublication::pack(member_index, at(30_000), members[0], &publication).unwrap(),
+            PackedPublication::pack(member_numbering, at(30_000), members[0], &publication).unwrap(),
         ],
     }
 }
@@ -191,7 +191,7 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         TimedOut "AbortReason::TimedOut" = AbortReason::TimedOut,
         TooSlow "AbortReason::TooSlow" = AbortReason::TooSlow,
         Stopped "AbortReason::Stopped" = AbortReason::Stopped,
-        RemainderMismatch "AbortReason::RemainderMismatch" = AbortReason::RemainderMismatch,
+        DiffMissedKeys "AbortReason::RemainderMismatch" = AbortReason::DiffMissedKeys,
         NotMember "AbortReason::NotMember" = AbortReason::NotMember,
         Busy "AbortReason::Busy" = AbortReason::Busy,
     });

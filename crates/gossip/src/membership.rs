@@ -238,7 +238,7 @@ impl Membership {
         if self.gc_cutoff().max(other.gc_cutoff()) == Hlc::ZERO {
             return self.merge_records(other);
         }
-        let other_uncollected = self.strip_collected_from(other);
+        let other_uncollected = self.copy_without_collected_ids(other);
         let mut merged = self.clone();
         let gc_change = merged.apply_remote_gc(other);
         let records_change = merged.merge_records(&other_uncollected)?;

@@ -63,7 +63,7 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for MayManageAccessTokens {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App<S>>) -> Result<Self, Problem> {
         NoQuery::from_request_parts(parts, app).await?;
-        app.service.check_manage_access_tokens(&AdmittedRequest::from_parts(parts)?.access)?;
+        app.service.check_can_manage_access_tokens(&AdmittedRequest::from_parts(parts)?.access)?;
         Ok(MayManageAccessTokens)
     }
 }

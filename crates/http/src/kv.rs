@@ -91,7 +91,7 @@ pub(crate) async fn put<S: Service>(
     // With `add`, the value becomes an additional sibling and replaces nothing.
     let (ttl, add_as_sibling) = (parse_ttl_param(query.take("ttl"))?, query.take_bool("add")?);
     let options = options::parse_write_options(&mut query, request_headers)?;
-    options::reject_partial_or_encoded(request_headers)?;
+    options::reject_partial_or_encoded_body(request_headers)?;
     let content_type = options::parse_content_type(request_headers)?;
     let context = options::parse_context(request_headers)?;
     if add_as_sibling && context.is_some() {

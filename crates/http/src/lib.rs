@@ -44,7 +44,7 @@ pub use api::operations::BATCH_OPERATIONS_MAX;
 pub use app::{RouterOptions, router};
 pub use metrics::{METRICS, MetricGroup, table as metric};
 pub use middleware::AllowedHosts;
-pub use options::{TtlError, parse_duration};
+pub use options::{ParseDurationError, parse_duration};
 pub use problem::ProblemKind;
 pub use server::{ServeOptions, serve};
 pub use transfer::{EXPORT_MEDIA_TYPE, IMPORT_BYTES_MAX};

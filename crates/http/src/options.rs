@@ -235,7 +235,7 @@ pub(crate) fn single_header<'a>(
 
 /// Rejects `Content-Range` and `Content-Encoding`. Values are stored whole and unchanged, so the meaning of
 /// these headers would be lost.
-pub(crate) fn reject_partial_or_encoded(headers: &HeaderMap) -> Result<(), Problem> {
+pub(crate) fn reject_partial_or_encoded_body(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(header::CONTENT_RANGE) {
         let detail = "Partial writes are not supported. Nothing was stored; send the whole value without \
                       Content-Range.";
@@ -275,7 +275,7 @@ const EXCERPT_CHARS_MAX: usize = 64;
 /// The error for a string that [`parse_duration`] cannot parse.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("a duration must be a number with its unit (ms, s, m for minutes, h, d, w), not '{excerpt}'")]
-pub struct TtlError {
+pub struct ParseDurationError {
     /// The input, truncated if it is long.
     pub excerpt: String,
 }
@@ -283,13 +283,13 @@ pub struct TtlError {
 /// Parses a time to live or a timeout, such as `30s`, `1.5h` or `1h 30m`. The range is not checked.
 ///
 /// # Errors
-/// Returns [`TtlError`] if the text is malformed or uses an unsupported unit.
-pub fn parse_duration(text: &str) -> Result<Duration, TtlError> {
+/// Returns [`ParseDurationError`] if the text is malformed or uses an unsupported unit.
+pub fn parse_duration(text: &str) -> Result<Duration, ParseDurationError> {
     let units = text.split(|character: char| !character.is_alphabetic()).filter(|unit| !unit.is_empty());
     let has_valid_units =
         units.clone().count() > 0 && units.clone().all(|unit| DURATION_UNITS.contains(&unit));
     let parsed = has_valid_units.then(|| humantime::parse_duration(text).ok()).flatten();
-    parsed.ok_or_else(|| TtlError { excerpt: text.chars().take(EXCERPT_CHARS_MAX).collect() })
+    parsed.ok_or_else(|| ParseDurationError { excerpt: text.chars().take(EXCERPT_CHARS_MAX).collect() })
 }
 
 #[cfg(test)]

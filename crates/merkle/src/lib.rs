@@ -39,4 +39,4 @@ pub use snapshot::{ChangedKey, SnapshotEntry, SnapshotError, SnapshotReader, Spa
 pub use tree::{KEYS_PER_LEAF_MAX, LEAF_BITS_MAX, LEAF_BITS_MIN, RangeDigest, Tree};
 
 pub use snapshot::{RootRemainder, SnapshotOverlay, TreeSummary, root_remainder};
-pub use tree::{DriftError, ResizeError, TokenPrefix};
+pub use tree::{LevelMismatchError, ResizeError, TokenPrefix};

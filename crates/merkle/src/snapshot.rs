@@ -423,7 +423,7 @@ impl TreeSummary {
 /// Converts a scan of live entries into one page of a snapshot's entries.
 ///
 /// The store scans the live entries of the token range in (token, key) order, starting after `after`. It
-/// passes each entry to [`SnapshotOverlay::push_live`] until that method returns `Break` or the scan ends. It
+/// passes each entry to [`SnapshotOverlay::push_current`] until a call returns `Break` or the scan ends. It
 /// then calls [`SnapshotOverlay::finish`] to get the page.
 pub struct SnapshotOverlay<'a> {
     changed_keys: Peekable<Box<dyn Iterator<Item = ChangedKey<'a>> + 'a>>,
@@ -453,7 +453,7 @@ impl<'a> SnapshotOverlay<'a> {
     }
 
     /// Adds the next live entry. Returns `Break` when the page is full.
-    pub fn push_live(&mut self, token: u64, key: &[u8], digest: u128) -> ControlFlow<()> {
+    pub fn push_current(&mut self, token: u64, key: &[u8], digest: u128) -> ControlFlow<()> {
         // These changed keys sort before `key`, but the scan did not return them. They are no longer in the
         // store, so add them from the snapshot.
         while let Some(changed) =
@@ -468,7 +468,7 @@ impl<'a> SnapshotOverlay<'a> {
     }
 
     /// Returns the page in (token, key) order. Call this after the scan has ended or
-    /// [`SnapshotOverlay::push_live`] has returned `Break`.
+    /// [`SnapshotOverlay::push_current`] has returned `Break`.
     pub fn finish(mut self) -> Vec<SnapshotEntry> {
         while let Some(changed) = self.changed_keys.next() {
             if self.push(changed.token, changed.key, changed.snapshot_digest).is_break() {

@@ -570,7 +570,7 @@ impl RangeDigest {
 /// An inconsistency between two levels of a tree, which indicates a bug or faulty memory.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the {bits}-bit prefix {value:x} has the digest {stored:?}, but its leaves add up to {computed:?}")]
-pub struct DriftError {
+pub struct LevelMismatchError {
     /// The length of the range's prefix, which is 0 for the root.
     pub bits: u8,
     /// The range's prefix.
@@ -587,12 +587,12 @@ impl Tree {
     ///
     /// # Errors
     /// Returns the first range, from the root down, whose digest is not the sum of its leaves.
-    pub fn verify(&self) -> Result<(), DriftError> {
+    pub fn verify(&self) -> Result<(), LevelMismatchError> {
         verify_range(0, 0, self.root, self.leaves.sum_ranges(0, self.leaves.range_count()))?;
         self.inner_levels.iter().try_for_each(|level| self.verify_level(level))
     }
 
-    fn verify_level(&self, level: &Level) -> Result<(), DriftError> {
+    fn verify_level(&self, level: &Level) -> Result<(), LevelMismatchError> {
         let leaves_per_range = 1_usize << (self.leaf_bits() - level.bits());
         (0..level.range_count()).try_for_each(|slot| {
             verify_range(
@@ -605,8 +605,13 @@ impl Tree {
     }
 }
 
-fn verify_range(bits: u8, value: u64, stored: RangeDigest, computed: RangeDigest) -> Result<(), DriftError> {
-    if stored == computed { Ok(()) } else { Err(DriftError { bits, value, stored, computed }) }
+fn verify_range(
+    bits: u8,
+    value: u64,
+    stored: RangeDigest,
+    computed: RangeDigest,
+) -> Result<(), LevelMismatchError> {
+    if stored == computed { Ok(()) } else { Err(LevelMismatchError { bits, value, stored, computed }) }
 }
 
 /// Serializes a sum as 16 raw bytes, because a varint would take 17.

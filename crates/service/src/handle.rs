@@ -82,7 +82,7 @@ impl<S: Service> ServiceHandle<S> {
     ///
     /// The check always fails on a node that does not require tokens. Every client of such a node is an
     /// admin, and could otherwise create a token that is valid on the other members.
-    pub fn check_manage_access_tokens(&self, access: &Access) -> Result<(), AccessError> {
+    pub fn check_can_manage_access_tokens(&self, access: &Access) -> Result<(), AccessError> {
         access.check_admin()?;
         if self.requires_access_token() { Ok(()) } else { Err(AccessError::AccessTokensDisabled) }
     }
@@ -193,7 +193,7 @@ impl<S: Service> ServiceHandle<S> {
 /// The methods of [`crate::AdminService`], which need admin rights.
 impl<S: Service> ServiceHandle<S> {
     pub async fn list_access_tokens(&self, access: &Access) -> Result<Vec<AccessToken>, ServiceError> {
-        self.check_manage_access_tokens(access)?;
+        self.check_can_manage_access_tokens(access)?;
         self.service.list_access_tokens().await
     }
 
@@ -202,7 +202,7 @@ impl<S: Service> ServiceHandle<S> {
         access: &Access,
         request: AccessTokenRequest,
     ) -> Result<NewAccessToken, ServiceError> {
-        self.check_manage_access_tokens(access)?;
+        self.check_can_manage_access_tokens(access)?;
         check_access_token_name(&request.name)?;
         check_prefix_count("read", request.rights.read.len())?;
         check_prefix_count("write", request.rights.write.len())?;
@@ -210,7 +210,7 @@ impl<S: Service> ServiceHandle<S> {
     }
 
     pub async fn revoke_access_token(&self, access: &Access, name: String) -> Result<(), ServiceError> {
-        self.check_manage_access_tokens(access)?;
+        self.check_can_manage_access_tokens(access)?;
         self.service.revoke_access_token(name).await
     }
 

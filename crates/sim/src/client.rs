@@ -24,8 +24,8 @@ use model::{
 use storage::{UpdateError, UpdateOutcome};
 
 use crate::host::{HostId, Waiter};
-use crate::ledger::{AckedDelete, LedgerWrite};
-use crate::quorum::ReplicationTarget;
+use crate::ledger::{ClientDelete, LedgerWrite};
+use crate::quorum::ReplicationRequirement;
 use crate::reads::mint_context_token;
 use crate::world::World;
 
@@ -311,7 +311,7 @@ impl World {
                 self.check_root(host);
             }
             if context_token.is_none_or(|context_token| context_token.cluster == cluster) {
-                let delete = AckedDelete { cluster, key: key.clone(), host, deleted_dots: client_seen_dots };
+                let delete = ClientDelete { cluster, key: key.clone(), host, deleted_dots: client_seen_dots };
                 self.ledger.pending_deletes.insert(self.last_write_id, delete);
             }
         }
@@ -320,7 +320,7 @@ impl World {
         let quorum = options.map(|options| options.quorum).unwrap_or_default();
         let (deadline, data_loss_count) = (self.now + request_timeout(options), self.ledger.data_loss_count);
         let replication = needs_replication
-            .then(|| Box::new(ReplicationTarget { quorum, deadline, entry, data_loss_count }));
+            .then(|| Box::new(ReplicationRequirement { quorum, deadline, entry, data_loss_count }));
         let waiter =
             Waiter::Client { write_id: self.last_write_id, dot, key: key.clone(), changed, replication };
         self.await_durable(host, seq, waiter);

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use gossip::clock::{Clock, ExpiryClock, ExpiryTime, Now, ReservationRequired, Skew};
+use gossip::clock::{Clock, ExpiryClock, ExpiryClockReading, Now, ReservationRequired, Skew};
 use gossip::core::TimeSource;
 use gossip::rules::Rules;
 use model::Hlc;
@@ -114,7 +114,7 @@ impl TimeSource for NodeClock {
         self.clock.borrow_mut().advance_past(at);
     }
 
-    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
+    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
         self.expiry_clock.borrow_mut().time_at(horizon, now, rules)
     }
 }

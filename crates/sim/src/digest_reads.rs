@@ -108,7 +108,7 @@ impl World {
             return;
         }
         // `admit` returns `None` if the coordinator is not a member. Such a request gets no response.
-        let admit = |status| DigestResponder::admit(status, request.coordinator_node);
+        let admit = |status| DigestResponder::for_member(status, request.coordinator_node);
         let responder = member.status.as_ref().and_then(admit);
         let Some((responder, check)) = responder.zip(DigestCheck::decode(&request.payload)) else { return };
         let (payload, required_seq) = responder.respond(&check, &member.store, &member.digest_key);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use gossip::core::{Action, CoreResponse, Env, Event, ReplyId, Status};
 use gossip::meta::Meta;
-use gossip::policy::merges::must_finish_merges_before;
+use gossip::policy::merges::event_waits_for_merges;
 use gossip::policy::outgoing::{OutFrame, QueueFull};
 use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
@@ -146,7 +146,7 @@ impl World {
     /// Delivers an event to the host's core and executes the resulting actions. Does nothing if no member is
     /// running.
     pub(crate) fn handle_core_event(&mut self, id: HostId, event: Event) {
-        if must_finish_merges_before(&event) {
+        if event_waits_for_merges(&event) {
             self.finish_all_merges(id);
         }
         let now = self.now;

@@ -22,7 +22,7 @@ use crate::clock::{NodeClock, WallClock};
 use crate::digest_reads::DigestRpc;
 use crate::disk::{Disk, MetaFile, SurvivingWrites};
 use crate::network::ConnectionId;
-use crate::quorum::ReplicationTarget;
+use crate::quorum::ReplicationRequirement;
 
 /// Identifies a host. Numbering starts at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -174,7 +174,7 @@ pub(crate) enum Waiter {
         dot: Option<Dot>,
         key: Key,
         changed: bool,
-        replication: Option<Box<ReplicationTarget>>,
+        replication: Option<Box<ReplicationRequirement>>,
     },
 }
 
@@ -207,7 +207,7 @@ impl OutboundPeer {
     /// Resets the state after the connection closed, and starts a backoff that is scaled by `jitter`.
     pub(crate) fn handle_disconnect(&mut self, now: Duration, jitter: f64) {
         self.clear_queue();
-        self.backoff.record_disconnect(if self.is_open {
+        self.backoff.reset_if_long_lived(if self.is_open {
             now.saturating_sub(self.connected_at)
         } else {
             Duration::ZERO

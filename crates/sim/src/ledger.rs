@@ -57,7 +57,7 @@ impl LedgerWrite {
 /// A client's delete. It is kept in `Ledger::pending_deletes` until it is acknowledged, and then in
 /// `Ledger::acked_deletes`.
 #[derive(Clone, Debug)]
-pub(crate) struct AckedDelete {
+pub(crate) struct ClientDelete {
     pub(crate) cluster: ClusterId,
     pub(crate) key: Key,
     pub(crate) host: HostId,
@@ -72,9 +72,9 @@ pub(crate) struct Ledger {
     by_key: BTreeMap<(ClusterId, Key), BTreeSet<Dot>>,
     pub(crate) last_hlc_by_writer: BTreeMap<WriterId, Hlc>,
     pub(crate) last_hlc_by_node: BTreeMap<NodeId, Hlc>,
-    pub(crate) acked_deletes: Vec<AckedDelete>,
+    pub(crate) acked_deletes: Vec<ClientDelete>,
     /// The deletes that are not acknowledged yet, by request number (see `World::last_write_id`).
-    pub(crate) pending_deletes: BTreeMap<u64, AckedDelete>,
+    pub(crate) pending_deletes: BTreeMap<u64, ClientDelete>,
     /// Every persisted vote (a *promise*) for the eviction of a member, as `(voter, target, evictor)`.
     pub(crate) promises: BTreeSet<(NodeId, NodeId, NodeId)>,
     /// For each member, the latest time at which it *published* (gossiped) its replication progress.

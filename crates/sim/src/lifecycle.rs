@@ -154,7 +154,9 @@ impl World {
                 corrupt_count += records.len();
             }
             if is_disk_full {
-                return Err(LossHandlerError::SaveRecords(Arc::new(io::Error::other("the disk is full"))));
+                return Err(LossHandlerError::RecordsNotSaved(Arc::new(io::Error::other(
+                    "the disk is full",
+                ))));
             }
             Ok(())
         };

@@ -17,7 +17,7 @@ use crate::world::{SimEvent, World};
 
 /// The replication that a write requires once it is durable at its coordinator.
 #[derive(Clone, Debug)]
-pub(crate) struct ReplicationTarget {
+pub(crate) struct ReplicationRequirement {
     /// The consistency level: the number of members that must store the write, including the coordinator.
     pub(crate) quorum: HowMany,
     pub(crate) deadline: Duration,
@@ -80,10 +80,10 @@ impl World {
         host: HostId,
         key: Key,
         dot: Option<Dot>,
-        replication: ReplicationTarget,
+        replication: ReplicationRequirement,
         context_token: Option<ReceivedContextToken>,
     ) {
-        let ReplicationTarget { quorum, deadline, entry, data_loss_count } = replication;
+        let ReplicationRequirement { quorum, deadline, entry, data_loss_count } = replication;
         let expectation =
             dot.and_then(|dot| self.replication_expectation(host, dot, quorum, data_loss_count));
         let reply = self.register_pending_op(PendingOp::Write(Box::new(PendingWrite {

@@ -90,7 +90,7 @@ impl DataDir {
     }
 
     /// Like [`DataDir::lock`], but refuses every user except the owner of the data.
-    pub fn lock_as_owner(path: &Path) -> Result<DataDir, DataDirError> {
+    pub fn lock_if_owner(path: &Path) -> Result<DataDir, DataDirError> {
         Self::lock_with_owner_check(path, |_| true)
     }
 

@@ -195,6 +195,6 @@ fn write_succeeds_when_tree_resize_finds_damage() {
         }
     }
     let (new_key, dot) = last_write.unwrap();
-    assert_stopped(&store, "the tree cannot grow");
+    assert_stopped(&store, "the tree cannot be resized");
     assert!(store.get(&new_key).unwrap().unwrap().sibling(dot).is_some());
 }

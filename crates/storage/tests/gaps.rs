@@ -78,7 +78,7 @@ fn detects_every_gap_that_changes_a_record() {
 fn gap_is_detected_until_reported() {
     let engine = engine_without_writes(5..15);
     let mut failing_handler = |_: DataLoss<'_>| {
-        Err(LossHandlerError::SaveRecords(Arc::new(std::io::Error::other("the disk is full"))))
+        Err(LossHandlerError::RecordsNotSaved(Arc::new(std::io::Error::other("the disk is full"))))
     };
     assert!(
         Store::open_with_recovery(

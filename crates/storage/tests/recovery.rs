@@ -133,7 +133,7 @@ fn record_is_kept_if_loss_handler_fails() {
     store.get(&target).unwrap_err();
     let engine = store.engine_for_recovery().unwrap();
     let failing_handler = &mut |_: DataLoss<'_>| {
-        Err(LossHandlerError::SaveRecords(Arc::new(std::io::Error::other("the disk is full"))))
+        Err(LossHandlerError::RecordsNotSaved(Arc::new(std::io::Error::other("the disk is full"))))
     };
     let result = Store::open_with_recovery(
         engine.clone(),
@@ -143,7 +143,7 @@ fn record_is_kept_if_loss_handler_fails() {
         failing_handler,
     );
     let error = result.map(drop).unwrap_err();
-    assert!(matches!(error, StoreError::LossHandlerFailed(LossHandlerError::SaveRecords(_))));
+    assert!(matches!(error, StoreError::LossHandlerFailed(LossHandlerError::RecordsNotSaved(_))));
     assert_eq!(error.to_string(), "a damaged record could not be saved for inspection: the disk is full");
     assert_eq!(engine.get(Space::Entries, &engine_key(&target)).unwrap(), Some(corrupted));
     // The record is still in the engine, as it would be after a crash during recovery. The next recovery

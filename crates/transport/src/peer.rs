@@ -149,8 +149,9 @@ impl Peer {
     /// Calls `close` if the outbound connection and the new inbound connection `newer` belong to different
     /// incarnations of the peer, which means that the peer has restarted.
     pub(super) fn close_if_superseded(&self, shared: &Shared, newer: Connection) {
-        let outbound =
-            self.incarnation_and_address().map(|(incarnation, _)| Connection { dialed: true, incarnation });
+        let outbound = self
+            .incarnation_and_address()
+            .map(|(incarnation, _)| Connection { is_outbound: true, incarnation });
         if let Some(reason) = outbound.and_then(|outbound| outbound.superseded_by(newer)) {
             self.close(shared, reason.into());
         }
@@ -232,7 +233,7 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
                 increment(&shared.counters.dialed);
                 let connected_at = Instant::now();
                 send_until_closed(peer, shared, &local_incarnation, connection).await?;
-                retry.backoff.record_disconnect(connected_at.elapsed());
+                retry.backoff.reset_if_long_lived(connected_at.elapsed());
                 let mut state = lock(&peer.state);
                 // Wait for the backoff unless the address has changed. Without the wait, two nodes that keep
                 // closing each other's connections would redial in a tight loop.
@@ -346,7 +347,7 @@ async fn send_until_closed(
         }
         state.queue.generation()
     };
-    shared.inbound_links.close_if_superseded(peer.id, Connection { dialed: true, incarnation });
+    shared.inbound_links.close_if_superseded(peer.id, Connection { is_outbound: true, incarnation });
     let reason = writer::serve(peer, shared, connection, &closer, queue_generation).await;
     let dropped = {
         let mut state = lock(&peer.state);

@@ -53,7 +53,7 @@ impl Dataset {
 
     /// Replaces the contents of `buffer` with a value for the key. Each `version` yields a different value.
     /// Values are incompressible.
-    pub(crate) fn write_value(&self, key_number: u64, version: u64, buffer: &mut Vec<u8>) {
+    pub(crate) fn generate_value(&self, key_number: u64, version: u64, buffer: &mut Vec<u8>) {
         buffer.clear();
         let mut state = mix64(self.seed ^ mix64(key_number) ^ mix64(version).rotate_left(17));
         while buffer.len() < self.value_bytes {
@@ -142,10 +142,10 @@ mod tests {
         assert_eq!(DATASET.key(3), DATASET.key(3));
         assert_ne!(DATASET.key(3), other.key(3));
         let (mut first, mut second) = (Vec::new(), vec![9; 99]);
-        DATASET.write_value(3, 1, &mut first);
-        DATASET.write_value(3, 1, &mut second);
+        DATASET.generate_value(3, 1, &mut first);
+        DATASET.generate_value(3, 1, &mut second);
         assert_eq!((first.len(), &first), (20, &second));
-        DATASET.write_value(3, 2, &mut second);
+        DATASET.generate_value(3, 2, &mut second);
         assert_ne!(first, second);
     }
 

@@ -71,7 +71,7 @@ pub(crate) async fn apply_to_keys(
                 return Ok(());
             }
             let spec = nth_write(write_number);
-            dataset.write_value(spec.key_number, spec.value_version, &mut value);
+            dataset.generate_value(spec.key_number, spec.value_version, &mut value);
             let Some(connection) = connections.get_mut(spec.node_index) else {
                 return Err(CliError::Failed(format!("there is no node number {}", spec.node_index)));
             };

@@ -196,7 +196,7 @@ async fn run_client(
         request_target.push_str(&spec.quorums.query_string(operation));
         value.clear();
         if operation == Operation::Put {
-            spec.dataset.write_value(key_number, rng.next_u64(), &mut value);
+            spec.dataset.generate_value(key_number, rng.next_u64(), &mut value);
         }
         let outcome = match connection.request(operation.method(), &request_target, &value).await {
             Ok(response) if response.status < 300 => RequestOutcome::Succeeded,

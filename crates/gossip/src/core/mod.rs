@@ -97,7 +97,7 @@ use self::status::timer::StatusTimer;
 use self::timers::Timer;
 use self::unreplicated::UnreplicatedScan;
 use crate::bootstrap::WireVersions;
-use crate::clock::{ExpiryTime, Now, ReservationRequired, Skew};
+use crate::clock::{ExpiryClockReading, Now, ReservationRequired, Skew};
 use crate::governor::GovernorConfig;
 use crate::liveness::LivenessConfig;
 use crate::membership::{ContactRecord, IDS_MAX, MembershipVersion};
@@ -172,7 +172,7 @@ pub trait TimeSource {
     /// node may have published.
     fn advance_past(&self, timestamp: Hlc);
     /// Returns the current time as used for expiry checks. It depends on the expiry horizon.
-    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime;
+    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading;
 }
 
 /// The inputs that the core borrows while it handles one event.

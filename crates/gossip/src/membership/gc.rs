@@ -125,7 +125,7 @@ impl Membership {
     }
 
     /// Returns a copy of `other` without its cutoff and without the IDs that this membership has collected.
-    pub(super) fn strip_collected_from(&self, other: &Self) -> Self {
+    pub(super) fn copy_without_collected_ids(&self, other: &Self) -> Self {
         let mut stripped = other.clone();
         for (id, addition) in &other.adds {
             if *id == GC_SENTINEL || self.has_collected(*id, addition) {

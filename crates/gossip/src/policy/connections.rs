@@ -57,7 +57,7 @@ pub fn check_hello(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
     /// Whether this node dialed the connection, as opposed to accepting it.
-    pub dialed: bool,
+    pub is_outbound: bool,
     /// The peer's incarnation.
     pub incarnation: WriterId,
 }
@@ -78,7 +78,7 @@ impl Connection {
         if self.incarnation != new_connection.incarnation {
             return Some(SupersedeReason::NewIncarnation);
         }
-        (self.dialed == new_connection.dialed).then_some(SupersedeReason::SameDirection)
+        (self.is_outbound == new_connection.is_outbound).then_some(SupersedeReason::SameDirection)
     }
 }
 
@@ -103,20 +103,21 @@ mod tests {
 
     #[test]
     fn keeps_one_connection_per_direction_and_one_incarnation() {
-        let connection = |dialed, incarnation| Connection { dialed, incarnation: WriterId(incarnation) };
+        let connection =
+            |is_outbound, incarnation| Connection { is_outbound, incarnation: WriterId(incarnation) };
         assert_eq!(connection(true, 1).superseded_by(connection(false, 1)), None);
         assert_eq!(connection(false, 1).superseded_by(connection(true, 1)), None);
         assert_eq!(
             connection(false, 1).superseded_by(connection(false, 1)),
             Some(SupersedeReason::SameDirection)
         );
-        for dialed in [true, false] {
+        for is_outbound in [true, false] {
             assert_eq!(
-                connection(dialed, 1).superseded_by(connection(false, 2)),
+                connection(is_outbound, 1).superseded_by(connection(false, 2)),
                 Some(SupersedeReason::NewIncarnation)
             );
             assert_eq!(
-                connection(dialed, 1).superseded_by(connection(true, 2)),
+                connection(is_outbound, 1).superseded_by(connection(true, 2)),
                 Some(SupersedeReason::NewIncarnation)
             );
         }

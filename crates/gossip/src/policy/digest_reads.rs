@@ -89,7 +89,7 @@ pub struct DigestResponder {
 
 impl DigestResponder {
     /// Returns `None` if `from` is not a member. Such a request gets no response.
-    pub fn admit(status: &Status, from: NodeId) -> Option<Self> {
+    pub fn for_member(status: &Status, from: NodeId) -> Option<Self> {
         let is_member = status.members.iter().any(|member| member.id == from);
         is_member.then(|| Self { counts_towards_quorum: counts_towards_read_quorum(status) })
     }

@@ -15,7 +15,7 @@ use crate::session::SessionFrame;
 use crate::wire::Frame;
 
 /// Returns whether the merges in progress must finish before `event` is delivered to the core.
-pub fn must_finish_merges_before(event: &Event) -> bool {
+pub fn event_waits_for_merges(event: &Event) -> bool {
     match event {
         Event::Frame { frame, .. } => !is_exchange_frame(frame),
         Event::Stored { .. } | Event::PartialFrame { .. } => false,

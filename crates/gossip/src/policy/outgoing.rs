@@ -238,7 +238,7 @@ impl Backoff {
     }
 
     /// Resets the backoff if the connection that just closed lasted long enough to count as healthy.
-    pub fn record_disconnect(&mut self, lifetime: Duration) {
+    pub fn reset_if_long_lived(&mut self, lifetime: Duration) {
         if lifetime >= HEALTHY_CONNECTION_LIFETIME {
             self.reset();
         }

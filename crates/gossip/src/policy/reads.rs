@@ -12,7 +12,7 @@ use crate::rules::{Rule, Rules};
 /// Plans a read and selects its result. All expiry checks use the same point in time.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadCoordinator {
-    /// The current time for expiry checks (see [`crate::clock::ExpiryTime`]).
+    /// The current time for expiry checks (see [`crate::clock::ExpiryClockReading`]).
     pub now_ms: u64,
     /// The store's expiry horizon: the time up to which expired values are removed.
     pub horizon: Hlc,

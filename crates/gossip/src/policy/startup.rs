@@ -44,7 +44,7 @@ pub fn open_store<E: Error + Send + Sync + 'static>(
     let mut is_loss_recorded = false;
     let mut handle_loss = |loss: DataLoss<'_>| {
         if !std::mem::replace(&mut is_loss_recorded, true) {
-            record_data_loss(meta).map_err(|error| LossHandlerError::RecordLoss(Arc::new(error)))?;
+            record_data_loss(meta).map_err(|error| LossHandlerError::LossNotRecorded(Arc::new(error)))?;
         }
         save_damaged_records(loss)
     };

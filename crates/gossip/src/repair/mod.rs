@@ -243,7 +243,7 @@ impl RepairScheduler {
 
     /// Counts a retry with `peer`. Returns a short delay for the first of consecutive retries, and `None` for
     /// the later ones.
-    pub fn delay_if_first_retry(&mut self, peer: NodeId, rng: &mut impl Rng) -> Option<Duration> {
+    pub fn first_retry_delay(&mut self, peer: NodeId, rng: &mut impl Rng) -> Option<Duration> {
         (self.peers.record_retry(peer) == 0).then(|| FIRST_RETRY_DELAY.mul_f64(rng.random_range(0.75..1.5)))
     }
 

@@ -244,7 +244,7 @@ pub enum AbortReason {
     /// The sender or its store has stopped.
     Stopped,
     /// Even a diff with full-width digests missed some keys: the two `CloseFrame::remainder` values differ.
-    RemainderMismatch,
+    DiffMissedKeys,
     /// The receiver is not in the sender's membership.
     NotMember,
     /// The sender is busy with other repairs.
@@ -261,7 +261,7 @@ impl AbortReason {
             Self::TimedOut => "timed_out",
             Self::TooSlow => "overlong",
             Self::Stopped => "store",
-            Self::RemainderMismatch => "unequal",
+            Self::DiffMissedKeys => "unequal",
             Self::NotMember => "not_member",
             Self::Busy => "busy",
         }
@@ -276,7 +276,7 @@ impl fmt::Display for AbortReason {
             Self::TimedOut => "the peer timed out waiting for this node",
             Self::TooSlow => "the session exceeded the peer's time limit",
             Self::Stopped => "the peer's store stopped",
-            Self::RemainderMismatch => "a full-width diff did not find all differences",
+            Self::DiffMissedKeys => "a full-width diff did not find all differences",
             Self::NotMember => "the peer does not consider this node a member",
             Self::Busy => "the peer is repairing with another member",
         })

@@ -919,7 +919,7 @@ impl Session {
         let truncated = local.truncated || remote.truncated;
         if !truncated && local.remainder != remote.remainder {
             if self.counters.diff_attempts >= 2 || !self.rules.is_enabled(Rule::RetryDiffAtFullWidth) {
-                return Err(SessionError::RemainderMismatch);
+                return Err(SessionError::DiffMissedKeys);
             }
             // The diff missed a key because two truncated digests collided. The message below says so,
             // and must keep its wording because `docs/operations.md` quotes it.

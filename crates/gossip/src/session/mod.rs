@@ -161,7 +161,7 @@ pub enum SessionError {
     TooSlow,
     /// The remainders in the two `Close` frames differ even after a diff with full-width digests.
     #[error("the roots differ, but a full-width diff did not find all differences")]
-    RemainderMismatch,
+    DiffMissedKeys,
     /// This node is stopping or was removed, or its store failed.
     #[error("this node has stopped replicating")]
     Stopping,
@@ -181,7 +181,7 @@ impl SessionError {
             Self::Store(_) | Self::Stopping => AbortReason::Stopped,
             Self::TimedOut | Self::PeerGone | Self::Replaced => AbortReason::TimedOut,
             Self::TooSlow => AbortReason::TooSlow,
-            Self::RemainderMismatch => AbortReason::RemainderMismatch,
+            Self::DiffMissedKeys => AbortReason::DiffMissedKeys,
         }
     }
 }
@@ -197,7 +197,7 @@ impl SessionError {
             Self::Store(_) => "store",
             Self::TimedOut => "timed_out",
             Self::TooSlow => "overlong",
-            Self::RemainderMismatch => "unequal",
+            Self::DiffMissedKeys => "unequal",
             Self::PeerGone => "peer_gone",
             Self::Replaced => "replaced",
             Self::Stopping => "stopping",

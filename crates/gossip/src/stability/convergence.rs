@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use model::{Hlc, NodeId};
 
-use super::MemberIndex;
+use super::MemberNumbering;
 
 /// The largest cluster in which members publish their rows. The table grows quadratically with the member
 /// count.
@@ -60,24 +60,24 @@ impl SyncTimes {
     /// cluster.
     pub(super) fn pack(
         &self,
-        member_index: MemberIndex<'_>,
+        member_numbering: MemberNumbering<'_>,
         publisher: NodeId,
         published_at: Hlc,
     ) -> Vec<u32> {
-        if self.0.is_empty() || member_index.members.len() > PAIRWISE_MEMBERS_MAX {
+        if self.0.is_empty() || member_numbering.members.len() > PAIRWISE_MEMBERS_MAX {
             return Vec::new();
         }
         let encode_age = |synced_ms: u64| {
             let seconds = published_at.millis().saturating_sub(synced_ms).div_ceil(MS_PER_SECOND);
             u32::try_from(seconds + 1).unwrap_or(0)
         };
-        let others = member_index.members.iter().filter(|member| **member != publisher);
+        let others = member_numbering.members.iter().filter(|member| **member != publisher);
         others.map(|member| self.get(*member).map_or(0, encode_age)).collect()
     }
 
     /// Decodes a row. Returns `None` if its length does not match the membership.
     pub(super) fn unpack(
-        member_index: MemberIndex<'_>,
+        member_numbering: MemberNumbering<'_>,
         publisher: NodeId,
         published_at: Hlc,
         packed: &[u32],
@@ -85,7 +85,7 @@ impl SyncTimes {
         if packed.is_empty() {
             return Some(Self::default());
         }
-        let others = member_index.members.iter().copied().filter(|member| *member != publisher);
+        let others = member_numbering.members.iter().copied().filter(|member| *member != publisher);
         if packed.len() > PAIRWISE_MEMBERS_MAX || others.clone().count() != packed.len() {
             return None;
         }
@@ -208,22 +208,22 @@ mod tests {
         for member_count in [4, 50, 51] {
             let membership = membership(member_count);
             let ids: Vec<NodeId> = membership.members().collect();
-            let member_index = MemberIndex { members: &ids, version: membership.member_set_hash() };
+            let member_numbering = MemberNumbering { members: &ids, version: membership.member_set_hash() };
             // The row has a future time, a recent time and an old time. It has no time for the remaining
             // members.
             let original = sync_times(&[(1, 500_900), (3, 499_999), (4, 1)]);
-            let packed = original.pack(member_index, NodeId(2), published_at);
-            let unpacked = SyncTimes::unpack(member_index, NodeId(2), published_at, &packed).unwrap();
+            let packed = original.pack(member_numbering, NodeId(2), published_at);
+            let unpacked = SyncTimes::unpack(member_numbering, NodeId(2), published_at, &packed).unwrap();
             if member_count > PAIRWISE_MEMBERS_MAX as u64 {
                 assert_eq!((packed, unpacked), (Vec::new(), SyncTimes::default()), "{member_count} members");
                 continue;
             }
             assert_eq!(unpacked, sync_times(&[(1, 500_000), (3, 499_000), (4, 0)]), "{member_count} members");
             // A node that relays the row packs it again, which must give the same encoding.
-            assert_eq!(unpacked.pack(member_index, NodeId(2), published_at), packed);
-            assert_eq!(SyncTimes::unpack(member_index, NodeId(2), published_at, &packed[1..]), None);
+            assert_eq!(unpacked.pack(member_numbering, NodeId(2), published_at), packed);
+            assert_eq!(SyncTimes::unpack(member_numbering, NodeId(2), published_at, &packed[1..]), None);
             assert_eq!(
-                SyncTimes::unpack(member_index, NodeId(2), published_at, &[vec![1], packed].concat()),
+                SyncTimes::unpack(member_numbering, NodeId(2), published_at, &[vec![1], packed].concat()),
                 None
             );
         }

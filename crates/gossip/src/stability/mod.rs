@@ -53,8 +53,8 @@ use crate::membership::{Membership, MembershipVersion};
 use crate::rules::{Rule, Rules};
 pub use crate::stability::merge_filter::BehindReason;
 pub use crate::stability::publication::{
-    MemberIndex, PUBLICATIONS_PER_OPEN_MAX, PackedPublication, PackedVector, Publication, PublicationTable,
-    PublisherState, ReconfigurationHash,
+    MemberNumbering, PUBLICATIONS_PER_OPEN_MAX, PackedPublication, PackedVector, Publication,
+    PublicationTable, PublisherState, ReconfigurationHash,
 };
 
 /// The garbage collection state that survives restarts. Changes must be persisted before they are used or

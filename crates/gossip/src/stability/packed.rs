@@ -70,7 +70,7 @@ mod tests {
 
     use crate::membership::{Addition, Membership};
     use crate::stability::{
-        MemberIndex, PackedPublication, PackedVector, Publication, PublicationTable, PublisherState,
+        MemberNumbering, PackedPublication, PackedVector, Publication, PublicationTable, PublisherState,
     };
 
     #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -130,23 +130,23 @@ mod tests {
             membership.add(NodeId(id), addition).unwrap();
         }
         let ids: Vec<NodeId> = membership.members().collect();
-        let member_index = MemberIndex { members: &ids, version: membership.member_set_hash() };
+        let member_numbering = MemberNumbering { members: &ids, version: membership.member_set_hash() };
         // Each component's age is a few milliseconds away from a multiple of 10 seconds.
         let component_age_ms = |id: u64| if id == member_count { 0 } else { id % 6 * 10_000 + id * 7 % 40 };
         let vector = ids.iter().map(|id| (*id, Hlc::new(now - component_age_ms(id.0), 0))).collect();
         let publisher = NodeId(member_count);
         let state = PublisherState {
-            membership_version: member_index.version,
+            membership_version: member_numbering.version,
             reconfigured_at: Hlc::new(start + 5_000, 0),
             unvalidated: false,
         };
         let mut publication = Publication::new(publisher, state, &vector, &PublicationTable::default());
         publication.reconfiguration_times_hash = crate::stability::ReconfigurationHash::from_times([]);
         let base = Hlc::new(now - 8_500, 0);
-        let packed = PackedPublication::pack(member_index, base, publisher, &publication).unwrap();
+        let packed = PackedPublication::pack(member_numbering, base, publisher, &publication).unwrap();
         (
             encode(&packed).len(),
-            encode(&PackedVector::pack(member_index, publication.published_at, &vector)).len(),
+            encode(&PackedVector::pack(member_numbering, publication.published_at, &vector)).len(),
         )
     }
 

@@ -233,13 +233,13 @@ pub const PUBLICATIONS_PER_OPEN_MAX: usize = 256;
 
 /// Maps members to their indexes under one version of the membership.
 #[derive(Clone, Copy, Debug)]
-pub struct MemberIndex<'a> {
+pub struct MemberNumbering<'a> {
     /// The members, sorted by ID.
     pub members: &'a [NodeId],
     pub version: MembershipVersion,
 }
 
-impl MemberIndex<'_> {
+impl MemberNumbering<'_> {
     fn index_of(self, member: NodeId) -> Option<u32> {
         self.members.binary_search(&member).ok().and_then(|index| u32::try_from(index).ok())
     }
@@ -272,40 +272,40 @@ impl PackedPublication {
     /// Encodes the publication of `member` relative to the time `base`. Returns `None` if it was made under
     /// another membership, because the peer could not use it.
     pub fn pack(
-        member_index: MemberIndex<'_>,
+        member_numbering: MemberNumbering<'_>,
         base: Hlc,
         member: NodeId,
         publication: &Publication,
     ) -> Option<Self> {
-        if publication.membership_version != member_index.version {
+        if publication.membership_version != member_numbering.version {
             return None;
         }
         Some(Self {
-            publisher_index: member_index.index_of(member)?,
+            publisher_index: member_numbering.index_of(member)?,
             published_at_distance: distance_before(base, publication.published_at),
             reconfigured_at_distance: distance_before(publication.published_at, publication.reconfigured_at),
             min_component_distance: distance_before(publication.published_at, publication.min_component),
-            min_member_index: member_index.index_of(publication.min_member)?,
+            min_member_index: member_numbering.index_of(publication.min_member)?,
             unvalidated: publication.unvalidated,
             reconfiguration_times_hash: publication.reconfiguration_times_hash,
-            sync_times: publication.sync_times.pack(member_index, member, publication.published_at),
+            sync_times: publication.sync_times.pack(member_numbering, member, publication.published_at),
         })
     }
 
     /// Decodes the publication and its publisher. Returns `None` if the encoding does not fit the membership,
     /// or if the reconfiguration or the minimum component is later than the publication itself.
-    pub fn unpack(&self, member_index: MemberIndex<'_>, base: Hlc) -> Option<(NodeId, Publication)> {
-        let member = member_index.member_at(self.publisher_index)?;
+    pub fn unpack(&self, member_numbering: MemberNumbering<'_>, base: Hlc) -> Option<(NodeId, Publication)> {
+        let member = member_numbering.member_at(self.publisher_index)?;
         let published_at = time_at_distance(base, self.published_at_distance);
         let (reconfigured_at, min_component) = (
             time_at_distance(published_at, self.reconfigured_at_distance),
             time_at_distance(published_at, self.min_component_distance),
         );
-        let min_member = member_index.member_at(self.min_member_index)?;
+        let min_member = member_numbering.member_at(self.min_member_index)?;
         let is_consistent = reconfigured_at <= published_at && min_component <= published_at;
         let (membership_version, unvalidated, reconfiguration_times_hash) =
-            (member_index.version, self.unvalidated, self.reconfiguration_times_hash);
-        let sync_times = SyncTimes::unpack(member_index, member, published_at, &self.sync_times)?;
+            (member_numbering.version, self.unvalidated, self.reconfiguration_times_hash);
+        let sync_times = SyncTimes::unpack(member_numbering, member, published_at, &self.sync_times)?;
         let publication = Publication {
             published_at,
             membership_version,
@@ -326,17 +326,18 @@ pub struct PackedVector(#[serde(with = "packed")] Vec<i64>);
 
 impl PackedVector {
     /// Encodes `vector` relative to the time `base`. The vector must have exactly one component per member.
-    pub fn pack(member_index: MemberIndex<'_>, base: Hlc, vector: &SummaryVector) -> Self {
-        let is_complete = vector.iter().map(|(member, _)| member).eq(member_index.members.iter().copied());
+    pub fn pack(member_numbering: MemberNumbering<'_>, base: Hlc, vector: &SummaryVector) -> Self {
+        let is_complete =
+            vector.iter().map(|(member, _)| member).eq(member_numbering.members.iter().copied());
         debug_assert!(is_complete, "the vector does not match the membership");
         Self(vector.iter().map(|(_, time)| distance_before(base, time)).collect())
     }
 
     /// Decodes the vector. Returns `None` if its length does not match the membership.
-    pub fn unpack(&self, member_index: MemberIndex<'_>, base: Hlc) -> Option<SummaryVector> {
+    pub fn unpack(&self, member_numbering: MemberNumbering<'_>, base: Hlc) -> Option<SummaryVector> {
         let components = self.0.iter().map(|distance| time_at_distance(base, *distance));
-        (self.0.len() == member_index.members.len())
-            .then(|| member_index.members.iter().copied().zip(components).collect())
+        (self.0.len() == member_numbering.members.len())
+            .then(|| member_numbering.members.iter().copied().zip(components).collect())
     }
 }
 

@@ -175,9 +175,9 @@ fn member_ids(membership: &Membership) -> Vec<NodeId> {
 fn publication_round_trips_only_under_same_membership() {
     let (three_members, four_members) = (membership(3), membership(4));
     let (ids, four_member_ids) = (member_ids(&three_members), member_ids(&four_members));
-    let member_index = MemberIndex { members: &ids, version: three_members.member_set_hash() };
-    let four_member_index =
-        MemberIndex { members: &four_member_ids, version: four_members.member_set_hash() };
+    let member_numbering = MemberNumbering { members: &ids, version: three_members.member_set_hash() };
+    let four_member_numbering =
+        MemberNumbering { members: &four_member_ids, version: four_members.member_set_hash() };
     let publisher = Member {
         state: PublisherState { unvalidated: true, ..member(&three_members, 35, &[]).state },
         ..member(&three_members, 35, &[(1, 30), (2, 40), (3, 1)])
@@ -191,36 +191,36 @@ fn publication_round_trips_only_under_same_membership() {
         (at(40), at(1), id(3))
     );
     for base in [at(40), at(1_000), Hlc::ZERO] {
-        let packed = PackedPublication::pack(member_index, base, id(2), &publication).unwrap();
-        assert_eq!(packed.unpack(member_index, base), Some((id(2), publication.clone())));
+        let packed = PackedPublication::pack(member_numbering, base, id(2), &publication).unwrap();
+        assert_eq!(packed.unpack(member_numbering, base), Some((id(2), publication.clone())));
     }
-    assert_eq!(PackedPublication::pack(four_member_index, at(40), id(2), &publication), None);
-    assert_eq!(PackedPublication::pack(member_index, at(40), id(9), &publication), None, "not a member");
+    assert_eq!(PackedPublication::pack(four_member_numbering, at(40), id(2), &publication), None);
+    assert_eq!(PackedPublication::pack(member_numbering, at(40), id(9), &publication), None, "not a member");
     // Unpacking rejects a member index that is out of range, and times that are later than the publication
     // itself.
     let packed = PackedPublication::pack(
-        four_member_index,
+        four_member_numbering,
         at(40),
         id(4),
         &Publication { membership_version: four_members.member_set_hash(), ..publication.clone() },
     )
     .unwrap();
-    assert_eq!(packed.unpack(member_index, at(40)), None);
+    assert_eq!(packed.unpack(member_numbering, at(40)), None);
     for invalid in [
         Publication { reconfigured_at: at(45), ..publication.clone() },
         Publication { min_component: at(45), ..publication.clone() },
     ] {
         assert_eq!(
-            PackedPublication::pack(member_index, at(40), id(2), &invalid)
+            PackedPublication::pack(member_numbering, at(40), id(2), &invalid)
                 .unwrap()
-                .unpack(member_index, at(40)),
+                .unpack(member_numbering, at(40)),
             None
         );
     }
     let vector = vector(&[(1, 30), (2, 40), (3, 1_000_000)]);
-    let packed = PackedVector::pack(member_index, at(40), &vector);
-    assert_eq!(packed.unpack(member_index, at(40)), Some(vector));
-    assert_eq!(packed.unpack(four_member_index, at(40)), None);
+    let packed = PackedVector::pack(member_numbering, at(40), &vector);
+    assert_eq!(packed.unpack(member_numbering, at(40)), Some(vector));
+    assert_eq!(packed.unpack(four_member_numbering, at(40)), None);
 }
 
 /// If there are more new publications than the limit, a peer gets the newest ones and a sample of the rest.

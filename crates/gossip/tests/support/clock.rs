@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use gossip::clock::{Clock, ExpiryClock, ExpiryTime, Now, ReservationRequired, Skew};
+use gossip::clock::{Clock, ExpiryClock, ExpiryClockReading, Now, ReservationRequired, Skew};
 use gossip::core::TimeSource;
 use gossip::rules::Rules;
 use model::Hlc;
@@ -41,7 +41,7 @@ impl TimeSource for TestClock {
         self.0.borrow_mut().advance_past(timestamp);
     }
 
-    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
+    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
         self.1.borrow_mut().time_at(horizon, now, rules)
     }
 }

@@ -13,7 +13,7 @@ async fn leave_reports_progress() {
     let api = TestApi::new();
     let response = post(&api, "/v1/cluster/leave", "{}").await;
     let expected = serde_json::json!({
-        "node": "a", "node_id": "0000000000000001", "state": "leaving", "detail": "It waits for b to answer.",
+        "node": "a", "node_id": "0000000000000001", "state": "leaving", "detail": "Waiting for b to respond.",
         "waits_for": ["b"], "keys_alone": 7,
     });
     assert_eq!((response.status.as_u16(), response.json()), (202, expected));
@@ -30,7 +30,7 @@ async fn evict_removes_member_or_explains_refusal() {
     let api = TestApi::new();
     let document =
         post(&api, "/v1/cluster/evict", r#"{"member": "b"}"#).await.assert_problem(409, "member-answers");
-    assert_eq!(document["detail"], "b answers. Stop it first.");
+    assert_eq!(document["detail"], "b is still reachable. Stop it first.");
     let response = post(&api, "/v1/cluster/evict", r#"{"member": "b", "force": true}"#).await;
     let expected = serde_json::json!({
         "member": "b", "member_id": "0000000000000002", "forced": true, "promised": null, "needed": null,

@@ -8,7 +8,7 @@ use test_support::router::TestApi;
 fn isolated_warning_json() -> serde_json::Value {
     serde_json::json!({
         "type": "isolated", "since": "2023-11-14T22:13:20.000Z",
-        "detail": "This node has met no other member: b does not answer.",
+        "detail": "This node cannot reach any other member: b does not answer.",
     })
 }
 

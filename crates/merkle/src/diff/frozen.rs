@@ -74,7 +74,7 @@ fn record_diff_transcript(width: DigestWidth, preference: MethodPreference) -> V
             DiffSearch::responder(&responder_summary, &initiator_summary, width, preference),
         ),
     ];
-    sides.iter_mut().for_each(|side| side.advance(None).unwrap());
+    sides.iter_mut().for_each(|side| side.start().unwrap());
     // Message 0 is the initiator's summary. The sides then take turns, starting with the responder (index 1).
     let (mut transcript, mut active_side) = (vec![encode_summary(&initiator_summary)], 1);
     loop {

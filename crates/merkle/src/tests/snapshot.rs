@@ -70,7 +70,7 @@ impl SnapshotReader for LiveStore {
             None => Bound::Included((first, Box::default())),
         };
         for ((token, key), digest) in self.data.range((from, Bound::Unbounded)) {
-            if *token > last || overlay.push_live(*token, key, *digest).is_break() {
+            if *token > last || overlay.push_current(*token, key, *digest).is_break() {
                 break;
             }
         }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::Args;
 use client::BatchOptions;
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 use model::text::BOM;
 use serde::Deserialize;
 use serde_json::Value;
@@ -134,7 +134,7 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
         }
         first_line = chunk.first_line + chunk.line_count;
         let responses = remote.client.batch_lines(Bytes::copy_from_slice(&chunk.body), options).await;
-        let responses = responses.map_err(|error| match explain_write(error) {
+        let responses = responses.map_err(|error| match explain_write_error(error) {
             CliError::Failed(reason) => CliError::Failed(format!(
                 "{file_name}, {}; {completed} earlier operations were completed",
                 chunk.rewrite_error_position(input_format, &reason)

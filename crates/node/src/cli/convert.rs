@@ -60,7 +60,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         }
         _ => return Err(not_a_data_dir()),
     }
-    let dir = DataDir::lock_as_owner(path).map_err(|error| match error {
+    let dir = DataDir::lock_if_owner(path).map_err(|error| match error {
         DataDirError::OtherOwner { uid, gid, .. } if !arguments.as_owner => {
             let exec_error = restart_as_user(arguments, uid, gid);
             CliError::Refused(format!("{error}, and the command cannot continue as that user: {exec_error}"))

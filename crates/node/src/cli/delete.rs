@@ -4,13 +4,13 @@ use std::ffi::{OsStr, OsString};
 
 use clap::Args;
 use client::{DeleteOptions, KeyRange};
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 use command::progress::Progress;
 use serde::Serialize;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
-use super::keys::{self, TextParser};
+use super::keys::{self, NonOptionParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
 use super::output;
 
@@ -18,7 +18,7 @@ use super::output;
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
     /// The key, percent-encoded as in the output of mangrove list
-    #[arg(value_name = "KEY", required_unless_present = "prefix", conflicts_with = "prefix", value_parser = TextParser,
+    #[arg(value_name = "KEY", required_unless_present = "prefix", conflicts_with = "prefix", value_parser = NonOptionParser,
           allow_hyphen_values = true)]
     key: Option<OsString>,
 
@@ -70,7 +70,8 @@ pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
     // `w` is the number of members that must store the delete before it is acknowledged.
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
-    let remaining_siblings = remote.client.delete_with(&key, &options).await.map_err(explain_write)?.siblings;
+    let remaining_siblings =
+        remote.client.delete_with(&key, &options).await.map_err(explain_write_error)?.siblings;
     if remaining_siblings > 0 {
         output::print_stderr(&format!(
             "{key} still has {remaining_siblings} values that the context token does not cover; see them with: \
@@ -105,7 +106,7 @@ async fn delete_by_prefix(
     let mut deleted_count = 0;
     loop {
         let batch = remote.client.delete_range(&range, arguments.all).await;
-        let batch = batch.map_err(|error| match explain_write(error) {
+        let batch = batch.map_err(|error| match explain_write_error(error) {
             CliError::Failed(reason) => CliError::Failed(format!(
                 "{deleted_count} of {total} keys were deleted before an error: {}. Run the command again to continue",
                 reason.trim_end_matches('.')

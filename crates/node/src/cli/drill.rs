@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use client::Drills;
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 use jiff::Timestamp;
 use service::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 
@@ -51,7 +51,7 @@ pub(crate) async fn run(arguments: DrillArgs) -> Result<(), CliError> {
         return Err(CliError::Refused(format!("--for must be between 1s and 10m, not {duration}")));
     }
     let node = arguments.endpoints.connect_by_name(&arguments.node).await?;
-    let drill_status = node.client.drill_isolate(arguments.duration).await.map_err(explain_write)?;
+    let drill_status = node.client.drill_isolate(arguments.duration).await.map_err(explain_write_error)?;
     if arguments.json {
         return output::print_json(&drill_status);
     }

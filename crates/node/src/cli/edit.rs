@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use client::{PutOptions, ReadOptions, Sibling, Siblings, Written};
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 use jiff::{SignedDuration, Timestamp};
 use model::Key;
 use serde::Serialize;
@@ -21,7 +21,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
-use super::keys::{self, TextParser};
+use super::keys::{self, NonOptionParser};
 use super::output::{self, sanitize};
 use crate::settings::VALUE_BYTES_LIMIT;
 
@@ -33,7 +33,7 @@ use crate::settings::VALUE_BYTES_LIMIT;
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {
     /// The key, percent-encoded as in the output of mangrove list. A missing key is created
-    #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
+    #[arg(value_name = "KEY", value_parser = NonOptionParser, allow_hyphen_values = true)]
     key: OsString,
 
     /// Edit the value even if it is not text
@@ -105,7 +105,7 @@ async fn edit_and_write(
     let options = original.put_options(Timestamp::now())?;
     // Ctrl-C was ignored while the editor ran. From here on it cancels the write.
     tokio::select! {
-        written = remote.client.put_with(key, value, &options) => written.map(Some).map_err(explain_write),
+        written = remote.client.put_with(key, value, &options) => written.map(Some).map_err(explain_write_error),
         () = draft.wait_for_interrupt() => Err(CliError::Failed(
             "stopped by a signal; the value may have been written: check before you retry".to_owned(),
         )),

@@ -255,7 +255,7 @@ fn timeout_options(timeout: Duration) -> ClientOptions {
 #[derive(Debug, Clone)]
 pub(crate) struct RemoteClient {
     /// The underlying client. Callers can convert a read error with `?`. They should convert a write error
-    /// with [`command::explain::explain_write`], which warns that the write may have been applied.
+    /// with [`command::explain::explain_write_error`], which warns that the write may have been applied.
     pub(crate) client: Client,
     options: ClientOptions,
 }

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use client::{ClusterView, Evicted};
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 use jiff::Timestamp;
 
 use super::endpoint::{self, EndpointArgs};
@@ -49,7 +49,8 @@ pub(crate) async fn run(arguments: EvictArgs) -> Result<(), CliError> {
         let require_yes_without_terminal = arguments.force;
         output::confirm(arguments.yes, require_yes_without_terminal, &prompt)?;
     }
-    let evicted = remote.client.evict(&arguments.member, arguments.force).await.map_err(explain_write)?;
+    let evicted =
+        remote.client.evict(&arguments.member, arguments.force).await.map_err(explain_write_error)?;
     if arguments.json {
         return output::print_json(&evicted);
     }

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
-use super::keys::{self, TextParser};
+use super::keys::{self, NonOptionParser};
 use super::options::ReadArgs;
 use super::output::{self, Screen, TableCell, escape, format_bytes, sanitize};
 
@@ -25,7 +25,7 @@ const FILE_MODE: u32 = 0o666;
 pub(crate) struct GetArgs {
     /// The key, percent-encoded as in the output of mangrove list
     // A key may start with a hyphen only if it is a number. Otherwise `-oFILE` would be parsed as a key.
-    #[arg(value_name = "KEY", value_parser = TextParser, allow_negative_numbers = true)]
+    #[arg(value_name = "KEY", value_parser = NonOptionParser, allow_negative_numbers = true)]
     key: OsString,
 
     /// Write the value to this file instead, or - for stdout

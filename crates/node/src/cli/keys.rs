@@ -83,9 +83,9 @@ fn hex_digit(byte: u8) -> Option<u8> {
 /// A clap value parser that accepts any text unless it looks like an option, so that a mistyped option is not
 /// used as a key or stored as a value. After `--`, everything is accepted.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TextParser;
+pub(crate) struct NonOptionParser;
 
-impl TypedValueParser for TextParser {
+impl TypedValueParser for NonOptionParser {
     type Value = OsString;
 
     fn parse_ref(&self, command: &Command, _: Option<&Arg>, argument: &OsStr) -> Result<OsString, Error> {

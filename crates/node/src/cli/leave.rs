@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{Leave, LeaveState};
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
@@ -55,7 +55,7 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     // A forced leave requires `--yes` if there is no terminal for the prompt.
     output::confirm(arguments.yes, arguments.force, &prompt)?;
     let mut last_line = String::new();
-    let mut status = remote.client.leave(arguments.force).await.map_err(explain_write)?;
+    let mut status = remote.client.leave(arguments.force).await.map_err(explain_write_error)?;
     while status.state != LeaveState::Left {
         let line = status_message(&status);
         if line != last_line {
@@ -64,7 +64,7 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         // Repeating the request returns the progress of the leave.
-        status = match remote.client.leave(/* force */ false).await.map_err(explain_write) {
+        status = match remote.client.leave(/* force */ false).await.map_err(explain_write_error) {
             Ok(status) => status,
             // The node may have exited before its final response arrived, or it may have been stopped.
             Err(error) => return explain_poll_failure(&remote, &name, error).await,

@@ -13,14 +13,14 @@ use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
-use super::keys::{self, TextParser};
+use super::keys::{self, NonOptionParser};
 use super::output::{self, Screen, TableCell, escape, json_line, sanitize};
 
 /// List keys in key order, percent-encoded
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
     /// List only keys with this prefix, percent-encoded like keys
-    #[arg(value_name = "PREFIX", default_value = "", value_parser = TextParser, allow_hyphen_values = true)]
+    #[arg(value_name = "PREFIX", default_value = "", value_parser = NonOptionParser, allow_hyphen_values = true)]
     prefix: OsString,
 
     /// Start at this key (inclusive)

@@ -9,13 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, ValueHint};
 use client::PutOptions;
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::import::guess_content_type;
-use super::keys::{self, TextParser};
+use super::keys::{self, NonOptionParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
 use super::output;
 use crate::settings::VALUE_BYTES_LIMIT;
@@ -24,12 +24,12 @@ use crate::settings::VALUE_BYTES_LIMIT;
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
     /// The key, percent-encoded as in the output of mangrove list
-    #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
+    #[arg(value_name = "KEY", value_parser = NonOptionParser, allow_hyphen_values = true)]
     key: OsString,
 
     /// The value. If neither VALUE nor --file is given, it is read from stdin. If it looks like an option,
     /// put -- before it
-    #[arg(value_name = "VALUE", conflicts_with = "file", value_parser = TextParser, allow_hyphen_values = true)]
+    #[arg(value_name = "VALUE", conflicts_with = "file", value_parser = NonOptionParser, allow_hyphen_values = true)]
     value: Option<OsString>,
 
     /// Read the value from this file, or - for stdin
@@ -85,7 +85,7 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     // `add: false` replaces the existing values instead of adding a sibling. `w` is the write quorum.
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
-    let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write)?;
+    let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write_error)?;
     if arguments.json {
         let client::Written { etag, siblings, expires, .. } = written;
         return output::print_json(&PutView { key: key.to_percent(), bytes, etag, siblings, expires });

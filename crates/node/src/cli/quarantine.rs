@@ -23,7 +23,7 @@ use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
-use super::keys::{self, TextParser};
+use super::keys::{self, NonOptionParser};
 use super::output::{self, Screen, TableCell, format_bytes};
 
 /// The name of the quarantine file in a data directory.
@@ -73,7 +73,7 @@ struct ShowArgs {
     source: SourceArgs,
 
     /// The key
-    #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
+    #[arg(value_name = "KEY", value_parser = NonOptionParser, allow_hyphen_values = true)]
     key: OsString,
 
     /// Select one of several siblings by its dot (write ID), as printed by `list`

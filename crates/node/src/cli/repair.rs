@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use client::{RepairBegun, RepairOutcome, RepairSession, Repairs};
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use model::NodeId;
 use serde::Serialize;
@@ -44,7 +44,7 @@ pub(crate) struct RepairArgs {
 pub(crate) async fn run(arguments: RepairArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     let initial_repairs = remote.client.repairs().await?;
-    let accepted_request = remote.client.repair(&arguments.peer).await.map_err(explain_write)?;
+    let accepted_request = remote.client.repair(&arguments.peer).await.map_err(explain_write_error)?;
     let running_sessions = initial_repairs.repairs.into_iter().filter(|session| session.outcome.is_none());
     let running_session_ids: BTreeSet<String> = running_sessions.map(|session| session.id).collect();
     let mut tracker = RepairTracker::new(&accepted_request, initial_repairs.node_id, running_session_ids);
@@ -107,7 +107,7 @@ async fn wait_for_completion(
             && last_request.elapsed() >= REQUEST_RETRY_INTERVAL
         {
             last_request = Instant::now();
-            remote.client.repair(&accepted_request.peer_id.to_string()).await.map_err(explain_write)?;
+            remote.client.repair(&accepted_request.peer_id.to_string()).await.map_err(explain_write_error)?;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

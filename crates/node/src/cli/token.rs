@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
 use client::AccessTokenOptions;
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
@@ -116,7 +116,7 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
         TokenCommand::Revoke(RevokeTokenArgs { name, endpoints }) => {
             // Accept the token itself in place of its name, because the user may have only the token.
             let name = AccessToken::parse(&name).map_or(name, |access_token| access_token.name);
-            endpoints.connect()?.client.revoke_token(&name).await.map_err(explain_write)?;
+            endpoints.connect()?.client.revoke_token(&name).await.map_err(explain_write_error)?;
             output::print_stderr(&format!(
                 "revoked {name}; a node that is unreachable now will reject the token after it catches up"
             ));
@@ -129,7 +129,8 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
 async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
     let NewTokenArgs { name, read, write, admin, ttl, json, endpoints } = arguments;
     let options = AccessTokenOptions { read, write, admin, ttl };
-    let created = endpoints.connect()?.client.make_token(&name, &options).await.map_err(explain_write)?;
+    let created =
+        endpoints.connect()?.client.make_token(&name, &options).await.map_err(explain_write_error)?;
     if json {
         return output::print_json(&created);
     }

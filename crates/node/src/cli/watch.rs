@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
-use super::keys::{self, TextParser};
+use super::keys::{self, NonOptionParser};
 use super::output::{self, Colour, Screen, escape, sanitize};
 use super::signals::StopSignals;
 
@@ -22,7 +22,7 @@ use super::signals::StopSignals;
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
     /// Watch only keys with this prefix, percent-encoded like keys
-    #[arg(value_name = "PREFIX", default_value = "", value_parser = TextParser, allow_hyphen_values = true)]
+    #[arg(value_name = "PREFIX", default_value = "", value_parser = NonOptionParser, allow_hyphen_values = true)]
     prefix: OsString,
 
     /// Watch only this exact key

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use gossip::clock::ExpiryTime;
+use gossip::clock::ExpiryClockReading;
 use gossip::core::TimeSource;
 use gossip::membership::MembershipVersion;
 use gossip::policy::reads::{ReadCoordinator, ReadPlan};
@@ -68,11 +68,11 @@ impl Replica {
     /// The *expiry horizon* is the time up to which the cluster has already removed expired values. If the
     /// wall clock is far behind the horizon, the wall clock must be wrong, and this method returns a
     /// corrected time.
-    pub fn now_for_expiry(&self) -> ExpiryTime {
+    pub fn now_for_expiry(&self) -> ExpiryClockReading {
         self.clock.expiry_time(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
     }
 
-    pub fn read_coordinator(&self, time: ExpiryTime) -> ReadCoordinator {
+    pub fn read_coordinator(&self, time: ExpiryClockReading) -> ReadCoordinator {
         ReadCoordinator { now_ms: time.now_ms, horizon: self.store.gc_bounds().horizon, rules: self.rules }
     }
 

@@ -331,23 +331,23 @@ pub(crate) struct ReplicationExpectation {
     dot: Dot,
     /// The write quorum `w`: a number of members, a majority, or all members.
     quorum: HowMany,
-    start_state: RequestStartState,
+    start_state: MembersAndLosses,
 }
 
 /// The members that a coordinator knows, and the number of disks or records lost so far. The checks capture
 /// this at the start and at the end of a quorum request, to detect changes during the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RequestStartState {
+pub(crate) struct MembersAndLosses {
     pub(crate) membership: BTreeSet<NodeId>,
     data_loss_count: u64,
 }
 
 impl World {
     /// Captures the current state, with the membership as this host knows it.
-    pub(crate) fn capture_request_start_state(&self, host: HostId) -> Option<RequestStartState> {
+    pub(crate) fn capture_members_and_losses(&self, host: HostId) -> Option<MembersAndLosses> {
         let member = self.hosts.get(&host)?.member()?;
         let membership = member.core.meta().membership.members().collect();
-        Some(RequestStartState { membership, data_loss_count: self.ledger.data_loss_count })
+        Some(MembersAndLosses { membership, data_loss_count: self.ledger.data_loss_count })
     }
 
     /// Returns the durable entries of `key` on the disks of the given members of `host`'s cluster.
@@ -386,7 +386,7 @@ impl World {
         Some(ReplicationExpectation {
             dot,
             quorum,
-            start_state: RequestStartState { data_loss_count, ..self.capture_request_start_state(host)? },
+            start_state: MembersAndLosses { data_loss_count, ..self.capture_members_and_losses(host)? },
         })
     }
 
@@ -400,7 +400,7 @@ impl World {
     ) {
         let ReplicationExpectation { dot, quorum, start_state } = expectation;
         let Some(end_state) = self
-            .capture_request_start_state(host)
+            .capture_members_and_losses(host)
             .filter(|end_state| end_state.data_loss_count == start_state.data_loss_count)
         else {
             return;

@@ -323,7 +323,7 @@ impl World {
 
     /// Returns whether a delete must still be in effect. Returns false if faults destroyed all copies of the
     /// delete, or if only removed members have it.
-    fn must_stay_deleted(&self, delete: &crate::ledger::AckedDelete) -> bool {
+    fn must_stay_deleted(&self, delete: &crate::ledger::ClientDelete) -> bool {
         delete.deleted_dots.iter().all(|deleted| {
             let Some(write) = self.ledger.writes.get(deleted) else { return true };
             let successor_dots = write.replaced_by.iter();

@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use gossip::coordinator;
 use model::{ClientContext, Dot, Entry, Hlc, Key, Preconditions};
 
-use super::durability::{RequestStartState, durable_entries};
+use super::durability::{MembersAndLosses, durable_entries};
 use crate::client::OpRequest;
 use crate::host::{HostId, context_of};
-use crate::ledger::{AckedDelete, LedgerWrite};
+use crate::ledger::{ClientDelete, LedgerWrite};
 use crate::world::World;
 
 // The check named `knowing` verifies that a node has caught up before it serves clients. If a node started
@@ -100,7 +100,7 @@ impl World {
     }
 
     /// Checks that the coordinator's context covers all dots of a delete that it acknowledges.
-    pub(crate) fn check_acked_delete(&mut self, delete: &AckedDelete) {
+    pub(crate) fn check_acked_delete(&mut self, delete: &ClientDelete) {
         let Some(member) = self.hosts.get(&delete.host).and_then(|h| h.member()) else { return };
         let Ok(entry) = member.store.get(&delete.key) else { return };
         let context = context_of(entry.as_ref());
@@ -124,13 +124,13 @@ pub(crate) struct ReadExpectation {
     dots: Vec<Dot>,
     /// The set of members and the number of data losses at the start of the read. If either changes during
     /// the read, the check is skipped.
-    start_state: Option<RequestStartState>,
+    start_state: Option<MembersAndLosses>,
 }
 
 impl World {
     /// Computes the expectation for a read that starts now and needs `read_quorum` members.
     pub(crate) fn read_expectation(&self, host: HostId, key: &Key, read_quorum: usize) -> ReadExpectation {
-        let Some(start_state) = self.capture_request_start_state(host) else {
+        let Some(start_state) = self.capture_members_and_losses(host) else {
             return ReadExpectation { dots: Vec::new(), start_state: None };
         };
         let Some(cluster) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.cluster)
@@ -170,7 +170,7 @@ impl World {
     ) {
         // The guarantee does not apply if the membership changed or data was lost during the read.
         if expectation.start_state.is_none()
-            || self.capture_request_start_state(host) != expectation.start_state
+            || self.capture_members_and_losses(host) != expectation.start_state
         {
             return;
         }
@@ -278,7 +278,7 @@ impl World {
             let conflicting_write = matched_dots
                 .iter()
                 .filter_map(earlier_write_that_matched)
-                .find(|earlier_write| !self.may_have_no_live_value(host, *earlier_write, dot));
+                .find(|earlier_write| !self.value_may_be_gone(host, *earlier_write, dot));
             self.ledger
                 .successful_if_match_writes
                 .extend(matched_dots.into_iter().map(|matched| ((host, matched), dot)));
@@ -301,12 +301,12 @@ impl World {
             .ledger
             .writes_for_key(cluster, key)
             .filter(|(dot, write)| write.host == host && *dot != new_dot);
-        local_writes.find(|(dot, _)| !self.may_have_no_live_value(host, *dot, new_dot)).map(|(dot, _)| dot)
+        local_writes.find(|(dot, _)| !self.value_may_be_gone(host, *dot, new_dot)).map(|(dot, _)| dot)
     }
 
     /// Returns whether the value written by `dot`, or a value that replaced it, might have been deleted, have
     /// expired or have been lost. Ignores `new_dot`, the write whose precondition is being checked.
-    fn may_have_no_live_value(&self, host: HostId, dot: Dot, new_dot: Dot) -> bool {
+    fn value_may_be_gone(&self, host: HostId, dot: Dot, new_dot: Dot) -> bool {
         let now = Hlc::new(self.expiry_now_ms(host), u16::MAX);
         let mut stack = vec![dot];
         while let Some(dot) = stack.pop() {

@@ -136,7 +136,7 @@ impl World {
         let outbound_id = outbound.and_then(|outbound| outbound.conn);
         let should_dial_back =
             outbound.is_some_and(|outbound| !outbound.is_open && outbound.address == dialer_address);
-        let new_connection = Connection { dialed: false, incarnation };
+        let new_connection = Connection { is_outbound: false, incarnation };
         if let Some(previous_inbound) = previous_inbound
             .filter(|previous_inbound| self.is_superseded(*previous_inbound, Side::Acceptor, new_connection))
         {
@@ -187,12 +187,12 @@ impl World {
     /// dialer or acceptor, in that connection.
     fn is_superseded(&self, id: ConnectionId, side: Side, new_connection: Connection) -> bool {
         let Some(conn) = self.connections.get(&id) else { return false };
-        let (dialed, peer_incarnation) = match side {
+        let (is_outbound, peer_incarnation) = match side {
             Side::Dialer => (true, conn.acceptor_incarnation),
             Side::Acceptor => (false, Some(conn.dialer_incarnation)),
         };
         peer_incarnation.is_some_and(|incarnation| {
-            Connection { dialed, incarnation }.superseded_by(new_connection).is_some()
+            Connection { is_outbound, incarnation }.superseded_by(new_connection).is_some()
         })
     }
 
@@ -232,7 +232,7 @@ impl World {
         if let Some(conn) = self.connections.get_mut(&id) {
             conn.dialer_open = true;
         }
-        let new_connection = Connection { dialed: true, incarnation };
+        let new_connection = Connection { is_outbound: true, incarnation };
         if let Some(existing) =
             inbound_id.filter(|existing| self.is_superseded(*existing, Side::Acceptor, new_connection))
         {

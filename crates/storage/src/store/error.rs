@@ -51,10 +51,10 @@ pub enum StoreError {
 pub enum LossHandlerError {
     /// The handler could not durably record that the node has lost data.
     #[error(transparent)]
-    RecordLoss(Arc<dyn std::error::Error + Send + Sync>),
+    LossNotRecorded(Arc<dyn std::error::Error + Send + Sync>),
     /// The handler could not save the bytes of the damaged records.
     #[error(transparent)]
-    SaveRecords(Arc<dyn std::error::Error + Send + Sync>),
+    RecordsNotSaved(Arc<dyn std::error::Error + Send + Sync>),
 }
 
 /// An error from [`super::Store::update`].

@@ -313,7 +313,7 @@ impl SnapshotReader for StoreSnapshot<'_> {
                 let mut overlay =
                     SnapshotOverlay::new(snapshot, first, last_scanned_token, after, remaining)?;
                 for (token, key, digest) in &rows {
-                    if overlay.push_live(*token, key, *digest).is_break() {
+                    if overlay.push_current(*token, key, *digest).is_break() {
                         break;
                     }
                 }

@@ -1,8 +1,8 @@
 //! A fake, in-memory implementation of the service traits, with failure injection for tests. From a client's
 //! point of view it follows the same rules as the real service.
 
-mod many;
 mod members;
+mod multi_key;
 mod sessions;
 mod transfer;
 

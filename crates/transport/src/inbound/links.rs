@@ -118,7 +118,7 @@ impl InboundLink {
     /// Describes this link for `Connection::superseded_by`, which decides whether one connection replaces
     /// another.
     pub(super) fn connection(&self) -> Connection {
-        Connection { dialed: false, incarnation: self.incarnation }
+        Connection { is_outbound: false, incarnation: self.incarnation }
     }
 
     fn close_if_superseded(&self, newer: Connection) {

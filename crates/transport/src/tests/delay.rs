@@ -67,7 +67,7 @@ async fn delayed_frames_count_against_queue_limit() {
     for n in 0..8_u8 {
         a.send(2, vec![n]);
     }
-    a.next_dialed().await;
+    a.next_outbound_connection().await;
     tokio::time::sleep(DELAY).await;
     assert_eq!(a.transport.try_send(NodeId(2), frame("ninth")), Err(SendError::QueueFull));
     for n in 0..8_u8 {

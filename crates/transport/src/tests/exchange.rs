@@ -1,7 +1,7 @@
 //! Tests of frame delivery between well-behaved nodes. Test node `n` has the node ID `n` and the incarnation
 //! ID `n * 100`. An incarnation is one run of a node.
 //!
-//! `next_frame` returns (sender, incarnation, payload), and `next_dialed` returns (peer, incarnation).
+//! `next_frame` returns (sender, incarnation, payload), and `next_outbound_connection` returns (peer, incarnation).
 
 use super::*;
 
@@ -105,7 +105,7 @@ async fn keep_connected_flag_dials_peer_without_queued_frames() {
     tokio::time::sleep(QUIET_PERIOD).await;
     assert_eq!(a.counters().dialed, 0, "a peer without queued frames is not dialed");
     a.transport.set_keep_connected(NodeId(2), true);
-    assert_eq!(a.next_dialed().await, (2, 200));
+    assert_eq!(a.next_outbound_connection().await, (2, 200));
 }
 
 #[tokio::test]

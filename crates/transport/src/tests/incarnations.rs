@@ -1,7 +1,7 @@
 //! Tests of idle timeouts, and of reconnecting after a restart, an address change or a new incarnation.
 //!
 //! An *incarnation* identifies one run of a node. A test node starts with the incarnation `id * 100`.
-//! `next_dialed` returns (peer, incarnation), `next_frame` returns (sender, incarnation, payload), and
+//! `next_outbound_connection` returns (peer, incarnation), `next_frame` returns (sender, incarnation, payload), and
 //! `next_disconnect` returns (peer, incarnation, direction, reason). A `RawPeer` is a TCP connection on which
 //! the test plays the peer.
 
@@ -22,7 +22,7 @@ async fn reconnects_to_restarted_peer() {
     let b = start_node(2).await;
     a.add_peer(2, &b);
     a.transport.set_keep_connected(NodeId(2), true);
-    assert_eq!(a.next_dialed().await, (2, 200));
+    assert_eq!(a.next_outbound_connection().await, (2, 200));
     let address = b.transport.local_address();
     b.transport.shutdown(TEST_TIMEOUT).await;
     drop(b);
@@ -33,7 +33,7 @@ async fn reconnects_to_restarted_peer() {
     a.wait_for_counters(|counters| counters.dial_failures >= 2).await;
     let mut b = start_without_identity(address, Limits::default(), DurabilityGate::always_open()).await;
     b.transport.set_identity(identity(2, 201)).unwrap();
-    assert_eq!(a.next_dialed().await, (2, 201));
+    assert_eq!(a.next_outbound_connection().await, (2, 201));
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
 }
 
@@ -43,14 +43,14 @@ async fn reconnects_immediately_at_new_address() {
     let b = start_node(2).await;
     a.add_peer(2, &b);
     a.transport.set_keep_connected(NodeId(2), true);
-    assert_eq!(a.next_dialed().await, (2, 200));
+    assert_eq!(a.next_outbound_connection().await, (2, 200));
     b.transport.shutdown(TEST_TIMEOUT).await;
     a.next_disconnect().await;
     a.wait_for_counters(|counters| counters.dial_failures >= 2).await;
     let mut b = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     b.transport.set_identity(identity(2, 201)).unwrap();
     a.add_peer(2, &b);
-    assert_eq!(a.next_dialed().await, (2, 201));
+    assert_eq!(a.next_outbound_connection().await, (2, 201));
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
 }
 
@@ -60,7 +60,7 @@ async fn new_incarnation_closes_old_connections() {
     let old_incarnation = start_node(2).await;
     a.add_peer(2, &old_incarnation);
     a.transport.set_keep_connected(NodeId(2), true);
-    assert_eq!(a.next_dialed().await, (2, 200));
+    assert_eq!(a.next_outbound_connection().await, (2, 200));
     let mut first = RawPeer::connect_as(&a, 2, 200).await;
     first.send_frame(b"old").await;
     assert_eq!(a.next_frame().await, (2, 200, Bytes::from_static(b"old")));
@@ -198,7 +198,7 @@ async fn idle_outbound_connection_times_out() {
     let welcome =
         super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None };
     raw.send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap()).await;
-    assert_eq!(a.next_dialed().await, (2, 200));
+    assert_eq!(a.next_outbound_connection().await, (2, 200));
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Outbound, DisconnectReason::IdleTimeout));
 }
 

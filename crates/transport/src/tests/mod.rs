@@ -136,7 +136,7 @@ impl TestNode {
     }
 
     /// Returns the peer and incarnation of the next `Dialed` event, skipping other events.
-    async fn next_dialed(&mut self) -> (u64, u64) {
+    async fn next_outbound_connection(&mut self) -> (u64, u64) {
         loop {
             if let TransportEvent::Dialed { peer, incarnation, .. } = self.next_event().await {
                 return (peer.0, incarnation.0);

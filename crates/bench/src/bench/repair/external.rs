@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::Client;
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 use command::progress::Progress;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -174,7 +174,7 @@ impl ExternalCluster<'_> {
         let Some(last_node) = self.control_clients.last() else {
             return Err(CliError::Failed("there is no node to isolate".to_owned()));
         };
-        let drill = last_node.drill_isolate(isolation_time).await.map_err(explain_write)?;
+        let drill = last_node.drill_isolate(isolation_time).await.map_err(explain_write_error)?;
         let remaining = drill.remaining_ms.map_or(isolation_time, Duration::from_millis);
         let heals_at = Instant::now() + remaining;
         let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use client::{Client, RepairMethod, RepairOutcome, RepairSession};
-use command::explain::explain_write;
+use command::explain::explain_write_error;
 use tokio::time::{Instant, sleep};
 
 use crate::error::CliError;
@@ -71,7 +71,7 @@ pub(super) async fn repair_with_peer(
     peer: &str,
     totals: &mut SessionTotals,
 ) -> Result<(), CliError> {
-    let requested_at_ms = node.repair(peer).await.map_err(explain_write)?.since_ms;
+    let requested_at_ms = node.repair(peer).await.map_err(explain_write_error)?.since_ms;
     let deadline = Instant::now() + REPAIR_TIMEOUT;
     let mut poll_interval = SESSION_POLL_INTERVAL_MIN;
     loop {

@@ -88,7 +88,7 @@ async fn measure_sequential_puts(
     let (mut completed_puts, mut value) = (0, Vec::new());
     while started_at.elapsed() < duration {
         if batch_size == 1 {
-            config.dataset.write_value(completed_puts % config.key_count, 1, &mut value);
+            config.dataset.generate_value(completed_puts % config.key_count, 1, &mut value);
             let target = format!("/v1/kv/{}", config.dataset.key(completed_puts % config.key_count));
             expect_equal(
                 connection.request("PUT", &target, &value).await.map_err(request_failed_error)?.status,
@@ -125,7 +125,7 @@ fn batch_body(
     let mut body = "{\"operations\":[".to_owned();
     for put_number in first_put_number..first_put_number + count {
         let key_number = put_number % config.key_count;
-        config.dataset.write_value(key_number, 2, value_buffer);
+        config.dataset.generate_value(key_number, 2, value_buffer);
         let value = STANDARD.encode(&*value_buffer);
         let comma = if put_number == first_put_number { "" } else { "," };
         // Writing to a `String` cannot fail.

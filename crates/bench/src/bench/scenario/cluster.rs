@@ -149,7 +149,7 @@ async fn measure_replication_latency(
     for sample_number in 0..REPLICATION_LATENCY_SAMPLES {
         // Use a new key. The lower key numbers belong to the initial keys and to `measure_catch_up`.
         let key_number = config.key_count + KEYS_WRITTEN_WHILE_DOWN + sample_number;
-        config.dataset.write_value(key_number, 0, &mut value);
+        config.dataset.generate_value(key_number, 0, &mut value);
         let request_path = format!("/v1/kv/{}", config.dataset.key(key_number));
         let started_at = Instant::now();
         match writer.request("PUT", &request_path, &value).await {

@@ -48,7 +48,7 @@ impl Core {
         ) {
             self.gc.resend_all_publications(peer);
         }
-        self.gc.record_if_all_behind(session.merge_mode());
+        self.gc.record_whether_all_members_were_behind(session.merge_mode());
         if let Some(root) = session.peer_root() {
             self.peers.record_root(peer, session.is_peer_behind(), root, &mut self.node);
         }
@@ -168,7 +168,7 @@ impl Core {
             AbortReason::Stopped
             | AbortReason::Protocol
             | AbortReason::TimedOut
-            | AbortReason::RemainderMismatch => {
+            | AbortReason::DiffMissedKeys => {
                 self.repair.back_off(peer, env.now.mono, true);
             }
         }
@@ -189,7 +189,7 @@ impl Core {
             (true, false) => Duration::ZERO,
             (false, false) => self
                 .repair
-                .delay_if_first_retry(peer, &mut self.node.rng)
+                .first_retry_delay(peer, &mut self.node.rng)
                 .unwrap_or(SMALL_CLUSTER_MEMBERSHIP_RETRY_DELAY),
             // In a large cluster, the membership changes continuously while many members start. An immediate
             // retry would fail again.

@@ -26,7 +26,7 @@ use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 use crate::session::StabilityInfo;
 use crate::stability::{
-    MemberIndex, PUBLICATIONS_PER_OPEN_MAX, PackedPublication, PackedVector, Publication, PublisherState,
+    MemberNumbering, PUBLICATIONS_PER_OPEN_MAX, PackedPublication, PackedVector, Publication, PublisherState,
     SummaryVector, floor_to_step,
 };
 
@@ -164,8 +164,8 @@ impl GarbageCollector {
         }
     }
 
-    fn member_index(&self, node: &LocalNode) -> MemberIndex<'_> {
-        MemberIndex { members: &self.members, version: node.membership_version }
+    fn member_numbering(&self, node: &LocalNode) -> MemberNumbering<'_> {
+        MemberNumbering { members: &self.members, version: node.membership_version }
     }
 
     /// Builds the GC information that this node sends to `peer` when a session opens. It contains this node's
@@ -180,14 +180,18 @@ impl GarbageCollector {
         let local_publication = self.publications.get_for_version(node.membership_version, node.meta.node);
         let published_at = local_publication.map_or(Hlc::ZERO, |publication| publication.published_at);
         let vector = local_publication.map(|_| {
-            PackedVector::pack(self.member_index(node), published_at, &summary_vector_at(published_at, node))
+            PackedVector::pack(
+                self.member_numbering(node),
+                published_at,
+                &summary_vector_at(published_at, node),
+            )
         });
         let sent_seq = self.sent_publication_seq.get(&peer).copied().unwrap_or_default();
         let sample_start = NodeId(node.rng.random());
         let (updates, includes_all_unsent) =
             self.publications.updates_for_peer(sent_seq, peer, PUBLICATIONS_PER_OPEN_MAX, sample_start);
         let pack = |(member, publication)| {
-            PackedPublication::pack(self.member_index(node), published_at, member, publication)
+            PackedPublication::pack(self.member_numbering(node), published_at, member, publication)
         };
         let packed = updates.into_iter().filter_map(pack).collect();
         if includes_all_unsent {
@@ -219,7 +223,7 @@ impl GarbageCollector {
         let peer_published_at = stability.published_at;
         let is_small_cluster = self.members.len() <= EAGER_PUBLISH_MEMBERS_MAX;
         for packed in &stability.publications {
-            let Some((member, publication)) = packed.unpack(self.member_index(node), peer_published_at)
+            let Some((member, publication)) = packed.unpack(self.member_numbering(node), peer_published_at)
             else {
                 continue;
             };
@@ -238,7 +242,7 @@ impl GarbageCollector {
         let vector = stability
             .vector
             .as_ref()
-            .and_then(|packed| packed.unpack(self.member_index(node), peer_published_at));
+            .and_then(|packed| packed.unpack(self.member_numbering(node), peer_published_at));
         // A validated peer's own component must equal its publication time. An unvalidated peer may report a
         // lower one.
         vector.filter(|vector| vector.get(peer) == peer_published_at || stability.unvalidated)

@@ -196,7 +196,7 @@ impl GarbageCollector {
     }
 
     /// Remembers whether a session has run while every member was behind.
-    pub(in crate::core) fn record_if_all_behind(&mut self, mode: MergeMode) {
+    pub(in crate::core) fn record_whether_all_members_were_behind(&mut self, mode: MergeMode) {
         self.saw_all_behind |= mode == MergeMode::AllBehind;
     }
 

@@ -18,7 +18,7 @@ use client::{
     Changed, Client, DeleteOptions, Error, ImportOptions, Imported, KeyRange, Listing, Operation, Refused,
     Show,
 };
-use command::explain::{explain_read, explain_write, is_retryable};
+use command::explain::{explain_read_error, explain_write_error, is_retryable};
 use command::output_file::is_readable_only_once;
 use command::progress::StatusLine;
 use futures_util::{StreamExt, TryStreamExt};
@@ -340,9 +340,9 @@ async fn restore_pass(
 async fn delete_keys(client: &Client, keys: &[Key]) -> Result<(), CliError> {
     let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
     let operations: Vec<Operation> = keys.iter().map(delete).collect();
-    let outcomes = client.batch(&operations).await.map_err(explain_write)?;
+    let outcomes = client.batch(&operations).await.map_err(explain_write_error)?;
     match outcomes.into_iter().find_map(Result::err) {
-        Some(problem) => Err(explain_write(Error::Problem(Box::new(problem)))),
+        Some(problem) => Err(explain_write_error(Error::Problem(Box::new(problem)))),
         None => Ok(()),
     }
 }
@@ -388,7 +388,7 @@ pub(super) async fn wait_until_reachable(client: &Client) -> Result<(), CliError
         }
     }
     match client.healthy().await {
-        Err(error @ Error::Unreachable { sent: false, .. }) => Err(explain_read(error)),
+        Err(error @ Error::Unreachable { sent: false, .. }) => Err(explain_read_error(error)),
         _ => Ok(()),
     }
 }
@@ -401,10 +401,10 @@ async fn import_with_retry(client: &Client, chunk: Bytes, mode: ImportMode) -> R
             Err(error) if mode.can_retry(&error) => {
                 tokio::time::sleep(Duration::from_millis(delay)).await;
             }
-            Err(error) => return Err(explain_write(error)),
+            Err(error) => return Err(explain_write_error(error)),
         }
     }
-    send_chunk(client, chunk, mode).await.map_err(explain_write)
+    send_chunk(client, chunk, mode).await.map_err(explain_write_error)
 }
 
 async fn send_chunk(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<Imported, Error> {

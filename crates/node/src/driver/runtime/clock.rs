@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::{self, Thread};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use gossip::clock::{Clock, ExpiryClock, ExpiryTime, Now, ReservationRequired, Skew};
+use gossip::clock::{Clock, ExpiryClock, ExpiryClockReading, Now, ReservationRequired, Skew};
 use gossip::core::TimeSource;
 use gossip::rules::Rules;
 use model::Hlc;
@@ -214,7 +214,7 @@ impl TimeSource for IncarnationClock {
 
     /// Returns the current time for expiry checks. The cluster has already removed the values that expired
     /// before `horizon`.
-    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
+    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
         self.expiry.lock().unwrap_or_else(PoisonError::into_inner).time_at(horizon, now, rules)
     }
 }

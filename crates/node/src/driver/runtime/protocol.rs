@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, ServingState, Status};
 use gossip::meta::Meta;
-use gossip::policy::merges::must_finish_merges_before;
+use gossip::policy::merges::event_waits_for_merges;
 use gossip::policy::outgoing::QueueFull;
 use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
@@ -147,7 +147,7 @@ impl ProtocolDriver {
 
     fn handle(&mut self, event: Event, background: &mut BackgroundWork) -> Result<(), String> {
         background.tracker.clone().track(|| {
-            if must_finish_merges_before(&event) {
+            if event_waits_for_merges(&event) {
                 background.merge_pool.wait().map_err(|error| error.to_string())?;
             }
             let env = Env {

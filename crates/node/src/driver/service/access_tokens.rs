@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use blake3::Hash;
-use gossip::clock::ExpiryTime;
+use gossip::clock::ExpiryClockReading;
 use gossip::coordinator;
 use gossip::policy::requests::WriteOp;
 use model::{
@@ -226,7 +226,11 @@ fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>
     }
 }
 
-fn to_view(name: &str, sibling: &Sibling, now_for_expiry: ExpiryTime) -> Option<service::AccessToken> {
+fn to_view(
+    name: &str,
+    sibling: &Sibling,
+    now_for_expiry: ExpiryClockReading,
+) -> Option<service::AccessToken> {
     let (_, Rights { read, write, admin }) = StoredAccessToken::decode(sibling)?;
     Some(service::AccessToken {
         name: name.to_owned(),

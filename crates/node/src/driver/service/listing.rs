@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{KeyRange, RangeDeleted, Show};
-use gossip::clock::ExpiryTime;
+use gossip::clock::ExpiryClockReading;
 use gossip::coordinator;
 use gossip::policy::requests::WriteOp;
 use model::{Entry, Hlc, Key, Preconditions};
@@ -172,7 +172,7 @@ async fn read_page<T: Send + 'static>(
 }
 
 /// Converts an entry to a listing item. Returns `None` if all of its values have expired.
-fn to_list_item(entry: &Entry, now_for_expiry: ExpiryTime, show: Show) -> Option<ListItem> {
+fn to_list_item(entry: &Entry, now_for_expiry: ExpiryClockReading, show: Show) -> Option<ListItem> {
     let visible = coordinator::visible_siblings(entry, now_for_expiry.now_ms);
     // The *winner* is the sibling that a plain get returns.
     let winner = *visible.last()?;

@@ -255,7 +255,7 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
     let received_at = Instant::now();
     let member = node_state.member()?;
     let digest_request = DigestCheck::decode(payload)?;
-    let responder = DigestResponder::admit(&member.status.borrow(), from)?;
+    let responder = DigestResponder::for_member(&member.status.borrow(), from)?;
     let Replica { blocking_limiter, store, digest_key, .. } = &*member.replica;
     let (response, required_seq) =
         blocking_limiter.run_without_permit(|| responder.respond(&digest_request, store, digest_key));

@@ -4,7 +4,7 @@
 //! token replaces all values that the token covers. A response therefore includes a token only if the client
 //! has seen all of the values that it covers.
 
-use gossip::clock::ExpiryTime;
+use gossip::clock::ExpiryClockReading;
 use gossip::coordinator;
 use gossip::membership::MembershipVersion;
 use gossip::policy::requests::should_issue_context_token;
@@ -16,7 +16,7 @@ use crate::driver::state::ActiveMember;
 
 /// Returns the unexpired siblings of an entry, latest first. The order is that of their dots (write IDs,
 /// which start with a timestamp).
-pub(crate) fn visible_sibling_data(entry: &Entry, time: ExpiryTime) -> Vec<SiblingData> {
+pub(crate) fn visible_sibling_data(entry: &Entry, time: ExpiryClockReading) -> Vec<SiblingData> {
     coordinator::visible_siblings(entry, time.now_ms)
         .into_iter()
         .rev()
@@ -24,7 +24,7 @@ pub(crate) fn visible_sibling_data(entry: &Entry, time: ExpiryTime) -> Vec<Sibli
         .collect()
 }
 
-pub(crate) fn to_sibling_data(sibling: &Sibling, time: ExpiryTime) -> SiblingData {
+pub(crate) fn to_sibling_data(sibling: &Sibling, time: ExpiryClockReading) -> SiblingData {
     SiblingData {
         value: sibling.value().clone(),
         content_type: sibling.content_type().map(str::to_owned),

@@ -221,7 +221,7 @@ impl StoreOpener {
             DataLoss::Damaged(records) => node_state
                 .damage
                 .save_and_report_records(files, records)
-                .map_err(|error| LossHandlerError::SaveRecords(Arc::new(error))),
+                .map_err(|error| LossHandlerError::RecordsNotSaved(Arc::new(error))),
         };
         let result = startup::open_store(
             engine,
