@@ -192,6 +192,11 @@ fn prefix_delete_replicates_and_is_not_undone_by_returning_node() {
         "This deletes 1500 keys that start with 'dir01/'",
     );
     assert_fails(run_cli(api, &["delete", "--prefix", "", "--yes"]), 2, "--all");
+    // A range delete cannot check a condition, so it must not run as if there were none.
+    for condition in ["--if-match", "--if-none-match"] {
+        let output = run_cli(api, &["delete", "--prefix", "dir01/", "--yes", condition, "*"]).expect_code(2);
+        assert!(output.stderr.contains("cannot be used with"), "{}", output.stderr);
+    }
     assert!(run_cli(api, &["delete"]).expect_code(2).stderr.contains("KEY"));
     assert_eq!(
         run_cli(api, &["delete", "--prefix", "dir01/", "--dry-run"]).expect_code(0).stdout_text(),

@@ -26,8 +26,8 @@ pub(crate) struct DeleteArgs {
     #[arg(long, value_name = "TOKEN", conflicts_with = "prefix")]
     context: Option<String>,
 
-    /// Delete every key with this prefix, percent-encoded like keys
-    #[arg(long, value_name = "PREFIX")]
+    /// Delete every key with this prefix, percent-encoded like keys. Ignores --w and --timeout
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["if_match", "if_none_match"])]
     prefix: Option<OsString>,
 
     /// Print how many keys would be deleted, without deleting them
