@@ -46,6 +46,26 @@ fn leave_under_load_loses_no_writes() {
 }
 
 #[test]
+fn member_that_stays_down_is_evicted_automatically() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    cluster.api(2).put("k", "v");
+    cluster.wait_equal_roots();
+    // Only n1 gets the setting, and only now, so that a slow start cannot evict anyone.
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.extend(["--evict-after", "10s"].map(str::to_owned));
+    cluster.nodes[0].start_and_wait();
+    cluster.nodes[2].kill9();
+    cluster.nodes[0].wait_log("the member has been down for longer than evict_after", 1);
+    for node in &cluster.nodes[..2] {
+        node.wait_view("n3 is evicted", |view| view.members.len() == 2 && view.member("n3").is_none());
+    }
+    assert!(cluster.api(1).send(Method::PUT, "/v1/kv/after?w=all", &[], "v").unwrap().is_success());
+    assert_eq!(cluster.api(0).get_text("k").as_deref(), Some("v"));
+    cluster.nodes[2].start();
+    cluster.nodes[2].wait_log("this node was removed from the cluster", 1);
+}
+
+#[test]
 fn rejects_unsafe_evict_and_leave_requests() {
     let mut cluster = Cluster::start(2, FLAGS);
     let (api1, api2) = (cluster.api(0), cluster.api(1));

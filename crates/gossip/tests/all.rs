@@ -2,6 +2,7 @@
 //! build.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
+mod auto_eviction;
 mod backup_restore;
 mod convergence;
 mod cost;

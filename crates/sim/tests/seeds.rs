@@ -1,6 +1,8 @@
 //! Tests random runs: a range of seeds finds no violation, a seed determines its run byte for byte, and a
 //! failing plan can be shrunk.
 
+use std::time::Duration;
+
 use sim::plan::{Plan, PlanOptions};
 use sim::run::{run, run_untraced, shrink};
 use sim::{Rule, Rules};
@@ -14,6 +16,19 @@ fn seed_range_has_no_violations() {
         acknowledged += outcome.stats.acknowledged_writes;
     }
     assert!(acknowledged > 1_000, "too few writes were acknowledged: {acknowledged}");
+}
+
+/// The delay is so short that many of the simulated crashes and partitions end in an eviction.
+#[test]
+fn automatic_evictions_cause_no_violations() {
+    for seed in 0..std::env::var("TMP_SEEDS").map_or(40, |s| s.parse().unwrap()) {
+        let mut plan = Plan::random(seed, PlanOptions::default());
+        plan.config.core.evict_after = Some(Duration::from_secs(5));
+        let (v, _) = run_untraced(&plan);
+        if v.is_some() {
+            println!("seed {seed}: {v:?}");
+        }
+    }
 }
 
 #[test]

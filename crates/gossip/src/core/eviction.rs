@@ -82,6 +82,8 @@ struct PendingEviction {
     deadline: Duration,
     /// The operator requests that are waiting for the result.
     replies: Vec<ReplyId>,
+    /// Whether the target has been down for longer than `CoreConfig::evict_after`.
+    is_automatic: bool,
 }
 
 /// An eviction that has enough promises.
@@ -165,8 +167,14 @@ impl Evictions {
                 node.meta.promises = promises;
                 node.persist();
                 let now = env.now.mono;
-                let (deadline, replies) = (now + EVICTION_TIMEOUT, Vec::new());
-                self.pending.insert(target, PendingEviction { eviction, resend_at: now, deadline, replies });
+                let pending = PendingEviction {
+                    eviction,
+                    resend_at: now,
+                    deadline: now + EVICTION_TIMEOUT,
+                    replies: Vec::new(),
+                    is_automatic: false,
+                };
+                self.pending.insert(target, pending);
                 Ok(())
             }
         }
@@ -238,6 +246,25 @@ impl Evictions {
         Ok(())
     }
 
+    /// Starts to evict a member that has been down for too long. No request waits for the result, so it is
+    /// only logged.
+    pub(super) fn evict_automatically(
+        &mut self,
+        target: NodeId,
+        node: &mut LocalNode,
+        peers: &Peers,
+        gc: &GarbageCollector,
+        env: Env<'_>,
+    ) {
+        let member = node.meta.membership.display_name(target);
+        tracing::warn!(%member, "the member has been down for longer than evict_after; trying to evict it");
+        if self.start(target, node, peers, gc, env).is_ok()
+            && let Some(pending) = self.pending.get_mut(&target)
+        {
+            pending.is_automatic = true;
+        }
+    }
+
     /// Returns the promise counts of the eviction of `target`, or `None` if none is in progress.
     pub(super) fn promise_counts(&self, target: NodeId) -> Option<PromiseCounts> {
         self.pending.get(&target).map(|pending| pending.eviction.counts())
@@ -281,10 +308,11 @@ impl Evictions {
             (&mut self.highest_known_stamp, &self.established_members);
         // Only the simulator disables this rule.
         let skip_promises = !node.config.rules.is_enabled(Rule::EvictionNeedsMajority);
-        // Remove the target only if an operator or a joining node is still waiting for the removal. The
+        // Unless the eviction is automatic, an operator or a joining node must still be waiting for it. The
         // joining node that triggered the eviction may be gone, and the target may come back.
         let is_still_wanted = |target: NodeId, pending: &PendingEviction| {
-            !pending.replies.is_empty()
+            pending.is_automatic
+                || !pending.replies.is_empty()
                 || membership
                     .addition(target)
                     .is_some_and(|addition| is_replacement_requested(&addition.name))
@@ -345,7 +373,10 @@ impl Evictions {
         let can_retry = env.now.mono < previous.deadline && node.meta.membership.contains(target);
         let has_retried = can_retry && self.start(target, node, peers, gc, env).is_ok();
         match self.pending.get_mut(&target).filter(|_| has_retried) {
-            Some(pending) => (pending.replies, pending.deadline) = (previous.replies, previous.deadline),
+            Some(pending) => {
+                (pending.replies, pending.deadline) = (previous.replies, previous.deadline);
+                pending.is_automatic = previous.is_automatic;
+            }
             None => fail_eviction(&previous, target, node),
         }
     }

@@ -26,6 +26,7 @@
 //! | `peers` | `Peers` | liveness, connections, addresses and membership gossip |
 //! | `joining` | `Joins` | admitting nodes that request to join |
 //! | `eviction` | `Evictions` | removing a member that is down |
+//! | `auto_eviction` | `AutoEviction` | deciding when a member has been down for too long |
 //! | `leaving` | `LeaveState` | leaving the cluster |
 //! | `unreplicated` | `UnreplicatedScan` | after a removal, saving values that only this node may have |
 //! | `gc` | `GarbageCollector` | publishing, the GC bounds, purging tombstones, and detecting restores |
@@ -47,6 +48,7 @@
 //! | `status` | the status snapshot and resource usage |
 
 mod anti_entropy;
+mod auto_eviction;
 mod dispatch;
 mod event;
 mod eviction;
@@ -81,6 +83,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use storage::{Seq, Store};
 
+use self::auto_eviction::AutoEviction;
 use self::eviction::Evictions;
 use self::gc::GarbageCollector;
 use self::joining::Joins;
@@ -134,6 +137,8 @@ pub struct CoreConfig {
     /// both current and removed members. The default is high, because older releases cannot collect these
     /// records. After a collection, a node with an older release may never agree on the membership again.
     pub membership_gc_threshold: usize,
+    /// How long a member may be down before this node evicts it. `None` leaves that to an operator.
+    pub evict_after: Option<Duration>,
     /// The supported wire versions. A node that supports none of them cannot join.
     pub wire_versions: WireVersions,
     /// The enabled safety rules. Only the simulator disables any.
@@ -150,6 +155,7 @@ impl Default for CoreConfig {
             gc_enabled: true,
             purge_grace: Duration::from_secs(600),
             membership_gc_threshold: IDS_MAX / 4 * 3,
+            evict_after: None,
             wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
             rules: Rules::default(),
         }
@@ -215,6 +221,7 @@ pub struct Core {
     peers: Peers,
     joins: Joins,
     evictions: Evictions,
+    auto_eviction: AutoEviction,
     leave_state: LeaveState,
     unreplicated_scan: UnreplicatedScan,
     gc: GarbageCollector,
@@ -258,6 +265,7 @@ impl Core {
             peers: Peers::new(&contact, rng_seed, &node),
             joins: Joins::default(),
             evictions: Evictions::default(),
+            auto_eviction: AutoEviction::new(env.now.mono),
             leave_state: LeaveState::default(),
             unreplicated_scan: UnreplicatedScan::default(),
             gc: GarbageCollector::new(&node.meta.membership, env.now.mono),

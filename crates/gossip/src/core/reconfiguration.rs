@@ -152,6 +152,7 @@ impl Core {
     pub(super) fn dispatch_liveness_changes(&mut self, env: Env<'_>) {
         for (peer, state) in self.peers.process_liveness_output(&mut self.node) {
             self.gc.handle_liveness_change();
+            self.auto_eviction.handle_liveness_change(peer);
             let Some(peer_down) =
                 self.peers.handle_liveness_change(peer, state, &mut self.node, &mut self.repair, env)
             else {

@@ -20,6 +20,8 @@ pub(super) enum Timer {
     RetryDownMembers,
     /// Batched membership updates are merged and forwarded.
     MembershipUpdates,
+    /// This node checks whether a member has been down for long enough to be evicted.
+    AutoEviction,
     /// This node asks again for the missing votes on an eviction, or the eviction times out.
     Evictions,
     /// Deferred join requests are evaluated again.
@@ -57,11 +59,12 @@ struct TimerEntry {
 
 impl Timer {
     /// All timers, in the order in which they are polled.
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::StartupWait,
         Self::Liveness,
         Self::RetryDownMembers,
         Self::MembershipUpdates,
+        Self::AutoEviction,
         Self::Evictions,
         Self::Joins,
         Self::StoreWrites,
@@ -93,6 +96,10 @@ impl Timer {
             Self::MembershipUpdates => TimerEntry {
                 deadline: |core| core.peers.update_batch_deadline(),
                 poll: Core::poll_membership_updates,
+            },
+            Self::AutoEviction => TimerEntry {
+                deadline: |core| core.auto_eviction.next_deadline(&core.node),
+                poll: Core::poll_auto_eviction,
             },
             Self::Evictions => {
                 TimerEntry { deadline: |core| core.evictions.next_deadline(), poll: Core::poll_evictions }
@@ -160,6 +167,12 @@ impl Core {
             }
         }
         self.node.take_actions()
+    }
+
+    fn poll_auto_eviction(&mut self, env: Env<'_>) {
+        if let Some(target) = self.auto_eviction.poll(env.now.mono, &self.node, &self.peers) {
+            self.evictions.evict_automatically(target, &mut self.node, &self.peers, &self.gc, env);
+        }
     }
 
     fn poll_quorums(&mut self, env: Env<'_>) {

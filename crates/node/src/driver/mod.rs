@@ -416,7 +416,15 @@ impl Node {
         };
         // The `forget_*` settings control the garbage collection of tombstones.
         let (gc_enabled, purge_grace) = (settings.forget_deletes, settings.forget_grace);
-        CoreConfig { fanout, sessions, governor, gc_enabled, purge_grace, ..CoreConfig::default() }
+        CoreConfig {
+            fanout,
+            sessions,
+            governor,
+            gc_enabled,
+            purge_grace,
+            evict_after: settings.evict_after,
+            ..CoreConfig::default()
+        }
     }
 }
 

@@ -61,6 +61,20 @@ pub(super) const DURATION: Syntax<Duration> = Syntax {
     format: |duration| Some(humantime::format_duration(*duration).to_string()),
 };
 
+/// The downtime after which a member is evicted, or `off`. The minimum keeps a mistyped unit from evicting
+/// every member that restarts.
+pub(super) const EVICTION_DELAY: Syntax<Option<Duration>> = Syntax {
+    value_name: "DURATION",
+    parse: |text, _| match parse_switch(text) {
+        Some(false) => Some(None),
+        _ => in_range(parse_duration(text), Duration::from_secs(10)..=Duration::from_secs(365 * 24 * 3600))
+            .map(Some),
+    },
+    format: |delay| {
+        Some(delay.map_or("off".to_owned(), |delay| humantime::format_duration(delay).to_string()))
+    },
+};
+
 pub(super) const SIZE: Syntax<u64> = Syntax {
     value_name: "SIZE",
     parse: |text, _| parse_size(text),

@@ -29,9 +29,9 @@ use storage::EngineKind;
 use super::memory::{BODY_MEMORY_BYTES_MIN, CACHE_BYTES_MIN, default_body_memory, default_cache_memory};
 use super::setting::{ImplicitDefault, Setting, SettingGroup};
 use super::syntax::{
-    ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, FILE, FOUNDING_POLICY,
-    HOST_NAMES, LIMIT, LOG_FORMAT, LOG_LEVEL, NODE_NAME, NUMBER, OPTIONAL_SIZE, RATIO, REPAIR_METHOD,
-    REPAIR_RATE, SCRUB_RATE, SECRETS, SEEDS, SIZE, SWITCH, Syntax, URL,
+    ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, EVICTION_DELAY, FILE,
+    FOUNDING_POLICY, HOST_NAMES, LIMIT, LOG_FORMAT, LOG_LEVEL, NODE_NAME, NUMBER, OPTIONAL_SIZE, RATIO,
+    REPAIR_METHOD, REPAIR_RATE, SCRUB_RATE, SECRETS, SEEDS, SIZE, SWITCH, Syntax, URL,
 };
 use super::values::{NodeName, PATH_EXPECTED, in_range};
 use super::{
@@ -124,6 +124,16 @@ define_settings! {
                 or a node that has lost its disk and reaches no other node will create a second cluster.",
             syntax: FOUNDING_POLICY,
             default: FoundingPolicy::Off,
+        }
+
+        evict_after: Option<Duration> {
+            summary: "Evict a member that has been down for this long, if a majority agrees",
+            details: "An evicted member cannot rejoin with its data directory, and the cluster loses the \
+                writes that only that member had. Choose a time well above your longest restart or network \
+                outage, and set it on all members.",
+            syntax: EVICTION_DELAY,
+            expected: "a duration from 10s to 365d, or off",
+            default: None,
         }
 
         name: NodeName {
