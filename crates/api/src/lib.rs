@@ -6,6 +6,15 @@
 //!
 //! Types with timestamps are generic over `Time`. A client uses `String`, which holds the RFC 3339 text from
 //! the JSON. A node uses a numeric type, so that it can do arithmetic on times before it serializes them.
+//!
+//! The following table explains the less obvious type names:
+//!
+//! | Type | Meaning |
+//! |---|---|
+//! | `Forgetting` | The status of tombstone garbage collection |
+//! | `WaitsFor`, `WaitsWhy` | The member that delays garbage collection, and the reason |
+//! | `Governor`, `Brake` | The status of repair throttling, and the reason for the throttling |
+//! | `Drills` | The state of simulated network partitions |
 
 #![deny(missing_docs)]
 

@@ -2,7 +2,7 @@
 //!
 //! A key can have several concurrent values, called siblings. A *context token* is an opaque version vector
 //! that records which siblings the client has seen. A write that sends the token back replaces exactly those
-//! siblings. A response has no token if the key has other siblings, which the client has not seen.
+//! siblings. A response includes a token only if the client then knows every sibling of the key.
 //!
 //! `HowMany` is a consistency level: the number of members that a read or write must reach.
 

@@ -182,16 +182,16 @@ impl Ledger {
         false
     }
 
-    /// Returns whether a write is *settled*, which means that a node may legitimately have no trace of it.
+    /// Returns whether a write is *obsolete*, which means that a node may legitimately have no trace of it.
     /// The *successors* of a write are the writes that replaced it, directly or transitively. A write is
-    /// settled if one of these holds:
+    /// obsolete if one of these holds:
     ///
     /// - Its value has expired.
     /// - It is a delete at or below `watermark`.
     /// - A successor at or below `watermark` is a delete, has expired, or is exempt (see
     ///   `is_exempt_from_checks`).
     /// - The node has seen a successor. `is_covered` tells whether the node's version vector covers a dot.
-    pub(crate) fn is_settled(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
+    pub(crate) fn is_obsolete(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
         let mut stack = vec![dot];
         let mut visited = BTreeSet::new();
         while let Some(dot) = stack.pop() {

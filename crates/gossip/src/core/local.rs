@@ -32,7 +32,7 @@ pub(super) struct LocalNode {
     pub(super) counters: SiblingCounters,
     pub(super) store_error: Option<String>,
     pub(super) stopping: bool,
-    /// Whether anything in the status has changed since the last update.
+    /// Whether the node's `Status` has changed since the core last reported it.
     pub(super) status_dirty: bool,
     /// Whether `meta` has unpersisted changes. A change is left unpersisted only if it is safe to lose in a
     /// crash.
@@ -179,7 +179,7 @@ impl LocalNode {
 
     /// Returns whether this node may take part in quorum requests. Handling one involves merging an entry
     /// from a peer. A node that is behind cannot tell which of that entry's values are stale, so it must not
-    /// take part (`Rule::BehindNodeIgnoresRumors`).
+    /// take part. It ignores rumors for the same reason (`Rule::BehindNodeIgnoresRumors`).
     pub(super) fn can_serve_quorum(&self) -> bool {
         self.is_active_member() && self.meta.caught_up
     }

@@ -335,7 +335,7 @@ fn memberships_with_gc() -> impl Strategy<Value = [Membership; 3]> {
                         }
                     }
                 }
-                // No node has the ID `GC_SENTINEL`, so no ID is exempt from collection as the local one.
+                // The records of the local node are never collected, so pass a local ID that no node has.
                 membership.collect_removed(at(cutoff), GC_SENTINEL);
                 membership
             })

@@ -15,7 +15,7 @@
 //!   does not need its value.
 //! - A *blank* entry is the entry of a key that was never written.
 //!
-//! In the format below, numbers in parentheses are sizes in bytes.
+//! In the format below, numbers in parentheses are sizes in bytes. Each item has its own `header`.
 //! ```text
 //! frame    newest time in ms (varint), writer count (varint), each writer (8), then items until the end
 //! time     (newest - ms) << 1 | has_counter (varint), then the counter (varint) if it is not zero

@@ -310,14 +310,14 @@ pub(crate) fn verify_coverage(
             continue;
         }
         // A write without a hash is a delete. An *exempt* write may be missing, for example because a fault
-        // destroyed it. A *settled* write may have left no trace, because it expired or its replacement was
+        // destroyed it. An *obsolete* write may have left no trace, because it expired or its replacement was
         // garbage-collected.
         let is_accounted_for = !context.covers(dot)
             || write.value_hash.is_none()
             || write.is_exempt_from_checks()
             || ledger.is_expired(write)
             || write.replaced_by.iter().any(|successor| context.covers(*successor))
-            || ledger.is_settled(dot, watermark, &covers)
+            || ledger.is_obsolete(dot, watermark, &covers)
             || is_only_outside_cluster(dot, write);
         if !is_accounted_for {
             return Err(format!(

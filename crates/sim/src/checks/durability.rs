@@ -8,7 +8,7 @@
 //! - A *dot* is the unique id of a write. An entry's context *covers* the dots that the entry has seen.
 //! - The *watermark* is the time up to which every member has every write, so older tombstones can be
 //!   garbage-collected. The *horizon* is the time up to which expired values can be removed.
-//! - A write is *settled* if no node needs to keep a trace of it. For example, the write has expired, or it
+//! - A write is *obsolete* if no node needs to keep a trace of it. For example, the write has expired, or it
 //!   was deleted and the tombstone was garbage-collected.
 //! - A write is *exempt* from the checks if it was destroyed by faults, quarantined, or removed by a delete
 //!   that has no dot of its own.
@@ -110,14 +110,15 @@ impl World {
         })
     }
 
-    /// Checks that every acknowledged write is on some disk, is settled or is exempt.
+    /// Checks that every acknowledged write is on some disk, is obsolete or is exempt.
     pub(crate) fn check_acknowledged_writes_survive(&mut self) {
         let result = self.entries_on_disks(None).and_then(|disks| {
             let must_be_durable = |write: &LedgerWrite| write.acknowledged && !write.is_exempt_from_checks();
             for (dot, write) in self.ledger.writes.iter().filter(|(_, write)| must_be_durable(write)) {
                 let covers = |dot| any_disk_covers(&disks, write.cluster, &write.key, dot);
-                let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &covers);
-                if !covers(*dot) && !is_settled() {
+                let is_obsolete =
+                    || self.ledger.is_obsolete(*dot, self.max_watermark(write.cluster), &covers);
+                if !covers(*dot) && !is_obsolete() {
                     let (host, key) = (write.host, &write.key);
                     return Err(format!(
                         "{dot} of {key} was acknowledged by {host} but is no longer on any disk"
@@ -436,10 +437,10 @@ impl World {
         let entries = self.durable_entries_on_members(host, &(&members_throughout_request - &removed), key);
         let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, *dot)).count();
         let Some(write) = self.ledger.writes.get(dot) else { return };
-        let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &|_| false);
+        let is_obsolete = || self.ledger.is_obsolete(*dot, self.max_watermark(write.cluster), &|_| false);
         // The coordinator's quarantine file counts as a copy.
         let copies = copies + usize::from(write.quarantined);
-        let result = if copies >= reported_copies || is_settled() {
+        let result = if copies >= reported_copies || is_obsolete() {
             Ok(())
         } else {
             Err(format!(
@@ -505,15 +506,15 @@ impl World {
         let is_surviving_write = |dot, successor: &LedgerWrite| {
             (successor.acknowledged || !successor.is_loss_expected) && !self.only_on_removed_members(dot)
         };
-        // A settled write may always be quarantined. If it is settled because a later write replaced it,
+        // An obsolete write may always be quarantined. If it is obsolete because a later write replaced it,
         // every member has already seen that later write, so it does not matter which nodes still store it.
-        let is_settled = || self.ledger.is_settled(dot, self.max_watermark(write.cluster), &|_| false);
+        let is_obsolete = || self.ledger.is_obsolete(dot, self.max_watermark(write.cluster), &|_| false);
         !write.acknowledged
             || write.is_exempt_from_checks()
             || write.may_resurrect
             || self.ledger.is_replaced(write, &is_surviving_write)
             || self.ledger.is_expired(write)
-            || is_settled()
+            || is_obsolete()
             || is_removed(member.node)
             || ((is_removed(write.node) || write.lost_a_copy)
                 && !self.is_served_by_another_member(host, dot, write))

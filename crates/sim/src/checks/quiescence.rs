@@ -296,7 +296,7 @@ impl World {
                 let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
                 // A node need not have any trace of a write that has expired or was replaced.
                 let may_have_left_no_trace =
-                    || self.ledger.is_settled(*dot, self.max_watermark(member.cluster), &covers);
+                    || self.ledger.is_obsolete(*dot, self.max_watermark(member.cluster), &covers);
                 if !is_present && !is_replaced && !may_have_left_no_trace() {
                     return Err(format!("{dot} of {} was acknowledged but is missing at {id}", write.key));
                 }

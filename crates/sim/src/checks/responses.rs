@@ -1,7 +1,7 @@
 //! Checks the responses that clients receive: a node serves only after it has caught up, reads return
 //! sufficiently recent data, and only one of several competing conditional writes succeeds.
 //!
-//! A write may legitimately be missing in two cases. It is *settled* if it has expired, or if a later write
+//! A write may legitimately be missing in two cases. It is *obsolete* if it has expired, or if a later write
 //! or garbage collection has removed it. It is *exempt* if a fault destroyed it, a node quarantined it, or a
 //! delete removed it without creating a dot (a write ID) of its own.
 //!
@@ -87,12 +87,12 @@ impl World {
         let Ok(entry) = member.store.get(key) else { return };
         let context = context_of(entry.as_ref());
         let covers = |dot| context.covers(dot);
-        let is_settled = |dot| self.ledger.is_settled(dot, self.max_watermark(member.cluster), &covers);
+        let is_obsolete = |dot| self.ledger.is_obsolete(dot, self.max_watermark(member.cluster), &covers);
         // The required dots come from the members' contexts. A context implicitly covers every dot up to a
         // certain time, including dots that the member never received. The required dots can therefore
         // include writes that were lost.
         let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt_from_checks);
-        let missing = required.iter().find(|dot| !covers(**dot) && !is_settled(**dot) && !is_exempt(dot));
+        let missing = required.iter().find(|dot| !covers(**dot) && !is_obsolete(**dot) && !is_exempt(dot));
         let result = missing.map_or(Ok(()), |dot| {
             Err(format!("{host} serves {key} without {dot}, which all other members had when it started"))
         });
@@ -180,7 +180,7 @@ impl World {
             covers(*dot)
                 || self.ledger.writes.get(dot).is_none_or(|write| {
                     write.is_exempt_from_checks()
-                        || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &covers)
+                        || self.ledger.is_obsolete(*dot, self.max_watermark(write.cluster), &covers)
                 })
         };
         let missing = expectation.dots.iter().find(|dot| !is_accounted_for(dot));
@@ -227,7 +227,7 @@ impl World {
             if !client_context.context().covers(dot) {
                 continue;
             }
-            if !covers(dot) && !self.ledger.is_settled(dot, watermark, &covers) && !is_exempt(dot, write) {
+            if !covers(dot) && !self.ledger.is_obsolete(dot, watermark, &covers) && !is_exempt(dot, write) {
                 return Err(format!("{key} without {dot}, which its client has seen"));
             }
         }

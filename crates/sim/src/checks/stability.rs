@@ -10,8 +10,8 @@
 //! - The *watermark* is the time up to which every member has every write. Older tombstones can be purged.
 //! - The *expiry horizon* is the time up to which expired values can be removed.
 //! - A node is *behind* if it may lack data that the other members rely on. Otherwise it is *caught up*.
-//! - A node is *unvalidated* (`unvalidated_limit` is `Some`) from its start until an anti-entropy session
-//!   shows that its disk is not an old backup.
+//! - A node is *unvalidated* from its start until an anti-entropy session shows that its disk is not an old
+//!   backup. Until then, `unvalidated_limit` is `Some` and caps the node's own component.
 //! - A node is an *orphan* if the member that admitted it was later removed. The other members may have
 //!   advanced the watermark without waiting for it.
 
@@ -173,7 +173,7 @@ impl World {
     }
 
     /// Returns whether `entry` covers the write, or the write may legitimately be missing. For example, a
-    /// fault may have destroyed the write (it is *exempt*), or it may have expired (it is *settled*).
+    /// fault may have destroyed the write, or it may have expired or been superseded.
     fn is_covered_or_may_be_missing(
         &self,
         meta: &Meta,
@@ -181,7 +181,8 @@ impl World {
         acquired: &AcquiredWrite,
     ) -> bool {
         let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
-        // The cluster may continue without a write if only a removed or unknown member has that write.
+        // The cluster may continue without a write that only non-members have. This closure judges by the
+        // node's own membership. `only_on_removed_members` also counts removals that the node has not heard of.
         let is_only_outside_cluster =
             |write: &LedgerWrite| self.exists_only_outside_cluster(&meta.membership, acquired.dot, write);
         covers(acquired.dot)
@@ -191,7 +192,7 @@ impl World {
                 .writes
                 .get(&acquired.dot)
                 .is_none_or(|write| write.is_exempt_from_checks() || is_only_outside_cluster(write))
-            || self.ledger.is_settled(acquired.dot, self.max_watermark(meta.cluster), &covers)
+            || self.ledger.is_obsolete(acquired.dot, self.max_watermark(meta.cluster), &covers)
     }
 
     /// Checks all components of the persisted vector, including those that were checked before.
@@ -242,9 +243,9 @@ impl World {
         let max_dot_at = |hlc| Dot { hlc, writer: WriterId(u64::MAX) };
         let range = (Bound::Excluded(max_dot_at(from)), Bound::Included(max_dot_at(to)));
         for (dot, write) in self.ledger.writes.range(range) {
-            // The guarantee excludes writes from a node that was admitted on the other side of a partition.
-            // Those writes may already be below the watermark. When the partition ends, that node is
-            // therefore removed and must join again (`Rule::RemoveLateAdditions`).
+            // Skip writes from a node that this host does not know. Such a node joined across a partition, so
+            // the watermark advanced without it. It is removed when the partition ends
+            // (`Rule::RemoveLateAdditions`).
             let is_unknown_writer = meta.membership.addition(write.node).is_none();
             if !write.acknowledged
                 || write.is_exempt_from_checks()
@@ -260,7 +261,7 @@ impl World {
                 // A delete (a write without a `value_hash`) counts as known if the node has none of the
                 // deleted values.
                 || (write.value_hash.is_none() && !self.has_value_replaced_by(member, *dot, key))
-                || (write.value_hash.is_some() && self.ledger.is_settled(*dot, to, &covers))
+                || (write.value_hash.is_some() && self.ledger.is_obsolete(*dot, to, &covers))
                 || self.exists_only_outside_cluster(&meta.membership, *dot, write)
                 || self.only_on_removed_members(*dot)
                 || self.has_undetected_corruption(host, Some(key))
@@ -350,7 +351,7 @@ impl World {
     /// Checks that an up-to-date member has no value of `key` that a purged tombstone deleted.
     fn check_no_resurrection(&mut self, host: HostId, cluster: ClusterId, key: &Key) {
         let Some(purged) = self.ledger.purged_contexts.get(&(cluster, key.clone())) else { return };
-        let result = self.hosts.get(&host).filter(|h| self.is_caught_up_member(h, cluster)).and_then(|h| {
+        let result = self.hosts.get(&host).filter(|h| self.is_up_to_date_member(h, cluster)).and_then(|h| {
             let member = h.member().filter(|m| !self.is_orphan(m.core.meta(), purged.max_timestamp()))?;
             let entry = member.observed_store.entries.get(key)?;
             let horizon =
@@ -377,10 +378,10 @@ impl World {
 
     /// Returns whether the host runs a member of `cluster` that is known to be up to date.
     ///
-    /// A node that was restored from a backup may be outdated until it is validated, which takes a session
-    /// with a member that did not restart. While such a node exists, no unvalidated node counts as up to
-    /// date, because it may have synced only with the restored node.
-    fn is_caught_up_member(&self, host: &Host, cluster: ClusterId) -> bool {
+    /// A node that was restored from a backup may be outdated until it is validated. While such a node
+    /// exists, no unvalidated node counts as up to date, because it may have synced only with the restored
+    /// node.
+    fn is_up_to_date_member(&self, host: &Host, cluster: ClusterId) -> bool {
         let Some(member) = host.member() else { return false };
         let meta = member.core.meta();
         let may_be_restored =

@@ -132,7 +132,7 @@ impl Peers {
         repair.reset_session_interval(env.now.mono, &mut node.rng);
         // Always schedule a session if the peer has restarted. Otherwise, this is the first connection with
         // the peer. A large cluster has many first connections, so only a few random ones get a session.
-        if previous_incarnation.is_some() || self.should_connect_now(node) {
+        if previous_incarnation.is_some() || self.is_sampled_for_immediate_contact(node) {
             repair.schedule_session(peer, env.now.mono);
         }
     }
@@ -215,7 +215,7 @@ impl Peers {
         if has_moved || !is_large_cluster {
             self.add_peer(peer, node, env);
         }
-        if !is_large_cluster || (has_moved && self.should_connect_now(node)) {
+        if !is_large_cluster || (has_moved && self.is_sampled_for_immediate_contact(node)) {
             self.liveness.announce_to(env.now, peer);
             self.peer_states.entry(peer).or_default().membership_sent = false;
             self.ensure_membership_sent(peer, node);

@@ -88,7 +88,7 @@ impl Peers {
                 tracing::info!(member = %node.meta.membership.display_name(peer), "up");
                 let peer_state = self.peer_states.entry(peer).or_default();
                 (peer_state.needs_first_session, peer_state.goodbye_received) = (true, false);
-                if self.should_connect_now(node) {
+                if self.is_sampled_for_immediate_contact(node) {
                     self.ensure_membership_sent(peer, node);
                     let jitter = FIRST_SESSION_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
                     repair.schedule_session(peer, env.now.mono + jitter);

@@ -201,7 +201,7 @@ impl Peers {
 
     /// Returns whether to connect immediately to a peer that has come up. In a large cluster, only a few
     /// random members connect immediately.
-    fn should_connect_now(&mut self, node: &mut LocalNode) -> bool {
+    fn is_sampled_for_immediate_contact(&mut self, node: &mut LocalNode) -> bool {
         let peer_count = self.peer_states.len();
         !self.is_large_cluster() || node.rng.random_range(0..peer_count) < LARGE_CLUSTER_FANOUT
     }
