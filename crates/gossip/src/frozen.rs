@@ -4,6 +4,9 @@
 //! macro lists examples in the form `Variant "label" = value`, and checks that every variant of the enum has
 //! one.
 //!
+//! A node is *unvalidated* until a session has shown that its disk is not an old backup. A *reconfiguration*
+//! is a membership change or the restart of a member.
+//!
 //! The field values are arbitrary. A *dot* is the ID of a write, and a *promise* is a member's vote to evict
 //! another member. The `stability` module computes the bounds for garbage collection: the *watermark* for
 //! tombstones and the *horizon* for expired values. A *publication* is a member's gossiped report of its
@@ -158,7 +161,6 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
     let (diff, _): (DiffMessage, _) =
         bincode::serde::decode_from_slice(&[2, 1, 5], bincode::config::standard()).unwrap();
     // A *remainder* is the digest of the entries that a session found to be identical on both sides.
-    // `RemainderMismatch` means that the two sides computed different remainders.
     let remainder = tree_summary().root;
     let mut frames = each!(SessionFrame {
         Open "SessionFrame::Open" = SessionFrame::Open(Box::new(open)),
@@ -191,7 +193,7 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         TimedOut "AbortReason::TimedOut" = AbortReason::TimedOut,
         TooSlow "AbortReason::TooSlow" = AbortReason::TooSlow,
         Stopped "AbortReason::Stopped" = AbortReason::Stopped,
-        DiffMissedKeys "AbortReason::RemainderMismatch" = AbortReason::DiffMissedKeys,
+        DiffMissedKeys "AbortReason::DiffMissedKeys" = AbortReason::DiffMissedKeys,
         NotMember "AbortReason::NotMember" = AbortReason::NotMember,
         Busy "AbortReason::Busy" = AbortReason::Busy,
     });
@@ -293,7 +295,7 @@ fn frame_encoding_is_stable() {
 
 #[test]
 fn digest_check_encoding_is_stable() {
-    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/questions.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/digest-checks.txt"));
     for (name, trace) in [("DigestCheck", None), ("DigestCheck with a trace", Some(TRACE))] {
         let check = DigestCheck { key: key("a"), digest: 1, trace };
         golden.check_round_trip(name, &check, &check.encode(), |bytes| {

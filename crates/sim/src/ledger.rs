@@ -89,8 +89,8 @@ pub(crate) struct Ledger {
     pub(crate) max_watermarks: BTreeMap<ClusterId, Hlc>,
     /// The highest expiry horizon that each cluster has ever persisted.
     pub(crate) max_horizons: BTreeMap<ClusterId, Hlc>,
-    /// For each membership version, the hash of its member set when the checks first saw that version. The
-    /// type `MembershipVersion` serves for both the version and the hash.
+    /// Maps each version that a node has reported to a hash of that node's members at the time. The checks
+    /// verify that one version always denotes the same members.
     pub(crate) member_sets_by_version: BTreeMap<(ClusterId, MembershipVersion), MembershipVersion>,
     /// The membership that was last checked on each host, as
     /// `(version, number of IDs, number of removed IDs)`.

@@ -46,6 +46,7 @@ pub fn convert(
 ) -> Result<ConversionProgress, EngineError> {
     let to_error = |error: io::Error| EngineError::io(OPERATION, &error);
     let source_kind = EngineKind::detect(dir).ok_or_else(|| to_error(io::ErrorKind::NotFound.into()))?;
+    // A crash may have interrupted an earlier conversion.
     finish_replacement(dir).map_err(to_error)?;
     if let Some(link_or_mount) = find_link_or_mount(dir).map_err(to_error)? {
         return Err(to_error(io::Error::new(io::ErrorKind::Unsupported, link_or_mount)));

@@ -209,8 +209,8 @@ impl RateController {
         }
     }
 
-    /// Returns whether repair is unthrottled because clients are idle.
-    pub(super) fn is_unthrottled(&self) -> bool {
+    /// Returns whether clients are idle, in which case repair is unthrottled.
+    pub(super) fn are_clients_idle(&self) -> bool {
         self.phase == Phase::Unthrottled
     }
 

@@ -20,7 +20,8 @@ use control::RateController;
 /// The slice size, and thus the frame size, while repair is throttled. A node processes one slice in a few
 /// milliseconds.
 const SLICE_BYTES: u64 = 32 << 10;
-/// The maximum flow control credit that a peer can have outstanding while repair is throttled.
+/// The maximum flow control credit that a peer can have outstanding while repair is throttled or clients are
+/// active.
 const THROTTLED_CREDIT_BYTES_MAX: u64 = 512 << 10;
 
 /// The operator's settings for the governor.
@@ -136,9 +137,9 @@ impl Governor {
     /// Returns the maximum credit that a peer can have outstanding. The maximum is small while clients are
     /// active. Granted credit cannot be revoked, so a large grant would delay any throttling.
     pub fn credit_bytes_max(&self) -> u64 {
-        let is_unthrottled =
-            self.rate_limit().is_none() && (!self.config.adaptive || self.controller.is_unthrottled());
-        if is_unthrottled { u64::MAX } else { THROTTLED_CREDIT_BYTES_MAX }
+        let allows_unlimited_credit =
+            self.rate_limit().is_none() && (!self.config.adaptive || self.controller.are_clients_idle());
+        if allows_unlimited_credit { u64::MAX } else { THROTTLED_CREDIT_BYTES_MAX }
     }
 
     /// Returns the time at which the next slice can be sent or requested, which is `now` if repair can

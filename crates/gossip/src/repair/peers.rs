@@ -81,7 +81,7 @@ impl PeerRepairStates {
     }
 
     /// Records that `peer` declined a session because it is busy. A busy peer still accepts gossiped writes,
-    /// so its response counts as a data exchange. It does not count if sessions with the peer keep failing.
+    /// so its response shows that replication is working, unless sessions with the peer keep failing.
     pub fn record_busy_response(&mut self, peer: NodeId, now: Duration) {
         if !self.is_failing(peer) {
             self.last_exchange_at = now;

@@ -1,8 +1,8 @@
 //! The two prime fields that a sketch (a rateless IBLT) can use, and their arithmetic.
 //!
-//! A sketch is an array of *cells*, each of which holds three field elements. Each field element also
-//! identifies one *unit*, a small range of key hashes. The sketch finds the units that differ, so a larger
-//! field locates the differing keys more precisely.
+//! A sketch is an array of *cells*, each of which holds three field elements. The space of key hashes is
+//! divided into small ranges called *units*, as many as the field has elements. The sketch finds the units
+//! that differ, so a larger field locates the differing keys more precisely.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
 //! Tests the diff search, which finds the keys that differ between two stores, with malformed messages from a
-//! peer. The *initiator* is the side that opened the session, and the *responder* sends the first message.
+//! peer. The *initiator* opens the session. The *responder* then starts the search with its first message.
 //! The search may continue or fail with an error, but must not panic, loop forever or report invalid entries.
 
 use proptest::{collection::vec, prelude::*, sample::Index};

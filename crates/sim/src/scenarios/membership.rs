@@ -66,8 +66,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         rule: Rule::CollectRemovedMembers,
         description: "A partitioned member admits a new node. On the other side, nodes join and leave until \
                 the members start to prune removed IDs. An unknown ID that was added before the pruning \
-                cutoff counts as removed. If the cutoff were their current time, the members would therefore \
-                treat the new node as already removed when they learn of it.",
+                cutoff counts as removed. If these members took the cutoff from their clocks, they would \
+                treat the new node as already removed when the partition ends.",
         configure: low_id_pruning_threshold,
         script: join_during_id_pruning,
     },

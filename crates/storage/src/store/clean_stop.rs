@@ -59,11 +59,11 @@ impl CleanStopMarker {
         let TombstoneStats {
             tombstones,
             tombstone_bytes,
-            awaiting_purge: collected,
-            awaiting_purge_bytes: collected_bytes,
+            awaiting_purge,
+            awaiting_purge_bytes,
         } = self.stats.tombstone_stats;
         let numbers =
-            [self.stats.live_keys, tombstones, tombstone_bytes, collected, collected_bytes, self.root.count];
+            [self.stats.live_keys, tombstones, tombstone_bytes, awaiting_purge, awaiting_purge_bytes, self.root.count];
         numbers.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
         out.extend_from_slice(&self.root.sum.to_be_bytes());
         out.extend_from_slice(&self.gc_cursor.time.as_u64().to_be_bytes());

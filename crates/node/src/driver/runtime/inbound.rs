@@ -24,7 +24,7 @@ const READ_AHEAD_MAX: usize = 3;
 /// A transport event whose frame, if it has one, has been decoded.
 #[derive(Debug)]
 pub enum InboundMessage {
-    /// A decoded frame, or the decoding error.
+    /// A decoded frame, or the decoding error. `incarnation` identifies the peer's current run.
     Frame { peer: NodeId, incarnation: WriterId, frame: Result<Frame, WireError> },
     /// Any event other than a frame.
     Other(TransportEvent),

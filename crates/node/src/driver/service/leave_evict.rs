@@ -92,6 +92,7 @@ impl ActiveMember {
             }
             LeaveError::NotReady => return ServiceError::NotReady { reason: error.to_string() },
         };
+        // This function is not async, so it cannot wait for a permit to block.
         let keys = self.replica.blocking_limiter.run_without_permit(|| self.replica.store.counts()).keys;
         let detail = format!(
             "{error}. Its {keys} keys would remain in its data directory, but no node would serve them. Let another node \
