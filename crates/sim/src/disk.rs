@@ -95,8 +95,8 @@ pub enum SurvivingWrites {
     Torn(u64),
 }
 
-/// Returns the engine key under which the record of `key` is stored: the key's token (its 8-byte hash
-/// position), followed by the key.
+/// Returns the *storage key* under which the engine stores the record of `key`: the key's 8-byte hash
+/// position, followed by the key. Variables named `raw_key` hold storage keys.
 pub(crate) fn storage_key(key: &Key) -> Box<[u8]> {
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat().into()
 }

@@ -101,7 +101,7 @@ impl RunStats {
 /// `Hello` and `Welcome` are the two messages of a connection's handshake. `Delivery` is the arrival of a
 /// frame. `WriteNotification` tells the protocol core which keys were written. `Op` is a client request. The
 /// `Digest` events belong to the fast path of a quorum read, which compares only digests. `DigestReadSlow`
-/// fires when that path has taken too long.
+/// fires when that path has taken too long. The `Seed` events concern seed nodes, not the random seed.
 #[derive(Debug)]
 pub(crate) enum SimEvent {
     Start { host: HostId },

@@ -127,6 +127,7 @@ impl Core {
         };
         self.handle_membership_change(change, env);
         if force {
+            // Quarantined values are saved to a file, for an operator to inspect.
             tracing::warn!(
                 "this node left by force; quarantining values that no other member is known to have"
             );
@@ -140,6 +141,7 @@ impl Core {
     /// predates the request.
     pub(super) fn start_leave(&mut self, env: Env<'_>) {
         tracing::info!("leaving the cluster; no longer accepting writes");
+        // A peer that is also leaving must not finish handing over its data to this node.
         self.abort_all_sessions_as_busy(env);
         self.leave_state.close_writes(&mut self.node);
     }

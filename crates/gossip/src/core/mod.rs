@@ -177,7 +177,7 @@ pub trait TimeSource {
     /// Ensures that all future timestamps are later than `timestamp`, which an earlier incarnation of this
     /// node may have published.
     fn advance_past(&self, timestamp: Hlc);
-    /// Returns the current time as used for expiry checks. It depends on the expiry horizon.
+    /// Returns the current time for expiry checks. It is the wall-clock time, unless `horizon` is far ahead.
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading;
 }
 
@@ -233,8 +233,8 @@ pub struct Core {
     display_names: OnceLock<DisplayNames>,
     /// The store's sequence number when the core last polled its timers.
     last_polled_seq: Seq,
-    /// The last unknown session that this node rejected. It answers the frames of an unknown session with an
-    /// abort frame.
+    /// The last unknown session for which this node sent an abort frame. Further frames of that session get
+    /// no second abort.
     last_rejected_session: Option<SessionId>,
 }
 

@@ -67,7 +67,7 @@ pub struct StabilityState {
     pub just_founded: bool,
     /// The time up to which every member has every write. It never decreases.
     pub watermark: Hlc,
-    /// The time up to which values have expired for all members. It never decreases.
+    /// The time up to which expired values can be removed. It never decreases.
     pub horizon: Hlc,
     /// The summary vector's components for the other members, including removed ones.
     pub vector: SummaryVector,
@@ -168,20 +168,20 @@ impl StabilityState {
     /// Lowers `unvalidated_limit` to `removed_component`, which is this node's component for a member that
     /// was just removed.
     ///
-    /// If this disk is a backup, it may lack later writes of the removed member. The node detects missing
-    /// writes by comparing its components with the watermark, but that check skips removed members. The
-    /// lowered limit caps this node's own component, which takes the place of the removed one in the check.
+    /// If this disk is a backup, it may lack the removed member's writes after that time. A node detects
+    /// missing writes when the watermark exceeds one of its components, but it checks only those of current
+    /// members. Lowering the limit caps this node's own component, so the check still detects the gap.
     ///
-    /// A component below the watermark is ignored. The watermark never passes a component that counts towards
-    /// it, so the removed member cannot have counted.
+    /// Does nothing if `removed_component` is below the watermark. The watermark can have passed it only by
+    /// being computed without the removed member.
     pub fn handle_member_removed(&mut self, removed_component: Hlc) {
         if removed_component >= self.watermark {
             self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.min(removed_component));
         }
     }
 
-    /// Handles the restart of a member by lowering its component to `started_at`, the restart time by that
-    /// member's clock.
+    /// Lowers this node's component for a restarted member to `started_at`, the restart time by that member's
+    /// clock.
     ///
     /// The member may have been restored from a backup, with a clock that went back. Its new writes would
     /// then get times that the old component already covers, and this node would wrongly claim to have them.
@@ -247,8 +247,8 @@ impl SoleSurvivorHorizon {
 /// Keeps brief forward jumps of the wall clock from advancing the horizon.
 ///
 /// Expiry is irreversible, and a clock can be a year ahead for a minute, even on most nodes at the same time.
-/// So a forward jump is trusted only after it has persisted, or after other members have advanced the horizon
-/// that far. A backward jump is trusted immediately.
+/// So a forward jump is trusted only if it lasts, or after other members have advanced the horizon that far.
+/// A backward jump is trusted immediately.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClockJumpFilter {
     /// The trusted wall-clock time minus the monotonic time, or `None` before the first reading.
@@ -429,7 +429,7 @@ mod horizon_tests {
         assert_eq!(
             trusted_skew_ms(&mut filter, WALL_MS, 1_200, YEAR_MS),
             YEAR_MS,
-            "the jump has persisted for ten minutes"
+            "the jump has lasted for ten minutes"
         );
     }
 

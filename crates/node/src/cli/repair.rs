@@ -270,6 +270,7 @@ impl RepairTracker {
                 // The session reached its size limit (`More`), or the peer was busy. The node starts the next
                 // session automatically.
                 Some(RepairOutcome::More | RepairOutcome::Busy) => waiting(),
+                // The members are in sync now, whether or not they differed before the session.
                 Some(RepairOutcome::Identical) => {
                     RepairState::Finished(Box::new(self.summarize(session, None)))
                 }

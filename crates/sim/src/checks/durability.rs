@@ -246,10 +246,10 @@ impl World {
         for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, write)| write.cluster == cluster) {
             let expired_only_by_lost_horizon = write.expiry.is_expired_at(max_horizon)
                 && !write.expiry.is_expired_at(remaining_bounds.horizon);
-            let was_collected =
+            let may_be_collected =
                 expired_only_by_lost_horizon || (watermark_regressed && dot.hlc > remaining_bounds.watermark);
             write.is_loss_expected |=
-                was_collected && !any_disk_covers(other_disks, cluster, &write.key, *dot);
+                may_be_collected && !any_disk_covers(other_disks, cluster, &write.key, *dot);
         }
     }
 
@@ -367,9 +367,9 @@ impl World {
         self.hosts.values().filter(is_member).filter_map(|host| durable_entry(host, key)).collect()
     }
 
-    /// Returns whether an entry counts as a copy of the write `dot`. The entry counts if the write was
-    /// applied to it (see `is_write_applied`), or if it has the write's value. The second case covers a
-    /// coordinator that was restored from a backup, which may keep the replaced values next to the new one.
+    /// Returns whether an entry counts as a copy of the write `dot`. Normally the entry must cover the dot
+    /// and no longer have the values that the write replaced. Having the write's value is also enough,
+    /// because a coordinator that was restored from a backup may keep the replaced values next to it.
     pub(crate) fn counts_as_copy(&self, entry: &Entry, dot: Dot) -> bool {
         entry.sibling(dot).is_some() || self.is_write_applied(entry, dot)
     }
@@ -506,8 +506,8 @@ impl World {
         let is_surviving_write = |dot, successor: &LedgerWrite| {
             (successor.acknowledged || !successor.is_loss_expected) && !self.only_on_removed_members(dot)
         };
-        // An obsolete write may always be quarantined. If it is obsolete because a later write replaced it,
-        // every member has already seen that later write, so it does not matter which nodes still store it.
+        // An obsolete write may always be quarantined. With `|_| false`, a later write makes it obsolete
+        // only if the later write is at or below the watermark, so that every member has seen it.
         let is_obsolete = || self.ledger.is_obsolete(dot, self.max_watermark(write.cluster), &|_| false);
         !write.acknowledged
             || write.is_exempt_from_checks()

@@ -7,6 +7,8 @@
 //!   vectors*, in which the members publish how much of each other's data they have.
 //! - A *context* is the version vector of the writes that a client has seen. It also covers every write up to
 //!   its *floor*, a time that is taken from the watermark.
+//! - A *rumor* is a new write that is gossiped immediately. Without rumors, writes spread only through
+//!   anti-entropy *sessions*.
 //! - A member's *addition* is the record of its admission. Its *introducer* is the member that admitted it.
 //! - An *orphan* is a node that joined during a partition. The members on the other side evicted its
 //!   introducer without knowing of the new node.
@@ -78,7 +80,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         rule: Rule::ClientFloorIsBounded,
         description: "A partitioned member accepts a write. The others evict it, and their watermark passes \
                 that write. A client reads at one of them and uses the context token at the evicted node, \
-                which does not know of its eviction. If that node trusted the token's watermark, the client \
+                which does not know of its eviction. If that node trusted the token's floor, the client \
                 would overwrite a value that it never saw.",
         configure: gc_without_rumors,
         script: context_token_used_at_removed_member,
@@ -217,7 +219,7 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
     world.inject(&partition(&[1, 4], secs(90)));
     world.add_and_start_host(h(4), "n4", seeds);
     world.wait_until_serving(&[h(4)])?;
-    // This write will end up below the floors of hosts 2 and 3, although they have never seen it.
+    // The contexts of hosts 2 and 3 will cover this write through their floors, although neither host has it.
     world.put_acked(h(4), 1, "under their floors", None)?;
     world.run_for(secs(10))?;
     world.inject(&Fault::Evict { host: h(2), target: h(1), force: false });

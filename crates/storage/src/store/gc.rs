@@ -254,6 +254,7 @@ impl Store {
         let mut txn = WriteTxn::with_capacity(row_count);
         let records = self.load_indexed_records(&state.gc_cursor, Space::Tombstones, rows, &mut txn)?;
         for IndexedRecord { row, time, key, token, previous, .. } in &records {
+            // `gc_time` is the time under which a tombstone is indexed. A row with another time is stale.
             match previous.entry_state {
                 EntryState::Tombstone { bytes, .. } if previous.times.gc_time == Some(*time) => {
                     progress.collected += 1;

@@ -1,5 +1,8 @@
 //! Range queries, which show operators where in the hash space two members differ. An anti-entropy session
 //! also finds the differing ranges, but it usually ends within milliseconds and keeps no result.
+//!
+//! An operator sends a *query* to this node, which then sends a *request* to the peer. As with quorum reads,
+//! a node takes part only if it is an active, up-to-date member (`can_serve_quorum`).
 
 use std::collections::BTreeMap;
 

@@ -90,6 +90,7 @@ impl DataService for NodeService {
         let status = member.status.borrow();
         // A single node is its own majority, so its data is always current.
         let synced_ms = if status.members.len() == 1 { Some(wall_ms()) } else { status.majority_synced_ms };
+        // A time in the future comes from a skewed clock, so it is reported as unknown.
         synced_ms.filter(|time_ms| *time_ms <= wall_ms())
     }
 
