@@ -32,7 +32,8 @@ const HEADER_FIXED_BYTES: usize = 8 + 16 + 8 + 2;
 const FRAME_PREFIX_BYTES: usize = 8;
 /// The size of the largest body: kind, keyed hash, key length, longest key and largest entry.
 const BODY_BYTES_MAX: usize = 1 + HASH_BYTES + 2 + KEY_BYTES_MAX + stored::BYTES_MAX;
-/// The number of range hashes in a full export, one for each value of a token's first byte.
+/// The number of range hashes, one for each value of a token's first byte. An export of a key prefix has no
+/// range hashes.
 pub const EXPORT_RANGE_COUNT: usize = 256;
 
 const KIND_ENTRY: u8 = 0;

@@ -16,10 +16,10 @@
 //! - A key may appear only once in a batch, and keys must not be empty (see [`last_write_per_key`] and
 //!   [`prefixed_key`]).
 //! - fjall cannot read part of a value. Large values are therefore stored in a separate tree, with a header
-//!   under the original key. A fjall snapshot may contain only part of a batch, so a reader can find a header
+//!   under the original key. A fjall snapshot can include an incomplete batch, so a reader can find a header
 //!   that does not match the value (see `OpenDatabase::read_full_value`).
 //! - fjall frees disk space and drops LSM tombstones only in response to writes (see `compaction`).
-//! - A failed merge stops fjall permanently (see `gate` and `salvage`).
+//! - A failed merge stops fjall permanently (see `gate`, which pauses merges, and `salvage`).
 //! - Closing the database is the only way to cancel a merge or free the journal (see `offline` and `reopen`).
 //! - fjall panics on some corrupt data, so every call catches panics.
 

@@ -1,5 +1,6 @@
 //! The byte streams that carry frames. They use mutual TLS 1.3 if this node has `ClusterKeys` (its
-//! credentials), and plain TCP otherwise. This module also turns TLS errors into messages for operators.
+//! credentials), and plain TCP otherwise. This module also turns TLS errors into messages for operators, in
+//! which "it" refers to the peer.
 
 use std::io;
 
@@ -125,8 +126,7 @@ pub(super) async fn connect(
     handshake.map(|stream| PeerStream::from_tls(stream.into())).map_err(explain_early_close)
 }
 
-/// A TLS failure. `kind` selects the counter to increment, and `message` is for operators. In the message,
-/// "it" refers to the peer.
+/// A TLS failure. `kind` selects the counter to increment, and `message` is for operators.
 #[derive(Debug)]
 pub(super) struct TlsError {
     pub kind: BadInputKind,

@@ -4,7 +4,8 @@
 //! * An *incarnation* is one run of a node.
 //! * A *reconfiguration* is a membership change or a member's restart.
 //! * A *publication* is a member's gossiped report of how much data it has. Tombstone garbage collection (GC)
-//!   depends on these reports.
+//!   depends on these reports, and keeps what it learns from them as *evidence*.
+//! * A *session* is one round of anti-entropy (repair) with a peer.
 //! * A *promise* is a member's vote for an eviction.
 //! * A member is *established* once all other members are known to have it in their membership.
 //! * A *contact record* holds a member's addresses.
@@ -88,8 +89,9 @@ impl Core {
             self.gc.handle_reconfiguration(version, &mut self.node, &mut self.repair, env);
         }
         let was_removed = previous.contains(local_id) && !self.node.is_member();
-        // A removed node saves its unreplicated values to the quarantine file. Persist `quarantine_pending`
-        // together with the removal, so that an interrupted scan resumes at the next start.
+        // A node that others have removed scans its store for unreplicated values, and saves them to the
+        // *quarantine* file for an operator to recover. Persist `quarantine_pending` together with the
+        // removal, so that an interrupted scan resumes at the next start.
         if was_removed && !self.leave_state.is_announcing_own_removal() {
             self.leave_state.cancel();
             self.node.meta.quarantine_pending = true;
@@ -176,10 +178,9 @@ impl Core {
         if !self.peers.accept_connection(peer, incarnation, address, &mut self.node, env) {
             return;
         }
-        // `incarnation` may be the one that this node has recorded as the peer's previous incarnation.
-        // `accept_connection` lets that pass only for an outbound connection, where the peer's response
-        // proves that the incarnation is running. The record is then wrong, because this node processed two
-        // connections out of order. So make `incarnation` the current one in every case.
+        // Make `incarnation` the current one, even if this node believed that it had ended. That mistake
+        // happens when two connections are processed out of order. `accept_connection` accepts such an
+        // incarnation only on an outbound connection, where the peer's response proves that it is running.
         if !self.peers.is_current_incarnation(peer, incarnation) {
             self.handle_peer_incarnation(peer, incarnation, env);
         }
@@ -206,6 +207,7 @@ impl Core {
         self.peers.reset_peer(peer, incarnation, &mut self.node, &mut self.repair, env);
     }
 
+    /// Handles a peer's announcement that it is shutting down.
     pub(super) fn handle_goodbye(&mut self, from: NodeId, env: Env<'_>) {
         self.peers.record_goodbye(from, &self.node);
         self.peers.declare_down(from, env);

@@ -48,8 +48,8 @@ impl Membership {
         if let Some(id) = self.removes.keys().find(|id| !self.adds.contains_key(id)) {
             return Err(MembershipError::Unknown(*id));
         }
-        // `GC_SENTINEL` is a reserved ID and must never be a member. Its records store the time up to which
-        // removed members have been garbage-collected.
+        // `GC_SENTINEL` is a reserved ID and must never be a member. The membership uses it only to store the
+        // time up to which the records of removed members have been garbage-collected.
         if self.contains(GC_SENTINEL) {
             return Err(MembershipError::Removed(GC_SENTINEL));
         }

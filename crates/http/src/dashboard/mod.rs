@@ -1,4 +1,4 @@
-//! The web dashboard. Each node renders it on the server, from the same data as the JSON API.
+//! The web dashboard. Each node renders the HTML itself, from the same data as the JSON API.
 //!
 //! | module | contents |
 //! |---|---|
@@ -114,8 +114,10 @@ async fn load_overview_data<S: Service>(
     Ok(OverviewData {
         cluster: service.cluster_view(access).await?,
         repairs: service.repairs(access).await?,
+        // For each pair of members, the time at which they were last verified to be in sync.
         pairs: service.member_pairs(access)?,
         history: service.status_history(access)?,
+        // A *drill* is a simulated partition: an operator isolates this node for a limited time.
         isolated_until_ms: service.drills(access)?.isolated_until_ms,
     })
 }

@@ -360,7 +360,8 @@ fn encode_governor(encoder: &mut MetricsEncoder, repairs: &Repairs) {
 
 /// Writes the metrics of tombstone garbage collection, which the JSON status calls `forgetting`. The
 /// *watermark* is the time up to which every member has every write, so older tombstones can be collected.
-/// The *quarantine* file keeps values that existed only on a removed or restored node. They are not served.
+/// The *quarantine* file keeps values that existed only on a removed or restored node. The node does
+/// not serve those values.
 fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
     let gc = &cluster.forgetting;
     encoder.write_value(&GC_ENABLED, gc.on);
@@ -372,8 +373,8 @@ fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
         ([&blocker.name], report_age_seconds)
     });
     encoder.write_series(&WATERMARK_BLOCKER_REPORT_AGE, blocker_series);
-    // A tombstone first waits for the watermark. It then leaves the Merkle tree, but stays on disk for a
-    // grace period. The `purged` fields count the tombstones in that second stage.
+    // Once the watermark passes a tombstone, the tombstone is *purged*: it leaves the Merkle tree, but stays
+    // on disk for a grace period.
     let backlog = gc.waiting;
     encoder.write_series(
         &TOMBSTONES_WAITING,

@@ -1,5 +1,8 @@
-//! Chooses the diff method and its parameters from the two *tree summaries*, which the sides exchange at the
-//! start of a session. The *initiator* opens the session. The *responder* accepts it and chooses the method.
+//! Chooses the method and the parameters of a *search*, which finds the keys that differ between two nodes.
+//!
+//! The choice is based on the *tree summaries* (root digest, depth and data for estimating the difference)
+//! that the two sides exchange at the start of a repair session. The *initiator* opens the session. The
+//! *responder* accepts it and chooses the method.
 //!
 //! The tree method compares the digests of ranges of tokens (key hash positions). At the leaves, it compares
 //! *fingerprints*, which are entry digests that are usually truncated. The *depth* of a range is the length
@@ -37,7 +40,7 @@ pub(crate) enum FingerprintSender {
 pub(crate) struct SearchPlan {
     /// The depth of the deepest ranges for which both sides have digests.
     pub(crate) leaf_bits: u8,
-    /// The depth of the ranges in the first message.
+    /// The depth at which the search starts to compare ranges.
     pub(crate) start_bits: u8,
     pub(crate) fingerprint_sender: FingerprintSender,
     /// The maximum number of messages that the peer may send in the whole search.
@@ -64,7 +67,7 @@ impl SearchPlan {
     }
 }
 
-/// Returns the depth of the first query. At that depth, there are two to four times as many ranges as
+/// Returns the depth at which the search starts. That depth has two to four times as many ranges as
 /// differing keys, so most differing ranges contain just one such key. If that depth is within one bit of the
 /// leaves, the function returns the leaf depth instead, to save a descent.
 fn choose_start_bits(diff_count: u64, leaf_bits: u8) -> u8 {
@@ -136,8 +139,8 @@ pub enum ChoiceReason {
     LargeDifference,
     /// The configuration of either side requested this method.
     Configured,
-    /// The two sketches use different prime fields. A sketch's field depends on the size of its tree, so it
-    /// can also change during the search.
+    /// The two sketches use different prime fields. A sketch's field depends on the size of its tree, so a
+    /// mismatch can also arise if a tree is resized during the search.
     FieldMismatch,
     /// The sketch did not decode, because its cells ran out or were invalid.
     DecodeFailed,
@@ -304,7 +307,8 @@ pub(super) fn next_cell_count(
 pub enum DigestWidth {
     /// Three bytes of a range's sum of digests, and four bytes of an entry's digest. The search then misses
     /// about one in 16 million differing ranges. The session's final check detects such a miss: each side
-    /// subtracts the reported keys from its root, and the results must be equal (see `RootRemainder`).
+    /// subtracts the digests of the differing keys that were found from its root, and the results must be
+    /// equal (see `RootRemainder`).
     Truncated,
     /// The complete sum and count of a range, and the complete digest of an entry. This is used to repeat a
     /// search whose final check failed.

@@ -11,6 +11,9 @@
 //! | `telemetry` | status, readiness, metrics and traces |
 //! | `replica` | the open store, and the state that local reads need |
 //! | `state` | the state that these modules share |
+//!
+//! An *incarnation* is one run of the node as a member. `Meta` is a member's persisted metadata, such as its
+//! cluster ID and the membership.
 
 mod disk;
 mod replica;
@@ -61,7 +64,7 @@ fn random_bytes<const N: usize>() -> [u8; N] {
     rand::random()
 }
 
-/// Why an incarnation (one run of the node as a member) ended without an error.
+/// Why an incarnation ended without an error.
 enum IncarnationExit {
     /// Shutdown was requested.
     Stopped,
@@ -113,6 +116,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let NodeResources { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
         resources;
     let bound_http_address = listener.local_addr().unwrap_or(settings.http);
+    // The marker lets a later start detect that the data volume is not mounted.
     files.write_volume_marker(settings.require_data);
     let name = meta.as_ref().map_or_else(|| settings.name.to_string(), |meta| meta.name.clone());
     if name != settings.name.to_string() {
@@ -168,6 +172,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     telemetry::readiness::log_if_removed(meta.as_ref());
     let run_node =
         async |stop: &CancellationToken| node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
+    // The check stops the node if its data directory is moved.
     let result = startup::resources::run_with_data_dir_check(&node.files, &shutdown, run_node).await;
     draining.cancel();
     let _ = server.await;
@@ -276,6 +281,7 @@ impl Node {
         let (status_tx, status_rx) = watch::channel(initial_status(&meta));
         let flusher = Flusher::spawn(Arc::clone(&store))
             .map_err(|error| FatalError::Failed(format!("cannot start the flusher thread: {error}")))?;
+        // The scrubber verifies the stored records in the background.
         let scrubber =
             disk::damage::Scrubber::new(self.settings.scrub_bytes_per_second, &store, open_started_ms);
         let (clock, monotonic_clock, limits) =
@@ -408,6 +414,7 @@ impl Node {
             diff_preference: settings.repair_method,
             ..SessionConfig::default()
         };
+        // A *rumor* spreads a new write by gossip.
         let fanout = if settings.rumors { settings.fanout } else { 0 };
         // The *governor* is the component that throttles repair traffic.
         let governor = GovernorConfig {

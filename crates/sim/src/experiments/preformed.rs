@@ -47,6 +47,8 @@ impl World {
                     can_create_cluster_despite_seeds: false,
                 },
             );
+            // The metadata of a member that is up to date, with no eviction votes (`promises`) and no
+            // progress in tombstone garbage collection (`stability`).
             let meta = Meta {
                 node,
                 name,
@@ -77,6 +79,7 @@ fn build_membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipEr
     // All members were added just before the simulation starts.
     let added_at = |n: u16| Hlc::new(WallClock::default().unix_ms(Duration::ZERO).saturating_sub(1), n);
     let mut membership = Membership::default();
+    // The first node is recorded as the one that admitted every member.
     let introducer = ids.first().map_or(NodeId(0), |(_, node)| *node);
     for (id, node) in ids {
         membership

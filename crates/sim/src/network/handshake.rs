@@ -2,7 +2,7 @@
 //! with a welcome or refuses the connection.
 //!
 //! A host's *epoch* increases whenever its node starts or stops, so that events from before a restart can be
-//! dropped.
+//! dropped. An *incarnation* is the ID of one run of a node. Each side learns the other's in the handshake.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,11 +1,12 @@
 //! Scenarios for client writes and their replication.
 //!
 //! A *dot* identifies a write by its writer ID and timestamp. A *sketch* is a compact encoding of a set of
-//! digests (a rateless IBLT), from which two nodes can compute their differences. They do so in a *session*,
-//! one round of anti-entropy.
+//! digests (a rateless IBLT), from which two nodes can compute their differences. A *session* is one round of
+//! anti-entropy, and a *rumor* spreads a new write by gossip. A *context token* is the causal context that a
+//! read returns to a client. A plain read returns only the newest sibling, the *winner*.
 //!
-//! Each scenario shows what goes wrong if its `rule` is disabled. In the scripts, `h(1)` is host 1. Keys are
-//! given by number, so `put_acked(h(2), 1, ...)` writes key 1 at host 2.
+//! Each scenario shows what goes wrong if its safety `rule` is disabled. In the scripts, `h(1)` is host 1.
+//! Keys are given by number, so `put_acked(h(2), 1, ...)` writes key 1 at host 2.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -163,7 +164,9 @@ fn values_by_sketch_symbol(world: &World, host: HostId) -> BTreeMap<u32, u32> {
     let Some(hlc) = member.clock.peek_next(host.wall_clock.unix_ms(world.now())) else {
         return BTreeMap::new();
     };
+    // The ID of a node's current run (its incarnation) is also its writer ID.
     let dot = Dot { hlc, writer: member.incarnation };
+    // The new entry depends on the *watermark*, the time up to which every member has every write.
     let watermark = member.status.as_ref().map_or(Hlc::ZERO, |status| status.gc.watermark);
     let sketch_symbol = |candidate: u32| {
         let new_value =
@@ -206,9 +209,8 @@ mod tests {
     use super::*;
     use crate::SurvivingWrites;
 
-    /// The test needs merges to stay pending for a while, but the receiver finishes them all when the
-    /// session's closing frame arrives. This many keys exceed the sender's initial flow-control credit, which
-    /// delays that frame.
+    /// Enough keys to exceed the sender's initial flow-control credit, which delays the session's closing
+    /// frame. The test needs the receiver's merges to stay pending, and that frame completes them all.
     const KEY_COUNT: u16 = 1_800;
 
     /// Returns the IDs of host 2's pending merges, in the order in which the end of the session would

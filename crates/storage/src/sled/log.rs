@@ -1,4 +1,6 @@
 //! Makes sled's log durable by syncing it, both in the background and on each flush.
+//!
+//! sled stores its tree nodes (*pages*) in a log file that is divided into *segments* of a fixed size.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -122,9 +124,9 @@ fn log_end_offset(db: &Db) -> ::sled::Result<i64> {
     Ok(entry.abort()?.0)
 }
 
-/// The state for making a flush durable: separate handles for syncing sled's files, and the flush count. The
-/// count is stored both in the engine and in a marker file. If the engine's count is lower after a restart,
-/// the engine has lost writes.
+/// The state for making a flush durable: separate handles for syncing sled's files, and the number of
+/// completed flushes. This *flush count* is stored both in the engine and in a marker file. If the engine's
+/// count is lower after a restart, the engine has lost writes.
 #[derive(Debug)]
 pub(super) struct FlushState {
     log_file: File,

@@ -117,7 +117,7 @@ const RTT_MAX: Duration = Duration::from_secs(10);
 const ISOLATION_TIME_MIN: Duration = Duration::from_secs(1);
 pub(super) const ISOLATION_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// The method for finding differences, as passed to `--repair-method`.
+/// The method for finding differences, as passed to each node's `--repair-method` flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Method {
     Auto,

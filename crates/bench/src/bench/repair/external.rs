@@ -45,6 +45,7 @@ pub(super) async fn run_on_external_cluster(
     for url in urls {
         hosts.push(Arc::new(Host::resolve(url.trim()).await?));
     }
+    // The control clients send the requests that are not part of the workload, such as status polls.
     let control_clients: Vec<Client> =
         hosts.iter().map(|host| host.control_client()).collect::<Result<_, _>>()?;
     wait_converged(&control_clients, READY_TIMEOUT).await?;
@@ -158,8 +159,8 @@ struct ExternalCluster<'a> {
 }
 
 impl ExternalCluster<'_> {
-    /// Isolates the last member, writes different keys to it and to the first member, and times convergence
-    /// after the partition heals.
+    /// Isolates the last member and splits the writes between it and the first member, so that they diverge.
+    /// Then times convergence after the partition heals.
     async fn measure_partition(
         self,
         key_set: &mut KeySet,

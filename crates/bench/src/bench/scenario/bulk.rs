@@ -23,6 +23,9 @@ const BATCH_SIZE: u64 = 1_000;
 /// The number of times each listing is read. The fastest run is reported, because background activity can
 /// only slow a run down.
 const LISTING_REPEATS: usize = 3;
+/// Each phase generates a different version of a key's value. The keys are first written with version 0.
+const SINGLE_PUT_VALUE_VERSION: u64 = 1;
+const BATCH_VALUE_VERSION: u64 = 2;
 
 pub(super) async fn measure_bulk(
     nodes: &mut BenchCluster,
@@ -44,7 +47,7 @@ pub(super) async fn measure_bulk(
     )
     .await?;
     drop(progress);
-    // List the keys in three ways: without metadata, with metadata, and with metadata and values.
+    // List the keys in three ways: alone, with metadata (size, ETag and time), and with values as well.
     for (name, target) in [
         ("listing, keys alone", "/v1/kv?keys=true"),
         ("listing, with size, tag and time", "/v1/kv"),
@@ -88,8 +91,9 @@ async fn measure_sequential_puts(
     let (mut completed_puts, mut value) = (0, Vec::new());
     while started_at.elapsed() < duration {
         if batch_size == 1 {
-            config.dataset.generate_value(completed_puts % config.key_count, 1, &mut value);
-            let target = format!("/v1/kv/{}", config.dataset.key(completed_puts % config.key_count));
+            let key_number = completed_puts % config.key_count;
+            config.dataset.generate_value(key_number, SINGLE_PUT_VALUE_VERSION, &mut value);
+            let target = format!("/v1/kv/{}", config.dataset.key(key_number));
             expect_equal(
                 connection.request("PUT", &target, &value).await.map_err(request_failed_error)?.status,
                 204,
@@ -125,7 +129,7 @@ fn batch_body(
     let mut body = "{\"operations\":[".to_owned();
     for put_number in first_put_number..first_put_number + count {
         let key_number = put_number % config.key_count;
-        config.dataset.generate_value(key_number, 2, value_buffer);
+        config.dataset.generate_value(key_number, BATCH_VALUE_VERSION, value_buffer);
         let value = STANDARD.encode(&*value_buffer);
         let comma = if put_number == first_put_number { "" } else { "," };
         // Writing to a `String` cannot fail.

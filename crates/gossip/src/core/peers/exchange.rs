@@ -1,5 +1,5 @@
 //! Exchanges and merges full memberships, and garbage-collects the records of removed members (*membership
-//! GC*). A member's *contact record* has its addresses and the start time of its incarnation.
+//! GC*). A member's *contact record* has its addresses and the start time of its current run.
 //!
 //! A `Rule` is a safety rule that only the simulator can disable.
 
@@ -24,9 +24,9 @@ impl Peers {
         }
     }
 
-    /// Sends the membership to `peer`. In a large cluster, sends only the membership's version and this
-    /// node's contact record. The peer needs that record in order to respond. If the peer has a different
-    /// version, it responds with its full membership.
+    /// Sends the membership to `peer`. In a large cluster, sends only two versions (hashes), one of the
+    /// member list and one of the contact records. If either differs, the peer responds with its full
+    /// membership. The peer needs this node's contact record in order to respond, so that is sent too.
     pub(super) fn send_membership_or_version(&mut self, peer: NodeId, node: &mut LocalNode) {
         if self.is_large_cluster() {
             let own_contact_update = node.meta.membership.subset(&[node.meta.node].into());
@@ -42,7 +42,7 @@ impl Peers {
         *self.contacts_version.get_or_init(|| node.meta.membership.contacts_version())
     }
 
-    /// Sends the full membership to a peer whose version differs. If the peer knows of changes that this node
+    /// Sends the full membership to a peer whose versions differ. If the peer knows of changes that this node
     /// lacks, it responds with its own membership.
     pub(in crate::core) fn handle_membership_version(
         &mut self,
@@ -93,7 +93,7 @@ impl Peers {
     /// missing from the membership, it must have been removed.
     ///
     /// This is safe only if every member knows all additions before the cutoff. The cutoff therefore never
-    /// exceeds the *watermark*, the time up to which all members have all data.
+    /// exceeds the *watermark*, the time up to which every member has every write.
     pub(in crate::core) fn gc_removal_records(&mut self, node: &mut LocalNode) -> Option<MembershipChange> {
         let membership = &node.meta.membership;
         // This node's membership may be outdated if the node lacks data, or if its disk may be a restored

@@ -21,6 +21,8 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
         return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
     }
     let (entry, informed_members) = match operation {
+        // A node that lost records may have caught up without recovering all of them yet. It accepts writes,
+        // but must not count toward a read quorum.
         KeyOperation::Read { .. } if !cx.node.has_complete_data() => {
             return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
         }
@@ -59,6 +61,8 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
     );
 }
 
+/// Responds with the digest of the local entry. Also sends the entry, unless its digest equals
+/// `known_digest`, the digest of the coordinator's entry.
 fn serve_read(
     to: NodeId,
     request_id: u64,
@@ -67,7 +71,7 @@ fn serve_read(
     node: &mut LocalNode,
     env: Env<'_>,
 ) {
-    // A failed store reports the error separately.
+    // The error can be discarded here, because the store reports its own failures.
     let Ok(stored_entry) = env.store.get(key) else {
         return send_key_response(to, request_id, KeyResponse::Unavailable, node);
     };

@@ -2,7 +2,8 @@
 //!
 //! Damaged data is moved aside and never deleted. A node that has lost data durably records that it is
 //! *behind* before it continues. In that state it answers 503 until it has caught up in a *session* (one
-//! round of anti-entropy) with another member.
+//! round of anti-entropy) with another member. A *bulk loss* is the loss of the whole store, or of an unknown
+//! part of it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -136,8 +137,8 @@ impl StoreOpener {
         // The loss is recorded before the engine recreates its directory, so that a node killed in between
         // still knows that it is behind.
         if !self.files.has_engine_data() {
-            // Report a loss to operators only if the node had data. The first condition excludes a node that
-            // has just joined, and the second excludes one that has just created its cluster.
+            // Report a loss to operators only if the node had data. `caught_up` is false on a node that has
+            // just joined, and `should_record_data_loss` is false on one that has just created its cluster.
             if self.meta.caught_up && self.meta.should_record_data_loss() {
                 self.node_state.damage.record_bulk_loss("the engine directory was missing");
             }

@@ -8,7 +8,7 @@
 //! | `expiry` | the task that adds expired keys to the change log, because an expiry involves no write |
 //!
 //! The store keeps a bounded log of changed keys, and a single dispatcher task scans it for all subscribers.
-//! For each watched key, the dispatcher reads the current value, renders the event once per format, waits
+//! For each watched key, the dispatcher reads the current value, encodes the event once per format, waits
 //! until the value is durable, and queues the event for each subscriber. Rapid changes to a key are therefore
 //! coalesced, and a write never waits for a client.
 //!
@@ -74,12 +74,12 @@ struct Subscriber {
 enum Interest {
     /// An event for each change under the prefix.
     Events(EventFormat),
-    /// A signal whenever one specific key changes. The key is registered as a prefix, which also matches
-    /// longer keys. To exclude those, the length of a changed key must equal `key_len`.
+    /// A wakeup whenever one specific key changes, as a long-polling read needs. The key is registered as a
+    /// prefix, which also matches longer keys. To exclude those, a changed key's length must equal `key_len`.
     KeyChange { key_len: usize },
 }
 
-/// How events are rendered. Subscribers with equal formats share the bytes of each event.
+/// How events are encoded. Subscribers with equal formats share the bytes of each event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct EventFormat {
     encoder: EventEncoder,
@@ -111,7 +111,7 @@ pub(crate) struct WatchedChange {
     formats: Vec<EventFormat>,
 }
 
-/// The event for a changed key, in each format that a subscriber needs.
+/// The event for a changed key, encoded in each format that a subscriber needs.
 struct RenderedChange {
     seq: Seq,
     key: Key,
@@ -230,6 +230,7 @@ impl Watches {
         let end_seq = changes.last_seq()?;
         registry.scanned_seq = end_seq;
         let (mut seen_keys, mut watched) = (HashSet::new(), Vec::new());
+        // Keys with the reserved prefix are internal to the cluster, and clients cannot watch them.
         for (seq, key_bytes) in
             changes.iter().rev().filter(|(_, key_bytes)| !key_bytes.starts_with(RESERVED_PREFIX))
         {
