@@ -49,7 +49,7 @@ impl FromStr for TraceParent {
     fn from_str(text: &str) -> Result<Self, TraceParentError> {
         let (base, suffix) = text.split_at_checked(HEADER_BYTES).ok_or(TraceParentError)?;
         let mut parts = base.split('-');
-        let mut next_field = |length| parts.next().filter(|field| field.len() == length && is_hex(field));
+        let mut next_field = |len| parts.next().filter(|field| field.len() == len && is_lowercase_hex(field));
         let fields = (next_field(2), next_field(32), next_field(16), next_field(2));
         let (Some(version), Some(trace), Some(span), Some(flags)) = fields else {
             return Err(TraceParentError);
@@ -67,7 +67,7 @@ impl FromStr for TraceParent {
     }
 }
 
-fn is_hex(text: &str) -> bool {
+fn is_lowercase_hex(text: &str) -> bool {
     text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 

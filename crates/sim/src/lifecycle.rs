@@ -1,7 +1,7 @@
 //! The lifecycle of a simulated node: starting, stopping and crashing.
 //!
 //! An *incarnation* is one run of a member. It is identified by a *writer ID*, under which its writes appear
-//! in version vectors. An incarnation ends when the process exits or finds a corrupted record.
+//! in version vectors. An incarnation ends when the process exits or finds a damaged record.
 //!
 //! A host's `epoch` increases whenever a process or an incarnation starts or ends. The simulator drops events
 //! that were scheduled in an earlier epoch.
@@ -135,7 +135,7 @@ impl World {
         saved.then_some(()).ok_or_else(|| "cannot write the member metadata".into())
     }
 
-    /// Opens the store and drops its corrupted records. The new incarnation has a new writer ID, so the
+    /// Opens the store and drops its damaged records. The new incarnation has a new writer ID, so the
     /// version vectors of its writes do not include the lost writes. Peers therefore send the lost writes
     /// again instead of treating them as superseded.
     fn open_store_or_exit(
@@ -145,13 +145,13 @@ impl World {
         engine: Arc<MemoryEngine>,
     ) -> Option<Store> {
         let is_disk_full = self.hosts.get(&id).is_some_and(|host| host.disk.files.borrow().is_full);
-        let (mut corrupt_count, rules) = (0, self.core_config.rules);
+        let (mut damaged_count, rules) = (0, self.core_config.rules);
         let mut record_data_loss = |updated: &mut Meta| {
             persist_data_loss(updated, rules, |updated| self.save_meta(id, updated)).map_err(io::Error::other)
         };
         let mut handle_lost_records = |data_loss: DataLoss<'_>| {
             if let DataLoss::Damaged(records) = data_loss {
-                corrupt_count += records.len();
+                damaged_count += records.len();
             }
             if is_disk_full {
                 return Err(LossHandlerError::RecordsNotSaved(Arc::new(io::Error::other(
@@ -168,24 +168,24 @@ impl World {
                     return None;
                 }
             };
-        if corrupt_count > 0 {
-            self.trace.log(self.now, || format!("{id} has lost {corrupt_count} records"));
+        if damaged_count > 0 {
+            self.trace.log(self.now, || format!("{id} has lost {damaged_count} records"));
         }
         let stopped = Arc::clone(&self.store_stopped);
         store.on_stop(Box::new(move || stopped.store(true, Ordering::Relaxed)));
         Some(store)
     }
 
-    /// Starts a new incarnation on every host whose store has stopped after finding a corrupted record. Skips
+    /// Starts a new incarnation on every host whose store has stopped after finding a damaged record. Skips
     /// stores whose engine has failed.
     pub(crate) fn recover_corrupted_stores(&mut self) {
         if !self.store_stopped.swap(false, Ordering::Relaxed) {
             return;
         }
-        let is_corrupted =
+        let is_damaged =
             |host: &Host| host.member().is_some_and(|member| member.store.engine_for_recovery().is_some());
-        let corrupted_hosts = self.hosts.iter().filter(|(_, host)| is_corrupted(host)).map(|(id, _)| *id);
-        for id in corrupted_hosts.collect::<Vec<_>>() {
+        let damaged_hosts = self.hosts.iter().filter(|(_, host)| is_damaged(host)).map(|(id, _)| *id);
+        for id in damaged_hosts.collect::<Vec<_>>() {
             self.trace.log(self.now, || format!("{id} has found a damaged record"));
             let incarnation = self.hosts.get(&id).and_then(Host::member).map(|member| member.incarnation);
             self.terminate_process(id, /* power_loss */ false);
@@ -300,9 +300,10 @@ impl World {
     pub(crate) fn exit_with_error(&mut self, id: HostId, reason: &str) {
         self.trace.log(self.now, || format!("{id} exits: {reason}"));
         if let Some(host) = self.hosts.get_mut(&id) {
-            // `Prefix` is in thousandths, so all unflushed writes survive.
+            // `Prefix` is in thousandths, so the disk keeps all of its unflushed writes.
             host.disk.crash(SurvivingWrites::Prefix(1_000));
         }
+        // An unacknowledged write may still be lost, if it never reached any disk.
         self.record_loss_of_unflushed_writes(id);
         self.terminate_process(id, /* power_loss */ false);
     }

@@ -57,7 +57,7 @@ impl Default for NetworkConfig {
     }
 }
 
-/// A frame is not lost again once its total retransmission delay has reached this limit.
+/// Once retransmissions have delayed a frame by this long in total, its next transmission always succeeds.
 const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// The optional protocol features of every connection. All simulated nodes support all of them.
@@ -202,8 +202,8 @@ impl Network {
         self.slowdowns.iter().filter(|(_, factor)| **factor > 1).map(|(path, _)| *path).collect()
     }
 
-    /// Removes all partitions, slowdowns and stalls, and ends random loss and duplication. Datagram filters
-    /// stay active, because the cluster must also converge without datagrams.
+    /// Removes all partitions, slowdowns and frame size limits, and ends random loss and duplication.
+    /// Datagram filters stay active, because the cluster must also converge without datagrams.
     pub(crate) fn clear_faults(&mut self) {
         self.block_counts.clear();
         self.slowdowns.clear();

@@ -22,9 +22,9 @@
 //! estimates are keyed by the sender's node ID, and a packet addressed to another node gets no reply.
 //!
 //! We rejected two simpler designs. With wall-clock timestamps, a member with a wrong date would appear down
-//! to all others. With sequence numbers alone, a node would have to store the last number of every boot ID
-//! forever. Our design tolerates a date that is wrong by years, and a node can discard the state for a boot
-//! ID two minutes after the last packet with that ID.
+//! to all others. With sequence numbers alone, a node would have to store the last sequence number of
+//! every boot ID forever. Our design tolerates a date that is wrong by years, and a node can discard the
+//! state for a boot ID two minutes after the last packet with that ID.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -102,7 +102,7 @@ struct ReplayState {
 
 /// The state that the cipher needs to send packets to one peer.
 pub(crate) struct CipherPeerState {
-    /// The addresses to which this node sends the peer's packets. Possibly only one of them reaches it.
+    /// The peer's candidate addresses. Each packet is sent to all of them, because some may not work.
     addresses: Vec<SocketAddr>,
     /// The peer's last reported clock value, and the local time at which that value arrived.
     last_reported_clock: Option<(u64, Instant)>,
@@ -124,7 +124,7 @@ pub(super) struct OpenedPacket {
 }
 
 impl DatagramCipher {
-    /// Creates the cipher for the local node. `boot_id` and `initial_clock` must be fresh random values at
+    /// Creates the cipher for the local node. `boot_id` and `initial_clock` must be new random values at
     /// each start.
     pub(super) fn new(
         node: NodeId,

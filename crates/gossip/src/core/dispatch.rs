@@ -1,4 +1,6 @@
 //! Routes frames and completed store operations to the state machines that handle them.
+//!
+//! A `Rule` is a safety rule that only the simulator can disable.
 
 use model::{NodeId, WriterId};
 
@@ -12,8 +14,8 @@ use crate::wire::Frame;
 
 impl Core {
     /// Dispatches a frame. `incarnation` identifies the run of the sender, and changes when it restarts.
-    /// Frames from the previous run are dropped. Except for membership exchanges, both the sender and this
-    /// node must be members.
+    /// Frames from the previous run are dropped. A frame that carries the membership or its version may come
+    /// from any node. Other frames are accepted only if both the sender and this node are members.
     pub(super) fn handle_frame(&mut self, from: NodeId, incarnation: WriterId, frame: Frame, env: Env<'_>) {
         if self.node.stopping || from == self.node.meta.node {
             return;
@@ -64,6 +66,7 @@ impl Core {
             }
             Frame::Rumor(rumor) => rumors::handle_rumor(from, rumor, &mut self.node, &mut self.peers, env),
             Frame::RumorResponse { batch, duplicates } => self.rumors.handle_response(batch, &duplicates),
+            // A *promise* is a vote for the eviction of a member.
             Frame::PromiseRequest(request) => {
                 eviction::handle_promise_request(from, request, &mut self.node, &self.peers, env)
             }
@@ -139,6 +142,8 @@ impl Core {
     pub(super) fn handle_durable(&mut self, op: u64, env: Env<'_>) {
         match self.node.take_op(op) {
             Some(PendingOp::SessionFlush(id, seq)) => self.handle_session_flushed(id, seq, env),
+            // The writes up to `timestamp` are durable, so this node may now *publish* (tell its peers) that
+            // it has them.
             Some(PendingOp::PublicationFlush(timestamp)) => {
                 self.gc.finish_publication(timestamp, &mut self.node, &self.peers, &mut self.repair, env)
             }

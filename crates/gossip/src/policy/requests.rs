@@ -5,6 +5,8 @@
 //! attempt fails if the clock has reached its persisted upper bound (its *reservation*). The caller then
 //! persists a higher bound and retries. After a successful attempt, the caller must still make the write
 //! durable and replicate it.
+//!
+//! A `Rule` is a safety rule that only the simulator can disable.
 
 use std::time::Duration;
 
@@ -157,8 +159,7 @@ impl WriteCoordinator<'_> {
             client_context.map_or(Hlc::ZERO, |client_context| client_context.context().max_timestamp());
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
         let updated = self.store.update(key, |stored_entry| {
-            // The horizon is the time up to which expired values are removed. `now_ms` is the current time
-            // for expiry checks.
+            // The horizon is the time up to which expired values are removed.
             let (now, horizon) = ((self.now)(), self.store.gc_bounds().horizon);
             let now_ms = self.clock.expiry_time(horizon, now, self.limits.rules).now_ms;
             let visible = coordinator::visible_siblings(&stored_entry, now_ms);

@@ -1,7 +1,7 @@
 //! Starts a member: opens its store, removes damaged records, and advances its clock past all timestamps that
 //! it has used before.
 //!
-//! The node notes a data loss in its metadata before it removes the damaged records. Otherwise a crash
+//! The node records a data loss in its metadata before it removes the damaged records. Otherwise a crash
 //! between the two steps would leave no sign that the node lacks data.
 
 use std::error::Error;
@@ -14,8 +14,8 @@ use crate::core::TimeSource;
 use crate::meta::Meta;
 use crate::rules::{Rule, Rules};
 
-/// Notes a data loss in `meta` and persists it with `save`. Does nothing if no other member could hold a copy
-/// of the data; see `Meta::should_record_data_loss`.
+/// Records a data loss in `meta` and persists `meta` with `save`. Does nothing if no other member could hold
+/// a copy of the data; see `Meta::should_record_data_loss`.
 pub fn persist_data_loss<E>(
     meta: &mut Meta,
     rules: Rules,
@@ -52,8 +52,11 @@ pub fn open_store<E: Error + Send + Sync + 'static>(
 }
 
 /// Returns the first timestamp of a new incarnation (one run of the node). The timestamp is later than both
-/// the time at which the node joined and the time at which it last updated its addresses
-/// (`Rule::ClockStartsAboveWatermark`).
+/// the time at which the node joined and the time at which it last updated its addresses (the *clock floor*).
+///
+/// A node with a slow clock could otherwise write below the *watermark*, the time up to which every member
+/// has every write. The other members would discard such writes as already replaced. Only the simulator can
+/// disable this safety rule.
 ///
 /// The clock issues timestamps only up to a limit that is saved on disk. Returns `None` if a higher limit
 /// must be saved first.

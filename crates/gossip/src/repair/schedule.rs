@@ -51,8 +51,8 @@ impl Schedule {
         }
     }
 
-    /// Returns to the configured interval. Call this when the data, the membership, a peer's liveness or the
-    /// outcome of sessions changes.
+    /// Restores the configured interval, and forgets which peers were identical. Call this after a change in
+    /// the data, the membership, a peer's liveness or the outcome of sessions.
     pub fn reset_interval(&mut self, now: Duration, rng: &mut impl Rng) {
         self.identical_peers.clear();
         if self.idle_factor > 1 {

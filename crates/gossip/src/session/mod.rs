@@ -8,7 +8,7 @@
 //! I  Open      The membership version and the root of the initiator's snapshot.
 //! R  Opened    If the roots are equal, the session ends after this round trip. Otherwise the diff starts.
 //!              If the memberships or the GC bounds differ, the sides merge them and the session restarts.
-//! *  Diff      One tree level per message, until both sides know which keys differ.
+//! *  Diff      The messages of the diff, until both sides know which keys differ.
 //! O  Offers    The differing keys, each with a summary of the offerer's entry.
 //! Q  Requests  The offered keys for which the requester lacks data.
 //! *  Data      The data that the other side lacks, in both directions concurrently.
@@ -32,7 +32,7 @@
 //! | `exchange` | The phase after the diff: offers, requests and data |
 //! | `packed` | The encoding of offers, requests and data |
 //! | `flow` | Credit-based flow control |
-//! | `incoming` | The conversion of received deltas into entries |
+//! | `incoming` | The conversion of received deltas (partial entries) into entries |
 //! | `report` | Progress and traffic statistics for operators |
 //!
 //! Sessions have these limits:

@@ -50,7 +50,7 @@ pub struct SpreadReport {
     pub mean_latency: Duration,
     /// The longest time from a write until a rumor delivers it to a node.
     pub max_latency: Duration,
-    /// The number of rumors sent per write per node. This is the traffic m in Demers et al.
+    /// The number of times that a node sent each write, on average. This is the traffic m in Demers et al.
     pub traffic: f64,
     /// The number of rumors and responses that the busiest node sent.
     pub max_messages_sent: u64,
@@ -87,7 +87,8 @@ struct SpreadSim<'a> {
     writes: BTreeMap<Key, (u16, Duration)>,
     net: Network,
     rng: StdRng,
-    rumors_sent: u64,
+    /// The total number of writes in all sent rumors. One rumor can carry several writes.
+    writes_sent: u64,
     max_informed_list_len: usize,
 }
 
@@ -107,7 +108,7 @@ pub fn measure_spread(config: &SpreadConfig) -> SpreadReport {
         writes: BTreeMap::new(),
         net: Network::with_rng_per_sender(network, rng_source),
         rng: rng_source.derive("spread", [0, 0]),
-        rumors_sent: 0,
+        writes_sent: 0,
         max_informed_list_len: 0,
     };
     for write_number in 0..config.writes {
@@ -168,7 +169,7 @@ impl SpreadSim<'_> {
         let pushes = spreader.poll_round(self.now, &self.live_nodes, &mut self.rng);
         for push in pushes {
             let to = push.to.0.saturating_sub(1) as usize;
-            self.rumors_sent += push.keys.len() as u64;
+            self.writes_sent += push.keys.len() as u64;
             self.max_informed_list_len = self.max_informed_list_len.max(push.informed.len());
             let hops_to_sender = |key| {
                 let (write_number, _) = self.writes.get(key)?;
@@ -228,7 +229,7 @@ impl SpreadSim<'_> {
             mean_latency: arrivals().map(latency).sum::<Duration>()
                 / u32::try_from(rumor_arrival_count.max(1)).unwrap_or(u32::MAX),
             max_latency: arrivals().map(latency).max().unwrap_or_default(),
-            traffic: self.rumors_sent as f64 / node_write_pairs.max(1) as f64,
+            traffic: self.writes_sent as f64 / node_write_pairs.max(1) as f64,
             max_messages_sent: self.messages_sent.iter().copied().max().unwrap_or(0),
             max_informed_list_len: self.max_informed_list_len,
         }

@@ -1,5 +1,5 @@
-//! Scenarios for nodes that are *behind*: they have lost a record or have just joined, so they may lack data
-//! that the other members expect them to have.
+//! Scenarios for nodes that are *behind*: they have lost a record (a key's data on disk) or have just joined,
+//! so they may lack data that the other members expect them to have.
 //!
 //! The *watermark* is the time up to which every member has every write. A node's *summary vector* records,
 //! for each member, the time up to which the node has that member's data. A *session* is one round of
@@ -46,9 +46,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::BehindNodeIgnoresRumors,
         description: "A key has an old and a new sibling, and a rumor for it reaches a joining node that \
-                knows the watermark but has no data yet. The node lacks the old sibling although it is below \
-                the watermark. If the node accepted the rumor, it would therefore treat that sibling as \
-                overwritten and spread that result.",
+                knows the watermark but has no data yet. The old sibling is below the watermark, but the \
+                node lacks it. If the node accepted the rumor, it would therefore treat that sibling as \
+                overwritten and make the other members drop it.",
         configure: default_config,
         script: rumor_reaches_joining_node,
     },
@@ -163,6 +163,7 @@ fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
     }
     world.run_for(secs(20))?;
     let (sibling_count, _) = world.read_all_siblings(h(4), 1)?;
+    // The siblings are "old" and the three writes of "new".
     if sibling_count == 4 { Ok(()) } else { world.scenario_error("expected four siblings") }
 }
 

@@ -22,7 +22,7 @@ use crate::scrub::ScrubProgress;
 /// The maximum number of damaged records that recovery removes. If more records are damaged, the whole engine
 /// is considered damaged.
 pub const DAMAGED_RECORDS_MAX: usize = 10_000;
-/// Damaged records are passed to the loss handler in batches of at most this many records, or about
+/// Damaged records are passed to the [`LossHandler`] in batches of at most this many records, or about
 /// `BYTES_PER_CALLBACK` bytes.
 const RECORDS_PER_CALLBACK: usize = 64;
 const BYTES_PER_CALLBACK: usize = 4 << 20;

@@ -10,8 +10,8 @@ pub struct GcBounds {
     /// The time up to which every member has every write. A tombstone is no longer needed once all
     /// timestamps in its causal context are at or below this time.
     pub watermark: Hlc,
-    /// The expiry horizon. All members agree that this time has passed, so values that expire at or before it
-    /// can be removed from disk.
+    /// The expiry horizon. A majority of the members' clocks have passed this time, so values that expire at
+    /// or before it can be removed from disk.
     pub horizon: Hlc,
 }
 
@@ -45,9 +45,11 @@ impl AtomicGcBounds {
     }
 }
 
-/// The progress of tombstone collection, which removes tombstones from the Merkle tree. Collection proceeds
-/// in order of time, and then of *engine key* (the key on disk). A tombstone is in the tree if and only if
-/// this cursor has not passed it.
+/// The progress of tombstone collection, which removes tombstones from the Merkle tree. A tombstone is in the
+/// tree if and only if this cursor has not passed it.
+///
+/// A tombstone's *time* is the newest timestamp in its causal context. Collection proceeds in order of that
+/// time, and then of *engine key* (the key on disk).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct GcCursor {
     pub(super) time: Hlc,

@@ -8,8 +8,8 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The number of counters. A transaction that merges a batch of entries from a peer changes about 3% of the
-/// counters.
+/// The number of counters. Merging a batch of entries from a peer changes only about 3% of them, so few
+/// concurrent writers have to read their record again.
 const STRIPE_COUNT: usize = 4_096;
 
 /// Counts the writes to each stripe of tokens.

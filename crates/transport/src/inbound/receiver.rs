@@ -96,6 +96,7 @@ impl InboundConnection {
                 () = shared.shutdown_started.cancelled() => DisconnectReason::ShuttingDown,
             }
         };
+        // An operator can *isolate* this node to simulate a partition, which closes the connection.
         shared.isolation.run_unless_isolated(serving).await.unwrap_or(DisconnectReason::Isolated)
     }
 }

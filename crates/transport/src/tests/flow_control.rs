@@ -67,6 +67,7 @@ async fn drops_frame_if_required_seq_cannot_become_durable() {
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
     a.transport.try_send(NodeId(2), frame_requiring_seq("lost", u64::MAX)).unwrap();
+    // The failure closes the connection, which also drops the frame that is queued next.
     a.transport.try_send(NodeId(2), frame_requiring_seq("also lost", 0)).unwrap();
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Outbound, DisconnectReason::NotDurable));
     a.transport.try_send(NodeId(2), frame_requiring_seq("later", 0)).unwrap();
@@ -165,7 +166,7 @@ async fn connections_stay_open_while_driver_is_paused() {
         ..Limits::default()
     };
     let (mut a, mut b) = (start_node_with(1, limits.clone()).await, start_node_with(2, limits).await);
-    // Each extra connection queues one event. That fills the inbox, because nothing reads it yet.
+    // Node 8 connects to both nodes. The resulting event fills each inbox, because nothing reads it yet.
     let (_fills_inbox_of_a, _fills_inbox_of_b) =
         (RawPeer::connect_as(&a, 8, 800).await, RawPeer::connect_as(&b, 8, 800).await);
     a.wait_for_counters(|counters| counters.accepted == 1).await;
@@ -179,7 +180,7 @@ async fn connections_stay_open_while_driver_is_paused() {
     for n in 0..5_u8 {
         assert_eq!(b.next_frame().await.2.as_ref(), [n]);
     }
-    assert_eq!(b.counters().accepted, 2);
+    assert_eq!(b.counters().accepted, 2, "only one connection each from node 8 and node a");
     draining.abort();
 }
 

@@ -49,7 +49,7 @@ fn format_csv(row: &CaseResult, with_header: bool) -> String {
     text + &values.join(",") + "\n"
 }
 
-/// The column titles. `LEGEND` explains them.
+/// The column titles. `LEGEND` explains those that are not obvious.
 const HEADER: [&str; 12] = [
     "differ", "shape", "method", "rtt", "trips", "diff", "offers", "total", "ideal", "wall", "keys/s", "CPU",
 ];
@@ -70,9 +70,10 @@ pub(super) fn format_table(screen: Screen, rows: &[CaseResult]) -> String {
         }
     );
     text.push_str(&screen.table(&HEADER, rows.iter().map(table_cells).collect()));
-    text + &screen.wrap(LEGEND, 97) + "\n"
+    text + &screen.wrap(LEGEND, LEGEND_WIDTH) + "\n"
 }
 
+const LEGEND_WIDTH: usize = 97;
 const LEGEND: &str = "\
 differ: the number of differing keys
 shape: the pattern of the differences (\"empty\" is the initial copy to a node without data)

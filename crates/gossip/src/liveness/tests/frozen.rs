@@ -7,6 +7,7 @@ type Heartbeat = Message<Identity>;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
+/// Returns the SWIM identity of node `n`. An *epoch* increases when its node restarts or is declared down.
 fn identity(n: u64) -> Identity {
     Identity { node: NodeId(n << 56), epoch: 1_700_000_000_000 + n }
 }
@@ -21,6 +22,7 @@ fn heartbeat_encoding_is_stable() {
         decode_packet(bytes, CLUSTER).map(decode_beacon)
     });
     let third_party = identity(3);
+    // `each!` lists a case name and a value for every variant, and fails to compile if one is missing.
     let messages = each!(Heartbeat {
         Ping "Ping" = Heartbeat::Ping(200),
         Ack "Ack" = Heartbeat::Ack(200),
@@ -55,6 +57,7 @@ fn heartbeat_encoding_is_stable() {
                 Liveness::new(header.dst.node, CLUSTER, header.dst.epoch, 1, LivenessConfig::default());
             let start = Now { mono: Duration::ZERO, wall_ms: 0 };
             [1, 3].iter().for_each(|n| receiver.add_member(start, identity(*n).node));
+            // The filter drops updates about non-members, but this packet mentions only members.
             let filtered = receiver.filter_packet(decode_packet(bytes, CLUSTER)?)?;
             assert_eq!(encode_packet(CLUSTER, &filtered.bytes), bytes, "the filter dropped an update");
             Ok::<_, PacketError>(filtered.header)

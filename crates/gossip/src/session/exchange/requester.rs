@@ -2,7 +2,8 @@
 //!
 //! The *diff*, an earlier phase, has found the keys that differ. For each of its differing keys, the peer
 //! sends an *offer*: the key and a summary of its entry. The requester merge-joins the offers with its own
-//! differing keys. It sends the data that the peer lacks, and requests the data that it lacks itself.
+//! differing keys. It sends the data that the peer lacks, and requests the data that it lacks itself. Data
+//! travels as *deltas*: the parts of an entry that the receiver may lack.
 
 use std::collections::VecDeque;
 
@@ -46,11 +47,11 @@ pub struct Requester {
     offers_truncated: bool,
     /// The number of offers processed so far.
     next_offer_index: u64,
-    /// The index after the last offer for which data was sent. The next data item encodes its offer's index
-    /// relative to this one.
+    /// One past the index of the last offer for which data was sent. The next data item encodes its offer's
+    /// index relative to this cursor.
     data_cursor: u64,
-    /// The index after the last offer that was requested. The next request encodes its offer's index relative
-    /// to this one.
+    /// One past the index of the last offer that was requested. The next request encodes its offer's index
+    /// relative to this cursor.
     request_cursor: u64,
     joined_keys: VecDeque<JoinedKey>,
     unsent_requests: Vec<EntryRequest>,
@@ -141,6 +142,8 @@ impl Requester {
     ) -> Result<Vec<ReceivedDelta>, SessionError> {
         let mut received = Vec::with_capacity(items.len());
         for DataItem { key_ref, delta, .. } in items {
+            // A reply to a request has only the parts that this node lacks. An unrequested reply names its
+            // key explicitly, and describes the peer's whole entry.
             let coverage = if matches!(key_ref, KeyRef::Explicit(_)) {
                 DeltaCoverage::CompleteReply
             } else {
@@ -285,6 +288,7 @@ impl Requester {
             env.entry_budget -= 1;
             self.remainder.exclude(digest);
             env.counters.differing_keys += 1;
+            // This also notes whether the entry has changed since the snapshot, and so may not be durable.
             let entry = env.extract_entry(digest, current_entry).unwrap_or_default();
             let Some((offer_index, remote_summary)) = offer else {
                 // The key was not offered, so the peer's entry is unknown. Send the whole local entry. If
