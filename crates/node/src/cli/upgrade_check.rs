@@ -13,10 +13,10 @@ use super::error::CliError;
 use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{MemberRow, collect_member_rows};
 
-/// Repair counts as stalled if the members' data has differed for too long. The limit is this base time, plus
-/// `DIVERGENCE_LIMIT_PER_MEMBER_MS` for each member.
-const DIVERGENCE_LIMIT_BASE_MS: u64 = 60_000;
-const DIVERGENCE_LIMIT_PER_MEMBER_MS: u64 = 3_000;
+/// A restart is not safe if the members have been out of sync for too long. The limit is this base time, plus
+/// `OUT_OF_SYNC_LIMIT_PER_MEMBER_MS` for each member.
+const OUT_OF_SYNC_LIMIT_BASE_MS: u64 = 60_000;
+const OUT_OF_SYNC_LIMIT_PER_MEMBER_MS: u64 = 3_000;
 
 /// Check whether it is safe to restart a node with this version now
 ///
@@ -69,13 +69,13 @@ pub(crate) async fn run(arguments: UpgradeCheckArgs) -> Result<(), CliError> {
             "{queried_name} is not a member of a cluster yet: wait until it is"
         )));
     }
-    let (rows, peer_views) = collect_member_rows(&remote, &view).await;
-    let obstacles = find_obstacles(&view, &rows, &peer_views);
+    let (rows, member_views) = collect_member_rows(&remote, &view).await;
+    let obstacles = find_obstacles(&view, &rows, &member_views);
     let report = UpgradeReport {
         version: env!("CARGO_PKG_VERSION"),
         wire_version: WIRE_VERSION,
         is_safe: obstacles.is_empty(),
-        members: rows.iter().map(|row| member_version(row, &peer_views)).collect(),
+        members: rows.iter().map(|row| member_version(row, &member_views)).collect(),
         obstacles,
     };
     if arguments.json {
@@ -98,8 +98,8 @@ pub(crate) async fn run(arguments: UpgradeCheckArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn member_version(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) -> MemberVersion {
-    let wire_versions = peer_views.get(&row.id).and_then(|peer_view| peer_view.node.wire);
+fn member_version(row: &MemberRow, member_views: &BTreeMap<String, ClusterView>) -> MemberVersion {
+    let wire_versions = member_views.get(&row.id).and_then(|member_view| member_view.node.wire);
     MemberVersion {
         name: row.name.clone(),
         version: row.version.clone(),
@@ -112,23 +112,21 @@ fn member_version(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) -
 fn find_obstacles(
     view: &ClusterView,
     rows: &[MemberRow],
-    peer_views: &BTreeMap<String, ClusterView>,
+    member_views: &BTreeMap<String, ClusterView>,
 ) -> Vec<String> {
-    let mut obstacles: Vec<String> = rows.iter().filter_map(|row| member_obstacle(row, peer_views)).collect();
-    let limit_ms = DIVERGENCE_LIMIT_BASE_MS + DIVERGENCE_LIMIT_PER_MEMBER_MS * rows.len() as u64;
-    // `difference_age_ms` is an upper bound on how long the members' data has differed.
-    if let Some(divergence_age_ms) =
-        view.difference_age_ms.filter(|divergence_age_ms| *divergence_age_ms > limit_ms)
-    {
-        let seconds = divergence_age_ms / 1_000;
+    let mut obstacles: Vec<_> = rows.iter().filter_map(|row| member_obstacle(row, member_views)).collect();
+    let limit_ms = OUT_OF_SYNC_LIMIT_BASE_MS + OUT_OF_SYNC_LIMIT_PER_MEMBER_MS * rows.len() as u64;
+    // `difference_age_ms` is an upper bound on how long the members have been out of sync.
+    if let Some(age_ms) = view.difference_age_ms.filter(|age_ms| *age_ms > limit_ms) {
+        let seconds = age_ms / 1_000;
         obstacles.push(format!("members may have been out of sync for {seconds} s: see `mangrove status`"));
     }
     obstacles
 }
 
-fn member_obstacle(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) -> Option<String> {
+fn member_obstacle(row: &MemberRow, member_views: &BTreeMap<String, ClusterView>) -> Option<String> {
     let name = sanitize(&row.name);
-    let Some(peer_view) = peer_views.get(&row.id) else {
+    let Some(member_view) = member_views.get(&row.id) else {
         let hint = if row.liveness == "down" {
             format!("start it, or remove it permanently with `mangrove evict {name}`")
         } else {
@@ -144,7 +142,7 @@ fn member_obstacle(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) 
         let reason = row.not_ready_reason.as_deref().unwrap_or("no reason given").trim_end_matches('.');
         return Some(format!("{name} is not ready: {}", sanitize(reason)));
     }
-    let [oldest, newest] = peer_view.node.wire?;
+    let [oldest, newest] = member_view.node.wire?;
     let is_compatible = (oldest..=newest).contains(&WIRE_VERSION);
     (!is_compatible).then(|| {
         format!("{name} supports protocol {oldest} to {newest}, but this binary uses {WIRE_VERSION}: upgrade to an intermediate release first")

@@ -39,10 +39,10 @@ pub(crate) async fn collect_member_rows(
     view: &ClusterView,
 ) -> (Vec<MemberRow>, BTreeMap<String, ClusterView>) {
     let mut rows = MemberRow::from_cluster_view(view);
-    let mut peer_views = fetch_peer_views(remote, &rows).await;
-    peer_views.insert(view.node.id.to_string(), view.clone());
-    apply_peer_views(&mut rows, &peer_views);
-    (rows, peer_views)
+    let mut member_views = fetch_peer_views(remote, &rows).await;
+    member_views.insert(view.node.id.to_string(), view.clone());
+    apply_member_views(&mut rows, &member_views);
+    (rows, member_views)
 }
 
 /// Fetches the cluster view of every other member, keyed by node ID. Members that do not respond in time are
@@ -62,11 +62,11 @@ async fn fetch_peer_views(remote: &RemoteClient, rows: &[MemberRow]) -> BTreeMap
 }
 
 /// Updates each row with the status that the member reported about itself.
-fn apply_peer_views(rows: &mut [MemberRow], peer_views: &BTreeMap<String, ClusterView>) {
+fn apply_member_views(rows: &mut [MemberRow], member_views: &BTreeMap<String, ClusterView>) {
     for row in rows {
         // Match by ID, because a different node may now be listening at the member's address.
-        if let Some(peer_view) = peer_views.get(&row.id) {
-            row.apply_self_report(peer_view);
+        if let Some(member_view) = member_views.get(&row.id) {
+            row.apply_self_report(member_view);
         }
     }
 }

@@ -117,7 +117,7 @@ async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(),
     loop {
         let current = match fetch_report(remote).await {
             Ok(report) => {
-                let summary = report.summarize().1;
+                let (_colour, summary) = report.summarize();
                 if summary != previous && json {
                     output::print(output::json_line(&report)?)?;
                 }
