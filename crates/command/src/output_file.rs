@@ -24,8 +24,8 @@ pub enum OpenError {
     Io { path: PathBuf, error: io::Error },
 }
 
-/// The reason why [`check_writable`] rejects a path. The caller prints the path before the message. The first
-/// message mentions a chart, because the check is used only for the chart files of benchmarks.
+/// The reason why [`check_writable`] rejects a path. The caller prints the path before the message. The
+/// message of `Stdout` mentions a chart, because only the chart files of benchmarks are checked.
 #[derive(Debug, Error)]
 pub enum NotWritableError {
     #[error("cannot write the chart to stdout: specify a file (for a file named -, use ./-)")]

@@ -9,9 +9,9 @@ use storage::Store;
 /// The maximum number of entries listed in a response to a peer. For larger ranges, only the subrange digests
 /// are sent.
 pub const LISTED_ENTRIES_MAX: u64 = 256;
-/// If a range has more unpurged tombstones than this, its entries are not listed. Garbage collection first
-/// removes a tombstone from the tree, and *purges* it from disk later. A scan must read and skip every
-/// unpurged tombstone.
+/// Garbage collection first removes a tombstone from the tree, and later *purges* it from disk. In between,
+/// the tombstone is *unpurged*, and every scan must read and skip it. If a range has more unpurged tombstones
+/// than this limit, its entries are not listed.
 const UNPURGED_TOMBSTONES_MAX: u64 = 65_536;
 const HEX_DIGIT_BITS: u8 = 4;
 /// The number of subranges of a range, one for each value of the next hexadecimal digit.

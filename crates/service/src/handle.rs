@@ -22,9 +22,9 @@ const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A front end's only way to call a node.
 ///
-/// Each method checks the client's [`Access`], calls the [`Service`] method of the same name, and removes
-/// details that the client may not see. If the check fails, the node is not called. The handle must never
-/// expose the service that it wraps.
+/// Each method checks the client's permissions ([`Access`]), calls the [`Service`] method of the same name,
+/// and removes details that the client may not see. If the check fails, the node is not called. The handle
+/// must never expose the service that it wraps.
 pub struct ServiceHandle<S> {
     service: Arc<S>,
     policy: AccessPolicy,

@@ -96,6 +96,7 @@ impl SearchResult {
 }
 
 fn show_progress(bar: Option<&ProgressBar>, state: &mut SearchState, total: u64) {
+    // `faults` counts the faults that the simulator injected, not violations.
     let (seeds_run, faults) = (state.result.seeds_run, state.result.stats.faults);
     if let Some(bar) = bar {
         bar.set_position(seeds_run);

@@ -7,7 +7,8 @@
 //! A node that keeps requesting the name of a live member is a *duplicate*, such as a second process that an
 //! operator forgot to stop. The duplicate must not replace the member while the member restarts.
 //!
-//! A `Rule` is a safety rule that only the simulator can disable.
+//! An eviction needs the votes (*promises*) of a majority. A `Rule` is a safety rule that only the simulator
+//! can disable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -52,6 +53,7 @@ struct NameConflict {
     last_request_at: Duration,
 }
 
+/// A join request that has no response yet. It can be deferred until `deadline`.
 #[derive(Debug)]
 pub(super) struct PendingJoin {
     reply: ReplyId,
@@ -71,6 +73,7 @@ pub(super) enum Admission {
 /// The deferred join requests and recent name conflicts.
 #[derive(Debug, Default)]
 pub(super) struct Joins {
+    /// The deferred requests.
     pending: Vec<PendingJoin>,
     /// The time at which the deferred requests are evaluated next.
     recheck_at: Duration,
@@ -253,9 +256,9 @@ impl Joins {
                 Admission::Accepted { member_to_replace: Some(owner) }
             }
             JoinDecision::EvictFirst { owner } => {
-                // If the eviction cannot start, `Evictions::start` logs any conflict. The requester only
-                // learns how many members have voted for the eviction (`promised`), and how many votes are
-                // needed.
+                // The error is ignored, because `Evictions::start` logs a conflict with another eviction
+                // itself. The requester only learns how many members have voted for the eviction
+                // (`promised`), and how many votes are needed.
                 let _ = evictions.start(owner, node, peers, gc, env);
                 let counts = evictions.promise_counts(owner);
                 let (promised, needed) = counts.map_or((0, 0), PromiseCounts::promised_and_needed);
@@ -341,8 +344,8 @@ pub(super) fn early_response(
     // admission would be later than the writes that the requester has already made.
     //
     // This node responds even if it is *behind* (it may lack data, and `caught_up` is false). Otherwise two
-    // nodes that are both behind and have both changed address would never find each other. The same holds
-    // for a restored node with a new address and the members that joined after its backup.
+    // nodes that are both behind and have both changed address would never find each other. Likewise, a node
+    // that was restored from a backup at a new address would never find the members that joined since then.
     let is_member = node.meta.membership.contains(request.node);
     let already_in_cluster =
         request.cluster.is_some() && (is_member || node.config.rules.is_enabled(Rule::NeverReadmitMember));
@@ -380,8 +383,9 @@ fn try_requester_address(request: &JoinRequest, node: &mut LocalNode, peers: &mu
 }
 
 /// Adds the requester to the membership, with a timestamp from this node's clock. The new member starts its
-/// own clock above that timestamp, so all of its writes are newer than its admission
-/// (`Rule::ClockStartsAboveWatermark`). The membership is persisted before the response is sent.
+/// own clock above that timestamp. All of its writes are therefore newer than its admission, and than the
+/// watermark, the time up to which every member has every write (`Rule::ClockStartsAboveWatermark`). The
+/// membership is persisted before the response is sent.
 pub(super) fn admit_node(
     request: &JoinRequest,
     node: &mut LocalNode,

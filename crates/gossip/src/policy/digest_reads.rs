@@ -63,7 +63,8 @@ impl DigestRead {
 
     /// Handles a peer's response. `status` must be this node's current status.
     pub fn handle_response(&mut self, from: NodeId, response: &[u8], status: &Status) -> DigestReadProgress {
-        if !DigestCheck::decode_response(response) {
+        let is_match = DigestCheck::decode_response(response);
+        if !is_match {
             return DigestReadProgress::NeedsFullRead;
         }
         self.pending_peers.retain(|peer| *peer != from);

@@ -4,6 +4,9 @@
 //! or more messages. A *step* is one call into the state machine, which does a bounded amount of work. A
 //! *tree summary* describes one side's tree, and is exchanged before the diff starts.
 //!
+//! The *tree method* descends the two Merkle trees. The *sketch method* decodes the differences from a
+//! sketch.
+//!
 //! A *token* is a key's hash position. A *range* is all tokens with a given prefix, and its *depth* is the
 //! length of that prefix in bits. The *frontier* is the list of ranges that are still unresolved. A *span* is
 //! any interval of tokens, such as the unresolved part of a range.
@@ -36,9 +39,9 @@ use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, TokenPrefix};
 /// sketch method reports all entries in the differing units, so the peer may already have a few of the
 /// reported entries.
 ///
-/// Regardless of what the peer sends, memory use is bounded. A search needs at most a few turns of messages
-/// (4 MiB each), plus some memory per leaf of the local tree: about 30 bytes with the tree method, or 200
-/// bytes with the sketch method.
+/// Regardless of what the peer sends, memory use is bounded. A search holds the messages of at most a few
+/// turns, with up to 4 MiB per turn. It also needs some memory per leaf of the local tree: about 30 bytes
+/// with the tree method, or 200 bytes with the sketch method.
 #[derive(Debug)]
 pub struct DiffSearch {
     pub(super) local_summary: TreeSummary,

@@ -16,8 +16,8 @@ const MULTIPLIER: u64 = 0xDA94_2042_E4DD_58B5;
 /// decode.
 ///
 /// The regular cells matter when about a hundred units differ. Two units that share all of their cells cannot
-/// be decoded, and the regular cells make that unlikely. With only 32 regular cells, one such difference in
-/// fifty would need as many as two cells per unit to decode. With 64, only about one in a thousand does.
+/// be decoded, and the regular cells make that unlikely. With only 32 regular cells, 2% of the diffs of that
+/// size would need as many as two cells per unit to decode. With 64, only about 0.1% do.
 ///
 /// The *gap* from index `i` to the next index is sampled directly as `(i + offset) * (u^-a - 1)`, rounded up,
 /// where `u` is uniform in (0, 1]. The constant `offset = (1 + 1/a) / 2` fits the continuous distribution to

@@ -1,7 +1,7 @@
 //! The *story* experiment: the textbook example of gossip, in which a file spreads from one server to three
 //! others.
 //!
-//! The example runs on four complete simulated nodes. The file is a single write, which spreads as a *rumor*:
+//! Each server is a complete simulated node. The file is a single write, which spreads as a *rumor*:
 //! in each round, a server pushes it to one other server (a fanout of one). The links are so slow that
 //! transferring the file takes most of a round.
 
@@ -54,7 +54,7 @@ pub struct Story {
     pub round_duration: Duration,
     /// The time from the write until every pair of servers was verified in sync.
     pub time_until_verified: Duration,
-    /// The Merkle root of each server, in the form that users see.
+    /// The Merkle root hash of each server.
     pub roots: Vec<[u8; 16]>,
 }
 
@@ -64,7 +64,7 @@ pub struct Story {
 /// Returns an error if an invariant check fails or the servers do not converge.
 pub fn run_story(seed: u64) -> Result<Story, Violation> {
     let mut core = CoreConfig { fanout: 1, ..CoreConfig::default() };
-    // Anti-entropy runs less often than usual, so that the rumors finish before the first session starts.
+    // Anti-entropy runs less often than usual, so that the rumors finish before it first runs.
     core.sessions.interval = Duration::from_secs(3);
     let config = ClusterConfig {
         nodes: SERVERS,

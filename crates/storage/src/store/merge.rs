@@ -1,5 +1,5 @@
-//! Merges entries from other nodes into the store. Many entries share one acquisition of the write lock and
-//! one engine batch.
+//! Merges batches of entries from other nodes into the store. A batch is split into *chunks*. Each chunk is
+//! one transaction, which takes the write lock once.
 
 use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
@@ -20,7 +20,7 @@ const BYTES_PER_TXN: usize = 256 << 10;
 /// A batch with at least this many entries defers its updates to the ordered index of keys (see the
 /// `key_index` module).
 const DEFER_KEY_INDEX_ENTRIES_MIN: usize = 256;
-/// The longest backoff of [`Lookahead`]: the number of reads that find no record before it seeks again.
+/// The maximum number of misses (reads that find no record) that [`Lookahead`] lets pass between two seeks.
 const LOOKAHEAD_BACKOFF_MAX: u32 = 64;
 
 /// The result of merging a batch.
@@ -52,7 +52,8 @@ struct IncomingEntry<'a> {
 }
 
 impl IncomingEntry<'_> {
-    /// Returns a copy of the entry without its expired siblings, or `None` if no sibling has expired.
+    /// Returns a copy of the entry without the siblings that have expired at the time `horizon`, or `None` if
+    /// there are no such siblings.
     fn without_expired(&self, horizon: Hlc) -> Option<Entry> {
         let has_expired = self.entry.siblings().iter().any(|sibling| sibling.expiry().is_expired_at(horizon));
         has_expired.then(|| {
@@ -144,6 +145,7 @@ impl Store {
         }
         self.commit(&mut state, txn)?;
         drop(state);
+        // If the deferred updates to the key index exceed their memory limit, write some of them now.
         self.write_excess_index_keys()?;
         Ok(dot_collisions)
     }
@@ -192,12 +194,12 @@ impl Store {
         // If the key has no entry, the incoming entry may be stored unchanged. `copied_from` then refers to
         // that entry, so that its precomputed digest and record can be reused.
         let (mut copied_from, mut dot_collisions) = (None, 0);
-        for remote in group.iter().filter(|remote| remote.digest.is_some()) {
-            if remote.digest == digest {
+        for incoming in group.iter().filter(|incoming| incoming.digest.is_some()) {
+            if incoming.digest == digest {
                 continue;
             }
-            let without_expired = remote.without_expired(horizon);
-            let entry = without_expired.as_ref().unwrap_or(remote.entry);
+            let without_expired = incoming.without_expired(horizon);
+            let entry = without_expired.as_ref().unwrap_or(incoming.entry);
             // `digest` is `None` while the key has no entry.
             let outcome = if digest.is_some() {
                 current.to_mut().merge(entry)
@@ -205,17 +207,17 @@ impl Store {
                 MergeOutcome::default()
             } else {
                 // The key has no entry, so the result of the merge is the incoming entry itself.
-                copied_from = without_expired.is_none().then_some(remote);
-                current = without_expired.map_or(Cow::Borrowed(remote.entry), Cow::Owned);
+                copied_from = without_expired.is_none().then_some(incoming);
+                current = without_expired.map_or(Cow::Borrowed(incoming.entry), Cow::Owned);
                 MergeOutcome { changed: true, dot_collisions: 0 }
             };
             dot_collisions += outcome.dot_collisions;
             if outcome.changed {
                 digest = match copied_from {
-                    Some(incoming) if std::ptr::eq(incoming, remote) => remote.digest,
-                    _ => Some(current.digest(remote.key, &self.digest_key)),
+                    Some(source) if std::ptr::eq(source, incoming) => incoming.digest,
+                    _ => Some(current.digest(incoming.key, &self.digest_key)),
                 };
-                if let Some(changed) = changed.get_mut(remote.index) {
+                if let Some(changed) = changed.get_mut(incoming.index) {
                     *changed = true;
                 }
             }
@@ -225,7 +227,7 @@ impl Store {
         }
         let new_record = digest.map(|digest| {
             let record = match copied_from {
-                Some(incoming) if incoming.digest == Some(digest) => incoming.record.clone(),
+                Some(source) if source.digest == Some(digest) => source.record.clone(),
                 _ => record::encode(&current, digest).into(),
             };
             (&*current, digest, record)
@@ -321,7 +323,7 @@ impl Lookahead {
         absent
     }
 
-    /// Returns whether to seek after a miss that the lookahead did not predict.
+    /// Records a miss that the lookahead did not predict, and returns whether to seek.
     fn should_seek(&mut self) -> bool {
         if self.next_key.take().is_some() {
             self.misses_to_skip = if self.reads_saved > 1 {

@@ -32,8 +32,9 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
         cluster: Some(ClusterId([7; 16])),
         node: sample_node_view(),
         root: "abcd".into(),
-        // All data that existed at this time has reached every member.
+        // The time up to which every member has every write.
         converged_at: Some(UnixMillis(1_700_000_000_100)),
+        // An upper bound on the age of any difference between two members.
         difference_age_ms: Some(6_500),
         keys: key_count,
         tombstones: 0,

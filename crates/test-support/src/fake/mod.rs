@@ -142,7 +142,8 @@ impl FakeState {
         SiblingData { value, content_type, etag: format!("e{}", self.clock), dot, expires_ms }
     }
 
-    /// Returns a fake context token, which consists of the key's hash and the current clock value.
+    /// Returns a fake context token (the encoded causal context that a client sends back with a write). It
+    /// consists of the key's hash and the current clock value.
     fn context_token(&self, key: &Key) -> String {
         format!("t:{}:{}", key.token().0, self.clock)
     }

@@ -30,13 +30,14 @@ fn decode_request(bytes: &[u8]) -> Result<DecodedRequest, HandshakeFormatError> 
 #[test]
 fn handshake_encoding_is_frozen() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/hello.txt"));
-    // The arguments `1, 1` of the encoders below are the oldest and newest supported transport versions.
+    // `hello(1, 100)` comes from node 1, whose incarnation (the ID of its current run) is 100.
     let hello = Hello { to: Some(NodeId(2)), ..hello(1, 100) };
     // `each!` builds (case name, value) pairs, and fails to compile if a variant of the enum is missing.
     for (name, purpose) in each!(ConnectionPurpose {
         Frames "Hello for frames" = ConnectionPurpose::Frames,
         Rpc "Hello for RPCs" = ConnectionPurpose::Rpc,
     }) {
+        // In all encoders, the arguments `1, 1` are the oldest and newest supported transport versions.
         let bytes = hello.encode(purpose, 1, 1).unwrap();
         golden.check_round_trip(name, &DecodedRequest::Hello(purpose, hello.clone()), &bytes, decode_request);
     }
@@ -107,9 +108,10 @@ async fn interoperates_with_previous_version() {
     old_acceptor
         .send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap())
         .await;
-    let mut first_frame = vec![0; 9];
-    old_acceptor.0.read_exact(&mut first_frame).await.unwrap();
-    golden.check_encoding("current node: first frame", &first_frame);
+    // The frame consists of a four-byte length prefix and the payload "first".
+    let mut data_frame = vec![0; 9];
+    old_acceptor.0.read_exact(&mut data_frame).await.unwrap();
+    golden.check_encoding("current node: first frame", &data_frame);
 
     let mut old_dialer = RawPeer::connect(&current_node).await;
     // The old node sends a hello, a keepalive and one frame. `check_encoding` returns the recorded bytes.
@@ -138,8 +140,9 @@ fn sealed_heartbeat_encoding_is_frozen() {
     let now = Instant::now();
     let cipher_and_address = |n: u8| {
         let keys = vec![HeartbeatKey { id: SecretId([9; 4]), key: [9; 32] }];
+        let (boot_id, initial_clock) = ([n; 16], u64::from(n) << 50);
         (
-            DatagramCipher::new(NodeId(n.into()), keys, [n; 16], u64::from(n) << 50, now),
+            DatagramCipher::new(NodeId(n.into()), keys, boot_id, initial_clock, now),
             SocketAddr::from(([127, 0, 0, 1], n.into())),
         )
     };

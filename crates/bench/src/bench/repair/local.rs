@@ -36,6 +36,7 @@ pub(super) async fn run_on_local_cluster(
 ) -> Result<(), CliError> {
     preload_keys(nodes, plan).await?;
     let mut key_set = KeySet::new(plan.dataset, plan.key_count);
+    // In the initial fill, the other nodes start empty and copy all keys from node 0.
     let mut needs_initial_fill = true;
     for method in &plan.methods {
         for rtt in &plan.rtts {
@@ -157,6 +158,7 @@ async fn measure_initial_fill(
 }
 
 /// Waits until all nodes are ready and report each other as alive, then checks that their roots are equal.
+/// Returns a client for each node.
 async fn wait_all_ready(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<Vec<Client>, CliError> {
     let mut control_clients = Vec::new();
     for index in 0..plan.node_count {

@@ -112,7 +112,8 @@ impl StatusReport {
             );
             push_line(Some(Colour::Red), &line);
         }
-        // A removed node does not know the state of garbage collection in the cluster.
+        // A removed node does not know the state of garbage collection in the cluster. Only the queried
+        // node's row can have `LIVENESS_REMOVED`.
         let queried_is_removed = self.members.iter().any(|row| row.liveness == LIVENESS_REMOVED);
         if let Some(line) = gc_warning(&self.members, now).filter(|_| !queried_is_removed) {
             push_line(Some(Colour::Yellow), &line);
@@ -225,6 +226,7 @@ impl MemberRow {
         let recovery = match (damage.healed, damage.held_by_none) {
             // The runbook quotes this text. It means that recovery has not finished.
             (false, _) => "not healed yet".to_owned(),
+            // The number of lost records is unknown, for example because the whole store was moved aside.
             (true, _) if damage.records == 0 => "recovered from other members".to_owned(),
             (true, 0) => "all records were recovered from other members".to_owned(),
             (true, unrecoverable) => {

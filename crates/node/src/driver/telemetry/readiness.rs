@@ -66,7 +66,7 @@ fn leave_message(status: &Status) -> String {
 
 /// Explains why the node is behind and what it is waiting for. A node is behind if it may lack data, and it
 /// does not serve clients until it has caught up in a *session* (one round of anti-entropy). `damage`
-/// describes its damaged records, if any.
+/// describes the node's damaged records, if any.
 fn describe_behind(status: &Status, damage: Option<String>) -> String {
     let cause_text = match (status.gc.behind_reason, damage) {
         (None | Some(BehindReason::Joined), _) => "behind (newly joined)".to_owned(),
@@ -114,6 +114,7 @@ impl NodeState {
             since: Some(UnixMillis(stall.since_ms)),
             detail: to_sentence(&stall.description),
         });
+        // A foreign seed is a seed node that belongs to another cluster.
         let foreign_seeds = self.member().and_then(|member| member.foreign_seeds.warning());
         let warnings = [isolated, stalled, heartbeats_blocked, foreign_seeds].into_iter().flatten();
         warnings.chain(damaged_dirs.iter().map(damaged_store_warning)).collect()
