@@ -162,8 +162,8 @@ impl Client {
         Ok(count)
     }
 
-    /// Deletes the keys in a range, each like [`Client::delete`] without a context token. The node stops
-    /// after a few seconds. If keys remain, the result's `next` field is the key from which to continue.
+    /// Deletes the keys in a range, as if by calling [`Client::delete`] on each without a context token. One
+    /// request runs for only a few seconds. If keys remain, continue from the key in the result's `next`.
     ///
     /// # Errors
     /// Returns [`Error::BadRequest`] without sending anything if the prefix is empty and `everything` is

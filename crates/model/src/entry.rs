@@ -146,7 +146,8 @@ impl TryFrom<SiblingRepr> for Sibling {
 pub struct Entry {
     context: Context,
     siblings: Vec<Sibling>,
-    /// The maximum expiry of all writes that the entry has seen, including replaced writes.
+    /// The maximum expiry of all writes that the entry has seen, including replaced writes. It is
+    /// `Expiry::UNSET` before the first write.
     max_expiry: Expiry,
 }
 
@@ -266,7 +267,7 @@ impl Entry {
             + self.siblings.iter().map(Sibling::estimated_size).sum::<usize>()
     }
 
-    /// Returns the digest of this entry under `key`. See [`canonical::digest`].
+    /// Returns the digest (a keyed hash) of `key` and this entry. See [`canonical::digest`].
     pub fn digest(&self, key: &Key, digest_key: &DigestKey) -> u128 {
         canonical::digest(key, self, digest_key)
     }
@@ -278,8 +279,8 @@ impl Entry {
     /// expiry of `new_sibling`; a delete never expires.
     ///
     /// `write_context` may cover writes that the entry has not seen. Their expiry is unknown, so in that case
-    /// the entry never expires. If the entry expired while other replicas still stored those writes, nothing
-    /// would record that they were replaced, and their values could reappear.
+    /// the entry never expires. Otherwise it could expire while other replicas still store those writes.
+    /// Nothing would then record that they were replaced, and their values could reappear.
     pub fn write(&mut self, write_context: &Context, dot: Dot, new_sibling: Option<Sibling>) {
         if !self.context.includes(write_context) {
             self.max_expiry = Expiry::NEVER;
@@ -536,7 +537,7 @@ impl Delta {
         let first_dot =
             siblings.first().map_or(Dot { hlc: crate::Hlc::ZERO, writer: crate::WriterId(0) }, Sibling::dot);
         // A malformed delta may have unsorted or uncovered siblings. Report this as `MissingSiblingError`
-        // too, so that the session skips the key.
+        // too, so that the session skips the key. The error needs a dot, and the first one is as good as any.
         Entry::from_parts(self.context, siblings, self.max_expiry).map_err(|_| MissingSiblingError(first_dot))
     }
 }

@@ -224,8 +224,8 @@ pub(crate) struct ObservedState {
     pub(crate) entries: BTreeMap<Key, Entry>,
     pub(crate) root: merkle::RangeDigest,
     pub(crate) tombstone_count: u64,
-    /// If this node started without its data, the writes that it must regain before it serves clients. These
-    /// are the writes that every other member had when this node started.
+    /// The IDs (dots) of the writes that a node which started without its data must regain before it serves
+    /// clients. These are the writes that every other member had when the node started.
     pub(crate) required_dots: BTreeMap<Key, BTreeSet<Dot>>,
     /// The contexts of the tombstones that this incarnation has purged from its disk.
     pub(crate) purged_contexts: BTreeMap<Key, Context>,

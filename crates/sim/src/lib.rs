@@ -1,8 +1,9 @@
 //! A deterministic simulator for whole clusters. It runs the production code for the protocol state machine
 //! (the *core*), for joining a cluster and for storage. All nodes share one thread and run against a
-//! simulated network, disks, clocks and clients. It injects faults and checks the invariants after each step.
+//! simulated network, disks, clocks and clients. The simulator injects faults and checks the invariants after
+//! each step.
 //!
-//! All randomness derives from one seed, so the same seed produces the same events, byte for byte.
+//! All randomness derives from one random seed, so the same seed produces the same events, byte for byte.
 //!
 //! | module | contents |
 //! |---|---|
@@ -17,6 +18,8 @@
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
 //! | `experiments` | measurements on large clusters, and a narrated demonstration |
 //! | `scenarios` | one scripted run for each safety rule that can be disabled |
+//!
+//! The module `seeds` is about seed nodes, through which a node joins a cluster, not about random seeds.
 //!
 //! The simulator shares the logic in [`gossip::policy`] with production, including the dispatch of each
 //! action. It replaces only disks, sockets, tasks and the code that waits for them. The replacements run in

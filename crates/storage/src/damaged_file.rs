@@ -2,7 +2,7 @@
 //! this file.
 //!
 //! Each record starts with a header line that gives the key, the time of detection, the kind of damage and
-//! the record's length. The raw bytes from the engine follow, and then a newline.
+//! the record's length. The raw bytes from the storage engine follow, and then a newline.
 
 use std::fmt::Write as _;
 use std::fs::OpenOptions;

@@ -1,5 +1,5 @@
-//! The state that all state machines of the core share: this node's configuration, its persistent metadata,
-//! and the queue of actions for the *driver*, which does the I/O for the core.
+//! The state that all state machines of the *core* (the protocol logic) share: this node's configuration, its
+//! persistent metadata, and the queue of actions for the *driver*, which does the I/O for the core.
 //!
 //! A node is *behind* (`meta.caught_up` is false) if it may lack data that the other members assume it has.
 //!
@@ -172,14 +172,14 @@ impl LocalNode {
     }
 
     /// Returns whether this node is a member, has a working store and is not stopping. Only then can it run
-    /// sessions.
+    /// anti-entropy sessions.
     pub(super) fn is_active_member(&self) -> bool {
         self.is_member() && self.store_error.is_none() && !self.stopping
     }
 
     /// Returns whether this node may take part in quorum requests. Handling one involves merging an entry
     /// from a peer. A node that is behind cannot tell which of that entry's values are stale, so it must not
-    /// take part. It ignores rumors for the same reason (`Rule::BehindNodeIgnoresRumors`).
+    /// take part. It ignores rumors (gossiped writes) for the same reason (`Rule::BehindNodeIgnoresRumors`).
     pub(super) fn can_serve_quorum(&self) -> bool {
         self.is_active_member() && self.meta.caught_up
     }
@@ -223,6 +223,8 @@ impl LocalNode {
                 .for_each(|(target, byte)| *target = byte);
             return MembershipVersion(version_bytes);
         }
+        // A *reconfiguration* is a membership change. This rule makes a restart count as one, so the version
+        // also covers each member's *incarnation* (its current run).
         if self.config.rules.is_enabled(Rule::RestartIsReconfiguration) {
             membership.incarnations_version()
         } else {

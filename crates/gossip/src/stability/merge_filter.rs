@@ -10,8 +10,8 @@
 //! just joined, has lost records, or was restored from a backup. If only one side of an anti-entropy session
 //! is behind, the other side is the *authority*.
 //!
-//! An entry's *context* is the set of writes that the entry has seen. It is stable if all of its dots are. A
-//! *delta* is the part of an entry that a peer sends in a session. Names such as
+//! An entry's *context* is the set of dots that the entry has seen. A context is stable if all its dots are.
+//! A *delta* is the part of an entry that a peer sends in a session. Names such as
 //! `Rule::RejectStaleRumorEntries` refer to the safety rules in [`crate::rules`].
 
 use std::convert::Infallible;
@@ -163,10 +163,10 @@ impl MergeFilter {
         }
     }
 
-    /// Returns whether this node must reply to a delta with its whole entry, or report that it has none.
+    /// Returns whether this node must reply to a delta with its whole entry (a blank one if it has none).
     ///
     /// Call this if the peer sent a key that this node had not listed as differing. Only an authority must
-    /// reply: its peer is behind, and needs to learn which of its own stable siblings still exist.
+    /// reply, because the peer needs to learn which of the stable siblings in the delta still exist.
     pub fn needs_whole_entry_reply(&self, delta: &Delta) -> bool {
         self.mode == MergeMode::Authority
             && delta.siblings.iter().any(|sibling| self.is_stable(sibling.dot()))

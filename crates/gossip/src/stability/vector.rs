@@ -46,8 +46,8 @@ pub mod as_step_number {
 /// durably has everything that M had at time t of M's clock. The component decreases only if M restarts with
 /// a clock that has gone back.
 ///
-/// The components are stored as a list sorted by member, because every session builds and merges whole
-/// vectors, which are long in a large cluster.
+/// The components are stored as a list sorted by member, because every anti-entropy session builds and merges
+/// whole vectors, which are long in a large cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "BTreeMap<NodeId, Hlc>")]
 pub struct SummaryVector(Vec<(NodeId, Hlc)>);
@@ -104,9 +104,9 @@ impl SummaryVector {
     /// Ignores IDs that are not in `membership`. A removed member's component is still merged until its
     /// record in the membership is garbage-collected.
     ///
-    /// Also ignores a component at or below its default value, which is the time at which its member was
-    /// added. The default does not prove that any data arrived, and it can even be too high. For example, two
-    /// members may add the same node at different times, and the node may write between the two additions.
+    /// Also ignores a component at or below the time at which its member was added. The peer reports that
+    /// time even if it has received nothing from the member, and the time can be too high: two members may
+    /// add the same node at different times, and the node may write between the two additions.
     pub fn merge(&mut self, other: &Self, membership: &Membership) {
         let mut new_components = Vec::new();
         // Both lists are sorted by member, so one pass over each is enough.
@@ -127,7 +127,7 @@ impl SummaryVector {
         }
     }
 
-    /// Drops the components of removed members that the membership has garbage-collected.
+    /// Drops the components of removed members whose membership records have been garbage-collected.
     pub fn prune_collected_members(&mut self, membership: &Membership) {
         if membership.gc_cutoff() > Hlc::ZERO {
             self.0.retain(|(member, _)| membership.addition(*member).is_some());

@@ -115,13 +115,14 @@ pub(super) fn render_key(key: &Key, entry: Option<&GetResponse>, now_ms: u64) ->
             h1 { bdi { (format::display_key(key)) } }
             @match siblings {
                 [] => p { @if entry.is_some() { "This key was deleted." } @else { "Nothing is stored under this key." } },
-                // A single value is always the winner.
+                // A single value is always the winner (the value that a plain GET returns).
                 [only] => (render_sibling(only, key, now_ms, true)),
                 concurrent_siblings => {
                     p.note.differs {
                         (pluralize(concurrent_siblings.len() as u64, "value", "values")) " were written concurrently. "
                         "They are kept as siblings until a write replaces them."
                     }
+                    // The siblings are sorted newest first, and a plain GET returns the first one.
                     div.siblings { @for (index, sibling) in concurrent_siblings.iter().enumerate() { (render_sibling(sibling, key, now_ms, index == 0)) } }
                 }
             }
@@ -160,6 +161,7 @@ fn render_sibling(sibling: &SiblingData, key: &Key, now_ms: u64, is_winner: bool
     let (size, text) = (sibling.value.len(), editable_text(sibling));
     // The script uses these attributes to preserve the metadata of an edited value. `data-kind` is the
     // content type, `data-left` the remaining TTL in milliseconds, and `data-until` the expiry time.
+    // `data-crlf` is set if the value has CRLF line endings.
     html! {
         article.value data-kind=[sibling.content_type.as_deref()] data-crlf[text.is_some_and(|text| text.contains('\r'))]
             data-left=[sibling.expires_ms.map(|expires_ms| expires_ms.saturating_sub(now_ms))] data-until=[sibling.expires_ms.map(|expires_ms| utc_time(expires_ms, now_ms))] {

@@ -358,7 +358,8 @@ async fn compare_with_cluster(
     } else {
         vec![true; EXPORT_RANGE_COUNT]
     };
-    // With `bring_back: false`, values that were deleted after the export are counted in `deleted`.
+    // `bring_back` would recreate the values that were deleted after the export. It is off, so that the dry
+    // run counts those values as deleted.
     let mode = ImportMode::Merge(ImportOptions { bring_back: false, dry_run: true });
     // The first byte of a token is the index of its range.
     let is_in_changed_range =

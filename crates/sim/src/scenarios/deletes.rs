@@ -1,8 +1,8 @@
 //! Scenarios for tombstones, and for the ways in which a deleted value could reappear.
 //!
 //! The *watermark* is the time up to which every member has every write. Members compute it from progress
-//! reports that they *publish* every ten seconds. A tombstone is garbage-collected once the watermark has
-//! passed it, and is purged from disk after a grace period.
+//! reports that they *publish* every ten seconds. Once the watermark has passed a tombstone, the tombstone is
+//! *garbage-collected* (removed from the Merkle tree). After a grace period, it is also *purged* from disk.
 //!
 //! A *session* is one round of anti-entropy between two members, and a *rumor* is a new write that is
 //! gossiped immediately. A *dot* is the ID of a write or delete, and includes its timestamp.
@@ -90,6 +90,7 @@ fn high_latency_without_rumors(config: &mut SimConfig) {
 
 fn rumors_without_sessions(config: &mut SimConfig) {
     manual_sessions(config);
+    // `manual_sessions` also disables rumors. A non-zero fanout enables them again.
     config.core.fanout = 4;
     config.core.purge_grace = secs(2);
 }
@@ -132,7 +133,7 @@ fn restarts_and_overwrites_while_member_is_down(world: &mut World) -> Result<(),
     world.run_for(secs(1))?;
     world.inject(&Fault::Crash {
         host: h(2),
-        // `Prefix` is in thousandths, so all unflushed writes survive.
+        // The argument is the share of unflushed writes that survive, in thousandths. Here all survive.
         surviving: SurvivingWrites::Prefix(1_000),
         power_loss: false,
         downtime: secs(25),

@@ -1,7 +1,7 @@
 //! Provides paths that keep resolving to the same directory, even if it is renamed or hidden by a mount.
 //!
 //! After a rename or a mount, the ordinary path leads elsewhere, and new files would be created in the wrong
-//! directory. The engines accept only paths, not descriptors. The node therefore passes them
+//! directory. The storage engines accept only paths, not descriptors. The node therefore passes them
 //! `/proc/self/fd/N`, which Linux resolves to the directory that is open as descriptor N. Without `/proc`,
 //! the ordinary path is used.
 
@@ -45,8 +45,9 @@ impl PinnedDir {
         &self.pinned_path
     }
 
-    /// Returns an explanation if the original path no longer resolves to this directory. An unrelated I/O
-    /// error, such as a permission error, does not show that the path changed, so it is ignored.
+    /// Returns an explanation if the original path no longer resolves to this directory. The text completes a
+    /// sentence whose subject is that path. An unrelated I/O error, such as a permission error, does not show
+    /// that the path changed, so it is ignored.
     pub(crate) fn path_change_reason(&self) -> Option<&'static str> {
         match fs::metadata(&self.original_path) {
             Ok(metadata) if file_id(&metadata) == self.device_and_inode => None,

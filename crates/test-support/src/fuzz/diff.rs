@@ -16,7 +16,7 @@ use merkle::{
 /// - Bit 0 selects the finite field.
 /// - Bit 1 makes every cell appear to contain exactly one *unit*. A unit is an item of the sketch: a small
 ///   range of key hashes.
-/// - The upper six bits are the number of cells per chunk.
+/// - The upper six bits are the number of cells that the decoder receives at a time.
 pub fn sketch_decode(data: &[u8]) {
     let Some((flags, bytes)) = data.split_first() else { return };
     let field = if flags & 1 == 0 { SketchField::Small } else { SketchField::Large };
@@ -53,7 +53,7 @@ pub fn sketch_decode(data: &[u8]) {
         let units = decoder.differing_units();
         assert!(units.windows(2).all(|pair| pair[0] < pair[1]));
         assert!(units.iter().all(|unit| u64::from(*unit) < field.prime()));
-        // The estimate is at most 64 units per cell.
+        // The decoder's estimate of the number of differing units is at most 64 per cell.
         assert!((1..=64 * cells.len() as u64 + 1).contains(&decoder.estimate_unit_count()));
         if status == DecodeStatus::PeelLimitExceeded {
             break;

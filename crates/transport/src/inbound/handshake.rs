@@ -131,6 +131,7 @@ impl InboundConnection {
             HandshakeRequest::Hello(purpose, body) => match Hello::decode(&body) {
                 Ok(hello) => return self.handle_hello(purpose, hello, transport_version, permit).await,
                 Err(error) => {
+                    // The error's text completes the sentence, as in "the first frame cannot be decoded".
                     self.report_bad_input(BadInputKind::InvalidFirstFrame, format!("the first frame {error}"))
                 }
             },
@@ -168,6 +169,7 @@ impl InboundConnection {
         match FirstFrame::decode(frame.freeze(), limits.handshake_bytes_max) {
             Ok(first_frame) => Some(first_frame),
             Err(error) => {
+                // The error's text completes the sentence, as in "the first frame is too long".
                 self.report_bad_input(BadInputKind::InvalidFirstFrame, format!("the first frame {error}"));
                 None
             }

@@ -88,6 +88,7 @@ impl Peers {
                 tracing::info!(member = %node.meta.membership.display_name(peer), "up");
                 let peer_state = self.peer_states.entry(peer).or_default();
                 (peer_state.needs_first_session, peer_state.goodbye_received) = (true, false);
+                // In a large cluster, only a few randomly chosen members contact the peer immediately.
                 if self.is_sampled_for_immediate_contact(node) {
                     self.ensure_membership_sent(peer, node);
                     let jitter = FIRST_SESSION_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
@@ -102,8 +103,8 @@ impl Peers {
                 match (peer_state.goodbye_received, was_suspected) {
                     (true, _) => {}
                     (false, true) => tracing::warn!(%member, "down"),
-                    // This node never suspected the peer, so other members reported it down. The peer may
-                    // have sent them a goodbye, so this is not a warning. The docs tell operators to look for
+                    // Other members reported the peer down before this node suspected it. The peer may have
+                    // sent its goodbye only to them, so log no warning. The docs tell operators to look for
                     // this exact message.
                     (false, false) => tracing::info!(%member, "down, as others say"),
                 }

@@ -99,6 +99,7 @@ async fn run_operations(
     }
     let serving_member = service.member_for_write()?;
     let member = &serving_member.0;
+    // `w` is the number of members that must have each write on disk.
     let quorum = member.resolve_quorum(w, timeout, trace)?;
     let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
     for (operation, operation_count) in operations.into_iter().zip(1..) {
@@ -183,6 +184,7 @@ impl BatchProgress {
     async fn wait_durable(&mut self, member: &Arc<ActiveMember>, quorum: Quorum) -> Option<UnsentWrites> {
         let seq = self.last_seq?;
         let result = match quorum.is_local_only() {
+            // This waits for the flush, except with `--durability interval`.
             true => member.wait_until_acknowledgeable(seq).await,
             // A write must be on the local disk before it is replicated, even with `--durability interval`.
             false => member.replica.flusher.wait_durable(seq).await,

@@ -1,8 +1,8 @@
 //! Finds this node's cluster by querying the seeds (the addresses in `--join`).
 //!
-//! A node without a cluster uses the seeds to join a cluster, or to decide to found (create) one. The state
-//! machine in [`gossip::bootstrap`] makes those decisions. A node that is already a member checks that its
-//! seeds belong to its cluster.
+//! A node without a cluster either joins the seeds' cluster or *founds* (creates) a new one. The state
+//! machine in [`gossip::bootstrap`] decides which. A node that is already a member checks that its seeds
+//! belong to its cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -48,7 +48,8 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
     let settings = BootstrapSettings {
         request: node.join_request.clone(),
         seeds: node.settings.join.clone(),
-        // The node uses this cluster ID and this hash key only if it founds a cluster.
+        // The node uses this cluster ID and this digest key (the key for hashing entries) only if it founds a
+        // cluster.
         cluster: identity::cluster_id(random_bytes(), rules),
         digest_key: DigestKey(random_bytes()),
         // The `--found` setting controls when this node may create a cluster. With `Together`, all seeds must
@@ -79,6 +80,7 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
                     return create_cluster(node, cluster, digest_key);
                 }
                 BootstrapStep::Joined { cluster, digest_key, membership } => {
+                    // A real node always adopts the cluster's key. Only the simulator generates another one.
                     let digest_key =
                         identity::joined_digest_key(digest_key, rules, || DigestKey(random_bytes()));
                     return Ok(Meta::joined(&node.join_request, cluster, digest_key, *membership));
@@ -216,7 +218,7 @@ fn local_cluster_summary(member: &ActiveMember) -> ClusterSummary {
 /// `is_restart` is true if the node was already a member when the process started.
 ///
 /// # Errors
-/// Returns [`FatalError::ClusterMismatch`] if the first round after a restart finds that the seeds belong to
+/// Returns [`FatalError::ClusterMismatch`] if the first poll after a restart finds that the seeds belong to
 /// another cluster.
 pub(crate) async fn wait_until_must_dissolve(
     node: &Node,
