@@ -5,7 +5,8 @@ use std::io;
 /// The reason why a command did not complete.
 #[derive(Debug)]
 pub enum CliError {
-    /// The command was not attempted, because its arguments or environment are invalid. Exit code 2.
+    /// The command was not attempted, because its arguments or environment are invalid. An inconclusive
+    /// comparison is also reported this way. Exit code 2.
     Refused(String),
     /// The command was attempted and failed. Exit code 1.
     Failed(String),

@@ -9,7 +9,7 @@
 //! | yes | `on` | retries the seeds, but founds a cluster if no seed appears to be a member |
 //! | yes | `together` | retries the seeds, but founds a cluster if every seed reports having no cluster |
 //!
-//! `on` sets `can_found`, and `together` also sets `require_all_seeds`.
+//! Both `on` and `together` set `can_found`. Only `together` sets `require_all_seeds`.
 //!
 //! A node that has data is already a member and skips bootstrapping.
 //!
@@ -17,10 +17,10 @@
 //! The founder then cannot detect the existing cluster. With `on` it founds a second cluster. With `together`
 //! it waits for the other nodes.
 //!
-//! Cluster IDs are random, so two founders would create two clusters that never merge
-//! (`Rule::RandomClusterId`). To avoid this, join requests and responses state whether the sender may found a
-//! cluster. Another node that may do so is a *rival*. A node does not found a cluster if it has recently seen
-//! a rival with a smaller node ID.
+//! Cluster IDs are random, so two founders would create two clusters that never merge (the safety rule
+//! `Rule::RandomClusterId`). To avoid a second founder, join requests and responses state whether the sender
+//! may found a cluster. Another node that may do so is a *rival*. A node does not found a cluster if it has
+//! recently seen a rival with a smaller node ID.
 //!
 //! After a node has decided to found a cluster, it needs time to persist that decision. Meanwhile it rejects
 //! join requests with `NotReady`. The requester takes any rejection as a sign that a cluster exists, so it

@@ -7,7 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`core`] | the state machine of one member, with its events and actions |
-//! | [`policy`] | decisions of the driver that the server and the simulator share |
+//! | [`policy`] | logic that the server's driver and the simulator's driver share |
 //! | [`session`] | one anti-entropy exchange (a *session*) between two members |
 //! | [`repair`] | scheduling and timeouts of sessions |
 //! | [`rumor`] | pushing new writes to other members (rumor mongering) |

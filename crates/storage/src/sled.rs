@@ -60,8 +60,8 @@ use crate::small_file::{create_dir_durably, ignore_not_found};
 const SEGMENT_BYTES: usize = 2 << 20;
 /// The maximum number of attempts to read a large value while concurrent writes keep replacing it.
 const READ_ATTEMPTS_MAX: u32 = 64;
-/// The key in the `meta` tree that stores the number of flushes. If the recovered number is lower than the
-/// number of completed flushes, the database has lost data.
+/// The key in the `meta` tree that stores the number of flushes. The marker file `mark` stores the same
+/// number outside sled. If sled recovers a lower number than the marker has, the database has lost data.
 const FLUSH_COUNT_KEY: &[u8] = b"flushes";
 
 /// A disk engine that is backed by a sled database.
@@ -70,7 +70,8 @@ pub struct SledEngine {
     log: SledLog,
     /// One sled tree per keyspace, in the order of [`Space::index`].
     spaces: [Tree; 5],
-    /// The chunks of large values (see the `chunks` module).
+    /// The chunks of large values. The key of such a value stores only a *header*, which refers to its chunks
+    /// (see the `chunks` module).
     chunks: Tree,
     /// The engine's own metadata, which consists of the flush count. The metadata of the `Store` that uses
     /// this engine is in `spaces`.
@@ -320,7 +321,7 @@ impl DiskEngine for SledEngine {
     }
 
     fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()> {
-        // `db` is sled's log, and `mark` is this engine's marker file.
+        // `db` is sled's log. The marker file `mark` records the flush count and any write failure.
         for name in ["db", "mark"] {
             ignore_not_found(
                 File::open(dir.join(name))

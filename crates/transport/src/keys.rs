@@ -1,5 +1,8 @@
 //! The credentials with which members authenticate each other: TLS certificates for connections and symmetric
 //! keys for heartbeats.
+//!
+//! By default, both are derived from the *cluster secret* that all members share. A node can *accept* several
+//! secrets at once, so that the secret can be rotated. It uses the *primary* one for its own credentials.
 
 use std::fmt;
 use std::sync::Arc;
@@ -105,10 +108,9 @@ impl fmt::Debug for ClusterKeys {
 impl ClusterKeys {
     /// Derives a node's keys from the cluster secrets alone.
     ///
-    /// Each secret defines a certificate authority (CA). Several secrets can be accepted at once, and one of
-    /// them is the primary. The node issues its own certificate with the primary secret's CA. The certificate
-    /// contains the node ID as a DNS name, so standard server name verification confirms that a dialing node
-    /// has reached the intended peer.
+    /// Each secret defines a certificate authority (CA). The node issues its own certificate with the primary
+    /// secret's CA. The certificate contains the node ID as a DNS name, so standard server name verification
+    /// confirms that a dialing node has reached the intended peer.
     ///
     /// The certificate never expires, because expiry would make members depend on their clocks. To revoke the
     /// certificate, remove its secret from the accepted secrets.

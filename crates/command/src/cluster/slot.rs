@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use super::ClusterError;
 
-/// The ports available to temporary clusters. They are below the kernel's ephemeral port range.
+/// The ports available to temporary clusters, such as those of benchmarks. They are below the kernel's
+/// ephemeral port range.
 pub(super) const PORTS: Range<u16> = 10_500..12_000;
 
 /// A node's name, paths and addresses, which stay the same across restarts.
@@ -37,8 +38,8 @@ impl NodeSlot {
         })
     }
 
-    /// Returns a third address, for servers that have a separate monitoring port. Only temporary clusters
-    /// reserve it.
+    /// Returns a third address, for other products that are benchmarked in this slot and have a separate
+    /// monitoring port. Only temporary clusters reserve it.
     pub fn monitoring_address(&self) -> SocketAddr {
         loopback(self.peer_address.port().saturating_add(1))
     }

@@ -237,8 +237,8 @@ fn concurrent_founders_form_one_cluster() {
     for rng_seed in 0..400 {
         let mut net = TestNetwork::new(rng_seed, 2 + rng_seed % 4);
         net.run(Duration::from_secs(60));
-        assert_eq!(net.founders.len(), 1, "seed {rng_seed}: {:?}", net.founders);
-        assert_eq!(net.joined_count(), net.node_count, "seed {rng_seed}");
+        assert_eq!(net.founders.len(), 1, "RNG seed {rng_seed}: {:?}", net.founders);
+        assert_eq!(net.joined_count(), net.node_count, "RNG seed {rng_seed}");
     }
 }
 

@@ -16,10 +16,10 @@ use super::local::LocalNode;
 use super::peers::Peers;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// If a check is later than this, the node was paused and does not know what happened in the meantime.
+/// If a check is overdue by more than this, the node was paused and does not know what happened meanwhile.
 const CHECK_DELAY_MAX: Duration = Duration::from_secs(5);
 /// A node waits this much longer for each live member with a lower ID. Normally only one member then starts
-/// the eviction, and the next one takes over if the first has a different setting.
+/// the eviction. If that member has a longer `evict_after` or none, the next one takes over.
 const STAGGER_PER_MEMBER: Duration = Duration::from_secs(2);
 /// The time between two attempts to evict the same member.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -47,7 +47,8 @@ impl AutoEviction {
         (node.config.evict_after.is_some() && !node.stopping).then_some(self.next_check_at)
     }
 
-    /// Restarts the member's downtime. This catches a member that was up only between two checks.
+    /// Resets the member's downtime to zero. Otherwise a member that came up and went down again between two
+    /// checks would count as continuously down.
     pub(super) fn handle_liveness_change(&mut self, member: NodeId) {
         self.down_members.remove(&member);
     }

@@ -308,8 +308,8 @@ impl Evictions {
             (&mut self.highest_known_stamp, &self.established_members);
         // Only the simulator disables this rule.
         let skip_promises = !node.config.rules.is_enabled(Rule::EvictionNeedsMajority);
-        // Unless the eviction is automatic, an operator or a joining node must still be waiting for it. The
-        // joining node that triggered the eviction may be gone, and the target may come back.
+        // Unless the eviction is automatic, an operator or a joining node must still be waiting for it. If
+        // the node that wanted to replace the target has given up, the target stays, because it may return.
         let is_still_wanted = |target: NodeId, pending: &PendingEviction| {
             pending.is_automatic
                 || !pending.replies.is_empty()
@@ -397,6 +397,8 @@ impl Evictions {
     }
 }
 
+/// Returns whether `member` is down. A member that this node has never heard from counts as down only after a
+/// timeout.
 fn is_down(member: NodeId, node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     member != node.meta.node && peers.conservative_liveness(member, env) == LivenessState::Down
 }
@@ -434,18 +436,15 @@ pub(super) fn evict_by_force(
         return Err(EvictError::NotAMember);
     }
     let timestamp = env.clock.tick(env.now.wall_ms).ok_or(EvictError::NotReady)?;
-    let last_identical_ms = node.meta.last_identical_ms.get(&target).copied();
-    tracing::warn!(member = %node.meta.membership.display_name(target), last_identical_ms = last_identical_ms,
+    let last_in_sync_ms = node.meta.last_identical_ms.get(&target).copied();
+    tracing::warn!(member = %node.meta.membership.display_name(target), last_identical_ms = last_in_sync_ms,
         "evicted by force, without promises from the other members; the evicted member's unreplicated \
          writes since it was last verified in sync are lost to the cluster");
     let previous = node.meta.membership.clone();
     let result =
         node.meta.membership.remove(target, Removal { removed_at: timestamp, removed_by: node.meta.node });
     result.map_err(|_| EvictError::NotAMember)?;
-    Ok((
-        MembershipChange { previous },
-        EvictionResult { promise_counts: None, last_in_sync_ms: last_identical_ms },
-    ))
+    Ok((MembershipChange { previous }, EvictionResult { promise_counts: None, last_in_sync_ms }))
 }
 
 /// Responds to the waiting operators after this node has tried to remove the target of an approved eviction.

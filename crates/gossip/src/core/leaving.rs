@@ -1,5 +1,7 @@
 //! Removes this node from the cluster without losing data.
 //!
+//! A `Rule` is a safety rule that only the simulator can disable.
+//!
 //! A node leaves in four steps:
 //!
 //! 1. It marks itself as leaving in the membership, and stops accepting writes.
@@ -19,8 +21,6 @@
 //!
 //! A node aborts its sessions when it starts to leave. Otherwise they could bring in new data after the
 //! handover session has started, and that data would not be handed over.
-//!
-//! A `Rule` is a safety rule that only the simulator can disable.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -91,7 +91,7 @@ enum LeavePhase {
     /// The node is announcing its removal. Only a forced leave has a `deadline`.
     Announcing { resend_at: Duration, deadline: Option<Duration> },
     /// The node has left. `driver_notified` is set once `Action::NotifyLeft` has been emitted to the driver
-    /// (the code that does the core's I/O).
+    /// (the caller of this state machine, which does its I/O).
     Left { driver_notified: bool },
 }
 
@@ -179,7 +179,7 @@ impl LeaveState {
         Ok(Some(MembershipChange { previous }))
     }
 
-    /// Cancels the leave after this node was removed, because a removed node cannot hand over its data.
+    /// Cancels the leave after this node was evicted, because an evicted node cannot hand over its data.
     pub(super) fn cancel(&mut self) {
         self.phase = None;
     }
@@ -272,8 +272,8 @@ impl LeaveState {
         let Some(LeavePhase::HandingOver { prior_sessions, .. }) = &self.phase else { return None };
         if !prior_sessions.contains(&session.id())
             && can_hand_over_to(session.peer(), node)
-            // If this node's disk may be an old backup and the node has admitted a member, it waits. Members
-            // that are missing from the backup need time to connect first.
+            // This node's disk may be an old backup that omits some members. If it has admitted a new member,
+            // that member does not know them either, so this node stays until they have had time to connect.
             && !gc.must_delay_leave_for_new_member(env.now.mono, node)
         {
             tracing::info!(to = %node.meta.membership.display_name(session.peer()), "handed over this node's data");

@@ -40,7 +40,8 @@ impl WrittenKeys {
         self.0.drain(..self.0.len().min(BATCH_KEYS_MAX)).collect()
     }
 
-    /// Removes and returns a batch of the newest keys. This is used when the core shuts down.
+    /// Removes and returns a batch of the newest keys, as the last batch before shutdown. Anti-entropy
+    /// replicates the older ones.
     pub fn take_newest(&mut self) -> Vec<Key> {
         self.0.split_off(self.0.len().saturating_sub(BATCH_KEYS_MAX))
     }

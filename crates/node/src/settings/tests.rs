@@ -1,4 +1,4 @@
-//! Tests that load settings from flags, variables and files.
+//! Tests that load settings from flags, environment variables and files.
 
 use std::ffi::{OsStr, OsString};
 use std::num::NonZeroU64;

@@ -20,8 +20,8 @@ use crate::ledger::{Ledger, LedgerWrite};
 use crate::world::World;
 
 // The `dots` check: dots are unique, and their timestamps increase. This holds for each writer id (the id of
-// one run of a node), and also for each node across its restarts. The check also enforces the size limits of
-// contexts, and of the protocol core's in-memory collections.
+// one run, or *incarnation*, of a node), and also for each node across its restarts. The check also enforces
+// the size limits of contexts, and of the protocol core's in-memory collections.
 
 impl World {
     /// Checks the dot that was just assigned to a write.
@@ -72,6 +72,7 @@ impl World {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
             return false;
         };
+        // The stored watermarks are those on the disks now. The max watermark is the highest ever stored.
         let is_above_stored_watermarks = dot.hlc > self.stored_gc_bounds(local_meta.cluster, None).watermark;
         let is_at_or_below_max_watermark = dot.hlc <= self.max_watermark(local_meta.cluster);
         self.reuses_published_time(&local_meta, dot)

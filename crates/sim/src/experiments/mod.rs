@@ -13,6 +13,7 @@ pub mod cluster;
 pub mod demers;
 pub mod detection;
 pub(crate) mod monitor;
+// Creates clusters whose members start with the full membership, so that no node has to join.
 mod preformed;
 pub mod spread;
 pub mod story;

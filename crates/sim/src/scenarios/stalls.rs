@@ -1,7 +1,8 @@
 //! Tests with slow or stalled links, hung disks and idle clusters.
 //!
 //! `h(n)` is host n. A *session* is one round of anti-entropy between two members. A *repair* is a session
-//! that transfers data.
+//! that transfers data. A tombstone is *purged* when it is deleted from disk, some time after it was
+//! garbage-collected.
 
 use std::time::Duration;
 
@@ -213,8 +214,9 @@ fn sender_does_not_count_preempted_repair_as_failure() {
     assert_eq!(failures(&world), failures_before);
 }
 
-/// Hosts 2 and 3 are restored from backups, and only host 3's backup has the deleted values. The two hosts
-/// start a repair with each other before host 1 tells them that the tombstones have been garbage-collected.
+/// Hosts 2 and 3 are restored from backups, and only host 3's backup has values that were later deleted. The
+/// two hosts start a repair with each other before host 1 tells them that the tombstones have been
+/// garbage-collected.
 #[test]
 fn slow_repair_between_restored_nodes_resurrects_nothing() {
     let mut world = start_cluster_with_fanout(3, 4);

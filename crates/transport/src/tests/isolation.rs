@@ -34,7 +34,7 @@ async fn blocks_all_traffic_until_isolation_expires() {
     a.assert_no_frame().await;
     assert_eq!((a.counters().joins, a.counters().datagrams_in, b.counters().datagrams_in), (0, 0, 0));
     b.wait_for_counters(|counters| counters.dial_failures > 0).await;
-    // A second call replaces the deadline.
+    // Calling `isolate` again replaces the one-hour deadline.
     let start = tokio::time::Instant::now();
     a.transport.isolate(Some(ISOLATION_DURATION));
     // The queued frames arrive once the isolation expires. The third field of a frame is its payload.

@@ -75,8 +75,8 @@ impl GarbageCollector {
             return SyncTimes::default();
         }
         let incarnation_start_ms = |member: NodeId| {
-            // A member updates its contact record (its addresses) when it starts. If this node did not
-            // observe the start, use the timestamp of that record.
+            // In a small cluster, a member updates its contact record (its addresses) when it starts. If this
+            // node did not observe the start, use the timestamp of that record.
             let contact_stamp_ms =
                 node.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
             self.sync_evidence.incarnation_first_seen_ms.get(&member).copied().unwrap_or(contact_stamp_ms)

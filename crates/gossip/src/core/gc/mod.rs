@@ -165,7 +165,8 @@ impl GarbageCollector {
         if !caught_up {
             node.meta.stability.behind_reason.get_or_insert(BehindReason::Joined);
         }
-        validation::catch_up_if_sole_member(just_founded, node, repair);
+        let knows_all_members = just_founded;
+        validation::catch_up_if_sole_member(knows_all_members, node, repair);
         self.publish_timer.request_for_reconfiguration(env.now);
         if node.config.rules.is_enabled(Rule::MarkBehindIfBelowWatermark) {
             self.mark_behind_if_below_watermark(node, repair);
@@ -188,6 +189,7 @@ impl GarbageCollector {
         }
         if self.publish_deadline(node).is_some_and(|deadline| deadline <= env.now.mono) {
             self.publish_if_useful(node, peers, repair, env);
+            // A tombstone is *late* if it was collected after the watermark last rose.
             self.queue_purge_of_late_tombstones(env);
         }
         std::mem::take(&mut self.needs_recompute) && self.recompute_gc_bounds(node, peers, repair, env)
@@ -297,12 +299,12 @@ impl GarbageCollector {
             return false;
         }
         // This node's disk may be a backup from when it was the only member. Such a disk omits the members
-        // that joined later, and bounds that ignore those members would be too high.
+        // that joined later, and bounds that ignore those members would be too high. The node therefore waits
+        // a fixed time after its start for such members to connect.
         if self.may_be_sole_member_backup(env.now.mono, node) {
             return false;
         }
-        // If this node started alone, any later members have had enough time to connect by now, so the disk
-        // counts as validated.
+        // If this node started alone, that wait is now over, so the disk counts as validated.
         if node.meta.stability.sole_member_since.is_some() {
             node.meta.stability.mark_validated();
         }
@@ -479,6 +481,7 @@ fn advance_clock_past(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
 /// the component of each removed member. If the watermark passes that cap, the node marks itself as behind.
 pub(super) fn handle_removals(previous_membership: &Membership, node: &mut LocalNode) {
     let (local_id, stability) = (node.meta.node, &mut node.meta.stability);
+    // `unvalidated_limit` is the cap. It is `None` once the node is validated.
     if stability.unvalidated_limit.is_none() {
         return;
     }

@@ -126,9 +126,9 @@ impl LastExchange {
 /// Shows whether this node regularly completes sessions with a majority of the members, counting itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityRepairStatus {
-    /// The oldest of this node's sync times with the N most recently synced peers, where N peers and this
-    /// node form a majority. Until N peers have synced, this is when the node first had a peer. It is a
-    /// [`crate::clock::Now::mono`] value.
+    /// The latest time since which this node has synced with enough peers to form a majority, as a
+    /// [`crate::clock::Now::mono`] value. If it has never synced with that many, this is when it first had a
+    /// peer.
     pub completed_at: Duration,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::max_expected_gap`].
@@ -171,7 +171,8 @@ pub struct Status {
     /// The time at which each pair of members was last verified in sync. Empty if there are more than
     /// [`crate::stability::PAIRWISE_MEMBERS_MAX`] members.
     pub pairs: Vec<MemberPair>,
-    /// The time up to which every member is known to have all members' writes, in Unix milliseconds.
+    /// The latest time at which the cluster is known to have converged, in Unix milliseconds. Garbage
+    /// collection does not use this time, but [`GcStatus::watermark`].
     pub converged_ms: Option<u64>,
     /// The time up to which this node is known to have the data of a majority of the members, counting
     /// itself, in Unix milliseconds. `None` in a cluster of one, and while `has_complete_data` is false.
@@ -243,13 +244,13 @@ pub struct GcStatus {
 /// * `Slow`: the member's clock is slow, or its progress reports rarely arrive.
 /// * `Apart`: the member is not yet known to have another member's recent writes.
 ///
-/// The core never reports `Wire` (no common protocol version). The networking code around the core sets it.
+/// This crate never reports `Wire` (no common protocol version). The server's networking code sets it.
 pub use api::WaitsWhy;
 
-/// The size and the limit of one bounded collection.
+/// The size and the limit of one in-memory queue, map or set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResourceUsage {
-    /// A description of the collection.
+    /// A description of the items.
     pub name: &'static str,
     /// The current number of items.
     pub count: usize,

@@ -6,9 +6,9 @@
 //! is up to date is the *authority*.
 //!
 //! `dot(50, 1)` is the ID of a write at second 50 by writer 1, and `at(100)` is the timestamp of second 100.
-//! `entry` takes the dots of the siblings, and then the dots of superseded writes. The number in `Accept` and
-//! `Obsolete` counts the rejected siblings. Names such as `Rule::RejectStaleRumorEntries` refer to the safety
-//! rules in `crate::rules`.
+//! `entry` takes the dots of the siblings, and then the dots of superseded writes. `full_delta` converts an
+//! entry to the form in which a session sends it. The number in `Accept` and `Obsolete` counts the rejected
+//! siblings. Names such as `Rule::RejectStaleRumorEntries` refer to the safety rules in `crate::rules`.
 
 use super::*;
 
@@ -60,6 +60,7 @@ fn merge_mode_depends_on_which_sides_are_behind() {
 fn authority_rejects_stable_siblings_it_lacks() {
     let filter = MergeFilter { mode: MergeMode::Authority, watermark: at(100) };
     let incoming = full_delta(&entry(&[dot(50, 1), dot(900, 3)], &[]));
+    // The authority replies with its own entry, so that the peer learns which stable siblings still exist.
     assert!(filter.needs_stored_entry(&incoming) && filter.needs_whole_entry_reply(&incoming));
     let MergeDecision::Accept(accepted, 1) = filter.decide(incoming.clone(), None) else {
         panic!("expected the delta to be accepted with one sibling rejected")
