@@ -1,5 +1,6 @@
 //! The response of `/v1/tree`, which exposes a node's Merkle tree so that members can be compared. The tree
-//! orders entries by token, which is the hash of the key.
+//! orders entries by token, which is the hash of the key. A `ShownHash` is a hash that is computed with a
+//! secret, and is therefore safe to show to clients.
 
 use model::{ClusterId, Key, NodeId, ShownHash};
 use serde::{Deserialize, Serialize};

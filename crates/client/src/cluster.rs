@@ -11,8 +11,8 @@ use serde::de::IgnoredAny;
 use crate::send::PreparedRequest;
 use crate::{Client, Error};
 
-// These aliases set the `Time` parameter to `String` (RFC 3339),
-// so that struct literals need no type annotation.
+// These aliases use RFC 3339 strings for the `Time` type parameter of the `api` types, so that struct
+// literals need no type annotation.
 
 /// The state of the cluster, as seen by the responding node.
 pub type ClusterView = api::ClusterView<String>;
@@ -129,7 +129,8 @@ impl Client {
     /// without waiting for the session to finish.
     ///
     /// # Errors
-    /// A problem of type `no-such-member`, `member-down` or `not-a-peer` means that no session was started.
+    /// A [`super::Problem`] of type `no-such-member`, `member-down` or `not-a-peer` means that no session was
+    /// started.
     pub async fn repair(&self, peer: &str) -> Result<RepairBegun, Error> {
         self.post_json("/v1/repairs", &serde_json::json!({ "peer": peer })).await
     }
@@ -144,7 +145,7 @@ impl Client {
     /// with only the endpoint of the node to isolate.
     ///
     /// # Errors
-    /// Returns a problem of type `drills-not-allowed` if drills are disabled on the node.
+    /// Returns a [`super::Problem`] of type `drills-not-allowed` if drills are disabled on the node.
     pub async fn drill_isolate(&self, duration: Duration) -> Result<Drills, Error> {
         self.post_json("/v1/drills", &serde_json::json!({ "isolate": format!("{}ms", duration.as_millis()) }))
             .await

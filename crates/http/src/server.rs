@@ -180,8 +180,8 @@ pub async fn serve(
                 rejection_logged_at = Some(Instant::now());
                 tracing::warn!(from = %address.ip(), "an address has reached its connection limit; rejecting further connections");
             }
-            // Send an error response, unless too many are in progress or the server uses TLS. A TLS client
-            // could not read the plain-text response. In both cases the connection is just closed.
+            // Send an error response if possible. Close the connection without one if too many responses are
+            // in progress, or if the server uses TLS, because the response is unencrypted.
             if let Some(rejection_permit) =
                 Arc::clone(&rejection_permits).try_acquire_owned().ok().filter(|_| options.tls.is_none())
             {

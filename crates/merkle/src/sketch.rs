@@ -103,7 +103,8 @@ impl SketchCells {
     }
 }
 
-/// What one unit adds to each of its cells, with a cursor over the indices of those cells.
+/// What one unit adds to each of its cells, with a cursor over the indices of those cells. `P` is the prime
+/// of the field: `P24` (24 bits) or `P30` (30 bits).
 struct Contribution<const P: u64> {
     indices: IndexSequence,
     /// The triple (v, kv, k²v) for unit k with value v: the zeroth, first and second moment of k.
@@ -125,7 +126,8 @@ impl<const P: u64> Contribution<P> {
         (value != 0).then(|| Contribution::new(unit, value))
     }
 
-    /// Adds the contribution to the unit's cells in `chunk`. Chunks must be passed in ascending order.
+    /// Adds the contribution to the unit's cells that lie in `chunk`, one range of the sketch. Successive
+    /// calls must pass chunks in ascending order.
     fn add_to(&mut self, chunk: &mut SketchCells) {
         let start = chunk.start as u64;
         while self.indices.index() < start {

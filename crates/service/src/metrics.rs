@@ -12,7 +12,8 @@ use std::time::Duration;
 pub enum MetricKind {
     /// A current value.
     Gauge,
-    /// A running total. It resets when the process or the node restarts.
+    /// A running total. It starts at 0 when the process starts. Some counters also reset when the node
+    /// recovers from a damaged record.
     Counter,
     /// A distribution of durations, exported as `_bucket`, `_sum` and `_count`.
     Histogram,

@@ -444,8 +444,8 @@ struct ActiveBatches {
     bytes: usize,
 }
 
-/// Returns the first eight bytes of a key, or 0 for a shorter key. The engine key of a record starts with an
-/// 8-byte hash of the client's key, so these prefixes rarely collide.
+/// Returns the first eight bytes of a key, or 0 for a shorter key. In `Space::Entries`, each key starts with
+/// an 8-byte hash of the client's key, so these prefixes rarely collide.
 fn key_prefix(key: &[u8]) -> u64 {
     key.first_chunk().map_or(0, |prefix| u64::from_ne_bytes(*prefix))
 }
@@ -459,7 +459,8 @@ impl ActiveBatches {
         is_large_enough_to_seal(self.key_prefixes.len(), self.bytes)
     }
 
-    /// Removes all batches and joins them into one.
+    /// Removes all batches and joins them into one. Joining also combines their updates of the store's
+    /// checksum.
     fn take(&mut self) -> Batch {
         self.key_prefixes.clear();
         self.bytes = 0;

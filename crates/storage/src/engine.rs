@@ -15,9 +15,10 @@ use crate::reserve::Reserve;
 /// A keyspace of an engine. Each space is an independent ordered map from bytes to bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Space {
-    /// All records, keyed by `(token, key)`. A token is a 64-bit hash of the key, as in Cassandra.
+    /// All records (encoded entries), keyed by `(token, key)`. A token is a 64-bit hash of the key, as in
+    /// Cassandra.
     Entries,
-    /// The live keys in key order, for listings. The values are empty.
+    /// The live keys (those that are not tombstones) in key order, for listings. The values are empty.
     KeyIndex,
     /// An index of entries by their earliest expiry time, keyed by `(time, token, key)`. The index rows have
     /// empty values.

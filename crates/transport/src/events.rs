@@ -17,8 +17,8 @@ use super::limits::Limits;
 use crate::identity::ContactRecord;
 use crate::refusal::Refusal;
 
-/// After this many consecutive datagrams, the inbox returns one other event, so that datagrams cannot starve
-/// frames.
+/// After this many consecutive datagrams, the inbox returns one event of another kind, so that datagrams
+/// cannot starve frames.
 const CONSECUTIVE_DATAGRAMS_MAX: u32 = 32;
 
 /// An event that the transport reports to the driver.
@@ -30,7 +30,7 @@ pub enum TransportEvent {
     Accepted {
         /// The node ID that the peer sent in the handshake.
         peer: NodeId,
-        /// The peer's incarnation, an ID that changes whenever the peer restarts.
+        /// The peer's incarnation, which identifies its current run. Each incarnation has a new writer ID.
         incarnation: WriterId,
         /// The peer's node name.
         name: String,

@@ -55,6 +55,7 @@ pub(super) async fn serve(
             reason = shared.wait_until_certificate_rejected(&auth) => reason,
         }
     };
+    // The node is isolated while it simulates a network partition.
     shared.isolation.run_unless_isolated(serving).await.unwrap_or(DisconnectReason::Isolated)
 }
 
@@ -128,8 +129,8 @@ impl<'a> FrameSender<'a> {
         }
     }
 
-    /// Writes each batch after an artificial `delay`. The channel needs no bound, because delayed batches
-    /// still count against the send queue's limits.
+    /// Writes each batch after `delay`, which simulates network latency in tests and benchmarks. The channel
+    /// needs no bound, because delayed batches still count against the send queue's limits.
     async fn send_delayed(self, delay: Duration) -> DisconnectReason {
         let FrameSender { mut source, mut sink } = self;
         let (delayed_sender, mut delayed_receiver) = mpsc::unbounded_channel();

@@ -145,12 +145,13 @@ pub struct OpenRequest {
 /// safely.
 ///
 /// A node's *summary vector* records, for each member, the time up to which the node has all of that member's
-/// data. Each node periodically gossips an extract of its vector, called a *publication*. The `watermark` is
-/// computed from the publications of all members.
+/// data. Each node periodically gossips an extract of its vector, called a *publication*. From the
+/// publications of all members, a node computes the *watermark*: the time up to which every member has every
+/// write. Writes up to that time are *stable*.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StabilityInfo {
-    /// The time up to which every member has every write. Both sides must agree on it before data flows. This
-    /// field and `horizon` are encoded in units of 10 seconds.
+    /// The sender's watermark. Both sides must agree on it before data flows. This field and `horizon` are
+    /// encoded in units of 10 seconds.
     #[serde(with = "as_step_number")]
     pub watermark: Hlc,
     /// The time up to which expired values can be removed. Both sides must agree on it before data flows.

@@ -30,7 +30,8 @@ pub struct DeltaReceiver {
 }
 
 impl DeltaReceiver {
-    /// Filters the deltas, and returns the entries to merge.
+    /// Combines each delta that `merge_filter` accepts with the stored entry, and returns the entries to
+    /// merge.
     pub fn resolve(
         &mut self,
         deltas: Vec<ReceivedDelta>,
@@ -58,6 +59,7 @@ impl DeltaReceiver {
                 }
             };
             match delta.resolve(&stored_entry.unwrap_or_default()) {
+                // A blank entry has neither siblings nor a causal context, so there is nothing to merge.
                 Ok(entry) if entry.is_blank() => {}
                 // The store admits an entry unless it lacks the disk space for it.
                 Ok(entry) if store.admit_from_peer(&key, &entry) => entries.push((key, entry)),
@@ -77,9 +79,10 @@ impl DeltaReceiver {
     /// Returns the *orphans* among the local siblings of the received keys. The caller moves them to the
     /// quarantine file, where they are kept but not served.
     ///
-    /// An orphan is an old sibling that an up-to-date peer has never seen: the peer's entry neither stores it
-    /// nor covers it in its causal context. A node has orphans only while it is *behind* (it may lack data
-    /// that the other members have).
+    /// An orphan is a sibling that is older than the watermark (the time up to which every member has every
+    /// write), but that an up-to-date peer has never seen. The peer's entry neither stores the sibling nor
+    /// covers it in its causal context. A node has orphans only while it is *behind* (it may lack data that
+    /// the other members have).
     pub fn find_orphans(
         &self,
         deltas: &[ReceivedDelta],

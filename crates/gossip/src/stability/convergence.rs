@@ -4,8 +4,9 @@
 //! every node can assemble the whole table. Each member also publishes `complete_until_ms`, the time up to
 //! which it has every member's data. Large clusters omit the rows and use only that time.
 //!
-//! From these times, a `ConvergenceReport` computes the time up to which all members have the same data. That
-//! time remains valid even if members go down later.
+//! From these times, a `ConvergenceReport` computes the time up to which every member has every member's
+//! data. That time remains valid even if members go down later. It is only reported, and does not control
+//! garbage collection.
 
 use std::sync::Arc;
 
@@ -52,9 +53,9 @@ impl SyncTimes {
         self.0.get(index).map(|(_, time_ms)| *time_ms)
     }
 
-    /// Encodes the row as one number for each member except `publisher`. The number is 0 if that member has
-    /// never synced with the publisher. Otherwise it is 1 plus the age of the sync in seconds, as of
-    /// `published_at`.
+    /// Encodes the row as one number for each member except `publisher`, in order of member ID. The number is
+    /// 0 if that member has never synced with the publisher. Otherwise it is 1 plus the age of the sync in
+    /// seconds, as of `published_at`.
     ///
     /// Ages are rounded up, so a sync never appears more recent than it was. The result is empty in a large
     /// cluster.

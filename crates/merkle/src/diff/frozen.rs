@@ -1,4 +1,5 @@
-//! A golden-file test that checks the wire format of the diff protocol against the bytes in `tests/frozen`.
+//! A golden-file test that checks the wire format of the diff protocol against the bytes in `tests/frozen`. A
+//! *diff*, also called a *search*, finds the keys that differ between two stores.
 
 use test_support::golden::{GoldenFile, each};
 
@@ -15,7 +16,7 @@ fn diff_message_encoding_is_unchanged() {
     // of a sketch (an IBLT), and `Units` are small ranges of tokens (key hashes) that differ.
     let bodies = each!(MessageBody {
         Digests "Digests" = MessageBody::Digests {
-            depth: Depth::new(12, true), mismatches: blob(&[5]), digests: blob(&[1; 9]),
+            depth: Depth::new(12, /* has_more */ true), mismatches: blob(&[5]), digests: blob(&[1; 9]),
         },
         Fingerprints "Fingerprints" = MessageBody::Fingerprints {
             has_more: true,
@@ -53,13 +54,14 @@ fn diff_message_encoding_is_unchanged() {
 fn record_diff_transcript(width: DigestWidth, preference: MethodPreference) -> Vec<Vec<u8>> {
     let store = |keys: std::ops::Range<u32>| {
         let key = |key_number: u32| Box::<[u8]>::from(key_number.to_be_bytes());
+        // The second argument of `digest` is a version, which is 1 for key 30 and 0 for all other keys.
         let entry = |key_number| {
             (
                 (token(&key(key_number)), key(key_number)),
                 digest(&key(key_number), u64::from(key_number == 30)),
             )
         };
-        StaticStore::new(&keys.map(entry).collect(), 64)
+        StaticStore::new(&keys.map(entry).collect(), /* expected_keys */ 64)
     };
     let (initiator_store, responder_store) = (store(0..60), store(2..61));
     let (initiator_summary, responder_summary) =

@@ -1,4 +1,5 @@
-//! Computes the defaults of `cache_memory` and `body_memory_max` from the memory available to this process.
+//! Computes the defaults of `cache_memory` and `body_memory_max` from the process's *memory limit*: the
+//! machine's total memory, or a cgroup limit if that is lower.
 
 use std::fs;
 use std::path::Path;
@@ -11,18 +12,18 @@ const DEFAULT_BODY_MEMORY_BYTES_MAX: u64 = 256 << 20;
 pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
 pub(super) const BODY_MEMORY_BYTES_MIN: u64 = 72 << 20;
 
-/// Returns the default cache size, an eighth of the available memory.
+/// Returns the default cache size, an eighth of the memory limit.
 pub(super) fn default_cache_memory() -> u64 {
     memory_share(memory_limit(), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES_MAX)
 }
 
-/// Returns the default memory for request bodies, a quarter of the available memory.
+/// Returns the default memory for request bodies, a quarter of the memory limit.
 pub(super) fn default_body_memory() -> u64 {
     memory_share(memory_limit(), 4, BODY_MEMORY_BYTES_MIN, DEFAULT_BODY_MEMORY_BYTES_MAX)
 }
 
-/// Returns the memory available to this process. The result is cached, because every load of the settings
-/// starts from the defaults.
+/// Returns this process's memory limit. The result is cached, because every load of the settings starts from
+/// the defaults.
 fn memory_limit() -> Option<u64> {
     static MEMORY_LIMIT: OnceLock<Option<u64>> = OnceLock::new();
     *MEMORY_LIMIT.get_or_init(|| read_memory_limit(Path::new("/")))

@@ -1,5 +1,6 @@
 //! Collects traffic counters and the arrival times of writes during experiments (simulations that measure the
-//! protocol). A *rumor* is a gossip message that spreads new writes.
+//! protocol). A *rumor* is a gossip message that spreads new writes. A *host* is the simulated machine that
+//! runs one node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Injects disk faults: failures, slowness, corrupted records and lost disks.
+//! Injects disk faults: failures, slowness, corrupted records and lost disks. A *record* is the encoding of
+//! one entry on disk.
 
 use std::time::Duration;
 
@@ -62,7 +63,7 @@ impl World {
     }
 
     /// Flips one bit in a stored record. `record_permille` selects the record by its position among all
-    /// records, in thousandths. A scrub of the store runs after `detected_after`.
+    /// records, in thousandths. The fault ends after `detected_after`, with a scrub of the store.
     pub(crate) fn inject_bit_rot(
         &mut self,
         id: HostId,
@@ -90,6 +91,7 @@ impl World {
             return;
         }
         self.trace.log(self.now, || format!("the record of {key} is corrupted on {id}"));
+        // Tell the invariant checks that writes with no other copy are now lost.
         self.record_entry_loss(id, key);
         if let Some(host) = self.hosts.get_mut(&id) {
             host.disk.flip_bit(raw_key, bit);

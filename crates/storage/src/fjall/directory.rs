@@ -22,7 +22,7 @@ use crate::marker::{FlushMarker, WriteFailureFlag};
 use crate::recovery::path_with_suffix;
 use crate::small_file::{self, create_dir_durably, ignore_not_found, sync_files_in, sync_parent};
 
-/// The names of the fjall keyspaces.
+/// The names of the trees on disk. The tree `rows` holds the indexes, and `large` holds the large values.
 const TREE_NAMES: [&str; 3] = ["entries", "rows", "large"];
 /// The suffix of a directory that is still being created.
 const STAGING_SUFFIX: &str = ".making";
@@ -212,7 +212,7 @@ fn copy_except_journals(dir: &Path, to: &Path) -> io::Result<()> {
     sync_files_in(to)
 }
 
-/// Whether fjall runs background threads for flushes and merges.
+/// Whether fjall runs background threads that write memtables to disk and merge tables.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum WorkerThreads {
     Enabled,

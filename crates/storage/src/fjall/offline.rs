@@ -1,10 +1,10 @@
 //! Compacts a database offline, before it is opened for use, if the disk is nearly full.
 //!
-//! fjall starts merging (compacting) its SSTables as soon as it opens. If a delete is only in the memtable, a
-//! merge still copies the deleted value. The merge may therefore run out of space even though the live data
-//! would fit. fjall also keeps up to 64 MB of journal (write-ahead log), however small the disk is. To avoid
-//! both problems, this module opens the database without its worker threads. It flushes the memtables,
-//! removes the journals, and only then merges.
+//! fjall starts merging its SSTables as soon as it opens. If a delete is only in the memtable, a merge still
+//! copies the deleted value. The merge may therefore run out of space even though the live data would fit.
+//! fjall also keeps up to 64 MB of journal (write-ahead log), however small the disk is. To avoid both
+//! problems, this module opens the database without its worker threads. The *offline compaction* then has
+//! three steps: it flushes the memtables, removes the journals, and only then merges.
 
 use std::fs::{self, File};
 use std::io;
@@ -47,11 +47,11 @@ pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(
     }
     // The journals are removed before the merge, which may need their disk space.
     let flushed = run_offline(dir, options, OpenDatabase::flush_offline)?;
-    if flushed
-        && warn_on_error(
-            replace_journals(dir).map(|()| true).map_err(|error| EngineError::io(OPERATION, &error)),
-        )
-    {
+    if !flushed {
+        return Ok(());
+    }
+    let replaced = replace_journals(dir).map(|()| true).map_err(|error| EngineError::io(OPERATION, &error));
+    if completed_or_warn(replaced) {
         run_offline(dir, options, OpenDatabase::merge_offline)?;
     }
     Ok(())
@@ -69,13 +69,13 @@ fn run_offline(
     database.merge_gate.disable();
     // Data loss and errors need no handling here. The normal open that follows detects them again.
     Ok(data_loss.is_none()
-        && warn_on_error(catch_panic(OPERATION, || {
+        && completed_or_warn(catch_panic(OPERATION, || {
             step(&database).map_err(|error| to_engine_error(OPERATION, error))
         })))
 }
 
 /// Returns whether a step completed. An error is logged and counts as false.
-fn warn_on_error(result: Result<bool, EngineError>) -> bool {
+fn completed_or_warn(result: Result<bool, EngineError>) -> bool {
     result
         .inspect_err(|error| tracing::warn!(%error, "the store could not be compacted before it was opened"))
         .unwrap_or(false)

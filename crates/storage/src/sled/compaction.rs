@@ -9,7 +9,8 @@
 //!   live). Moving all pages out *drains* the segment and makes it free.
 //!
 //! These steps run only during writes, so this module triggers them with no-op writes: removals of absent
-//! keys.
+//! keys. A compaction consists of *passes*. Each pass rewrites most pages, and then drains the sparse
+//! segments in one or more *rounds*.
 //!
 //! The file shrinks reliably only if little live data is left. Once half of the segments are free, sled keeps
 //! moving the pages that it has just written, and never reaches the pages at the end of the file. In that
@@ -39,13 +40,14 @@ const SHRINKABLE_LIVE_BYTES_MAX: u64 = 16 << 20;
 const PASSES_MAX: usize = 3;
 /// The number of changes after which sled rewrites a page.
 const CHANGES_PER_REWRITE: usize = 10;
-/// A pass rewrites the page of every Nth row. Pages have 4 to 16 rows, so most are rewritten once.
+/// A pass rewrites the page of every Nth row (key-value pair). Pages have 4 to 16 rows, so most are rewritten
+/// once.
 const ROWS_PER_REWRITE: usize = 6;
 /// sled removes a freed segment from the end of the file once the log has advanced by this many segments.
 const TRUNCATION_LAG_SEGMENTS: u64 = 3;
-/// A round of `drain_segments` moves one page per this many bytes of file size.
+/// A round moves one page per this many bytes of file size.
 const FILE_BYTES_PER_MOVE: u64 = 32 << 10;
-/// A round of moving pages stops early after writing this many bytes.
+/// A round stops early after writing this many bytes.
 const ROUND_BYTES_MAX: u64 = 8 * SEGMENT_LEN;
 /// When disk space is low, maintenance moves one page per this many bytes that other writes have logged.
 const APPENDED_BYTES_PER_MOVE: u64 = 2 << 10;
@@ -59,7 +61,8 @@ const FREE_BYTES_MIN: u64 = SEGMENT_LEN + CHECK_INTERVAL_BYTES;
 const ROW_OVERHEAD_BYTES: usize = 16;
 /// The free space is checked each time that the log has advanced by this many bytes.
 const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
-/// A large key that is absent from the `meta` tree. Logging its removal advances the log quickly.
+/// A large key that is absent from the sled tree that holds the metadata (`meta`). Logging its removal
+/// advances the log quickly.
 static PADDING_KEY: [u8; 16 << 10] = [0; 16 << 10];
 
 /// The measurements of the last compaction pass, which are used to estimate the free space inside the file.
@@ -158,7 +161,7 @@ impl SledEngine {
                 return Ok(());
             }
             return self
-                .run_compaction(maintenance, 0, |compaction| {
+                .run_compaction(maintenance, /* disk_free_bytes_min */ 0, |compaction| {
                     compaction.move_pages(appended_bytes / APPENDED_BYTES_PER_MOVE)
                 })
                 .map(drop);

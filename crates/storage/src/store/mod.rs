@@ -6,8 +6,8 @@
 //! written.
 //!
 //! The *critical section* is the code that runs under the store's single write lock. After an engine failure
-//! or a damaged record, the store *stops*: it rejects all further writes. After an orderly shutdown (a *clean
-//! stop*) it is *closed* instead.
+//! or a damaged record, the store *stops*: it rejects all further writes. An orderly shutdown, called a
+//! *clean stop*, leaves the store *closed* and not stopped.
 //!
 //! The *watermark* is the time up to which every member has every write. Tombstones at or below it are
 //! garbage-collected.
@@ -120,9 +120,9 @@ pub struct UpdateOutcome {
 
 /// A node's local replica: entries and indexes in an engine, and a Merkle tree over the entries in memory.
 ///
-/// Every write holds one mutex while it computes the new entry, passes the record to the engine, and updates
-/// the tree and all open snapshots. Single-key reads do not take the mutex. A write reads the old record
-/// before it takes the mutex, unless that record is large. Writes are durable only after a flush (see
+/// Every write holds the write lock while it computes the new entry, passes the record to the engine, and
+/// updates the tree and all open snapshots. Single-key reads do not take the lock. A write reads the old
+/// record before it takes the lock, unless that record is large. Writes are durable only after a flush (see
 /// [`Seq`]).
 ///
 /// A write adds its index rows before the record and removes obsolete index rows after the record. A crash
@@ -167,6 +167,7 @@ pub struct Store {
     write_counters: StripedWriteCounters,
     last_seq: AtomicU64,
     durable_seq: AtomicU64,
+    /// Wakes the flusher on the first write after an idle period.
     idle_signal: IdleSignal,
     /// Held during an engine flush, so that flushes never overlap.
     flush_lock: Mutex<()>,
@@ -174,6 +175,7 @@ pub struct Store {
     stop_state: StopState,
     gc_bounds: AtomicGcBounds,
     change_log: SharedChangeLog,
+    /// Counts the bytes written and replaced, for the scheduling of compactions.
     churn: ChurnCounters,
     peer_data_budget: budget::PeerBudget,
     expiry_notifier: ExpiryNotifier,
@@ -348,8 +350,8 @@ impl Store {
     /// the lock.
     fn read_small_record(&self, key: &Key, engine_key: &[u8]) -> Result<Option<LoadedRecord>, StoreError> {
         match self.engine.get_inline_or_prefix(Space::Entries, engine_key) {
-            // For a large record, the engine returns either a prefix of exactly this length or, if the record
-            // is still in memory, all of it.
+            // For a large record, the engine returns either a prefix of exactly `INLINE_PREFIX_BYTES` or, if
+            // the record is still in memory, all of it.
             Ok(Some(value)) if value.len() == INLINE_PREFIX_BYTES || value.len() > INLINE_BYTES_MAX => {
                 Ok(None)
             }

@@ -1,5 +1,6 @@
 //! Full scans of a storage engine. A *record* is an entry's encoding on disk. It is stored under an *engine
-//! key*: the key's token (hash position) followed by the key.
+//! key*: the key's token (hash position) followed by the key. A record starts with a *digest*, a keyed hash
+//! of the key and the entry.
 //!
 //! The startup scan reads all entries and indexes once, on several threads if the engine benefits from that.
 //! It checks each index by comparing two *fingerprints* (order-independent checksums): one of the stored
@@ -41,7 +42,7 @@ pub(super) enum ScanMode {
 /// The result of scanning all entries.
 pub(super) struct StartupScanResult {
     pub(super) tree: Tree,
-    /// The checksum of all intact records.
+    /// The sum of the checksum terms of all intact records. Each term is derived from a record's digest.
     pub(super) checksum: u64,
     /// The entry counters. A [`ScanMode::DigestsOnly`] scan leaves them at zero.
     pub(super) stats: EntryStats,
@@ -57,7 +58,7 @@ pub(super) struct StartupScanResult {
 
 #[derive(Debug, Default)]
 pub(crate) struct IndexFingerprints {
-    /// The fingerprint of the tokens of all live keys.
+    /// The fingerprint of the tokens of all live keys (keys whose entry is not a tombstone).
     pub(super) key_index: Fingerprint,
     /// The fingerprint of the rows of the expiry and tombstone indexes.
     pub(super) time_indexes: Fingerprint,
@@ -138,7 +139,8 @@ pub(super) fn scan_all(
     };
     let cpu_count = || thread::available_parallelism().map_or(1, usize::from);
     let max_threads = engine.max_reader_threads().min(THREADS_MAX);
-    match if max_threads > 1 { max_threads.min(cpu_count()) } else { 1 } {
+    let thread_count = if max_threads > 1 { max_threads.min(cpu_count()) } else { 1 };
+    match thread_count {
         // The only reader also fingerprints the indexes.
         0 | 1 => scanner.run(true, &mut |message| {
             handle_message(message);
@@ -233,7 +235,7 @@ impl Scanner<'_> {
     fn scan_record(&self, engine_key: &[u8], value: &[u8], chunk: &mut ScanChunk) {
         let decoded = match self.mode {
             ScanMode::DigestsOnly => {
-                // This mode does not count bytes, so it passes 0 as the length of the record.
+                // This mode leaves the entry counters at zero, so it passes 0 as the length of the record.
                 record::split_engine_key(engine_key).zip(record::decode_header(value)).map_or_else(
                     || Err("it is truncated".to_owned()),
                     |((token, _), header)| {

@@ -1,7 +1,8 @@
 //! Tests of frame delivery between well-behaved nodes. Test node `n` has the node ID `n` and the incarnation
 //! ID `n * 100`. An incarnation is one run of a node.
 //!
-//! `next_frame` returns (sender, incarnation, payload), and `next_outbound_connection` returns (peer, incarnation).
+//! `next_frame` returns (sender, incarnation, payload), and `next_outbound_connection` returns (peer,
+//! incarnation).
 
 use super::*;
 

@@ -36,8 +36,8 @@ use super::*;
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before concluding that an event does not occur.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
-/// The idle timeout in tests of keepalives. Both nodes share a thread, so neither sends keepalives while the
-/// machine stalls. The timeout must outlast such a stall.
+/// The idle timeout in tests of keepalives. A busy machine can stall the test's thread, and neither node
+/// sends keepalives during that time. The timeout must outlast such a stall.
 const KEEPALIVE_TEST_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 struct TestNode {
@@ -182,7 +182,8 @@ impl RawPeer {
     }
 
     async fn send_hello(&mut self, hello: Hello) {
-        self.send_frame(&hello.encode(ConnectionPurpose::Frames, 1, 1).unwrap()).await;
+        let (version_min, version_max) = (1, 1);
+        self.send_frame(&hello.encode(ConnectionPurpose::Frames, version_min, version_max).unwrap()).await;
     }
 
     async fn send_frame(&mut self, bytes: &[u8]) {

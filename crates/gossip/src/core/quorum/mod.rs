@@ -21,7 +21,7 @@ use super::peers::Peers;
 use super::rumors::Rumors;
 use crate::repair::RepairScheduler;
 
-/// The parts of the core that quorum requests use.
+/// The parts of the protocol state machine (`Core`) that quorum requests use.
 pub(super) struct QuorumContext<'a> {
     pub(super) env: Env<'a>,
     pub(super) node: &'a mut LocalNode,

@@ -1,6 +1,6 @@
 //! The event loop of the protocol thread. It passes events to the protocol state machine (`Core`) one at a
-//! time and executes the resulting actions in order. The exception is merges, which store the entries
-//! received in a repair session. They run concurrently on other threads.
+//! time and executes the resulting actions in order. Only merges run concurrently, on other threads. A
+//! *merge* stores the entries received in a repair session.
 //!
 //! The protocol has a dedicated thread because `Core` reads from and merges into the store, which may block
 //! on the disk. Client requests are served in the meantime.
@@ -69,14 +69,14 @@ pub struct ProtocolOutput {
 struct BackgroundWork {
     merge_pool: MergePool,
     completion_tx: mpsc::UnboundedSender<Event>,
-    /// Lets the watchdog time each step of the protocol. A step blocks only on the disk, so a step that hangs
-    /// indicates a hung disk.
+    /// Reports each step of the protocol to the watchdog, which measures how long the step takes. A step
+    /// blocks only on the disk, so a step that hangs indicates a hung disk.
     tracker: OperationTracker,
 }
 
 impl ProtocolDriver {
-    /// Runs the event loop until `stop` is cancelled or this node has left its cluster, then notifies the
-    /// peers.
+    /// Runs the event loop until `stop` is cancelled or this node has left its cluster, then tells the peers
+    /// that this node is stopping.
     ///
     /// # Errors
     /// Returns an error if the member's metadata cannot be saved, the transport has stopped, or a worker
@@ -287,6 +287,8 @@ impl Runtime for NodeRuntime<'_> {
         {
             tracer.record_when_durable(replica_span, &member.replica.flusher, out_frame.required_seq);
         }
+        // A frame for a peer without an address is dropped silently. A frame of invalid length can never be
+        // queued, so it is treated like a frame that finds the queue full.
         match transport.try_send(to, out_frame) {
             Ok(()) | Err(SendError::NoAddress | SendError::ShuttingDown) => Ok(()),
             Err(SendError::QueueFull | SendError::InvalidLength) => Err(QueueFull),

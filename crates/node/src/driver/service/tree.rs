@@ -1,7 +1,7 @@
 //! Inspects a range of tokens (key hashes) in the Merkle tree, and compares a range with a peer.
 //!
-//! Responses contain counts and keyed hashes, but never raw digests. A raw digest is the sum of the hashes of
-//! its entries, so a client that knew the digests could construct different data with the same root.
+//! Responses contain counts and keyed hashes, but never raw digests. The raw digest of a range is the sum of
+//! its entries' digests, so a client that knew the digests could construct different data with the same root.
 //!
 //! Each response is read from one snapshot. A response depends only on the entries and on how far garbage
 //! collection has advanced, not on the depth of this node's tree. For a range that is smaller than a leaf of
@@ -24,10 +24,11 @@ use super::to_service_error;
 use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
-/// The maximum number of concurrent range reads. The store allows only a few snapshots, and repair sessions
-/// need them too.
+/// The maximum number of concurrent range reads, which the `permits` semaphore enforces. The store allows
+/// only a few snapshots, and repair sessions need them too.
 pub const TREE_READS_MAX: usize = 2;
-/// A range with more entries than this is reported without its entries.
+/// A range with more entries than this is returned to a client without its entries. A comparison with a peer
+/// uses `LISTED_ENTRIES_MAX` instead.
 const CLIENT_LISTED_ENTRIES_MAX: u64 = 1_024;
 const HEX_DIGIT_BITS: u8 = 4;
 
@@ -154,7 +155,8 @@ fn convert_snapshot_error(error: &SnapshotError) -> ServiceError {
 /// The count and hash of the whole range, the same for each subrange, and the entries if they were listed.
 type HashedRange = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
 
-/// Replaces the digests in a summary with keyed hashes, which are safe to show to clients.
+/// Replaces the digests in a summary with keyed hashes, which are safe to show to clients. `root_hash`
+/// computes the keyed hash of any range, not only of the root.
 fn to_hashed_range(summary: RangeSummary, digest_key: &[u8; 32]) -> HashedRange {
     let to_tree_part =
         |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(digest_key) };
