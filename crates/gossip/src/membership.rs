@@ -5,7 +5,8 @@
 //! order in which they exchange memberships. A removed ID can never be added again. The membership keeps the
 //! ID's addition and removal records until [`Membership::collect_removed`] garbage-collects them. Members
 //! compare memberships by their *version*, [`Membership::member_set_hash`]. It is a hash because a counter
-//! would not distinguish two concurrent admissions (`Rule::MembershipVersionIsHash`).
+//! would not distinguish two concurrent admissions (`Rule::MembershipVersionIsHash`). A `Rule` is a safety
+//! rule that only the simulator can disable.
 //!
 //! The member that admits a node is called the node's *introducer*. An introducer enforces unique names only
 //! within its own membership, so two partitioned introducers can add different IDs under one name. Both nodes
@@ -14,9 +15,9 @@
 //! appends an ID prefix to both names.
 //!
 //! Membership is independent of liveness: a node that is down or leaving is still a member. A leaving member
-//! has a marker that stays until its removal. The marker is part of the version, so two members agree on
-//! which nodes are leaving before they exchange data. Otherwise two leaving nodes could hand their data over
-//! to each other and both exit (`Rule::NoHandOverToLeavingNode`).
+//! has a marker, which stays until the member is removed. The marker is part of the version, so two members
+//! agree on which nodes are leaving before they exchange data. Otherwise two leaving nodes could hand their
+//! data over to each other and both exit (`Rule::NoHandOverToLeavingNode`).
 
 mod delta;
 mod gc;

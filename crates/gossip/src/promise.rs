@@ -74,7 +74,7 @@ pub enum PromiseDecision {
     Rejected(PromiseRejection),
 }
 
-/// The reason why a member refuses a promise. In the messages, "it" is that member.
+/// The reason why a voter refuses a promise. In the messages, "it" is that voter.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PromiseRejection {
     /// The memberships differ. The evictor should retry after they have been merged.
@@ -83,13 +83,13 @@ pub enum PromiseRejection {
     /// The evictor or the target is not a member, or they are the same node.
     #[error("the evictor and the target are not two distinct members")]
     InvalidMembers,
-    /// The responder does not consider the target down, or is itself the target.
+    /// The voter does not consider the target down, or is itself the target.
     #[error("it does not consider the target to be down")]
     TargetNotDown,
-    /// The responder has promised to evict the evictor.
+    /// The voter has promised to evict the evictor.
     #[error("it has promised to remove the evictor")]
     EvictorBeingEvicted,
-    /// The responder has promised to support an eviction run by the target. A retry with a later stamp may
+    /// The voter has promised to support an eviction that the target started. A retry with a later stamp may
     /// succeed.
     #[error("it has promised to support an eviction by the target at {must_exceed}, and needs a later stamp")]
     StampTooOld { must_exceed: Hlc },

@@ -23,7 +23,8 @@ pub const DRILL_DURATION_MAX: Duration = Duration::from_secs(600);
 /// The maximum length of an access token's name.
 pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 63;
 
-/// The maximum number of read prefixes, and of write prefixes, per access token.
+/// The maximum number of key prefixes that an access token may read. The same limit applies to the prefixes
+/// that it may write.
 pub const ACCESS_TOKEN_PREFIXES_MAX: usize = 16;
 
 /// Operations on access tokens, on the data as a whole, and on the membership.
@@ -68,7 +69,7 @@ pub trait AdminService {
     fn export(&self, prefix: Vec<u8>) -> impl Future<Output = Result<ExportStream, ServiceError>> + Send;
 
     /// Imports exported values, and returns once they are durable. The import is idempotent, and replaces
-    /// existing values only if `restore` is set.
+    /// existing values only if [`ImportRequest::restore`] is set.
     ///
     /// # Errors
     /// May return any [`ServiceError`]. After [`ServiceError::Timeout`], [`ServiceError::WritesStopped`] or

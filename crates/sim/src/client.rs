@@ -4,9 +4,10 @@
 //! A client can write at any node, with or without a context token (a signed record of the writes to a key
 //! that the client has seen).
 //!
-//! A *dot* is the unique ID of a write. *Siblings* are the concurrent values of a key. The *plan* is the list
-//! of requests and faults for a simulation run. The *ledger* is the simulator's own record of all writes,
-//! against which it checks the nodes.
+//! A *dot* identifies a write in the replicated data. A *write ID* is only the simulator's serial number for
+//! a write request. *Siblings* are the concurrent values of a key. The *plan* is the list of requests and
+//! faults for a simulation run. The *ledger* is the simulator's own record of all writes, against which it
+//! checks the nodes.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -254,6 +255,7 @@ impl World {
 
     /// Deletes a key with request options.
     pub fn delete_with_options(&mut self, request: OpRequest<'_>) -> OpResult {
+        // Check that the node has not missed writes to the key that all other members had when it started.
         self.check_caught_up(request.host, request.key);
         self.coordinate_write(request, &WriteOp::Delete)
     }
@@ -285,6 +287,8 @@ impl World {
             Err(rejection) => return *rejection,
         };
         let entry = &updated.entry;
+        // The client knows the sibling that it has just put. It gets a token only if the entry has no other
+        // siblings.
         let own_sibling_count = usize::from(is_put);
         if self.retain_context_tokens_from_writes && should_issue_context_token(entry, own_sibling_count) {
             let sibling_dots = entry.siblings().iter().map(Sibling::dot).collect();
@@ -384,6 +388,8 @@ impl World {
         key: &Key,
         client_context: Option<&ClientContext>,
     ) -> Vec<Dot> {
+        // A write is ignored if it was never acknowledged and is expected to be lost. A delete has no
+        // `value_hash`.
         let has_no_live_value = |write: &LedgerWrite| {
             (write.acknowledged || !write.is_loss_expected)
                 && (write.value_hash.is_none() || self.ledger.is_expired(write))

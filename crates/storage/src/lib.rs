@@ -25,7 +25,7 @@
 //! | `buffer` | the write buffer in front of a disk engine |
 //! | `chunks` | the splitting of large values into chunks |
 //! | `flusher`, `sync_thread` | group commit, and background syncs of the engine's log |
-//! | `marker` | the flush counter that detects lost writes |
+//! | `marker` | a persisted count of flushes, which reveals lost writes |
 //! | `disk_engine`, `crash_cleanup` | opening an engine directory, and cleaning it up after a crash |
 //! | `recovery` | replacing a damaged engine directory |
 //! | `convert` | conversion from one engine to another |
@@ -36,7 +36,7 @@
 //! | `reserve` | disk space that is reserved for when the disk fills up |
 //! | `scrub` | the scheduling of background verification |
 //! | `quarantine`, `damaged_file` | files for operators to inspect |
-//! | `data_dir` | the data directory and its marker files |
+//! | `data_dir` | the data directory, and the files that record its location |
 //! | `small_file` | small files that are replaced atomically |
 
 mod buffer;

@@ -55,8 +55,8 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
     } else {
         Err(OpenError::Damaged(reason.into()))
     };
-    // This text describes the new directory in the `instead` field of the log line below. The runbook quotes
-    // that line.
+    // This description of the new directory is logged below, as the field `instead`. The runbook quotes that
+    // log line.
     let replacement_description = match recovery_result {
         Ok(()) => "what can be read of it",
         Err(OpenError::Damaged(_)) if options.allow_empty_replacement => {
@@ -97,8 +97,8 @@ pub(crate) fn prepare_staging_dir(dir: &Path) -> io::Result<PathBuf> {
     Ok(staging)
 }
 
-/// Replaces `dir` with `staging` and deletes the old directory. A crash leaves either the complete old
-/// directory or the complete new one.
+/// Completes a conversion: replaces `dir` with `staging` and deletes the old directory. A crash leaves either
+/// the complete old directory or the complete new one.
 pub(crate) fn install_staging_dir(dir: &Path, staging: &Path) -> io::Result<()> {
     let ready = path_with_suffix(dir, READY_SUFFIX)?;
     fs::rename(staging, &ready)?;
@@ -107,8 +107,8 @@ pub(crate) fn install_staging_dir(dir: &Path, staging: &Path) -> io::Result<()> 
     finish_replacement(dir)
 }
 
-/// Completes or rolls back a replacement, which a crash may have interrupted. If `dir` has already been moved
-/// away, the replacement is renamed to `dir`. Otherwise the replacement is deleted.
+/// Completes or rolls back the replacement of `dir`, which a crash may have interrupted. If `dir` has already
+/// been moved away, the new directory is renamed to `dir`. Otherwise the new directory is deleted.
 pub(crate) fn finish_replacement(dir: &Path) -> io::Result<()> {
     let ready = path_with_suffix(dir, READY_SUFFIX)?;
     if ready.is_dir() && !dir.exists() {

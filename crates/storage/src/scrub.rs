@@ -12,8 +12,8 @@ use crate::store::ScrubBatch;
 
 /// How often a pass starts. If a pass takes longer than this, the next pass starts immediately afterwards.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// The number of bytes to verify in one step. A step occupies a CPU for a few milliseconds, which may delay a
-/// client request.
+/// The number of bytes to verify in one step, which is one [`ScrubAction::Read`]. A step occupies a CPU for a
+/// few milliseconds, which may delay a client request.
 const BYTES_PER_STEP: u64 = 128 << 10;
 /// How often progress is saved during a pass.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -92,8 +92,8 @@ impl ScrubScheduler {
     pub fn next_action(&mut self, now_ms: u64) -> ScrubAction {
         let delay_ms = self.throttled_until_ms.saturating_sub(now_ms);
         // An implausibly long delay means that the clock was set back. Such a delay is ignored so that
-        // scrubbing does not stall. The longest plausible delay is that of 1,000 steps, or a minute if that
-        // is longer.
+        // scrubbing does not stall. A delay is plausible if it is at most a minute, or at most the time that
+        // 1,000 steps take at the rate limit.
         let delay_max_ms = self.throttle_delay_ms(BYTES_PER_STEP).saturating_mul(1_000).max(60_000);
         if (1..=delay_max_ms).contains(&delay_ms) {
             return ScrubAction::Sleep(Duration::from_millis(delay_ms));

@@ -131,8 +131,8 @@ impl Peer {
         Ok(())
     }
 
-    /// Closes the outbound connections and drops the queued frames. Frames queued later use the next
-    /// connection.
+    /// Closes both outbound connections (for frames and for RPCs) and drops the queued frames. Frames queued
+    /// later use the next connection.
     pub(super) fn close(&self, shared: &Shared, reason: DisconnectReason) {
         let mut state = lock(&self.state);
         // Discarding the frames increments the queue's *generation* number. A connection takes frames only
@@ -224,6 +224,7 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
             state.address.clone()
         };
         let dialing = dial(shared, &local_incarnation.identity, peer.id, &address, ConnectionPurpose::Frames);
+        // A node that is *isolated* has deliberately cut itself off from all peers, and must not dial.
         let attempt = tokio::select! {
             attempt = shared.isolation.run_unless_isolated(dialing) => attempt.unwrap_or(Err(DialError::Isolated)),
             () = peer.wait_until_connection_unneeded(shared) => break,

@@ -30,7 +30,8 @@ pub enum RuntimeError {
 /// If a method produces an [`Event`], the driver must deliver it to the core later, never during the call. A
 /// parameter named `op` is an operation ID. The resulting event carries the same ID.
 pub trait Runtime {
-    /// Blocks until no merge is in progress. An error is fatal to the node.
+    /// Blocks until every call of [`Runtime::merge`] has been applied to the store. An error is fatal to the
+    /// node.
     fn wait_for_merges(&mut self) -> Result<(), RuntimeError>;
     /// Merges entries into the store. See [`Action::Merge`] and [`store::merge`]. An error is fatal to the
     /// node.
@@ -79,11 +80,13 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
     match action {
         Action::Merge { op, entries, concurrent } => runtime.merge(op, entries, concurrent)?,
         Action::Quarantine { op, entries } => runtime.quarantine(op, &entries),
+        // Garbage collection has two stages. `AdvanceGc` marks old tombstones as collected, and `Purge` later
+        // deletes them from disk.
         Action::AdvanceGc { op, gc_bounds, rows_max } => {
-            runtime.run_store_step(|target| Some(store::advance_gc(target, op, gc_bounds, rows_max)))
+            runtime.run_store_step(|store| Some(store::advance_gc(store, op, gc_bounds, rows_max)))
         }
         Action::Purge { op, watermark, rows_max } => {
-            runtime.run_store_step(|target| Some(store::purge(target, op, watermark, rows_max)))
+            runtime.run_store_step(|store| Some(store::purge(store, op, watermark, rows_max)))
         }
         Action::Maintain => runtime.run_store_step(store::maintain),
         Action::AwaitDurable { op, seq } => runtime.await_durable(op, seq),

@@ -7,11 +7,13 @@
 //! - A *token* is a key's hash position. A range at depth `bits` holds the tokens that share a prefix of that
 //!   many bits.
 //! - The *frontier* is the list of unresolved ranges. Comparing digests removes the equal ranges from it.
+//!   Tokens that have not been compared at any depth are *unexplored*.
 //! - At the leaves, *fingerprints* (entry digests, usually truncated) identify the differing entries.
 //! - A *span* is the unresolved part of a range, and a *page* is one bounded read of the snapshot.
+//! - The *plan* sets the depths to compare, and which side sends the fingerprints.
 //!
 //! The other way to find differences is the sketch method, which sends the *cells* of a rateless IBLT. This
-//! file passes those messages to `sketch_exchange`.
+//! file passes the messages of that method to `sketch_exchange`.
 
 use super::message::{
     Blob, ChildRanges, Depth, DiffError, DiffMessage, HEADER_BYTES, MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX,
@@ -396,12 +398,12 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// Updates the method from the type of an incoming message. The responder's first message selects the
-    /// method.
+    /// Switches between the tree method and the sketch method, based on the type of an incoming message. The
+    /// responder's first message selects the method.
     ///
     /// Digests can arrive where cells are expected. This happens if the responder's store has grown, so that
-    /// its sketch now uses a larger prime field. The two sketches are then incompatible, and the responder
-    /// has fallen back to the tree method.
+    /// its sketch now computes its cells modulo a larger prime (its `field`). The two sketches are then
+    /// incompatible, and the responder has fallen back to the tree method.
     fn update_mode(&mut self, body: &MessageBody) -> Result<(), DiffError> {
         let is_cells = matches!(body, MessageBody::Cells { .. });
         let is_digests = matches!(body, MessageBody::Digests { .. });

@@ -1,7 +1,8 @@
 //! `mangrove status`: shows every member and whether all members hold the same data.
 //!
 //! The command fetches the membership from one node, the *queried node*, and then requests each member's own
-//! status directly. For a member that does not respond, it shows what the queried node last learned.
+//! status directly. For a member that does not respond, it shows what the queried node last learned about
+//! that member.
 
 mod fetch;
 mod gc_warning;

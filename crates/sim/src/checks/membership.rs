@@ -38,6 +38,7 @@ impl World {
         if became_validated {
             self.ledger.unvalidated_restored_nodes.remove(&current.node);
         }
+        // A restored node's watermark stops being stale once it matches or exceeds those on all other disks.
         let is_validated = current.stability.unvalidated_limit.is_none();
         if is_validated
             && current.stability.watermark >= self.stored_gc_bounds(current.cluster, Some(host)).watermark
@@ -60,9 +61,10 @@ impl World {
         // An *orphan* is a node whose introducer (the member that admitted it) was later removed. The other
         // members may have advanced the watermark without waiting for the orphan.
         //
-        // A node must have no resurrected values once it is validated or has caught up. The same holds for an
-        // orphan once it has learned the cluster's watermark. That has just happened if the previous metadata
-        // made the node an orphan at its new watermark.
+        // A node must have no resurrected values once it is validated or has caught up (no longer lacks
+        // data). The same holds for an orphan once it has learned the cluster's watermark. That has just
+        // happened if the node's previous state was that of an orphan, relative to the watermark that it has
+        // now.
         let orphan_learned_watermark = self.is_orphan(previous, current.stability.watermark);
         if became_validated || (current.caught_up && !previous.caught_up) || orphan_learned_watermark {
             self.check_no_resurrected_keys(host);
@@ -101,8 +103,9 @@ impl World {
             let is_new_removal =
                 previous.membership.contains(removed_node) && !previously_removed.contains(&removed_node);
             // Removing a *late addition* needs no promises either (`Rule::RemoveLateAdditions`). An addition
-            // is late if the node has only just learned that its time is at or below the watermark. That
-            // member's writes could be mistaken for superseded writes, so the node removes it immediately.
+            // is late if the node learns of it only after the watermark has passed the time of the addition.
+            // The added member's writes could be mistaken for superseded writes, so the node removes that
+            // member immediately.
             let is_added_below_watermark = |meta: &Meta| {
                 let addition = meta.membership.addition(removed_node);
                 addition.is_some_and(|addition| addition.added_at <= current.stability.watermark)

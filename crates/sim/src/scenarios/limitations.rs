@@ -1,7 +1,9 @@
 //! Tests that demonstrate the known limitations listed in `docs/internals/forgetting.md`.
 //!
-//! The *watermark* is the time up to which every member has every write. These tests show cases in which it
-//! passes a write that some members lack. `h(n)` is host n, and `put_acked(host, n, ..)` writes key n.
+//! The *watermark* is the time up to which every member has every write. These tests show cases in which the
+//! watermark advances past a write that some members lack. `h(n)` is host n, and `put_acked(host, n, ..)`
+//! writes key n. `last_write_time(host, n)` is the timestamp of key n on that host, or zero if the host lacks
+//! the key.
 
 use std::time::Duration;
 
@@ -47,7 +49,7 @@ fn restored_members_remove_newer_member_after_one_minute_of_silence() {
     world.run_for(secs(60)).unwrap();
     // Hosts 1 and 2 do not know host 3, although their watermark has passed the time at which it joined. They
     // therefore treat it as removed. Before the restore, host 3 had verified that it was in sync with them.
-    // It therefore wrongly assumes that they still have its write.
+    // Host 3 therefore wrongly assumes that they still have its write.
     let third_member = world.hosts.get(&h(3)).and_then(|host| host.member()).unwrap();
     assert_eq!(
         third_member.status.as_ref().map(|status| status.serving.clone()),

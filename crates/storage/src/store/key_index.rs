@@ -2,10 +2,10 @@
 //! index after a crash.
 //!
 //! A repair session delivers keys in the order of their tokens (hash positions). The index is sorted by key,
-//! so these inserts are random, and writing an index row costs as much as writing its record. When the store
-//! merges many entries from a peer, it therefore defers the index rows: it buffers their keys in memory, and
-//! later writes them in key order. Listings also read this buffer. Flushes do not wait for deferred keys,
-//! because the next start can rebuild them from the records.
+//! so these inserts are random, and writing an index row costs as much as writing the key's record (its
+//! stored entry). When the store merges many entries from a peer, it therefore defers the index rows: it
+//! buffers their keys in memory, and later writes them in key order. Listings also read this buffer. Flushes
+//! do not wait for deferred keys, because the next start can rebuild them from the records.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -132,8 +132,8 @@ impl Store {
         let keys = self.deferred_index_keys.next_batch();
         let mut batch = Batch::with_capacity(keys.len() + 1);
         if let Some(checksum) = &mut state.checksum {
-            // Each batch starts with a checkpoint, which lists how its writes change the checksum over all
-            // records. This batch changes no records, so the list is empty.
+            // The store keeps a checksum over all records. Each batch starts with a checkpoint that lists the
+            // batch's changes to that checksum. This batch changes no records, so the list is empty.
             checksum.write_checkpoint(&mut batch, std::iter::empty());
         }
         for index_key in &keys {

@@ -139,7 +139,8 @@ impl Store {
         if self.stop_reason().is_some() {
             return Ok(true);
         }
-        // An expired value stays in the key index until it is removed.
+        // A key stays in the key index until its expired values are removed. The expiry index shows whether
+        // any such values exist.
         Ok(!self.read_index_rows(Space::Expiry, Bound::Unbounded, now, 1)?.is_empty())
     }
 

@@ -53,8 +53,8 @@ pub struct OpenReport {
 pub enum GapStatus {
     /// The gap has not been handled, and the store rejects writes.
     Detected,
-    /// [`super::Store::open_with_recovery`] has reported the loss, and the store continues with the remaining
-    /// records.
+    /// [`super::Store::open_with_recovery`] has reported the loss to its caller, and the store continues with
+    /// the remaining records.
     Reported,
 }
 

@@ -199,7 +199,8 @@ async fn disconnects_peer_that_sends_invalid_response() {
     let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
     a.transport.set_peer_address(NodeId(2), &listener.local_addr().unwrap().to_string());
     a.send(2, "x");
-    // Respond with an oversized length, a frame without a header, a truncated length and nothing at all.
+    // Answer four dials in turn: with an oversized length, with a frame that has no header, with a truncated
+    // length, and with no bytes.
     for bytes in [&[0xff; 100][..], &[0, 0, 0, 2, 1, 2], &[0, 0, 1], &[]] {
         let (stream, _) = listener.accept().await.unwrap();
         RawPeer(stream).send_bytes(bytes).await;

@@ -7,8 +7,9 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// Responds with the caller's ID and the request. Closes the connection if the request is `end` or the caller
-/// is node 9, which plays a non-member.
+/// Responds with the caller's ID and the request. `Seq(0)` means that the response need not wait for any
+/// write to become durable. The handler closes the connection if the request is `end` or the caller is node
+/// 9, which plays a non-member.
 pub(super) fn echo(from: NodeId, request: &[u8]) -> Option<(Bytes, Seq)> {
     let response = format!("{} {}", from.0, String::from_utf8_lossy(request));
     (from != NodeId(9) && request != b"end").then(|| (response.into(), Seq(0)))
@@ -40,6 +41,7 @@ pub(super) async fn wait_for_rpc_disconnect(caller: &TestNode, peer: u64) -> boo
     timeout(TEST_TIMEOUT, disconnected).await.is_ok()
 }
 
+/// Waits for the response, even after a notice that it is late (`Pending`). Returns `None` if the RPC fails.
 pub(super) async fn await_response(receiver: oneshot::Receiver<RpcReply>) -> Option<Bytes> {
     match timeout(TEST_TIMEOUT, receiver).await.expect("the RPC neither completed nor failed") {
         Ok(RpcReply::Response(response)) => Some(response),
@@ -126,6 +128,7 @@ async fn disconnect_fails_pending_requests_and_client_reconnects() {
     let _ = call(&a, "lost").await;
     assert_eq!(call(&a, "restarted").await.unwrap(), "1 restarted");
     b.add_peer(1, &a);
+    // Isolating `b` cuts it off from all peers, in both directions.
     b.transport.isolate(Some(TEST_TIMEOUT));
     assert!(b.transport.send_rpc(NodeId(1), "?".into()).is_none());
     assert!(wait_for_rpc_disconnect(&a, 2).await);

@@ -2,7 +2,8 @@
 //!
 //! In a catch-up, a node fetches the writes that it missed while it was down. In a refill, a node has lost
 //! its disk and fetches all data. The names and units of the results are stable identifiers in the `--json`
-//! output. In them, a "row" is a transferred key, and "a second" means "per second".
+//! output. In them, "row" means a transferred key (unlike in `ResultRow`, a line of the report), and "a
+//! second" means "per second".
 
 use std::sync::Arc;
 use std::time::Duration;

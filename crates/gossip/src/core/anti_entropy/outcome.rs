@@ -1,4 +1,5 @@
 //! Handles the end of an anti-entropy session: records that the peer is in sync, or retries, or backs off.
+//! The outcome `Identical` means that both sides ended up in sync, whether or not a repair was needed.
 //!
 //! Sessions also carry the inputs of tombstone garbage collection (GC):
 //!
@@ -37,6 +38,7 @@ impl Core {
         session.release_snapshot(env.store);
         self.node.status_dirty = true;
         let (peer, counters) = (session.peer(), session.counters());
+        // An obsolete sibling is a value that was replaced or deleted long ago, and was therefore rejected.
         self.node.counters.resurrections_blocked += counters.obsolete_siblings;
         // Resend this session's publications, unless the outcome shows that the peer received them.
         if !matches!(
@@ -104,7 +106,8 @@ impl Core {
                 }
                 self.handle_verified_in_sync(session, env);
             }
-            // More keys differ than one session can handle, so another session follows immediately.
+            // More keys differ than one session can handle, so another session follows immediately ("going
+            // on" in the message, which the docs quote).
             SessionOutcome::Partial => {
                 tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired in part, going on");
                 self.repair.schedule_session(peer, env.now.mono);
@@ -185,6 +188,7 @@ impl Core {
         let membership_changed = self.merge_membership(membership, env);
         self.node.send_membership(peer);
         // One exchange should make the memberships equal. If it does not, the delay prevents a busy loop.
+        // `first_retry_delay` returns a short delay for the first retry, and `None` for later ones.
         let delay = match (membership_changed, self.peers.is_large_cluster()) {
             (true, false) => Duration::ZERO,
             (false, false) => self

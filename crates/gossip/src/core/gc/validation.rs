@@ -2,7 +2,7 @@
 //!
 //! After a start, a node is *unvalidated*, because its disk may be a restored backup. An anti-entropy session
 //! with a validated member validates the node. A node that is found to lack data is *behind*, and rejects
-//! clients until a session has repaired it. Otherwise the node is *caught up*.
+//! clients until a session has repaired it. Otherwise the node is *caught up*, or *up to date*.
 //!
 //! The *watermark* is the time up to which every member has every write. A node's *summary vector* has one
 //! *component* per member: the time up to which the node has that member's data. Each node periodically
@@ -165,7 +165,7 @@ impl GarbageCollector {
     /// * At least one peer is live, and every live peer has reported that it is behind.
     /// * No member that is down is known to be up to date.
     ///
-    /// A session counts only if it completed while all members were behind.
+    /// A member leaves the result once a session with it has completed while all members were behind.
     pub(super) fn members_left_to_sync_with(&self, node: &LocalNode, peers: &Peers) -> Vec<NodeId> {
         if node.meta.caught_up {
             return Vec::new();
@@ -180,7 +180,7 @@ impl GarbageCollector {
             .filter(|id| whole_cluster_may_be_behind && !self.synced_while_all_behind.contains(id));
         let awaited: Vec<NodeId> = awaited.collect();
         let down: Vec<NodeId> = awaited.iter().copied().filter(|id| is_down(*id)).collect();
-        // If any awaited members are down, report only those, because they delay the sessions with the rest.
+        // If any awaited members are down, report only those. The recovery cannot finish until they return.
         if down.is_empty() { awaited } else { down }
     }
 
@@ -249,7 +249,8 @@ impl GarbageCollector {
         repair: &mut RepairScheduler,
         env: Env<'_>,
     ) {
-        // A vector from another membership version may refer to incarnations that have ended.
+        // `membership_version` also changes whenever a member restarts. A vector from another version may
+        // therefore refer to incarnations that have ended.
         let peer_vector = session.peer_vector().filter(|_| uses_current_membership(session, node));
         if let Some(peer_vector) = peer_vector {
             node.meta.stability.vector.merge(peer_vector, &node.meta.membership);
@@ -312,6 +313,8 @@ impl GarbageCollector {
             repair.set_behind(!is_caught_up);
         }
         if is_caught_up && !was_caught_up {
+            // Catching up may have brought in collected tombstones. Give them the full grace period before
+            // they are purged (deleted from disk).
             self.restart_purge_grace(now);
             self.recovered_from_all_behind = std::mem::take(&mut self.saw_all_behind);
             if self.recovered_from_all_behind {

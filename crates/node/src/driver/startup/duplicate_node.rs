@@ -1,5 +1,5 @@
 //! Detects a second process with this node's identity, for example from a copied data directory or a cloned
-//! machine. One of the two processes exits.
+//! machine. A member reports such a duplicate by refusing its connection, and the refused process exits.
 
 use std::sync::Arc;
 use std::time::Duration;
