@@ -84,11 +84,11 @@ fn hash_members(
 }
 
 fn hash_incarnations(
-    membership_version: MembershipVersion,
+    member_set_hash: MembershipVersion,
     contacts: &BTreeMap<NodeId, ContactRecord>,
 ) -> MembershipVersion {
     let mut hasher = Hasher::new_derive_key("mangrove roster lives 1");
-    hasher.update(&membership_version.0);
+    hasher.update(&member_set_hash.0);
     for (id, contact) in contacts {
         hash_u64(&mut hasher, id.0);
         hash_time(&mut hasher, contact.stamp);

@@ -143,14 +143,14 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
             }
         }
         Some(_) => {
-            let stale_members = members_with_stale_root(view, now_ms);
-            let (title, later_writes_sentence) = if stale_members.is_empty() {
+            let uncompared = members_not_recently_compared(view, now_ms);
+            let (title, later_writes_sentence) = if uncompared.is_empty() {
                 (format!("The members have differed for {elapsed}."), describe_lagging_members(view))
             } else {
-                let verb = if stale_members.len() == 1 { "has" } else { "have" };
+                let verb = if uncompared.len() == 1 { "has" } else { "have" };
                 let no_sessions_sentence = "Heartbeats arrive, but no repair session completes. Later writes may be missing on either side.";
                 (
-                    format!("{} {verb} not been compared for {elapsed}.", join_names(&stale_members)),
+                    format!("{} {verb} not been compared for {elapsed}.", join_names(&uncompared)),
                     no_sessions_sentence.to_owned(),
                 )
             };
@@ -168,7 +168,7 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
 ///
 /// Returns an empty list if a member that accepts connections has a different root, because the members are
 /// then known to differ.
-fn members_with_stale_root(view: &ClusterView, now_ms: u64) -> Vec<&str> {
+fn members_not_recently_compared(view: &ClusterView, now_ms: u64) -> Vec<&str> {
     let member_count = view.members.len();
     let Some(local) = view.own() else { return Vec::new() };
     if view.members.iter().any(|member| member.root != local.root && member.refused.is_none()) {

@@ -142,7 +142,7 @@ impl GarbageCollector {
             || !timer.has_published_all_changes()
             || is_idle_publication_due
             || is_large_cluster
-            || can_publication_unblock_gc(node, peers, env)
+            || is_publication_needed_for_progress(node, peers, env)
         {
             return self.start_publication(node, peers, repair, env);
         }
@@ -157,7 +157,7 @@ impl GarbageCollector {
 /// Returns whether a publication now could let GC make progress, or help this node to catch up or become
 /// validated. Also returns true while the last publication is far ahead of the wall clock, because the hybrid
 /// logical clock then needs publications to advance.
-fn can_publication_unblock_gc(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
+fn is_publication_needed_for_progress(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     let stability = &node.meta.stability;
     let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
     let now_ms = env.clock.expiry_time(stability.horizon, env.now, node.config.rules).now_ms;
