@@ -11,6 +11,8 @@
 //!
 //! The rules use these terms (see `docs/internals/forgetting.md`):
 //!
+//! - A *rumor* is a write that is spread by gossip. A *session* is an anti-entropy exchange between two
+//!   nodes.
 //! - The *watermark* is the time up to which every member has every write. Tombstones at or below it are
 //!   *collected* (removed from the Merkle tree), and later *purged* (removed from disk).
 //! - The *expiry horizon* is the time up to which expired values are removed.
@@ -25,8 +27,6 @@
 //! - A *reconfiguration* is a membership change.
 //! - A node *claims* data if its summary vector covers that data. Its *own component* is the vector's time
 //!   for the node itself.
-//! - A *rumor* is a write that is spread by gossip. A *session* is an anti-entropy exchange between two
-//!   nodes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -103,7 +103,8 @@ rules! {
     /// A removed member may have accepted a delete that only some members have seen. The watermark could
     /// otherwise jump past that delete, and the remaining members would resurrect the value.
     ResyncAfterReconfiguration(H13) = "after a membership change, the watermark advances only once all members have synchronized again",
-    /// A node that left immediately would take its unreplicated writes with it.
+    /// A node that left immediately would take its unreplicated writes with it. It must first *hand over*
+    /// those writes to another member.
     HandOverBeforeLeaving(H14) = "a node leaves only after completing a session that started after its last write",
     /// Two partitioned members could otherwise evict each other, and the merged membership would contain
     /// neither. A *promise* is a persisted vote for an eviction.
@@ -118,7 +119,8 @@ rules! {
     SkewNeverRejectsData(H19) = "a skewed timestamp does not advance other clocks, but its data is always accepted",
     /// One fast clock could otherwise remove unexpired values from the whole cluster.
     HorizonByMajority(H20) = "expired values are removed by a horizon that a majority has reached, not by a single clock",
-    /// Members with different digest keys would never have equal roots, even with identical data.
+    /// The *digest key* is the secret for hashing entries. Members with different digest keys would never
+    /// have equal Merkle roots, even with identical data.
     DigestKeyFromCluster(H21) = "the founder generates the digest key, joining nodes receive it, and it never changes",
     /// A node that has just joined would otherwise report existing keys as missing.
     BehindNodeRejectsClients(H22) = "a node that is behind does not serve clients",

@@ -4,7 +4,8 @@
 //! and tokens that were issued for another key or cluster.
 //!
 //! A *dot* is the unique ID of a write: a writer ID and a timestamp. An entry's *causal context* is the set
-//! of dots that the entry has seen. Its *siblings* are its concurrent values.
+//! of dots that the entry has seen. It includes all dots up to a timestamp called the *floor*. An entry's
+//! *siblings* are its concurrent values.
 //!
 //! A token is the unpadded base64url encoding of the following fields (sizes in bytes):
 //!
@@ -24,13 +25,13 @@ use crate::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling
 
 /// The writes to a key that a client has seen.
 ///
-/// A causal context has a *floor*: a timestamp up to which the writes of all writers count as seen. The floor
-/// comes from the GC *watermark*, the time up to which every member has every write.
+/// All writes up to the context's floor count as seen. The floor comes from the GC *watermark*, the time up
+/// to which every member has every write.
 ///
 /// A floor is valid only for the set of members for which it was computed. A node that is unaware of its own
 /// removal may accept writes below the floor, and no member has seen those writes. A client context therefore
-/// records the hash of that membership. It also lists the dots of the returned siblings at or below the
-/// floor, so that a write can replace those siblings without relying on the floor.
+/// records the hash of the membership for which its floor is valid. It also lists the dots of the returned
+/// siblings at or below the floor, so that a write can replace those siblings without relying on the floor.
 ///
 /// Finally, a client context records the entry's maximum expiry. A fully expired entry is removed from all
 /// disks. A node that lacks the entry needs this expiry to tell whether the entry has expired or has not
@@ -169,7 +170,7 @@ pub enum ContextTokenError {
 pub struct ContextTokenKey([u8; 32]);
 
 impl ContextTokenKey {
-    /// Derives the MAC key from the cluster's digest key.
+    /// Derives the MAC key from the cluster's digest key (the secret for hashing entries).
     pub fn derive(digest_key: &DigestKey) -> Self {
         Self(blake3::derive_key("mangrove 2026 context token mac v1", &digest_key.0))
     }

@@ -68,6 +68,7 @@ impl World {
     /// Queues an event for the host's core. The event is delivered after the current one, at the same
     /// simulated time.
     pub(crate) fn schedule_core_event(&mut self, host: HostId, event: Event) {
+        // The event is dropped if the host's epoch changes first, for example because the node restarts.
         let (now, epoch) = (self.now, self.epoch_of(host));
         self.event_queue.push(now, SimEvent::CoreEvent { host, epoch, event: Box::new(event) });
     }

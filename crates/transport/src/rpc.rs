@@ -6,8 +6,7 @@
 //! slower.
 //!
 //! RPCs are only an optimization. If no connection exists or a request gets no response, the caller sends the
-//! request as an ordinary frame (a gossip protocol message) instead. Connections are dialed on demand and
-//! closed when idle.
+//! request as an ordinary gossip message instead. Connections are dialed on demand and closed when idle.
 //!
 //! RPCs are read-only, so their order relative to protocol events does not matter. If the responses show that
 //! members hold different data, the gossip protocol merges and repairs that data.
@@ -48,7 +47,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a request has waited this long, the caller receives `RpcReply::Pending`. One timer with this period
 /// checks all requests, because a timer per request would cost as much as the request itself.
 const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_millis(15);
-/// After a dial starts, no other dial to the same peer starts for this long, unless the first one completes.
+/// How long an unfinished dial prevents another dial to the same peer.
 const REDIAL_DELAY: Duration = Duration::from_secs(5);
 
 /// The first result of an RPC: either the response, or a notice that the response is late.
@@ -173,8 +172,8 @@ async fn run_client(
                     in_flight.push_back((now, ReplySender::Initial(reply), permit));
                     bytes
                 }).collect();
-                // The write timeout is short, because callers can fall back to frames if the connection is
-                // congested.
+                // The write timeout is short, because callers can fall back to gossip messages if the
+                // connection is congested.
                 if write_frames(&mut writer, &frames, &mut buffer, SLOW_REQUEST_THRESHOLD).await.is_err() {
                     return DisconnectReason::WriteTimeout;
                 }

@@ -1,4 +1,4 @@
-//! The hashes by which members compare their memberships.
+//! The hashes, called *versions*, by which members compare their memberships.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,9 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Addition, ContactRecord, Membership, Removal};
 
-/// A hash of part of a membership. Unless stated otherwise, it is the [`Membership::member_set_hash`], which
-/// covers the added, removed and leaving nodes. The hashes that cover contact records (the members'
-/// addresses) use the same type.
+/// A hash of part of a membership. Depending on the method that computed it, the hash covers the member set
+/// (the added, removed and leaving nodes), the contact records (the members' addresses), or parts of both.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct MembershipVersion(pub [u8; 16]);
 

@@ -115,7 +115,7 @@ impl SessionReporter {
     /// Returns the report as of `now`.
     ///
     /// The remaining time is computed from `remaining_entries`. If that is `None`, the estimated number of
-    /// differing keys minus `exchanged_entries` is used instead. If this difference is not positive, the
+    /// differing keys minus `exchanged_entries` is used instead. If the result is not positive, the
     /// report omits the remaining time.
     pub fn build_report(
         &self,

@@ -4,12 +4,12 @@
 //! data. Nodes gossip the publications of all members when they open anti-entropy sessions. From the
 //! publications, each node computes the *watermark*, the time up to which every member has every write.
 //!
-//! A *reconfiguration* is a membership change or a member's restart. Each member records the time at which it
-//! learned of the reconfiguration, by its own clock. A vector *covers* that member's reconfiguration if the
-//! vector's component for the member has reached the recorded time.
+//! A *reconfiguration* is a membership change or a member's restart. A member's *reconfiguration time* is the
+//! time, by its own clock, at which it learned of the latest reconfiguration. A vector *covers* a member's
+//! reconfiguration time if the vector's component for that member has reached it.
 //!
 //! The watermark needs only two facts about a vector: its minimum component, and whether it covers each
-//! member's last reconfiguration.
+//! member's reconfiguration time.
 //!
 //! Gossiping only these facts keeps a node's state linear in the member count instead of quadratic. A node
 //! sends its whole vector only to the peer of a session.
@@ -31,7 +31,7 @@ pub struct Publication {
     /// has all of its own writes up to this time. A later publication replaces an earlier one.
     pub published_at: Hlc,
     pub membership_version: MembershipVersion,
-    /// The time of the publisher's last reconfiguration, by its own clock.
+    /// The time at which the publisher learned of the latest reconfiguration, by its own clock.
     pub reconfigured_at: Hlc,
     /// Whether the publisher's disk might be a restored backup. This is true from the publisher's start until
     /// a session rules that out.
@@ -101,6 +101,7 @@ impl ReconfigurationHash {
     pub fn from_times(
         reconfiguration_times: impl IntoIterator<Item = (NodeId, Option<Hlc>)>,
     ) -> Option<Self> {
+        // The domain string must not change. In it, "adoptions" means reconfigurations.
         let mut hasher = Hasher::new_derive_key("mangrove adoptions 1");
         for (member, time) in reconfiguration_times {
             hasher.update(&member.0.to_be_bytes());

@@ -1,7 +1,7 @@
 //! The summary at the top of the overview: whether the members are in sync, since when, and which repair is
 //! running.
 //!
-//! Some fields of the views have the names of the JSON API:
+//! Some fields of `ClusterView` and `MemberView` have their names from the JSON API:
 //!
 //! | field | meaning |
 //! |---|---|
@@ -46,7 +46,7 @@ pub(super) struct StatusSummary {
     pub detail: Vec<String>,
 }
 
-/// Returns the severity of a sample from the history.
+/// Returns the severity of a sample from the node's status history.
 pub(super) fn sample_severity(
     member_count: usize,
     unreachable_count: usize,

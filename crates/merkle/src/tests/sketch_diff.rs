@@ -122,7 +122,7 @@ fn retry_with_full_digests_finds_difference_that_sketch_misses() {
     let mut a = build_store((0..1_000).map(|n| (n, 0)), 1_000);
     let mut b = a.clone();
     let (token, key, old) = a.entries[500].clone();
-    // The sketch uses only the top bits of the digest's lower half, so it cannot see this change.
+    // Flip a bit in the digest's upper half, which the sketch does not use.
     let new = old ^ 1 << 127;
     a.entries[500] = (token, key.clone(), old);
     b.entries[500] = (token, key, new);

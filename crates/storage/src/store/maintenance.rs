@@ -48,6 +48,7 @@ impl Store {
         if !self.has_deferred_index_keys() {
             return self.resize_tree_step(&mut state, RESIZE_ENTRIES_PER_STEP);
         }
+        // If the disk is not keeping up, a write would block, so leave the updates to a later step.
         if self.has_write_capacity() {
             self.write_deferred_index_keys(&mut state)?;
         }

@@ -96,7 +96,7 @@ impl GarbageCollector {
     /// If GC is disabled, the node may still have a watermark from when GC was enabled. A peer that lacks
     /// data needs a publication from this node to catch up to that watermark. The node therefore publishes
     /// once after each restart or membership change. It publishes again once it is *validated*, which means
-    /// that a session has shown that its disk is not a restored backup.
+    /// that an anti-entropy session has shown that its disk is not a restored backup.
     pub(super) fn publish_deadline(&self, node: &LocalNode) -> Option<Duration> {
         let stability = &node.meta.stability;
         let is_publication_current = || {

@@ -3,8 +3,8 @@
 //! The node polls the files every second. It does not reload them on SIGHUP, because closing a terminal also
 //! sends that signal.
 //!
-//! A poll may see a partially written file. For example, during `cat old new > secret` the file briefly
-//! contains only one of the two secrets. A change therefore takes effect only once two consecutive reads
+//! A poll may see a partially written file. For example, while `cat old new > secret` rotates a secret, the
+//! file briefly contains only the old one. A change therefore takes effect only once two consecutive reads
 //! agree, which also avoids loading a new certificate together with the old key.
 
 use std::time::Duration;

@@ -184,6 +184,7 @@ impl WatchReader {
     fn read_change_log(&mut self, replica: &Replica) {
         let watches = Arc::clone(&self.watches);
         let registry = watches.lock_for_subscribing(&replica.store);
+        // An empty result must not arm the store's change callback, which only the dispatcher uses.
         let notify_if_empty = false;
         let Some(changes) = replica.store.changes_after(self.position, REPLAY_BATCH_MAX, notify_if_empty)
         else {
@@ -271,8 +272,8 @@ const READS_PER_YIELD: usize = 32;
 /// With `--durability interval`, how long changes accumulate before the dispatcher requests a flush. Events
 /// are delivered only once their values are durable.
 const FLUSH_DELAY: Duration = Duration::from_millis(50);
-/// Once the events that include values exceed this total size, the dispatcher delivers them without waiting
-/// for the rest of the batch.
+/// Once the rendered events exceed this total size, the dispatcher delivers them without waiting for the rest
+/// of the batch. Only events that include values count towards the size.
 const DISPATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The message for clients whose watches are disconnected. It omits the cause, which may contain keys that
@@ -288,7 +289,8 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// Spawns the dispatcher and the expiry task, which run until the node shuts down or the replica is dropped.
+/// Spawns the dispatcher, and the task that notifies watches of expired values. Both run until the node shuts
+/// down (`draining` is cancelled) or the replica is dropped.
 pub fn spawn_dispatcher(replica: &Arc<Replica>, draining: CancellationToken) {
     let notify = Arc::clone(&replica.watches.dispatcher_wakeup);
     replica.store.on_change(Box::new(move || notify.notify_one()));
