@@ -1,8 +1,8 @@
 //! The middleware around every handler.
 //!
 //! `handle_request` records tracing spans, metrics and logs, catches panics, and turns errors into problem
-//! documents (RFC 9457). It calls `admit`, which checks size limits, the host name, the concurrency limit and
-//! the access token, and writes the audit log.
+//! documents (RFC 9457). `admit_and_run` checks size limits, the host name, the concurrency limit and the
+//! access token. It then runs the handler and writes the audit log.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -63,7 +63,7 @@ pub(crate) async fn handle_request<S: Service>(
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let client_ip = request_info.client_addr.map(|addr| addr.ip());
     let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, client_ip));
-    let result = AssertUnwindSafe(admit(&app, route, parts, &mut body, handler)).catch_unwind().await;
+    let result = AssertUnwindSafe(admit_and_run(&app, route, parts, &mut body, handler)).catch_unwind().await;
     let result = result.unwrap_or_else(|panic| Err(Problem::internal(panic_message(panic.as_ref()))));
     let mut response = result.unwrap_or_else(|problem| {
         // If the connection closes with unread request bytes, the client may never receive the error
@@ -118,7 +118,7 @@ impl<S: Sync> FromRequestParts<S> for AdmittedRequest {
 
 /// Runs the admission checks and then the handler. A request that fails a check is rejected before its body
 /// is read.
-async fn admit<S: Service>(
+async fn admit_and_run<S: Service>(
     app: &App<S>,
     route: Route,
     mut parts: Parts,
