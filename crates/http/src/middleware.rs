@@ -128,6 +128,7 @@ async fn admit_and_run<S: Service>(
     ClientInfo::check_connection_limit(&parts)?;
     check_head_size(&parts)?;
     check_single_host_header(&parts)?;
+    // Health probes skip this check, because load balancers use arbitrary host names.
     if route.auth != AuthRequirement::Probe {
         app.options.allowed_hosts.check(&parts)?;
     }

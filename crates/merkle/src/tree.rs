@@ -277,8 +277,8 @@ impl Tree {
     /// Starts to halve the number of leaves. Does nothing if a resize is in progress or the tree has its
     /// minimum size.
     ///
-    /// A snapshot reads the live tree and needs the old, finer leaves. Run the last step of a shrink only
-    /// when no snapshot is open.
+    /// Run the last step of a shrink only when no snapshot of the tree is open. A snapshot is not a copy, so
+    /// it still reads this tree's old, finer leaves.
     pub fn start_shrinking(&mut self) {
         if self.resize.is_none() && self.leaf_bits() > LEAF_BITS_MIN {
             let leaf_bits = self.leaf_bits() - 1;

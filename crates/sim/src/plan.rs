@@ -2,6 +2,9 @@
 //!
 //! The whole plan is fixed before the run starts. When a failing run is shrunk to a minimal case, one fault
 //! can therefore be removed without changing anything else.
+//!
+//! A *context token* records which writes to a key a client has seen. A write that carries the token replaces
+//! those writes.
 
 mod options;
 
@@ -29,7 +32,7 @@ const BULK_KEYS_START: u16 = 100;
 /// The options for generating a random plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanOptions {
-    /// The safety rules that are enabled.
+    /// The protocol's safety rules that are enabled. A test can disable one to show that it is needed.
     pub rules: Rules,
     /// Whether tombstones are garbage-collected, as they are by default. The plan restores disks from backups
     /// only if this is set. Without garbage collection, a node cannot detect that its backup is old.

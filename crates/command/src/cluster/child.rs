@@ -29,8 +29,8 @@ enum StopMethod {
 }
 
 impl NodeCommand {
-    /// Runs `mangrove serve`, which stops gracefully when its stdin closes. Stdin is a pipe from the parent,
-    /// so the node also stops if the parent is killed.
+    /// Builds the command for `mangrove serve`, which stops gracefully when its stdin closes. Stdin is a pipe
+    /// from the parent, so the node also stops if the parent is killed.
     pub fn mangrove(program: &Path, arguments: &[OsString]) -> Self {
         let mut command = Command::new(program);
         command.args(arguments).arg("--stop-with-stdin").stdin(Stdio::piped());
@@ -40,9 +40,9 @@ impl NodeCommand {
         Self { command, stop_method: StopMethod::CloseStdin }
     }
 
-    /// Runs a server other than Mangrove, using the program and arguments of `server`. The server must stop
-    /// gracefully on SIGTERM. The `setpriv` wrapper makes the kernel kill the server when the spawning
-    /// thread exits, even if the parent crashes.
+    /// Builds the command for a server other than Mangrove, from the program and arguments of `server`. The
+    /// server must stop gracefully on SIGTERM. The `setpriv` wrapper makes the kernel kill the server when
+    /// the spawning thread exits, even if the parent crashes.
     pub fn server(server: &std::process::Command) -> Self {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]).arg(server.get_program()).args(server.get_args());

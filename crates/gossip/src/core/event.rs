@@ -37,7 +37,7 @@ pub enum Event {
         /// The contents of the datagram.
         bytes: Bytes,
     },
-    /// A frame has arrived.
+    /// A frame (a protocol message on a connection) has arrived.
     Frame {
         /// The sender.
         from: NodeId,
@@ -151,8 +151,8 @@ pub enum Event {
     },
     /// A client write must be replicated to a quorum. The core responds on success or timeout.
     QuorumWrite(Box<QuorumWrite>),
-    /// A client requests a quorum read, or a read that includes the writes in its context token. The core
-    /// responds on success or timeout.
+    /// A client requests a quorum read, or a read that must reflect the writes that it has already seen. The
+    /// core responds on success or timeout.
     QuorumRead(Box<QuorumRead>),
     /// An operator requests another member's summary of a range of key hashes. If that member does not
     /// respond, the core never responds either, so the caller needs its own timeout.

@@ -257,6 +257,7 @@ fn gc_replaces_removed_ids_with_a_cutoff_time() {
     for id in [2, 3, 5] {
         membership.remove(NodeId(id), Removal { removed_at: at(60), removed_by: NodeId(1) }).unwrap();
     }
+    // The result is the number of IDs collectable up to the given time, and the lowest cutoff for them all.
     assert_eq!(membership.collectable_count_and_cutoff(at(59)), (0, at(0)));
     assert_eq!(membership.collectable_count_and_cutoff(at(70)), (3, at(60)));
     membership.collect_removed(at(60), NodeId(1));

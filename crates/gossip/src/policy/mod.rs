@@ -1,12 +1,12 @@
-//! Logic shared by the real node and the simulator. These are the two *drivers* of the *core*, the protocol
-//! state machine in [`crate::core`]. A driver passes events to the core and executes the actions that the
-//! core returns. Like the core, this module uses no clock or socket.
+//! Logic shared by the two *drivers*: the real node and the simulator. A driver passes events to the *core*,
+//! the protocol state machine in [`crate::core`], and executes the actions that the core returns. Like the
+//! core, this module uses no clock or socket.
 //!
 //! | module | contents |
 //! |---|---|
 //! | [`connections`] | accepting a handshake, and choosing which of two connections to a peer to keep |
 //! | [`digest_reads`] | the fast path of a quorum read, which compares digests |
-//! | [`identity`] | choosing the IDs of a cluster and of each run of a node, and the digest key |
+//! | [`identity`] | choosing a cluster's ID, its key for hashing entries, and the ID of each run of a node |
 //! | [`merges`] | ordering events and actions with respect to concurrent merges |
 //! | [`written_keys`] | batching notifications of client writes for the core |
 //! | [`startup`] | opening the store and initializing the clock |

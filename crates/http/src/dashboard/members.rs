@@ -185,7 +185,7 @@ fn render_matrix_table(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> M
 
 fn render_matrix_cell(pair: [&MemberView; 2], sync_times: &PairSyncTimes<'_>, now_ms: u64) -> Markup {
     let verified_at = sync_times.get(&pair.map(|member| member.name.as_str())).copied().flatten();
-    // All clusters that are shown as a table use the same maximum age, that of the largest such cluster.
+    // Pass `MATRIX_TABLE_MEMBERS_MAX` as the member count, so that all tables use the same in-sync threshold.
     html! {
         td.(pair_css_class(pair, verified_at, MATRIX_TABLE_MEMBERS_MAX, now_ms)) {
             @if let Some(verified_at) = verified_at { (duration(verified_at.age_ms(now_ms))) } @else { "never" }

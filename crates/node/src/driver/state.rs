@@ -234,7 +234,7 @@ impl NodeState {
         }
     }
 
-    /// Returns the reason why the node is still starting, or an empty string if it is a member.
+    /// Describes the current startup step, or returns an empty string if the node is a member.
     pub fn startup_status(&self) -> String {
         match &*self.phase.read().unwrap_or_else(PoisonError::into_inner) {
             Phase::Starting(reason) => reason.clone(),
@@ -278,6 +278,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         totals: api::RepairTotals::default(),
         gc: GcStatus::default(),
         leaving: None,
+        // The time up to which this node's data is known to exist on another member.
         replicated_bound: ReplicatedBound::default(),
         has_complete_data: false,
         quarantine_pending: meta.quarantine_pending,

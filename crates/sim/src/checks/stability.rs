@@ -5,9 +5,10 @@
 //!
 //! - A node's *summary vector* has one *component* per member: the time up to which the node has that
 //!   member's data. Nodes *publish* (gossip) the vector periodically. A node's *own component* is the time up
-//!   to which it claims to have its own writes.
+//!   to which it claims to have its own writes. It is the time of the last publication (`published_at`).
 //! - A *dot* is the unique id of a write. An entry's context *covers* the dots that the entry has seen.
-//! - The *watermark* is the time up to which every member has every write. Older tombstones can be purged.
+//! - The *watermark* is the time up to which every member has every write. A tombstone at or below it is
+//!   *collected* (removed from the Merkle tree), and later *purged* (deleted from disk).
 //! - The *expiry horizon* is the time up to which expired values can be removed.
 //! - A node is *behind* if it may lack data that the other members rely on. Otherwise it is *caught up*.
 //! - A node is *unvalidated* from its start until an anti-entropy session shows that its disk is not an old
@@ -291,9 +292,9 @@ impl World {
     }
 }
 
-// The `purged` check: once a tombstone is purged from any disk, no up-to-date member has or accepts the
-// values that it deleted. A node that has purged a tombstone does not accept it again, or the tombstone would
-// circulate forever.
+// The `purged` check: once a tombstone is purged from any disk, no up-to-date member (see
+// `is_up_to_date_member`) has or accepts the values that the tombstone deleted. A node that has purged a
+// tombstone does not accept it again, or the tombstone would circulate forever.
 
 impl World {
     /// Handles the change of a member's entry from `previous` to `current`. Records a purged tombstone in the
@@ -376,7 +377,8 @@ impl World {
         }
     }
 
-    /// Returns whether the host runs a member of `cluster` that is known to be up to date.
+    /// Returns whether the host runs an *up-to-date* member of `cluster`: one that is caught up, has not been
+    /// removed, and cannot have outdated data from a backup.
     ///
     /// A node that was restored from a backup may be outdated until it is validated. While such a node
     /// exists, no unvalidated node counts as up to date, because it may have synced only with the restored

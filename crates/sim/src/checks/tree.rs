@@ -64,8 +64,8 @@ impl World {
         self.check_whole_summary_vector(host);
         self.check_no_resurrected_keys(host);
         // Compare each entry with the ledger, the simulator's record of all client writes. Every sibling must
-        // be such a write. If the context covers a write that the entry no longer contains, there must be a
-        // valid reason for its absence.
+        // be such a write. If the entry's version vector covers a write that is not among the siblings, there
+        // must be a valid reason for that write's absence.
         for (key, entry) in entries {
             let is_only_outside_cluster =
                 |dot, write: &LedgerWrite| self.exists_only_outside_cluster(&membership, dot, write);

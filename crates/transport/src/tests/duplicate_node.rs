@@ -1,8 +1,8 @@
 //! Tests of two processes, called *duplicates*, that run with the same node ID. Each process has its own
 //! *incarnation* ID, here 201 and 202.
 //!
-//! When a member refuses a duplicate, that process isolates itself and *rechecks*: it asks the member once
-//! more. If the member refuses again, the process must exit.
+//! When a member refuses a duplicate, the duplicate isolates itself and *rechecks*: it asks the member once
+//! more. If the member refuses again, the duplicate must exit.
 
 use super::rpc::echo;
 use super::*;
@@ -51,6 +51,7 @@ async fn start_with_second_duplicate_refused() -> ([TestNode; 2], [TestNode; 2],
 #[tokio::test]
 async fn duplicate_stays_isolated_if_member_refuses_it_again() {
     let (_members, [first, second], refusal) = start_with_second_duplicate_refused().await;
+    // "runs already" means that the other duplicate is already running. The runbook quotes this wording.
     assert!(refusal.reason.contains(&format!("runs already, at {}", first.address())), "{refusal}");
     assert!(second.transport.is_isolated());
 }

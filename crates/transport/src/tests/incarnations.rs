@@ -1,9 +1,9 @@
 //! Tests of idle timeouts, and of reconnecting after a restart, an address change or a new incarnation.
 //!
 //! An *incarnation* identifies one run of a node. A test node starts with the incarnation `id * 100`.
-//! `next_outbound_connection` returns (peer, incarnation), `next_frame` returns (sender, incarnation, payload), and
-//! `next_disconnect` returns (peer, incarnation, direction, reason). A `RawPeer` is a TCP connection on which
-//! the test plays the peer.
+//! `next_outbound_connection` returns (peer, incarnation), `next_frame` returns (sender, incarnation,
+//! payload), and `next_disconnect` returns (peer, incarnation, direction, reason). A `RawPeer` is a TCP
+//! connection on which the test plays the peer.
 
 use super::*;
 
