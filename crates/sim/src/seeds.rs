@@ -222,10 +222,10 @@ impl World {
 
     /// Delivers a seed's response to the requester, unless a partition drops it.
     pub(crate) fn handle_seed_response(&mut self, request_id: u64, response: &Bytes) {
-        let Some(SeedRequest { host, seed_host: to, .. }) = self.seed_requests.get(&request_id) else {
+        let Some(SeedRequest { host, seed_host, .. }) = self.seed_requests.get(&request_id) else {
             return;
         };
-        let is_partitioned = to.is_some_and(|to| self.net.is_partitioned(*host, to));
+        let is_partitioned = seed_host.is_some_and(|seed_host| self.net.is_partitioned(*host, seed_host));
         if is_partitioned {
             return;
         }

@@ -82,8 +82,9 @@ impl World {
     pub(crate) fn report_partial_frame(&mut self, id: ConnectionId) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         conn.partial_frame_report_scheduled = false;
+        let (from, to, peer) = (conn.dialer, conn.acceptor, conn.dialer_node);
         // A host's epoch changes when its node stops or restarts, which invalidates the connection.
-        let (from, to, peer, epoch) = (conn.dialer, conn.acceptor, conn.dialer_node, conn.acceptor_epoch);
+        let epoch = conn.acceptor_epoch;
         let path = (from, to);
         let Some(throttle) = self.net.throttles.get(&path).copied() else { return };
         let is_slow_frame = conn.in_flight.front().is_some_and(|(_, frame)| {

@@ -40,7 +40,7 @@ pub(super) fn render_timeline(history: &[SampleView], current_severity: Severity
             _ => segments.push((severity, right_x.saturating_sub(1), right_x)),
         }
     }
-    let unhealthy_width: u64 = segments
+    let incident_width: u64 = segments
         .iter()
         .filter(|(severity, ..)| *severity != Severity::InSync)
         .map(|(_, from, to)| to - from)
@@ -51,10 +51,10 @@ pub(super) fn render_timeline(history: &[SampleView], current_severity: Severity
     } else {
         duration(covered_width * interval_ms)
     };
-    let caption = match unhealthy_width {
+    let caption = match incident_width {
         0 => format!("No incidents in the last {period}."),
-        unhealthy_width => {
-            format!("Degraded for {} of the last {period}.", duration(unhealthy_width * interval_ms))
+        incident_width => {
+            format!("Degraded for {} of the last {period}.", duration(incident_width * interval_ms))
         }
     };
     for (_, from, to) in segments.iter_mut().filter(|(severity, ..)| *severity != Severity::InSync) {
@@ -119,11 +119,11 @@ fn render_chart(
 mod tests {
     use super::*;
 
-    const SAMPLE_TIME_MS: u64 = 1_700_003_600_000;
+    const NOW_MS: u64 = 1_700_003_600_000;
 
     fn sample(intervals_ago: u64, unreachable_count: usize) -> SampleView {
         SampleView {
-            at_ms: SAMPLE_TIME_MS - intervals_ago * 10_000,
+            at_ms: NOW_MS - intervals_ago * 10_000,
             member_count: 3,
             unreachable_count,
             ..SampleView::default()
@@ -137,7 +137,7 @@ mod tests {
             .map(|intervals_ago| sample(intervals_ago, usize::from((60..90).contains(&intervals_ago))))
             .collect();
         let render = |history: &[SampleView], current_severity| {
-            render_timeline(history, current_severity, SAMPLE_TIME_MS).into_string()
+            render_timeline(history, current_severity, NOW_MS).into_string()
         };
         let markup = render(&history, Severity::InSync);
         assert_eq!(markup.matches("<rect").count(), 4, "{markup}");
@@ -155,7 +155,7 @@ mod tests {
             .rev()
             .map(|intervals_ago| sample(intervals_ago, usize::from(intervals_ago == 50)))
             .collect();
-        let markup = render_timeline(&history, Severity::Unavailable, SAMPLE_TIME_MS).into_string();
+        let markup = render_timeline(&history, Severity::Unavailable, NOW_MS).into_string();
         // The CSS class `same` marks a healthy segment, and `away` marks an outage.
         let (_, after_healthy_segments) = markup.rsplit_once(r#"class="same""#).unwrap();
         for part in [r#"class="away" x="301" width="8""#, r#"class="away" x="352" width="8""#] {

@@ -235,7 +235,7 @@ fn snapshot_overflows_sooner_with_long_keys() {
 fn diff_of_overflowed_snapshot_returns_error() {
     let mut live = LiveStore::new(StoreData::new(), 1);
     live.update(1, b"a", Some(1));
-    let live_summary = live.tree_summary().unwrap();
+    let summary_before_overflow = live.tree_summary().unwrap();
     let other_store = StaticStore::new(&StoreData::from([((9, [1].into()), 1)]), 10);
     let mut search = crate::DiffSearch::responder(
         &other_store.tree_summary().unwrap(),
@@ -248,7 +248,7 @@ fn diff_of_overflowed_snapshot_returns_error() {
     // A second changed key exceeds the limit of 1, so the snapshot overflows.
     live.update(2, b"b", Some(1));
     // Use two summaries with different roots, so that the diff must read the snapshot.
-    let mut remote_summary = live_summary;
+    let mut remote_summary = summary_before_overflow;
     remote_summary.root = RangeDigest::from_entry(5);
     let local_summary = other_store.tree_summary().unwrap();
     let mut search = crate::DiffSearch::responder(

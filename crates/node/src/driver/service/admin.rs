@@ -79,8 +79,8 @@ impl AdminService for NodeService {
         self.node_state.member().ok_or_else(|| self.not_ready_error())?.leave(force).await
     }
 
-    async fn evict(&self, member: String, force: bool) -> Result<EvictionView, ServiceError> {
-        self.node_state.member().ok_or_else(|| self.not_ready_error())?.evict(&member, force).await
+    async fn evict(&self, target: String, force: bool) -> Result<EvictionView, ServiceError> {
+        self.node_state.member().ok_or_else(|| self.not_ready_error())?.evict(&target, force).await
     }
 
     fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError> {
