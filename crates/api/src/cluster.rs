@@ -5,6 +5,8 @@
 //!
 //! - The **watermark** is the time up to which every member has every write. Older tombstones can be removed.
 //! - A node is **behind** if it may lack data. Until it has caught up, it answers clients with 503.
+//!
+//! The type parameter `Time` is the representation of a timestamp. It defaults to an RFC 3339 string.
 
 use model::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -373,8 +375,8 @@ pub struct Forgetting<Time = String> {
 
 impl<Time> Forgetting<Time> {
     /// Returns whether the watermark lags only because there are no tombstones to collect. An idle cluster
-    /// advances the watermark only every few minutes, so two reasons for waiting are normal there: `Apart`
-    /// (a member may lack recent writes) and `Slow` (a member's progress report is old).
+    /// advances the watermark only every few minutes, so it normally reports one of two reasons for waiting:
+    /// `Apart` (a member may lack recent writes) or `Slow` (a member's progress report is old).
     pub fn is_idle(&self) -> bool {
         let reason = self.waits_for.as_ref().and_then(|blocker| blocker.why);
         self.waiting.tombstones == 0 && matches!(reason, Some(WaitsWhy::Apart | WaitsWhy::Slow))

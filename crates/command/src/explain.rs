@@ -76,6 +76,7 @@ pub fn explain_write_error(error: Error) -> CliError {
     to_cli_error(error, true)
 }
 
+/// Returns `Refused` (exit code 2) if invalid arguments prevented the request, and otherwise `Failed`.
 fn to_cli_error(error: Error, is_write: bool) -> CliError {
     match error {
         Error::BadEndpoint { .. } | Error::NoEndpoint | Error::BadRequest { .. } => {

@@ -20,8 +20,8 @@ pub const WIRE_VERSION: u8 = 5;
 /// The maximum size of a frame, in bytes. Larger entries are sent in chunks.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// The size up to which the data frame of an anti-entropy session is *unpacked* (its items are decoded) as
-/// soon as it arrives.
+/// The maximum size of a data frame that is unpacked as soon as it arrives. A *data frame* carries the packed
+/// entries of an anti-entropy session, and *unpacking* decodes them.
 ///
 /// Unpacked data can take forty times as much memory, so a larger frame stays packed until a session has
 /// accepted it. The limit is twice the amount of data that a sender batches into one frame, so only a frame

@@ -37,9 +37,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// as data arrives.
 const PREALLOCATE_BYTES_MAX: usize = 1024 * 1024;
 
-/// A request reserves `RESERVE_AHEAD_FACTOR * bytes received` from the memory budget, but never more than the
-/// declared length of its body. Reserving early means that an almost complete upload is rarely rejected. A
-/// client that sends nothing still reserves nothing.
+/// All request bodies share a memory budget. A request reserves this multiple of the bytes that it has
+/// received, but never more than the declared length of its body. Reserving ahead means that an almost
+/// complete upload is rarely rejected, while a client that sends nothing cannot use up the budget.
 const RESERVE_AHEAD_FACTOR: usize = 16;
 
 /// How long a body may stall before its request releases its concurrency permit.

@@ -96,7 +96,7 @@ pub struct Expiry(Hlc);
 impl Expiry {
     /// The expiry of a value that never expires.
     pub const NEVER: Self = Self(Hlc::MAX);
-    /// The smallest expiry. An entry tracks the latest expiry of its writes, and starts with this value.
+    /// The smallest expiry. It is the initial value of an entry's maximum expiry, before any write.
     pub const UNSET: Self = Self(Hlc::ZERO);
 
     /// Creates an expiry at `time`.

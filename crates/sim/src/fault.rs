@@ -473,6 +473,7 @@ impl World {
                 }
             }
             Fault::FlushFailure { host, .. } | Fault::DiskFull { host, .. } => self.fix_disk(*host),
+            // The peer budget is the number of bytes that the store still accepts from peers.
             Fault::NoSpaceForPeers { host, .. } => self.set_peer_budget(*host, u64::MAX),
             // This fault "ends" after `detected_after`, when the scrub is due.
             Fault::BitRot { host, .. } => self.scrub(*host),

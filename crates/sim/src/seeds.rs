@@ -150,6 +150,8 @@ impl World {
     fn handle_joined(&mut self, id: HostId, mut meta: Meta) {
         self.trace.log(self.now, || format!("{id} joins cluster {}", meta.cluster));
         let Some(host) = self.hosts.get_mut(&id) else { return };
+        // The node keeps the cluster's digest key. It generates its own only if the run has disabled
+        // `Rule::DigestKeyFromCluster`.
         let generate_key = || DigestKey(host.rng.random());
         meta.digest_key =
             identity::joined_digest_key(meta.digest_key.clone(), self.core_config.rules, generate_key);
@@ -179,7 +181,7 @@ impl World {
         let Some(SeedRequest { request, .. }) = self.seed_requests.get(&request_id) else { return };
         let request = request.clone();
         let now = self.now;
-        // The label is only an input to the trace hash.
+        // The label "ask" marks a seed request in the hash of the run's events.
         self.trace.hash_message(now, to, "ask", &request);
         let Some(host) = self.hosts.get_mut(&to) else { return };
         let wall_ms = host.wall_clock.unix_ms(now);

@@ -1,5 +1,7 @@
 //! Simulates low-bandwidth links. Frames (messages on connections) are transmitted one after another, and
 //! their lost packets are retransmitted. Datagrams wait in the same router queue as frames.
+//!
+//! A *path* is one direction of a link. A connection carries frames from its dialer to its acceptor.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
 //! Encodes values for a disk engine. A small value is stored inline under its key. A large value is split
-//! into numbered chunks, and its key holds only a header.
+//! into numbered chunks, and its key holds only a header. The header includes the value's *prefix*, a copy
+//! of its first bytes.
 //!
 //! Chunking works around two problems in sled, which stores several values per page. First, sled moves an
 //! oversized page to a separate file that it never syncs. Second, it rewrites the whole page when any key in
@@ -24,7 +25,7 @@ const TAG_LARGE: u8 = 1;
 /// The size of the fields that precede the prefix in a header: the tag, the ID and the length.
 const HEADER_FIELDS_BYTES: usize = 1 + 8 + 8;
 
-/// The ID that prefixes the keys of a large value's chunks. IDs are not reused while an engine is open.
+/// The ID of a large value. The key of each chunk starts with it. IDs are not reused while an engine is open.
 pub(crate) type LargeValueId = NonZeroU64;
 
 /// The bytes that are stored under a key, after parsing.
@@ -92,7 +93,7 @@ pub(crate) fn decode_inline_or_prefix(encoded: &Bytes) -> Result<Bytes, EngineEr
     Ok(encoded.slice_ref(bytes))
 }
 
-/// Returns the key of a chunk. The data chunks are numbered from 1. Chunk 0 names the value's *owner*: the
+/// Returns the key of a chunk. The data chunks are numbered from 1. Chunk 0 stores the value's *owner*: the
 /// key under which its header is stored.
 pub(crate) fn chunk_key(id: u64, index: u32) -> [u8; 12] {
     let mut key = [0; 12];

@@ -13,7 +13,8 @@
 //! Each process might be refused by a different member, yet one of them must keep running. A refused process
 //! therefore *isolates* itself: it closes its connections and stops responding to probes. It then dials the
 //! refusing member again, and exits only if that member refuses it a second time. A member refuses only if
-//! the other process responds to its probe, so at most one of the two is refused again.
+//! the other process responds to its probe. An isolated process does not respond, so at most one of the two
+//! is refused again.
 
 use std::time::Duration;
 

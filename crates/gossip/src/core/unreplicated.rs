@@ -1,4 +1,5 @@
-//! The scan for unreplicated values, which runs after this node was evicted or left by force.
+//! The scan for unreplicated values, which runs after this node was evicted, or after it left the cluster
+//! with `--force`.
 //!
 //! A value is *unreplicated* unless another member is known to have it. The scan moves such values to the
 //! quarantine file, for an operator to inspect. This node cannot query the members, because they no longer
@@ -9,9 +10,9 @@
 //!   This case does not apply if a leaving member has handed data over to this node since that session. Such
 //!   data can have older timestamps and still exist nowhere else.
 //!
-//! The file may therefore contain values that other members have, but it never omits an unreplicated value
-//! that this node accepted. When an operator imports the file, the import reports which values the cluster
-//! already has. Deletes are not saved, because the file can contain only values.
+//! These rules are conservative. The file may contain values that other members have, but it never omits an
+//! unreplicated value that this node accepted. When an operator imports the file, the import reports which
+//! values the cluster already has. Deletes are not saved, because the file can contain only values.
 
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ struct ScanProgress {
     quarantined_siblings: u64,
 }
 
-/// The time up to which this node's data is known to exist on another member.
+/// The time up to which this node's data is known to exist on another member: the later of the two fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicatedBound {
     watermark: Hlc,

@@ -9,7 +9,7 @@
 //!   any member's vector, rounded down to 10 seconds. The *blocker* is the member that holds it back.
 //! * The *horizon* is the time up to which expired values are removed.
 //! * A *reconfiguration* is a membership change, a restart or a loss of records.
-//! * A node is *behind* if it may lack data from before the watermark.
+//! * A node is *behind* if it may lack data from before the watermark. `lags_watermark` checks for this.
 //! * A node that has just started is *unvalidated*, because its disk may be a restored backup. Until a peer
 //!   confirms that no data is missing, the node claims to have its own writes only up to `unvalidated_limit`.
 //!
@@ -190,6 +190,7 @@ fn publication_round_trips_only_under_same_membership() {
         (publication.published_at, publication.min_component, publication.min_member),
         (at(40), at(1), id(3))
     );
+    // Packed times are relative to `base`.
     for base in [at(40), at(1_000), Hlc::ZERO] {
         let packed = PackedPublication::pack(member_numbering, base, id(2), &publication).unwrap();
         assert_eq!(packed.unpack(member_numbering, base), Some((id(2), publication.clone())));
@@ -431,7 +432,7 @@ fn fast_clock_does_not_hide_another_members_restart() {
 #[test]
 fn horizon_is_latest_time_published_by_majority() {
     let day = 86_400;
-    // The second argument is the number of members.
+    // The second argument is the number of members. The result is rounded down to 10 seconds.
     assert_eq!(majority_time([at(100), at(100 + day), at(99)], 3), Some(at(100)));
     assert_eq!(majority_time([at(100), at(100 + day)], 2), Some(at(100)), "two members use the earlier time");
     assert_eq!(majority_time([at(100 + day)], 2), None);
@@ -558,6 +559,7 @@ fn unvalidated_peer_does_not_validate_disk() {
     let membership = membership(3);
     let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
     restored.start_incarnation(at(500));
+    // The node started as the only member. Only validation may clear this field.
     restored.sole_member_since = Some(at(500));
     restored.watermark = at(450);
     assert!(restored.lags_watermark(id(2), &membership));
@@ -612,8 +614,8 @@ fn unvalidated_node_claims_only_writes_on_its_disk() {
 }
 
 /// A restored node recovers its own writes up to 320 from a peer. The session raises `published_at` (the time
-/// of the node's last publication) only to the watermark, 300. A new write may still get any timestamp above
-/// the watermark, so the node must not claim to have all of its writes up to 320.
+/// of the node's last publication) only to the watermark, 300. The node's clock may still give a new write a
+/// timestamp between 300 and 320, so the node must not claim that its writes up to 320 are complete.
 #[test]
 fn session_raises_published_at_no_higher_than_watermark() {
     let mut restored = stability_state(300, 200, &[(1, 470), (3, 521)]);

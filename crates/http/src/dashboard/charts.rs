@@ -1,4 +1,7 @@
 //! The overview's SVG charts of the last hour: a health timeline, the request rate and the repair rate.
+//!
+//! A *sample* is a periodic record of this node's status. An *incident* is a period whose severity is not
+//! `InSync`.
 
 use std::fmt::Write;
 

@@ -1,10 +1,12 @@
 //! The messages of the diff protocol, with their limits and errors.
 //!
-//! The *initiator* opens the session, and the *responder* accepts it. The two sides alternate *turns* of one
-//! or more messages. A *token* is a key's hash position, and a *span* is an interval of tokens. The
-//! *frontier* is the list of token ranges that are still unresolved. A *query* is a list of digests or
-//! fingerprints for the peer to compare with its own. A *fingerprint* is the digest of one entry, usually
-//! truncated.
+//! A *search* (or *diff*) finds the entries that differ between two nodes, using either the Merkle tree or a
+//! sketch. It is part of an anti-entropy session, which the *initiator* opens and the *responder* accepts.
+//! The two sides alternate *turns* of one or more messages.
+//!
+//! A *token* is a key's hash position, and a *span* is an interval of tokens. The *frontier* is the list of
+//! token ranges that are still unresolved. A *fingerprint* is the digest of one entry, usually truncated. A
+//! *query* is a list of range digests or fingerprints for the peer to compare with its own.
 //!
 //! The sketch (a rateless IBLT) is an array of *cells*. A *unit* is a small token range that the sketch
 //! treats as one item, and *peeling* recovers one differing unit from the cells. A *step* is one call into
@@ -343,7 +345,7 @@ pub enum DiffError {
     #[error("the snapshot changed during the diff")]
     SnapshotChanged,
     /// So many entries share one token that their fingerprints do not fit in a message. An attacker would
-    /// need about 2^64 hash evaluations to find each such key.
+    /// need about 2^64 hash evaluations for each colliding key.
     #[error("too many entries share the token {token:016x}")]
     TooManyTokenCollisions { token: u64 },
     /// The caller passed a message although the last step returned `NextAction::Resume`. The state is

@@ -243,7 +243,7 @@ fn diff_of_overflowed_snapshot_returns_error() {
         DigestWidth::Truncated,
         MethodPreference::Auto,
     );
-    // The two summaries are equal, so the diff has nothing to do.
+    // The two summaries are equal, so the diff finishes without reading the snapshot.
     assert_eq!(search.start(&live).unwrap().next, crate::NextAction::Done);
     // A second changed key exceeds the limit of 1, so the snapshot overflows.
     live.update(2, b"b", Some(1));
@@ -258,5 +258,6 @@ fn diff_of_overflowed_snapshot_returns_error() {
         MethodPreference::Tree,
     );
     assert_eq!(search.start(&live).unwrap_err(), SnapshotError::Overflowed.into());
+    // The first error ends the diff.
     assert_eq!(search.start(&live).unwrap_err(), crate::DiffError::Finished);
 }

@@ -15,7 +15,8 @@ use super::GcCursor;
 pub(crate) const HEADER_BYTES: usize = 24;
 /// The GC time that is stored for a live entry, which is never garbage-collected.
 const NO_GC_TIME: u64 = u64::MAX;
-/// The error for a well-formed record that was modified or was written with a different digest key.
+/// The error for a well-formed record that was modified or was written with a different digest key. In this
+/// module's errors, "it" is the record, which the caller names.
 pub(super) const DIGEST_MISMATCH: &str = "it does not match its digest";
 
 /// The header that precedes the encoded entry in a record.

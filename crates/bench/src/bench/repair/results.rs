@@ -111,6 +111,7 @@ impl CaseResult {
             "round_trips" => as_float(round_trips),
             "found" => as_float(differences_found),
             "bytes_find" => as_float(diff_bytes),
+            // The bytes used to list the differing keys for the peer and to request their entries.
             "bytes_names" => as_float(offer_bytes),
             "bytes_total" => as_float(total_bytes),
             "bytes_ideal" => as_float(ideal_bytes),

@@ -319,6 +319,7 @@ fn reports_clock_skew() {
     let fast_clock_member = MemberRow { clock_ahead_ms: 3_599_001, ..row("n2", ROOT) };
     let text = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), fast_clock_member])
         .render(Screen::PLAIN, now());
+    // The "asked node" is the queried node. The runbook quotes this wording.
     assert!(
         text.ends_with("timestamps from n2 were 3600 s ahead of the asked node's clock; check both clocks\n")
     );

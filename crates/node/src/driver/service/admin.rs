@@ -1,5 +1,7 @@
 //! Implements `AdminService`: access tokens, exports, imports, Merkle tree comparisons, repairs, membership
 //! changes and simulated partitions.
+//!
+//! `member` is this node's own state as a cluster member. It is absent until the node has joined a cluster.
 
 use std::sync::Arc;
 use std::time::Duration;

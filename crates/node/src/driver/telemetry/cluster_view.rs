@@ -170,7 +170,7 @@ fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusa
         watermark_lag_ms: active_watermark.map(|watermark| watermark.age_ms(now_ms)),
         waits_for,
         horizon: to_time(gc.horizon),
-        // Set if this node is behind, which means that it may lack data and answers 503.
+        // Set while this node may lack data. It then answers clients with 503.
         behind: gc.behind_reason.map(|cause| cause.to_string()),
         resurrections_blocked: gc.resurrections_blocked,
         quarantined: gc.quarantined,

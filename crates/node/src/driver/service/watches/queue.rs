@@ -1,5 +1,5 @@
-//! The bounded queue of events for one watch. The dispatcher task fills the queue, and a single reader drains
-//! it.
+//! The bounded queue of events for one watch (a client's subscription to changes). The dispatcher task fills
+//! the queue, and a single reader drains it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
