@@ -46,7 +46,8 @@ pub(super) fn ready_message(screen: Screen, executable: &Path, nodes: &[(&NodePl
     } else {
         let name = &last.slot.name;
         let hint = format!(
-            "To see {name} catch up: run kill -9 {pid}, write a key, then restart it with the command above.\n"
+            "To see {name} catch up: run kill -9 {pid}, write a key, then restart {name} with the command \
+             above.\n"
         );
         ("Write to one, read from another:", hint)
     };
@@ -107,7 +108,7 @@ mod tests {
           curl http://127.0.0.1:7720/v1/kv/etc/hosts
           /bin/mangrove status --endpoint http://127.0.0.1:7710
 
-        To see n2 catch up: run kill -9 72, write a key, then restart it with the command above.
+        To see n2 catch up: run kill -9 72, write a key, then restart n2 with the command above.
         Ctrl-C stops all nodes; their data is kept.
         ");
     }
