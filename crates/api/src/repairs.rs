@@ -1,7 +1,8 @@
 //! The responses of `/v1/repairs` and `/v1/drills`. A drill is a simulated network partition.
 //!
 //! A repair session is one anti-entropy exchange: two members compare their Merkle roots, find the keys that
-//! differ, and send each other the missing entries.
+//! differ, and send each other the missing entries. The *responding node* is the node that answers the HTTP
+//! request. It can be on either side of a session.
 
 use std::collections::BTreeMap;
 use std::fmt;

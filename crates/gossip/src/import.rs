@@ -136,9 +136,9 @@ pub fn with_imported_dots<'a>(
 ) -> Entry {
     let mut context = entry.context().clone();
     imported.for_each(|sibling| context.insert(sibling.dot()));
-    // A context that covers a dot also covers all earlier dots of the same writer. The entry must be kept
-    // until the values of those earlier writes have expired (`Rule::EntryKeepsLatestExpiry`). The exported
-    // entry's `max_expiry` is an upper bound for their expiries.
+    // A context that covers a dot also covers all earlier dots of the same writer. The entry must not be
+    // garbage-collected until those earlier writes have expired (`Rule::EntryKeepsLatestExpiry`). The
+    // exported entry's `max_expiry` is an upper bound for their expiries.
     let max_expiry: Expiry = entry.max_expiry().max(exported.max_expiry());
     Entry::from_parts(context, entry.siblings().to_vec(), max_expiry).unwrap_or(entry)
 }

@@ -166,7 +166,7 @@ async fn get_immediately<S: Service>(
             response.headers_mut().insert(AS_OF, as_of);
             Ok(response)
         }
-        // A 404 gets the header too, because the guarantee also applies to the absence of a value.
+        // A 404 gets the header too, because the absence of a value is just as up to date.
         (Err(problem), Some(as_of)) if problem.kind == ProblemKind::KeyNotFound => {
             Err(problem.with_header(AS_OF, as_of))
         }

@@ -4,12 +4,12 @@
 use serde::{Deserialize, Serialize};
 
 /// The number of counters. With 16, the average error is about a third. More counters would improve the
-/// estimate, but each group of four adds seven bytes to the tree summary that starts every session.
+/// estimate, but each group of four adds seven bytes to the first message of every anti-entropy session.
 pub(crate) const ESTIMATOR_COUNTERS: usize = 16;
 /// The width of a counter. If the stores differ in very many keys, the counter differences overflow and
 /// become effectively random. The estimate is then about 45 million. That is good enough, because the search
 /// for differences treats all large estimates alike: it starts at the leaves of the Merkle tree, or, if it
-/// tries the sketch (a rateless IBLT) first, soon falls back to the tree.
+/// tries a rateless IBLT first, soon falls back to the tree.
 const COUNTER_BITS: u32 = 14;
 /// Counters are packed in groups of four, which take exactly seven bytes.
 const COUNTERS_PER_GROUP: usize = 4;

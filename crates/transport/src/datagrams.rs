@@ -107,12 +107,14 @@ async fn extract_payload(
                 increment(&shared.counters.datagrams_stale);
             }
             for (target, reply) in replies {
-                // A send error can be ignored, because the peer's next heartbeat repeats the exchange.
+                // A send error can be ignored, because the peer's next heartbeat triggers another reply.
                 let _ = sockets.send(&reply, target).await;
             }
             payload
         }
         Err(kind) => {
+            // docs/security.md tells operators to look for these messages. "Sealed by" means encrypted with.
+            // A heartbeat "that was sent before" is a replay or a duplicate packet.
             let reason = match kind {
                 BadInputKind::Unencrypted => {
                     "received an unencrypted heartbeat: start the sender with this node's --secret-file"

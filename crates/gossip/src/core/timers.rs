@@ -188,6 +188,7 @@ impl Core {
         if self.gc.poll_bounds(&mut self.node, &self.peers, &mut self.repair, env) {
             let change = self.peers.gc_removal_records(&mut self.node);
             self.handle_optional_membership_change(change, env);
+            // A *publication* gossips this node's replication progress.
             self.gc.request_early_publication(&self.node, env);
         }
         self.gc.poll_store_cleanup(&mut self.node, &self.repair, env);
@@ -202,8 +203,8 @@ impl Core {
     }
 }
 
-/// The deadlines of the standalone timers. The other timers belong to components such as the failure
-/// detector, which compute their deadlines from their own state.
+/// The deadlines of the timers that belong to no component. Components, such as the failure detector, compute
+/// their deadlines from their own state.
 #[derive(Debug, Default)]
 pub(super) struct TimerTable {
     deadlines: BTreeMap<Timer, Duration>,

@@ -3,7 +3,7 @@
 //! A node's *epoch* increases with each restart, and starts at `1 << 32` in these tests. In a small cluster,
 //! idle nodes send one-way keepalives, called *beacons*, instead of SWIM probes. A *goodbye* announces a
 //! shutdown. The first 9 bytes of a packet are the version and the cluster ID prefix. `net.partition(n)`
-//! separates the first `n` nodes from the others.
+//! separates the first `n` nodes from the others. `net.state(a, b)` is the state of node `b` as seen by `a`.
 
 mod frozen;
 mod net;

@@ -172,8 +172,9 @@ impl<T: Copy> SendQueue<T> {
                 continue;
             }
             let fits_batch = length <= SMALL_FRAME_BYTES && batch.bytes + length <= BATCH_BYTES;
-            // A node sends only durable data (part of `Rule::NoDotReuse`). Otherwise a peer could receive a
-            // write that this node then loses in a crash.
+            // A node sends only durable data. Otherwise a peer could receive a write that this node then
+            // loses in a crash, and this node could reuse the write's ID (its *dot*). Only the simulator can
+            // disable this rule.
             let must_wait = frame.required_seq > durable_seq && rules.is_enabled(Rule::NoDotReuse);
             if must_wait || !(batch.frames.is_empty() || fits_batch) {
                 break;

@@ -4,7 +4,8 @@
 //! `insta` snapshots.
 //!
 //! The workload uses 16-byte keys. Half of the differing keys have different values, a quarter are missing
-//! from one store, and a quarter from the other.
+//! from one store, and a quarter from the other. An entry consists of a *token* (the key's hash position),
+//! the key, and a *digest* (the hash of its contents).
 
 use std::{collections::BTreeSet, fmt::Write, sync::OnceLock};
 

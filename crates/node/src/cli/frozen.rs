@@ -1,5 +1,5 @@
 //! A golden-file test: checks that every command, flag and exit code listed in `tests/frozen/commands.txt`
-//! still exists.
+//! still exists. They are *frozen* because users' scripts depend on them.
 
 use std::collections::BTreeSet;
 

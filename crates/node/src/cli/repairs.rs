@@ -233,7 +233,7 @@ fn finished_cells(session: &RepairSession, view: &Repairs) -> Vec<TableCell> {
     let mut cells = vec![peer_cell(session), TableCell::plain(initiator_name(session, &view.node))];
     cells.push(TableCell::plain(format_ago(seconds_ago)));
     let colour = match session.outcome {
-        // `Identical` means that the two members were in sync when the session ended.
+        // `Identical` means that the session verified that the two members are in sync.
         Some(RepairOutcome::Identical) => Colour::Green,
         // `More` means that another session must follow.
         Some(RepairOutcome::More | RepairOutcome::Busy) => Colour::Yellow,

@@ -2,8 +2,9 @@
 //! sufficiently recent data, and only one of several competing conditional writes succeeds.
 //!
 //! A write may legitimately be missing in two cases. It is *obsolete* if it has expired, or if a later write
-//! or garbage collection has removed it. It is *exempt* if a fault destroyed it, a node quarantined it, or a
-//! delete removed it without creating a dot (a write ID) of its own.
+//! or garbage collection has removed it. It is *exempt* if a fault destroyed it, a node moved it to a
+//! quarantine file, or a delete removed it without creating a dot (a write ID) of its own. A write is marked
+//! `may_resurrect` if it is allowed to reappear after it was replaced or lost.
 //!
 //! An entry's context *covers* the dots that the entry has seen. The *ledger* is the simulator's record of
 //! all writes. The *watermark* is the time up to which every member has every write.
@@ -42,8 +43,8 @@ impl World {
         let mut inspected_members = BTreeSet::new();
         for (_, other) in self.hosts.iter().filter(|(id, _)| **id != host) {
             let Some(meta) = other.stored_meta() else { continue };
-            // A removed member can still repair this node if neither of them knows of the removal. A node is
-            // therefore also inspected if it appears only in the host's own membership.
+            // A removed member can still repair `host` if neither of them knows of the removal. `other` is
+            // therefore inspected even if only the membership of `host` lists it.
             let may_serve_repair =
                 other_members.contains(&meta.node) || local_meta.membership.contains(meta.node);
             if meta.cluster != local_meta.cluster || !may_serve_repair || !meta.caught_up {

@@ -12,8 +12,8 @@ use rand::{Rng, RngExt};
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
-/// Racing conditional writes store numbers from this one upwards, so that their values differ from those of
-/// other requests.
+/// The lowest value that a racing conditional write stores. It keeps those values distinct from the values of
+/// other writes.
 const RACE_VALUES_START: u64 = 40_000;
 
 /// Gives random options to half of the requests, and adds quorum requests and races between conditional
@@ -99,7 +99,7 @@ fn quorum_write_then_reads(host_count: u16, workload_end: Duration, rng: &mut St
             Op { host, key_number, kind, context_token_index: None, options: Some(options) },
         )
     };
-    // The start time and the offset make the value differ from those of other writes.
+    // A large number derived from the start time keeps the value distinct from those of other writes.
     let value = start.as_micros() as u64 + 1_000_000;
     vec![
         build_op(OpKind::Put(value), 0),

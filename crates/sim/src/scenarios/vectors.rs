@@ -169,6 +169,7 @@ fn restored_node_whose_vector_looks_complete(world: &mut World) -> Result<(), Vi
     world.restart_with_automatic_sessions()
 }
 
+/// Members A, B and C of the scenario's description are hosts 3, 2 and 1.
 fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation> {
     let all_hosts = [h(1), h(2), h(3)];
     world.start_cluster(3)?;

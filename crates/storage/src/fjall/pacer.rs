@@ -1,5 +1,6 @@
 //! Syncs the journal (fjall's write-ahead log) and rotates memtables in the background. Also applies
-//! backpressure to writes. Rotating a memtable seals it and queues it to be written to disk.
+//! backpressure to writes. Rotating a memtable seals it and queues it to be written to disk. In this file, a
+//! *tree* is an LSM tree, and a *merge* is a compaction.
 //!
 //! By default, fjall rotates a memtable as soon as it is full, and blocks all writes while it syncs the
 //! journal for the rotation. Here, a background thread first syncs the journal without blocking writers. The
@@ -32,9 +33,8 @@ const SEALED_MEMTABLES_MAX: usize = 2;
 /// Rotation waits while level 0 of a tree has this many sorted runs. fjall itself stalls writes at twenty.
 const L0_RUNS_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// If the backlog of sealed memtables and level-0 runs does not change for this many polls, the memtable is
-/// rotated anyway. fjall starts a merge (an LSM compaction) only when a new table appears, so further waiting
-/// would not help.
+/// If only level-0 runs delay a rotation, and no merge runs for this many polls, the memtable is rotated
+/// anyway. fjall starts a merge only when a new table appears, so further waiting would not help.
 const STALLED_POLLS_MAX: u32 = 400;
 
 /// Owns the background sync thread, and makes writers wait when that thread falls behind.

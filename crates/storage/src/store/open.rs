@@ -181,8 +181,8 @@ fn estimate_entries(engine: &dyn Engine) -> u64 {
 /// that it has passed are left out of the tree.
 ///
 /// The fast path reads only digests, and requires a clean stop marker. The marker's GC cursor must also be at
-/// or below the watermark (the time up to which tombstones may be garbage-collected). That condition fails
-/// only if an older watermark has been restored.
+/// or below the watermark (the time up to which every member has every write). The cursor can be above the
+/// watermark only if an older watermark has been restored.
 fn scan_records(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -275,7 +275,7 @@ impl StartupScanResult {
         }
         (self.report.key_index_rows_removed, self.report.key_index_rows_added) =
             key_index::rebuild_key_index(engine, digest_key, self.report.intact_record_count)?;
-        // The runbook quotes this message, which means that the key index was repaired.
+        // The runbook quotes this message. It reports that the key index was repaired.
         tracing::warn!(
             removed = self.report.key_index_rows_removed,
             added = self.report.key_index_rows_added,
@@ -296,7 +296,7 @@ impl StartupScanResult {
         }
         let (removed, added) = txn::rebuild_time_indexes(engine, digest_key)?;
         (self.report.time_index_rows_removed, self.report.time_index_rows_added) = (removed, added);
-        // The runbook quotes this message, which means that the time indexes were repaired.
+        // The runbook quotes this message. It reports that the time indexes were repaired.
         tracing::warn!(removed, added, "the indexes by time were put right");
         Ok(())
     }

@@ -6,7 +6,8 @@
 //!
 //! The *watermark* is the time up to which every member has every write. It is computed from the smallest
 //! component that any member has published. Tombstones up to that time can be garbage-collected (GC). The
-//! *horizon* is the corresponding time for expired values. The watermark and the horizon are the *GC bounds*.
+//! *horizon* is the time up to which expired values are removed. The watermark and the horizon are the *GC
+//! bounds*. In identifiers, *stability* refers to all of this GC state.
 //!
 //! A node is *unvalidated* after each start, until an anti-entropy session shows that its disk is not a
 //! restored backup. A `Rule` is a safety rule that only the simulator can disable.
@@ -85,8 +86,8 @@ impl GarbageCollector {
         }
     }
 
-    /// Repeats the last publication instead of making a new one. The node does this while its disk may be a
-    /// backup of a one-member cluster. That cluster may have gained members since the backup.
+    /// Repeats the last publication instead of making a new one. A node does this after it starts as the only
+    /// member: its disk may be an old backup, and the cluster may have gained members since then.
     ///
     /// Joining nodes need a publication from this node. Repeating the last publication is safe: the disk has
     /// all data that the publication covers, and an old publication cannot raise the watermark.

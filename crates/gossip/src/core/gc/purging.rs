@@ -71,6 +71,7 @@ impl GarbageCollector {
             }
             self.queue_purge_of_late_tombstones(env);
             if self.root_before_advance != Some(env.store.root()) {
+                // The peers' roots differ from the new root until the peers learn the new bounds.
                 gc::spread_gc_bounds(node, peers, repair, env);
             }
             node.status_dirty = true;

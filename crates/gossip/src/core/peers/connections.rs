@@ -1,7 +1,8 @@
 //! Tracks the connections, incarnations and addresses of peers.
 //!
-//! An *incarnation* is one run of a node. The membership holds a *contact record* (`ContactRecord`) for each
-//! member. The record contains the member's addresses and the start time of its incarnation.
+//! An *incarnation* is one run of a node. It is identified by the `WriterId` that the node uses for its
+//! writes during that run. The membership holds a *contact record* (`ContactRecord`) for each member. The
+//! record contains the member's addresses and the start time of its incarnation (`stamp`).
 //!
 //! A `Rule` is a safety rule that only the simulator can disable.
 

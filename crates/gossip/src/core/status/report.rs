@@ -86,6 +86,7 @@ impl Core {
             members,
             last_exchange: self.last_exchange(),
             majority_repair: self.majority_repair_status(),
+            // The time at which each pair of members was last verified in sync.
             pairs: convergence.pairs,
             converged_ms: Some(self.node.meta.converged_ms).filter(|at_ms| *at_ms > 0),
             removed: Arc::clone(&names.removed),
@@ -100,7 +101,9 @@ impl Core {
             // The time up to which this node's data also exists on another member.
             replicated_bound: unreplicated::replicated_bound(&self.node),
             has_complete_data,
+            // A removed node saves the values that may exist nowhere else in a quarantine file.
             quarantine_pending: self.unreplicated_scan.is_quarantine_pending(&self.node),
+            // A member is *behind* while it may lack data.
             recovered_after_all_members_were_behind: self.gc.has_recovered_from_all_behind(),
             store_error: self.node.store_error.clone(),
         }

@@ -74,7 +74,7 @@ impl Retry {
         }
         let remaining =
             humantime::format_duration(Duration::from_secs(remaining.as_secs_f64().ceil() as u64));
-        // Operators search the log for this wording, which means that the error may be temporary.
+        // Operators search the log for this wording. "That may pass" means that the error may be temporary.
         tracing::warn!("{reason}; that may pass: trying again for {remaining}");
         systemd::notify_status(&reason);
         self.last_logged = Some((reason, now));
