@@ -264,12 +264,12 @@ impl OperationResult {
             OperationResult::Completed(BatchOutcome::Get(get)) => {
                 let winner = get.winner.as_ref();
                 ResultView {
-                    content: to_content(winner.map(|version| &version.value), meta.as_text),
-                    content_type: winner.and_then(|version| version.content_type.clone()),
-                    etag: winner.map(|version| version.etag.clone()),
+                    content: to_content(winner.map(|sibling| &sibling.value), meta.as_text),
+                    content_type: winner.and_then(|sibling| sibling.content_type.clone()),
+                    etag: winner.map(|sibling| sibling.etag.clone()),
                     siblings: Some(get.sibling_count),
                     context: get.context.clone(),
-                    expires: winner.and_then(|version| version.expires_ms).and_then(rfc3339),
+                    expires: winner.and_then(|sibling| sibling.expires_ms).and_then(rfc3339),
                     ..base_view(StatusCode::OK)
                 }
             }

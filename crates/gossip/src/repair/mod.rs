@@ -606,10 +606,9 @@ impl RepairScheduler {
 
     fn record_failure(&mut self, session: &Session, kind: String, message: String, now: Duration) {
         self.history.record_failure(kind.clone());
-        self.peers.record_failure(
-            LastSessionError { peer: session.peer(), kind, message, at: now },
-            !session.is_opening(),
-        );
+        let error = LastSessionError { peer: session.peer(), kind, message, at: now };
+        let had_opened = !session.is_opening();
+        self.peers.record_failure(error, had_opened);
     }
 
     /// Restarts progress tracking, because this node has just gained its first peer.

@@ -104,7 +104,7 @@ pub struct Session {
     remote_tree: TreeSummary,
     diff_entries: Vec<DiffEntry>,
     /// Whether more keys differ than one session handles. See `DIFF_ENTRIES_MAX`.
-    diff_truncated: bool,
+    has_more_differences: bool,
     /// Whether the diff has yielded with work remaining. Incoming frames are deferred until that work is
     /// done.
     diff_yielded: bool,
@@ -232,7 +232,7 @@ impl Session {
             local_tree,
             remote_tree: TreeSummary::default(),
             diff_entries: Vec::new(),
-            diff_truncated: false,
+            has_more_differences: false,
             diff_yielded: false,
             deferred_frames: VecDeque::new(),
             flow: FlowControl::default(),
@@ -517,10 +517,11 @@ impl Session {
                 remote_root.count,
             ))));
         }
+        let expects_offers = !remote_root.is_zero();
         Ok(Exchange::Requester(Box::new(Requester::new(
             LocalEntries::full_scan(local_root.count),
             local_root,
-            !remote_root.is_zero(),
+            expects_offers,
         ))))
     }
 
@@ -566,7 +567,7 @@ impl Session {
                 if self.diff_entries.len() < DIFF_ENTRIES_MAX {
                     self.diff_entries.push(DiffEntry::from_snapshot_entry(row)?);
                 } else {
-                    self.diff_truncated = true;
+                    self.has_more_differences = true;
                 }
             }
             frames.extend(step.message.map(SessionFrame::Diff));
@@ -596,7 +597,7 @@ impl Session {
             NextAction::Done => {}
         }
         let diff_entries = std::mem::take(&mut self.diff_entries);
-        let truncated = std::mem::take(&mut self.diff_truncated);
+        let truncated = std::mem::take(&mut self.has_more_differences);
         self.phase = Phase::Exchanging(if self.is_offerer() {
             Exchange::Offerer(Box::new(Offerer::new(
                 diff_entries,
@@ -927,7 +928,7 @@ impl Session {
             self.counters.differing_keys = 0;
             return self.start_diff(DigestWidth::Full, env);
         }
-        self.diff_truncated = truncated;
+        self.has_more_differences = truncated;
         self.phase = Phase::Closing;
         Ok(self.poll_finish(env.store))
     }
@@ -953,7 +954,7 @@ impl Session {
         match self.peer_done {
             Some(PeerDone { has_invalid_deltas, has_unmerged_keys }) if self.is_flushed => {
                 let is_partial =
-                    self.diff_truncated || has_invalid_deltas || self.delta_receiver.invalid_deltas > 0;
+                    self.has_more_differences || has_invalid_deltas || self.delta_receiver.invalid_deltas > 0;
                 let outcome = match has_unmerged_keys
                     || self.delta_receiver.unmerged_keys > 0
                     || self.is_invalidated_by_writes(store)

@@ -37,7 +37,7 @@ pub(super) fn render_page(
 }
 
 /// Returns the hex path of a subrange: `path` followed by `digit`.
-fn child_path(path: TreePath, digit: usize) -> String {
+fn subrange_path(path: TreePath, digit: usize) -> String {
     let digits = usize::from(path.digit_count) + 1;
     format!("{:0digits$x}", (path.value << 4) | digit as u64)
 }
@@ -66,7 +66,7 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
         }
         ol.strip {
             @for (digit, subrange) in subranges.iter().enumerate() {
-                @let range = child_path(*path, digit);
+                @let range = subrange_path(*path, digit);
                 li.(css_class(subrange)) {
                     a href=(link(&range)) title=(tooltip(subrange, &view.node.name, peer)) {
                         span { (range) } small { (format::format_count(subrange.local_entries.max(subrange.remote_entries))) }

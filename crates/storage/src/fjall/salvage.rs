@@ -46,7 +46,7 @@ pub(super) fn verify_if_requested(database: &OpenDatabase) -> Result<(), EngineE
         return Ok(());
     }
     tracing::info!("the engine failed in its last run: verifying all of its tables");
-    let is_readable = |space| {
+    let can_read_live_rows = |space| {
         let unbounded = Bound::Unbounded;
         database
             .range(space, unbounded, unbounded, ValuePart::Full, &mut |_, _| ControlFlow::Continue(()))
@@ -56,7 +56,7 @@ pub(super) fn verify_if_requested(database: &OpenDatabase) -> Result<(), EngineE
         Ok(()) => {
             ignore_not_found(fs::remove_file(marker)).map_err(|error| EngineError::io(OPERATION, &error))
         }
-        Err(error) if error.is_damage() && !Space::ALL.into_iter().all(is_readable) => Ok(()),
+        Err(error) if error.is_damage() && !Space::ALL.into_iter().all(can_read_live_rows) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -235,9 +235,13 @@ fn run_session(
             member.state.vector.merge(vector, membership);
         }
         if matches!(mode, MergeMode::UpToDate | MergeMode::Behind) {
-            let validates_disk = true;
-            let outcome =
-                member.state.handle_session_completed(local_id, membership, validates_disk, Hlc::ZERO);
+            let (validates_disk, own_writes_on_peer_until) = (true, Hlc::ZERO);
+            let outcome = member.state.handle_session_completed(
+                local_id,
+                membership,
+                validates_disk,
+                own_writes_on_peer_until,
+            );
             member.is_caught_up = outcome == CatchUpOutcome::CaughtUp;
         }
     }

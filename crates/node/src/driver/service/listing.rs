@@ -112,7 +112,7 @@ async fn delete_page(
     let member = &serving_member.0;
     let ListingPage { rows, next } =
         read_page(Arc::clone(&member.replica), query.clone(), keys_max, |page| page).await?;
-    let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
+    let _in_flight_guard = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
     let (mut next, mut last_seq) = (next, None);
     let (mut deleted_count, mut scanned, mut changed_keys) = (0, 0, Vec::new());
     for (row, row_number) in rows.iter().zip(1..) {

@@ -42,7 +42,7 @@ impl NodeService {
         let member = &serving_member.0;
         let quorum = member.resolve_quorum(options.w, options.timeout, options.trace)?;
         let latency_timer = self.node_state.latency.start_timer();
-        let write_permit = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
+        let in_flight_guard = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let (created, updated) =
             apply_write(&serving_member, key, context_token, &options.conditions, op).await?;
         // With `--durability interval`, a local-only write is acknowledged before it is on disk. A quorum
@@ -60,7 +60,7 @@ impl NodeService {
         // The local write is complete. Stop counting it as in flight before waiting for the replicas. Also
         // stop the timer, because the node throttles repairs when the measured latency is high, and waiting
         // for replicas is not local load.
-        drop((write_permit, latency_timer));
+        drop((in_flight_guard, latency_timer));
         // Deleting an absent key yields a blank entry (no siblings and no context), which needs no
         // replication.
         if !quorum.is_local_only() && !updated.entry.is_blank() {
@@ -91,7 +91,7 @@ pub(crate) async fn apply_write(
     conditions: &Preconditions,
     op: &WriteOp,
 ) -> Result<(bool, UpdateOutcome), ServiceError> {
-    let (member, snapshot) = serving_member;
+    let (member, protocol_snapshot) = serving_member;
     let client_context =
         context_token.map(|text| member.replica.decode_context_token(key, text)).transpose()?;
     let write = || {
@@ -101,7 +101,7 @@ pub(crate) async fn apply_write(
             now: &|| member.monotonic_clock.now(),
             incarnation: member.incarnation,
             limits: &member.limits,
-            snapshot: *snapshot,
+            snapshot: *protocol_snapshot,
         };
         write_coordinator.write(key, op, client_context.as_ref(), conditions)
     };
