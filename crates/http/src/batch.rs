@@ -190,8 +190,8 @@ fn encode_results(
 
 enum OperationResult {
     Completed(BatchOutcome),
-    /// A get found no value. If the key has a tombstone, the response may still carry a context token. That
-    /// token records which writes the client has seen, for use in a later request.
+    /// A get found no value. If the key has a tombstone, the `BatchGetResponse` may still carry a context
+    /// token, which records the writes that the client has seen, for use in a later request.
     NotFound(Problem, BatchGetResponse),
     Failed(Problem),
 }

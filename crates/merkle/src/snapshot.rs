@@ -1,4 +1,5 @@
-//! Point-in-time snapshots of the Merkle tree, and the interface through which a diff reads them.
+//! Point-in-time snapshots of the Merkle tree, and the interface through which a *diff* (the search for the
+//! keys that differ between two nodes) reads them.
 //!
 //! A snapshot does not copy the tree. It records later changes. To answer a read, it reads the *live*
 //! (current) tree and undoes those changes in the result.
@@ -400,7 +401,7 @@ pub fn root_remainder<'a>(
 pub struct TreeSummary {
     /// The digest of all entries.
     pub root: RangeDigest,
-    /// The prefix length of the tree's leaves.
+    /// The depth of the leaves: the number of leading token bits that identify a leaf.
     pub leaf_bits: u8,
     /// The counters for estimating the number of differing keys.
     pub estimator: DiffEstimator,

@@ -1,5 +1,6 @@
-//! Garbage-collects the records of removed IDs, so that a cluster can replace machines indefinitely without
-//! reaching `IDS_MAX`. An ID whose records have been dropped is called *collected*.
+//! Garbage-collects the addition and removal records of removed node IDs, so that a cluster can replace
+//! machines indefinitely without reaching `IDS_MAX`, the limit on IDs in a membership. An ID whose records
+//! have been dropped is called *collected*.
 //!
 //! A single *cutoff* time replaces those records. The cutoff advances only after every member has learned of
 //! all IDs that were added up to that time (`Rule::CollectRemovedMembers`). So if a membership lacks such an

@@ -24,21 +24,22 @@ pub fn remove_quarantined(store: &Store, op: u64, entries: &[(Key, Entry)]) -> E
 }
 
 /// Performs one step of garbage-collecting tombstones and expired values, up to the times in `gc_bounds`.
+/// A collected tombstone is hidden from the Merkle tree, but stays on disk until [`purge`] deletes it.
 pub fn advance_gc(store: &Store, op: u64, gc_bounds: GcBounds, rows_max: usize) -> Event {
     store
         .advance_gc(gc_bounds, rows_max)
         .map_or_else(store_stopped_event, |step| Event::GcAdvanced { op, done: step.done })
 }
 
-/// Performs one step of deleting tombstones from disk. Garbage collection only hides a tombstone from the
-/// Merkle tree. This step deletes the collected tombstones whose timestamps are at most `watermark`.
+/// Performs one step of deleting collected tombstones from disk. It deletes those at or below `watermark`,
+/// the time up to which every member has every write.
 pub fn purge(store: &Store, op: u64, watermark: Hlc, rows_max: usize) -> Event {
     store
         .purge_tombstones(watermark, rows_max)
         .map_or_else(store_stopped_event, |step| Event::Purged { op, done: step.done })
 }
 
-/// Performs one step of the store's deferred maintenance.
+/// Performs one step of the store's deferred maintenance. Returns an event only if the step fails.
 pub fn maintain(store: &Store) -> Option<Event> {
     store.maintain().err().map(store_stopped_event)
 }

@@ -12,8 +12,8 @@
 //! Concurrent downloads may fetch the same entries. Three rules limit that waste and keep the permits
 //! available:
 //!
-//! * No other repair starts while a repair is new, or while it downloads as fast as this node can store the
-//!   data.
+//! * No other repair starts while a running repair is too new for its speed to be known, or while it
+//!   downloads as fast as this node can store the data.
 //! * Of two concurrent downloads, the newer one ends after a time slice, unless it is fast and the older one
 //!   is slow.
 //! * A slow repair that holds the last permit ends after a time slice, so that short repairs always get a
@@ -272,8 +272,8 @@ impl RepairScheduler {
         self.peers.remove(peer);
     }
 
-    /// Returns to the configured interval between sessions. Call this when the data, the membership or the
-    /// outcome of sessions changes.
+    /// Restores the configured interval between sessions, which grows while the cluster is idle. Call this
+    /// when the data, the membership or the outcome of sessions changes.
     pub fn reset_session_interval(&mut self, now: Duration, rng: &mut impl Rng) {
         self.schedule.reset_interval(now, rng);
     }
@@ -327,8 +327,8 @@ impl RepairScheduler {
     /// Returns whether another repair may start. If `can_run_concurrently` is false, it may start only while
     /// no repair is running.
     pub fn can_start_repair(&self, can_run_concurrently: bool) -> bool {
-        // In these two merge modes, both sides of the session are behind. Each side relies on the state of
-        // its store at the end of the session, so no other repair may change the store in the meantime.
+        // `AllBehind` and `NoAuthority` mean that both sides are behind. Each side then relies on the state
+        // of its store at the end of the session, so no other repair may change the store in the meantime.
         let runs_alone = |slot: &SessionSlot| {
             matches!(slot.session.merge_mode(), MergeMode::AllBehind | MergeMode::NoAuthority)
                 || slot.throughput.should_run_alone()
@@ -616,9 +616,9 @@ impl RepairScheduler {
         self.peers.restart_progress_tracking(now);
     }
 
-    /// Returns when this node last exchanged data with any peer. Progress in a running session counts too.
-    /// It does not count if the last two sessions with that peer failed, because a series of failing sessions
-    /// must not look like progress.
+    /// Returns when this node last exchanged data with any peer. Progress in a running session counts too,
+    /// unless the last two sessions with its peer failed: a series of failing sessions must not look like
+    /// progress.
     pub fn last_exchange(&self) -> Duration {
         let is_progressing =
             |slot: &&SessionSlot| !slot.session.is_opening() && !self.peers.is_failing(slot.session.peer());

@@ -15,6 +15,9 @@
 //! * The *diff* is the search for the keys that differ. After the diff, the *offerer* lists its differing
 //!   keys in *offers*. The other side is the *requester*: it requests the data that it lacks, and sends the
 //!   data that the offerer lacks.
+//! * A *delta* is the part of an entry that the receiver lacks. Data frames carry deltas.
+//! * The *merge mode* determines which side decides whether old siblings still exist. It depends on which
+//!   sides are behind.
 //! * A *credit* is a flow control grant that allows the peer to send more data or offers.
 
 use std::collections::VecDeque;
@@ -59,7 +62,9 @@ enum Phase {
 /// The flags of the peer's [`SessionFrame::Done`].
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerDone {
+    /// Whether the peer received a delta that was inconsistent with its stored entry.
     has_invalid_deltas: bool,
+    /// Whether the peer skipped any keys, because its disk is full or because both sides are behind.
     has_unmerged_keys: bool,
 }
 
@@ -413,6 +418,7 @@ impl Session {
             ..
         } = self.counters;
         let report = self.reporter.build_report(phase, remaining, sent + received, now);
+        // `bytes_ideal` is the size of the missing data, without protocol overhead.
         RepairSession { found: differing_keys, sent, received, bytes_ideal: ideal_bytes, ..report }
     }
 
@@ -641,7 +647,7 @@ impl Session {
         Vec::new()
     }
 
-    /// Handles the completion of a [`SessionAction::Merge`] or a quarantine action.
+    /// Handles the completion of a [`SessionAction::Merge`] or a [`SessionAction::Quarantine`].
     pub fn handle_stored(&mut self, env: SessionEnv<'_>) -> Vec<SessionAction> {
         self.record_progress(env.now.mono);
         let bytes = self.pending_merge_sizes.pop_front().unwrap_or(0);

@@ -94,8 +94,8 @@ pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
 }
 
 fn render_siblings(screen: Screen, view: &SiblingsView) -> String {
-    // A dot is the ID of the write that created a sibling.
     let rows = view.siblings.iter().map(sibling_cells).collect();
+    // The "dot" column is the ID of the write that created the sibling.
     let mut text = screen.table(&["written", "bytes", "expires", "content type", "dot", "value"], rows);
     if let Some(context) = &view.context {
         text.push_str(&format!(

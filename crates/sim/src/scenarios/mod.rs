@@ -116,8 +116,8 @@ impl World {
         Err(Violation { check: "scenario", reason: reason.to_owned(), at, step })
     }
 
-    /// Adds a host with the given node name and seeds, and starts it. A node without seeds creates a new
-    /// cluster.
+    /// Adds a host with the given node name and seed nodes, and starts it. A node without seed nodes creates
+    /// a new cluster.
     fn add_and_start_host(&mut self, id: HostId, name: &str, seeds: &[HostId]) {
         let seeds = seeds.iter().map(|seed| seed_name(*seed)).collect();
         self.add_host(
@@ -152,7 +152,7 @@ impl World {
         self.scenario_error("some hosts are still not serving after a minute")
     }
 
-    /// Runs until `condition` holds, and fails after three minutes.
+    /// Runs until `condition` holds. Unlike `run_until`, fails the scenario on timeout (three minutes).
     fn wait_until(&mut self, description: &str, condition: impl Fn(&World) -> bool) -> Result<(), Violation> {
         for _ in 0..18_000 {
             if condition(self) {

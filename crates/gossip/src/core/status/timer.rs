@@ -1,4 +1,5 @@
-//! Limits how often the node rebuilds and publishes its status report.
+//! Limits how often the node rebuilds and publishes its status report. Rebuilding is expensive in a
+//! *large cluster*, in which a node has more than `LARGE_CLUSTER_THRESHOLD` peers.
 
 use std::time::Duration;
 
@@ -34,8 +35,7 @@ impl StatusTimer {
         self.has_session_progress = true;
     }
 
-    /// Returns whether a status update is due, and if so restarts the timer. Updates are rate-limited in a
-    /// large cluster, where they are expensive.
+    /// Returns whether a status update is due, and if so restarts the timer.
     pub(in crate::core) fn poll(&mut self, now: Duration, node: &mut LocalNode, peers: &Peers) -> bool {
         let serving = node.serving_state();
         let bypasses_rate_limit =

@@ -1,7 +1,9 @@
 //! The offerer's side of an *exchange*, the phase of a repair session that transfers the differing entries.
 //!
 //! The *offerer* sends one *offer* (a key and a summary of its entry) for each differing key. The peer,
-//! called the *requester*, requests the entries that it needs and sends the data that the offerer lacks.
+//! called the *requester*, requests the entries that it needs and sends the data that the offerer lacks. Data
+//! is sent as *deltas*, the parts of entries that the receiver lacks. A side *closes* when it has nothing
+//! more to send.
 
 use std::collections::VecDeque;
 
@@ -274,8 +276,8 @@ impl Offerer {
             let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
             env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len().max(1));
             for (diff_entry, stored) in batch.zip(stored_entries) {
-                // If the entry has changed since the snapshot, `extract_entry` makes the offer wait until the
-                // change is durable.
+                // `extract_entry` also records whether the entry has changed since the snapshot. If it has,
+                // the session holds the offer back until the change is durable.
                 let entry = env.extract_entry(Some(diff_entry.digest), stored);
                 let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
                 self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });

@@ -1,7 +1,7 @@
 //! A randomized model test of the *watermark*, the time up to which every member has every write.
 //!
-//! Each member is modeled as a set of writes, and each write by its ID (a `Dot`). Members write, sync,
-//! restart and are restored from backups.
+//! Each member is modeled as a set of writes, and each write by its ID (a `Dot`). Members write, sync
+//! in anti-entropy *sessions*, restart and are restored from backups.
 //!
 //! A node's *summary vector* has one time, or *component*, per member: the node has all writes that the
 //! member had at that time. Members *publish* (gossip) an extract of their vectors, and the watermark is
@@ -50,7 +50,9 @@ impl Member {
         let vector = self.state.full_vector(self.local_id, time, membership);
         let publisher_state = PublisherState {
             membership_version: membership.member_set_hash(),
+            // The time of the last reconfiguration: a restart or a change of the membership.
             reconfigured_at: self.state.reconfigured_at,
+            // In this model, a member never announces that its disk may be a restored backup.
             unvalidated: false,
         };
         let publication = Publication::new(self.local_id, publisher_state, &vector, &self.publications);
@@ -108,8 +110,8 @@ fn run_model(seed: u64) -> (u64, u64) {
         let member = members.get_mut(&a).unwrap();
         let state_before = member.state.clone();
         let restores_before = restores;
-        // The ranges are the percentages of writes, publications, backups, restarts and restores. Any other
-        // step is a session.
+        // The arms are, in order: a write, a publication, a backup, a restart, a restore and a session. The
+        // width of each range is its probability in percent.
         match rng.random_range(0..100) {
             0..30 if member.is_caught_up => {
                 let hlc = member.tick(now);
@@ -173,8 +175,9 @@ fn check_invariants(members: &BTreeMap<NodeId, Member>, membership: &Membership,
     }
 }
 
-/// Models an anti-entropy session between `a` and `b`. They exchange all writes that the merge mode allows.
-/// Each then merges the summary vector that the other had at the start of the session.
+/// Models an anti-entropy session between `a` and `b`. The *merge mode*, which depends on which sides are
+/// behind, decides which writes they exchange. Each side then merges the summary vector that the other had at
+/// the start of the session.
 fn run_session(
     members: &mut BTreeMap<NodeId, Member>,
     a: NodeId,
@@ -235,6 +238,7 @@ fn run_session(
             member.state.vector.merge(vector, membership);
         }
         if matches!(mode, MergeMode::UpToDate | MergeMode::Behind) {
+            // The session has recovered everything that a restored backup could lack.
             let (validates_disk, own_writes_on_peer_until) = (true, Hlc::ZERO);
             let outcome = member.state.handle_session_completed(
                 local_id,

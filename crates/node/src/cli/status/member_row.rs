@@ -53,7 +53,9 @@ pub(crate) struct MemberRow {
     /// The method and progress of the running repair, such as `bulk 25 %`.
     #[serde(skip)]
     pub(crate) repair_progress: Option<String>,
+    /// The member's HTTP address.
     pub(crate) http: Option<String>,
+    /// The member's gossip address.
     pub(crate) gossip: Option<String>,
     /// The member's progress in garbage-collecting tombstones. The API calls this `Forgetting`.
     #[serde(rename = "forgetting")]

@@ -45,8 +45,8 @@ impl NodeService {
         let in_flight_guard = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let (created, updated) =
             apply_write(&serving_member, key, context_token, &options.conditions, op).await?;
-        // With `--durability interval`, a local-only write is acknowledged before it is on disk. A quorum
-        // write must always be on the local disk before it is replicated.
+        // With `--durability interval`, a local-only write (`w=1`) is acknowledged before it is on disk. A
+        // quorum write must always be on the local disk before it is replicated.
         let result = match quorum.is_local_only() {
             true => member.wait_until_acknowledgeable(updated.seq).await,
             false => member.replica.flusher.wait_durable(updated.seq).await,
@@ -99,6 +99,7 @@ pub(crate) async fn apply_write(
             store: &member.replica.store,
             clock: &*member.clock,
             now: &|| member.monotonic_clock.now(),
+            // The writer ID, which is new for each run (incarnation) of the node.
             incarnation: member.incarnation,
             limits: &member.limits,
             snapshot: *protocol_snapshot,
