@@ -495,17 +495,17 @@ impl StoreSnapshot<'_> {
         let batch_end = span_scan.spans.len().min(span_scan.cursor.span_index + SPANS_PER_LOCK);
         while span_scan.cursor.span_index < batch_end && span_scan.visits_left > 0 && span_scan.rows_left > 0
         {
-            let end = span_scan.adjacent_spans_end(batch_end, token_gap_max, snapshot);
+            let end = span_scan.nearby_spans_end(batch_end, token_gap_max, snapshot);
             if end == span_scan.cursor.span_index {
                 return Ok(true);
             }
-            self.read_adjacent_spans(span_scan, end, &state.gc_cursor)?;
+            self.read_nearby_spans(span_scan, end, &state.gc_cursor)?;
         }
         Ok(false)
     }
 
     /// Reads the spans from the cursor up to the index `end` (exclusive) in a single engine scan.
-    fn read_adjacent_spans(
+    fn read_nearby_spans(
         &self,
         span_scan: &mut SpanScan<'_>,
         end: usize,
@@ -553,7 +553,7 @@ impl StoreSnapshot<'_> {
 impl SpanScan<'_> {
     /// Finds the spans that one engine scan can read, starting at the cursor, and returns their exclusive end
     /// index. These spans are unchanged since the snapshot, and are at most `token_gap_max` tokens apart.
-    fn adjacent_spans_end(&self, batch_end: usize, token_gap_max: u64, snapshot: &TreeSnapshot) -> usize {
+    fn nearby_spans_end(&self, batch_end: usize, token_gap_max: u64, snapshot: &TreeSnapshot) -> usize {
         let mut end = self.cursor.span_index;
         let mut previous_last: Option<u64> = None;
         for (first, last) in self.spans.get(end..batch_end).unwrap_or(&[]) {
