@@ -36,7 +36,7 @@ pub const RESEND_INTERVAL: Duration = Duration::from_millis(100);
 const REJECTION_SAMPLING_RATIO: usize = 4;
 
 #[derive(Clone, Debug, Default)]
-struct PendingRumor {
+struct PendingKey {
     informed: BTreeSet<NodeId>,
     duplicate_count: u8,
 }
@@ -62,7 +62,7 @@ pub struct RumorSpreader {
     local_id: NodeId,
     fanout: usize,
     duplicates_max: u8,
-    pending: BTreeMap<Key, PendingRumor>,
+    pending: BTreeMap<Key, PendingKey>,
     awaiting_response: BTreeMap<u64, Vec<Key>>,
     last_batch_number: u64,
     last_round_at: Option<Duration>,
@@ -97,8 +97,7 @@ impl RumorSpreader {
             return;
         }
         // Replace any pending rumor, because the recipients of the older entry do not have this one.
-        self.pending
-            .insert(key, PendingRumor { informed: informed.into_iter().collect(), duplicate_count: 0 });
+        self.pending.insert(key, PendingKey { informed: informed.into_iter().collect(), duplicate_count: 0 });
         let earliest = self.last_round_at.map_or(now, |last| now.max(last + ROUND_INTERVAL_MIN));
         self.next_round_at = Some(self.next_round_at.map_or(earliest, |deadline| deadline.min(earliest)));
     }
@@ -130,11 +129,11 @@ impl RumorSpreader {
         // `wants_response` flag.
         let mut groups: BTreeMap<(NodeId, Vec<NodeId>, bool), Vec<Key>> = BTreeMap::new();
         let (local_id, fanout) = (self.local_id, self.fanout);
-        self.pending.retain(|key, rumor| {
-            rumor.informed.insert(local_id);
-            let (chosen, has_more_uninformed) = choose_targets(live, &rumor.informed, fanout, rng);
-            rumor.informed.extend(chosen.iter().copied());
-            let informed: Vec<NodeId> = rumor.informed.iter().copied().collect();
+        self.pending.retain(|key, state| {
+            state.informed.insert(local_id);
+            let (chosen, has_more_uninformed) = choose_targets(live, &state.informed, fanout, rng);
+            state.informed.extend(chosen.iter().copied());
+            let informed: Vec<NodeId> = state.informed.iter().copied().collect();
             for to in chosen {
                 groups.entry((to, informed.clone(), has_more_uninformed)).or_default().push(key.clone());
             }
@@ -179,9 +178,9 @@ impl RumorSpreader {
     pub fn handle_response(&mut self, batch: u64, duplicate_indexes: &[u32]) {
         let Some(keys) = self.awaiting_response.remove(&batch) else { return };
         for key in duplicate_indexes.iter().filter_map(|index| keys.get(*index as usize)) {
-            if let Some(rumor) = self.pending.get_mut(key) {
-                rumor.duplicate_count += 1;
-                if rumor.duplicate_count >= self.duplicates_max {
+            if let Some(state) = self.pending.get_mut(key) {
+                state.duplicate_count += 1;
+                if state.duplicate_count >= self.duplicates_max {
                     self.pending.remove(key);
                 }
             }

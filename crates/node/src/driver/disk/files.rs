@@ -308,7 +308,7 @@ mod tests {
     fn creates_new_quarantine_file_after_old_one_is_moved() {
         let dir = tempfile::tempdir().unwrap();
         let files = NodeFiles::open(dir.path()).unwrap();
-        let quarantine_key = |key: &'static str| {
+        let append_key = |key: &'static str| {
             let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
             let mut entry = Entry::default();
             entry.write(&Context::default(), dot, Some(Sibling::new(dot, "v".into(), None, Expiry::NEVER)));
@@ -318,10 +318,10 @@ mod tests {
             let reader = QuarantineReader::open(&dir.path().join(name)).unwrap();
             reader.map(|record| record.unwrap().key.to_percent()).collect::<Vec<_>>()
         };
-        quarantine_key("a");
-        quarantine_key("b");
+        append_key("a");
+        append_key("b");
         std::fs::rename(dir.path().join("quarantine"), dir.path().join("inspected")).unwrap();
-        quarantine_key("c");
+        append_key("c");
         assert_eq!(
             (keys_in_file("inspected"), keys_in_file("quarantine")),
             (vec!["a".into(), "b".into()], vec!["c".into()])
