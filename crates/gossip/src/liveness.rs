@@ -1,5 +1,5 @@
 //! Failure detection with SWIM heartbeats (Das, Gupta, Motivala, "SWIM", 2002). This is the only module that
-//! uses the `foca` crate.
+//! uses the `foca` crate. A *heartbeat* is any packet of this protocol, and each packet is one UDP datagram.
 //!
 //! A member is alive if its heartbeats arrive, or if it is connected in both directions (see
 //! `PeerConnections`). Liveness determines which members are chosen for repair, rumors and requests.
@@ -461,7 +461,8 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
         num_indirect_probes: at_least_one(config.indirect_probes),
         max_transmissions: NonZeroU8::new(config.transmissions_per_update).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: config.suspect_to_down_after,
-        // Members are removed only when they leave the membership. A down member returns with a later epoch.
+        // Foca must not forget down members, because they can return with a later epoch. Only `remove_member`
+        // removes a member.
         remove_down_after: None,
         max_packet_size: at_least_one(BODY_BYTES_MAX),
         notify_down_members: true,
@@ -688,7 +689,7 @@ impl PeerConnections {
         }
     }
 
-    /// Stops counting a member's current connections as a sign of life, unless a repair is using them.
+    /// Stops counting a member's current connections as a sign of life, unless a long repair is using them.
     fn forget_unless_in_long_repair(&mut self, node: NodeId) {
         if self.by_peer.get(&node).is_some_and(|connection| !connection.in_long_repair) {
             self.by_peer.remove(&node);
@@ -738,7 +739,7 @@ impl Liveness {
         }
     }
 
-    /// Returns whether a connection with the node is open in either direction.
+    /// Returns whether a connection with the node is open in either direction, and counts as a sign of life.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.connections.by_peer.contains_key(&node)
     }

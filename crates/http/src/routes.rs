@@ -38,6 +38,8 @@ macro_rules! routes {
     };
 }
 
+// The request kind `Cluster` covers all administrative requests and web pages. `Probe` covers health checks
+// and, as a request kind, metrics scrapes.
 routes! {
     GET    "/"                     DashboardPage  Cluster     dashboard::dashboard::<S>;
     GET    "/dashboard/{page}"     DashboardPage  Cluster     dashboard::dashboard::<S>, undocumented();
@@ -128,7 +130,8 @@ impl Route {
         self.documented_path.unwrap_or(self.path)
     }
 
-    /// Classifies a request for metrics. On key routes the result also depends on the query.
+    /// Classifies a request for metrics. On key routes the result also depends on the query. For example, a
+    /// long poll (`?wait=`) has its own kind, `Wait`.
     pub fn kind(&self, parts: &Parts) -> RequestKind {
         let query = parts.uri.query();
         match self.kind {

@@ -1,5 +1,6 @@
 //! The on-disk encoding of an entry: a version byte, followed by the entry's fields in bincode's standard
 //! format. On disk, the store puts a header before this encoding. The two together are a *record*.
+//! The errors in this module refer to the record, although only the entry's part of it is decoded here.
 //!
 //! An entry starts with its causal context, which consists of a version vector and a *floor* (a timestamp up
 //! to which the writes of all writers count as seen).

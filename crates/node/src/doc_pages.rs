@@ -424,6 +424,7 @@ const DESCRIPTION_OVERRIDES: &[(&str, &str)] = &[
 
 /// Text that is appended to a field's description.
 const EXTRA_NOTES: &[(&str, &str)] = &[
+    // This note follows "null if the node has not joined a cluster yet".
     ("ClusterView.cluster", "In that case `members` is an empty list and `root` is an empty string."),
     (
         "ClusterView.converged_at",

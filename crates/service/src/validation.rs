@@ -8,7 +8,8 @@ use crate::{ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, TIMEOUT_MAX,
 /// The reason why a request is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ValidationError {
-    /// The name of a new access token is empty, is too long, or has a character that is not allowed.
+    /// The name of a new access token is empty, is too long, starts with a dot, or has a character that is
+    /// not allowed.
     #[error("invalid access token name")]
     InvalidAccessTokenName,
     /// A new access token has too many read prefixes or too many write prefixes.

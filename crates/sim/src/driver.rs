@@ -4,7 +4,7 @@
 //! A *merge* stores entries that were received from a peer. A host's *epoch* increases whenever its node
 //! starts or stops. Each queued event carries the epoch, so that events from before a restart are dropped.
 //! `op` is the ID with which the core matches an action to its completion event. `seq` is the store's
-//! sequence number for a write.
+//! sequence number for a write, and a *dot* is a write's unique ID across the cluster.
 
 use std::io;
 use std::rc::Rc;
@@ -143,8 +143,8 @@ impl Runtime for HostRuntime<'_> {
 }
 
 impl World {
-    /// Delivers an event to the host's core and executes the resulting actions. Does nothing if no member is
-    /// running.
+    /// Delivers an event to the host's core and executes the resulting actions. Does nothing if the host is
+    /// down or has not joined a cluster yet.
     pub(crate) fn handle_core_event(&mut self, id: HostId, event: Event) {
         if event_waits_for_merges(&event) {
             self.finish_all_merges(id);
@@ -264,6 +264,7 @@ impl World {
         let previous = host.stored_meta();
         host.disk.files.borrow_mut().meta = Some(MetaFile::new(Rc::clone(&meta)));
         self.check_meta_update(id, previous.as_deref(), &meta);
+        // The horizon is the time up to which expired values are removed.
         self.check_horizon(id, &meta);
         true
     }

@@ -25,6 +25,7 @@ const ROOT_UID: u32 = 0;
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
+    /// An open handle to the directory, which follows the directory even if `path` stops resolving to it.
     pinned: PinnedDir,
     /// The engine directory, while an engine is using it.
     watched_engine_dir: Mutex<Option<PinnedDir>>,
@@ -83,7 +84,7 @@ impl DataDir {
     /// space. Call [`DataDir::check_writable`] after opening the store.
     ///
     /// Fails if the process runs as root and the data belongs to another user, who could not use files that
-    /// root creates. Any other user needs only the file permissions, because container platforms may change
+    /// root creates. A process that is not root need not own the data, because container platforms may change
     /// the user and grant access through a group.
     pub fn lock(path: &Path) -> Result<DataDir, DataDirError> {
         Self::lock_with_owner_check(path, |uid| uid == ROOT_UID)
@@ -256,7 +257,8 @@ fn check_writable(dir: &Path) -> io::Result<()> {
 // best effort, and nothing else depends on them.
 
 /// The contents of the marker for a mount point. Existing markers are recognized by these exact bytes, so the
-/// text is part of the on-disk format.
+/// text is part of the on-disk format. It tells the operator that the node's volume should be mounted here,
+/// and that deleting the marker lets the node start with an empty data directory.
 const MOUNT_MARKER_TEXT: &[u8] = b"The data directory of a Mangrove node is on a disk that belongs here. Delete this file to begin an empty one.\n";
 
 /// Writes the location markers for the data directory `dir`. If a hard link is used as the marker, it links

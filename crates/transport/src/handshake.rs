@@ -10,9 +10,9 @@
 //! `Hello` and `Welcome` have one appended field: the sender's *capabilities*, which are the optional
 //! protocol features that it supports.
 //!
-//! The caller sends its incarnation (the ID of its current run) once, in the handshake, rather than in each
-//! frame. All frames of a connection therefore belong to one incarnation, and the receiver knows the
-//! sender's incarnation for frames of every type.
+//! An *incarnation* is one run of a node, identified by the `WriterId` under which that run writes. The
+//! caller sends its incarnation once, in the handshake, rather than in each frame. All later frames of the
+//! connection belong to that incarnation.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use gossip::capabilities::Capabilities;
@@ -137,6 +137,7 @@ pub(super) fn encode_join(version_min: u16, version_max: u16, request: &[u8]) ->
 }
 
 impl FirstFrame {
+    /// Decodes a first frame. `handshake_bytes_max` limits the size of a `Hello`, but not of a join request.
     pub(super) fn decode(
         bytes: Bytes,
         handshake_bytes_max: usize,

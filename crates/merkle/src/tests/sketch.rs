@@ -1,8 +1,8 @@
 //! Tests the sketch (a rateless IBLT). Its items are *units*: small ranges of tokens (key hash positions).
 //! Decoding the difference of two stores' cells must yield exactly the units in which the stores differ.
 //!
-//! The decoder *peels* a unit when it finds a cell that contains only that unit, and subtracts the unit from
-//! all of its cells. Cells hold elements of a prime *field*. There is a small field and a large one.
+//! A cell is *pure* if it contains only one unit. The decoder *peels* a pure cell by subtracting that unit
+//! from every cell that contains it. Cells hold elements of a prime *field*, either a small or a large one.
 
 use std::{collections::BTreeSet, fmt::Write};
 
@@ -93,7 +93,7 @@ proptest! {
         chunk_len in 1..50_usize,
     ) {
         let field = FIELDS[usize::from(use_large_field)];
-        // Unless `is_random` is set, every cell looks *pure*, as if it contained a single unit. Most of these
+        // Unless `is_random` is set, every cell looks pure, as if it contained a single unit. Most of these
         // apparent units are invalid, because the sketch would not add them to that cell.
         let cells: Vec<[u32; 3]> = numbers
             .iter()

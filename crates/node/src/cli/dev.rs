@@ -36,6 +36,7 @@ const OVERRIDDEN_VARIABLES: [&str; 11] = [
     "MANGROVE_GOSSIP",
     "MANGROVE_ADVERTISE",
     "MANGROVE_JOIN",
+    // `--found` creates (founds) a new cluster.
     "MANGROVE_FOUND",
     "MANGROVE_NAME",
     "MANGROVE_INSECURE",

@@ -1,5 +1,5 @@
-//! Checks the liveness properties at the end of a run. After all faults have ended, the members must
-//! converge, no replaced value may have reappeared, and tombstones must be garbage-collected.
+//! Checks the final state of a run. After all faults have ended, the members must converge, replaced values
+//! must not reappear, and tombstones must be garbage-collected. Failures are reported as the check `quiet`.
 //!
 //! The *watermark* is the time up to which every member has every write, so older tombstones can be
 //! garbage-collected. A node is *behind* if it may lack data, and it does not serve clients until it has
@@ -278,7 +278,7 @@ impl World {
             let entries = &member.observed_store.entries;
             for (dot, write) in &self.ledger.writes {
                 // An exempt write may be missing, for example because a fault destroyed it. A write without a
-                // hash is a delete.
+                // value hash is a delete.
                 let is_required =
                     write.acknowledged && !write.is_exempt_from_checks() && write.value_hash.is_some();
                 if !is_required
@@ -339,8 +339,8 @@ impl World {
     }
 }
 
-// No resurrection: after convergence, no member has a value that an acknowledged write replaced, even if that
-// write has since been garbage-collected.
+// No resurrection: after convergence, no member has a value that an acknowledged write replaced, even if the
+// replacing write was a delete whose tombstone has since been garbage-collected.
 
 impl World {
     /// Verifies that no serving member has a value that a surviving write replaced.
@@ -355,9 +355,9 @@ impl World {
             for (key, sibling) in
                 entries.flat_map(|(key, entry)| entry.siblings().iter().map(move |s| (key, s)))
             {
-                // Skip a value that a fault allows to reappear (`may_resurrect`). Also skip a value that is
-                // both lost and expired. The client that overwrote it may have considered it expired already,
-                // so the overwrite need not have removed it.
+                // Skip a value that a fault allows to reappear (`may_resurrect`). Also skip an expired value
+                // whose loss was expected. The client that overwrote that value may have considered it
+                // expired already, so the overwrite need not have removed it.
                 let must_stay_replaced = |write: &&LedgerWrite| {
                     !(write.may_resurrect || write.is_loss_expected && self.ledger.is_expired(write))
                 };
@@ -432,7 +432,7 @@ impl World {
 
 // Garbage collection: within a bounded time, every member's watermark must pass the time that the slowest
 // member's clock showed when the members converged. Older tombstones must then be removed from the Merkle
-// tree, and from the disk after the grace period.
+// tree, and *purged* (deleted from the disk) after the grace period.
 
 /// A hybrid logical clock counts as stalled if it is this far ahead of the node's wall clock. A stalled clock
 /// does not advance until the wall clock catches up, and the check does not wait that long.
@@ -503,8 +503,8 @@ impl World {
     }
 
     /// Returns the clusters whose watermark cannot advance until an operator evicts a member that will never
-    /// serve. Such a member is lost, has created its own cluster after its admission, or was admitted by two
-    /// clusters at the same time.
+    /// serve. That member may be lost, may have created its own cluster after its admission, or may have
+    /// joined another cluster that admitted it at the same time.
     fn gc_blocked_clusters(&self) -> BTreeSet<ClusterId> {
         let serving_nodes = self.serving_nodes();
         let is_blocked = |member: &Member| {

@@ -1,5 +1,5 @@
-//! The delivery of frames (protocol messages), modelled on the production transport. Two members have one
-//! connection per direction, and each connection delivers frames in order and at most once.
+//! The delivery of frames (protocol messages), modelled on the production transport. Each pair of members has
+//! one connection per direction, and each connection delivers frames in order and at most once.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -64,8 +64,8 @@ pub(crate) struct SimConnection {
 }
 
 impl World {
-    /// Queues a frame for a peer. `out_frame` is the encoded form of `frame`, which is passed only for the
-    /// traffic statistics.
+    /// Queues a frame for a peer. `out_frame` is the encoded frame that is sent. `frame` is needed only for
+    /// the traffic statistics.
     pub(crate) fn send(
         &mut self,
         host: HostId,
@@ -273,9 +273,9 @@ impl World {
         }
     }
 
-    /// Breaks a connection. The host `closed_by` notices immediately. Any other end notices after a network
-    /// delay, or after the idle timeout if the hosts are partitioned. With `timed_out`, both ends notice
-    /// immediately.
+    /// Breaks a connection. The host `closed_by` notices immediately. An end that did not close the
+    /// connection notices after a network delay, or after the idle timeout if the hosts are partitioned. With
+    /// `timed_out`, both ends notice immediately.
     pub(crate) fn break_connection(&mut self, id: ConnectionId, closed_by: Option<HostId>, timed_out: bool) {
         let now = self.now;
         let Some(conn) = self.connections.get_mut(&id) else { return };

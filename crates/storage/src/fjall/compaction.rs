@@ -256,7 +256,7 @@ mod tests {
             assert_eq!(count_lsm_tombstones(&engine.trees.indexes), REMOVED_INDEX_KEYS_MIN);
             engine.run_maintenance(&MAINTENANCE).unwrap();
             assert_eq!(count_lsm_tombstones(&engine.trees.indexes), 0);
-            assert_eq!(engine.trees.indexes.approximate_len(), 2, "one index key and the flush count");
+            assert_eq!(engine.trees.indexes.approximate_len(), 2, "the kept key and the flush counter");
         }
     }
 

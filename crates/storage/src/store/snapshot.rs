@@ -78,8 +78,8 @@ impl ReadLimits {
 }
 
 impl Store {
-    /// Takes a snapshot of the store. Returns its ID and a sequence number that covers all writes in the
-    /// snapshot. The caller must release the snapshot.
+    /// Takes a snapshot of the store. Returns its ID and the sequence number of the last write that it
+    /// includes. The caller must release the snapshot.
     ///
     /// # Errors
     /// Returns an error if [`SNAPSHOTS_MAX`] snapshots are already open, or if the store has stopped or is
@@ -126,8 +126,8 @@ impl StoreSnapshot<'_> {
     }
 
     /// Reads one page of the snapshot's entries in a single scan, starting at `first_token`. A page is
-    /// limited to about `bytes_max` bytes and about a thousand rows, and may be empty. Also returns the first
-    /// token of the next page, or `None` at the end.
+    /// limited to about `bytes_max` bytes and about `2 * ROWS_PER_LOCK` rows, and may be empty. Also returns
+    /// the first token of the next page, or `None` at the end.
     ///
     /// # Errors
     /// Returns an error if the snapshot can no longer be read. A damaged record also causes an error, and
@@ -205,7 +205,8 @@ impl StoreSnapshot<'_> {
     }
 
     /// Visits the current entries, except for collected tombstones, until a limit is reached. Returns the
-    /// token up to which all keys have been visited. The caller must hold the write lock.
+    /// token up to which all keys have been visited. If `after` is set, the scan resumes after that token and
+    /// key. The caller must hold the write lock.
     fn visit_current_entries(
         &self,
         gc_cursor: &GcCursor,

@@ -3,7 +3,7 @@
 //!
 //! A *record* is an entry's encoding on disk. It is stored under an *engine key*, which consists of the key's
 //! hash position (its *token*) and the key. The *key index* lists the live keys in key order. The *change
-//! log* lists the recently changed keys for watch requests.
+//! log* lists the recently changed keys for watch requests. A *digest* is the hash of an entry.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -26,8 +26,8 @@ pub(super) enum EntryState {
     Live { digest: u128 },
     /// The entry has no siblings, and stays in the tree until every member has seen the delete.
     Tombstone { digest: u128, bytes: u64 },
-    /// The entry is a tombstone that garbage collection has removed from the tree. It stays on disk until a
-    /// grace period ends.
+    /// The entry is a tombstone that garbage collection has removed from the tree. It is *purged* (deleted
+    /// from disk) after a grace period.
     Collected { bytes: u64 },
 }
 
@@ -270,9 +270,11 @@ impl Store {
             self.apply(&batch)?;
         }
         self.deferred_index_keys.remove(txn.keys_whose_live_state_becomes(false));
+        // The churn counters determine when the engine is compacted.
         self.churn.add(txn.written_bytes as u64, txn.replaced_bytes as u64);
         for change in &txn.changes {
             let (old_digest, new_digest) = (change.old_state.tree_digest(), change.new_state.tree_digest());
+            // Concurrent writers use these counters to detect that a record may have changed.
             self.write_counters.increment(change.token);
             state.tree.update(change.token, old_digest, new_digest);
             state.stats.subtract(change.old_state);

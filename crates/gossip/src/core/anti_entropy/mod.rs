@@ -26,8 +26,8 @@ use crate::session::{
 };
 use crate::wire::Frame;
 
-/// The pause between two batches of deferred updates to the store's key index. It leaves most of the storage
-/// engine's time to clients.
+/// The pause between two batches of deferred updates to the store's key index (its ordered list of keys). The
+/// pause leaves most of the storage engine's time to clients.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(2);
 /// Once a repair has run this long, its traffic counts as a sign that the peer is alive, like a heartbeat. If
 /// the peer then fails, the session's timeout detects the failure.
@@ -161,13 +161,14 @@ impl Core {
         if let SessionFrame::Open(open) = body {
             return self.handle_open_request(from, id, &open, env);
         }
-        // Accept a frame only for an open session, and only from that session's peer. An open session delays
-        // the purge of garbage-collected tombstones, but an ended session does not. A late frame of an ended
-        // session could therefore carry a deleted value whose tombstone is gone, and so resurrect that value
-        // (`Rule::PurgeAfterGrace`).
+        // Accept a frame only for an open session, and only from that session's peer. Garbage collection
+        // keeps tombstones on disk for the sessions that are open, but not for those that have ended. A late
+        // frame of an ended session could therefore carry a deleted value whose tombstone is gone, and so
+        // resurrect that value (`Rule::PurgeAfterGrace`).
         let session_env = self.session_env(env);
         let Some(session) = self.repair.session(id).filter(|candidate| candidate.peer() == from) else {
-            // Send an abort if the peer expects a response, so that it does not wait for its timeout.
+            // The session is unknown here, for example because it has timed out. Send an abort if the peer
+            // expects a response, so that the peer does not keep waiting.
             let expects_response = match &body {
                 SessionFrame::Abort(_) | SessionFrame::Done { .. } => false,
                 SessionFrame::Opened(opened) => matches!(opened, OpenResponse::Different { .. }),
@@ -233,6 +234,7 @@ impl Core {
                     &mut self.peers,
                     env,
                 ),
+                // The cluster may have deleted these values, so move them from the store to a file.
                 SessionAction::Quarantine(entries) => ingest::quarantine(peer, id, entries, &mut self.node),
                 SessionAction::ScheduleResume => self.repair.make_runnable(id),
                 // A session normally waits until its data is durable. The simulator can disable that rule,

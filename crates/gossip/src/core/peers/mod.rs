@@ -55,7 +55,7 @@ pub(super) struct PeerState {
     up: bool,
     /// Set when the peer joins or comes back up, and cleared when an anti-entropy session with it completes.
     needs_first_session: bool,
-    /// Whether the peer has missed a probe or its connection has closed.
+    /// Whether the failure detector suspects that the peer has failed.
     suspected: bool,
     /// Whether the peer announced its shutdown, in which case it is expected to go down.
     goodbye_received: bool,
@@ -73,7 +73,7 @@ pub(super) struct Peers {
     skews_ms: BTreeMap<WriterId, u64>,
     /// A cache of the peers that are not down.
     live_peers: OnceLock<Arc<[NodeId]>>,
-    /// A cache of the version that identifies the current set of contact records.
+    /// The cached version of the members' contact records, which changes whenever any record does.
     contacts_version: OnceLock<MembershipVersion>,
     updates: MembershipUpdates,
     /// The nodes that this node is temporarily dialing at an address that the membership does not list, with
@@ -82,7 +82,7 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Creates an empty table for the incarnation that starts with `contact`.
+    /// Creates a view with no peers. `contact` is this node's record for its new incarnation.
     pub(super) fn new(contact: &ContactRecord, seed: u64, node: &LocalNode) -> Self {
         let (meta, start_time_ms) = (&node.meta, contact.stamp.millis());
         let liveness = Liveness::new(
@@ -167,6 +167,7 @@ impl Peers {
         repair.remove_peer(peer);
         self.peer_states.remove(&peer);
         self.trim_skews();
+        // Forget when this node was last in sync with the peer.
         node.meta.last_identical_ms.remove(&peer);
         node.emit(Action::Disconnect { peer, permanent: true });
     }

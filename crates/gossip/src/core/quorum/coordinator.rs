@@ -66,8 +66,8 @@ struct QuorumProgress {
     responded: usize,
     /// The number of other members that must respond.
     required: usize,
-    /// This node's own contribution to the count in `QuorumError::TooFewResponses`. It is normally 1, but 0
-    /// if the request is a write and this node is leaving.
+    /// What this node adds to the count that `QuorumError::TooFewResponses` reports. It is normally 1, but 0
+    /// if the request is a write and this node is leaving. It does not affect whether the quorum is reached.
     local_responses: usize,
 }
 
@@ -300,9 +300,9 @@ impl QuorumCoordinator {
         // * This node has become behind since the request, so it must not merge the entry
         //   (`Rule::BehindNodeIgnoresRumors`). The pending request then fails.
         // * This node is *unvalidated* (its disk may be a restored backup), and the replica has a higher
-        //   watermark (the time up to which every member has every write). This node may then have values
-        //   whose tombstones the replica has already garbage-collected. An anti-entropy session will soon
-        //   resolve the difference.
+        //   watermark (the time up to which every member has every write). This node may then still have
+        //   deleted values whose tombstones the replica has garbage-collected, and a read would return them.
+        //   An anti-entropy session will soon resolve the difference.
         let stability = &cx.node.meta.stability;
         if !cx.node.can_serve_quorum()
             || (stability.unvalidated_limit.is_some() && stability.watermark < replica_watermark)
@@ -381,8 +381,8 @@ impl QuorumCoordinator {
         }
     }
 
-    /// Filters and merges a replica's entry like a rumor. The response counts toward the quorum once the
-    /// merge has completed.
+    /// Merges a replica's entry. As with a rumor, values known to be replaced or deleted are removed first.
+    /// The response counts toward the quorum once the merge has completed.
     fn merge_read_response(
         &mut self,
         from: NodeId,
@@ -404,7 +404,8 @@ impl QuorumCoordinator {
         ingest::merge_entries(from, op, vec![(key, entry)], cx.node, cx.peers, cx.env);
     }
 
-    /// Counts a read response whose entry has been merged.
+    /// Counts a read response whose entry has been merged. `changed` is whether the merge changed the local
+    /// entry.
     pub(in crate::core) fn handle_read_response_stored(
         &mut self,
         from: NodeId,
@@ -466,6 +467,8 @@ impl QuorumCoordinator {
         };
         // If the store has failed, it reports that failure itself.
         let Ok(stored_entry) = cx.env.store.get(&request.key) else { return };
+        // The watermark is the time up to which every member has every write. The horizon is the time up to
+        // which expired values are removed.
         let gc_bounds = cx.node.meta.stability.gc_bounds();
         let client_context =
             client_context.as_ref().filter(|_| cx.node.config.rules.is_enabled(Rule::ReadWaitsForContext));

@@ -144,6 +144,7 @@ impl DiskSpace {
         Ok(())
     }
 
+    /// Builds the error for a rejected write. Its `reserved_bytes` is the threshold.
     fn disk_full_error(&self) -> ServiceError {
         let (free_bytes, reserved_bytes) =
             (self.free.load(Ordering::Relaxed), self.threshold.load(Ordering::Relaxed));
@@ -244,6 +245,8 @@ struct DiskMonitor {
 
 impl DiskMonitor {
     fn measure(&self) -> Option<DiskMeasurement> {
+        // Also refresh the list of damaged engine directories that were moved aside, since that needs the
+        // disk too.
         self.node_state.set_damaged_engine_dirs(storage::list_damaged_dirs(&self.display_engine_dir));
         let store = self.node_state.member().map(|member| Arc::clone(&member.replica.store));
         if let (Some(store), Some(reserve)) = (&store, &self.reserve) {

@@ -257,6 +257,7 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
     let digest_request = DigestCheck::decode(payload)?;
     let responder = DigestResponder::for_member(&member.status.borrow(), from)?;
     let Replica { blocking_limiter, store, digest_key, .. } = &*member.replica;
+    // Reading the store may block. This handler is synchronous, so it cannot wait for the limiter's permit.
     let (response, required_seq) =
         blocking_limiter.run_without_permit(|| responder.respond(&digest_request, store, digest_key));
     if let (Some(tracer), Some(parent)) = (&node_state.tracer, digest_request.trace) {
