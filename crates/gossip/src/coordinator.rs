@@ -117,9 +117,9 @@ pub fn compute_expiry(
 
 /// Returns the context to use for a client's write.
 ///
-/// The client's floor is ignored unless the context was issued under this node's current membership version.
-/// The floor is also capped at this node's watermark. A higher floor could replace values that the client has
-/// never seen (`Rule::ClientFloorIsBounded`).
+/// The client's floor applies only if the context was issued under this node's current membership version,
+/// and only up to this node's watermark. Without these bounds, the floor could cover values that the client
+/// has never seen, and the write would replace them (`Rule::ClientFloorIsBounded`).
 pub fn effective_context(
     client_context: &ClientContext,
     membership_version: MembershipVersion,
@@ -175,8 +175,8 @@ pub fn put(
     Ok(entry)
 }
 
-/// Lowers the entry's maximum expiry to the latest expiry among its current siblings. Only the simulator uses
-/// this, when `Rule::EntryKeepsLatestExpiry` is disabled.
+/// Recomputes the entry's `max_expiry`, which normally includes replaced values, from its current siblings
+/// alone. Only the simulator uses this, when `Rule::EntryKeepsLatestExpiry` is disabled.
 fn without_expiry_of_replaced_values(entry: Entry) -> Entry {
     let max_expiry = entry.siblings().iter().map(Sibling::expiry).max().unwrap_or(entry.max_expiry());
     Entry::from_parts(entry.context().clone(), entry.siblings().to_vec(), max_expiry).unwrap_or(entry)

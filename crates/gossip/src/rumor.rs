@@ -1,4 +1,5 @@
-//! Gossips new writes to other members. A *rumor* is a message that carries such writes.
+//! Gossips new writes to other members. A *rumor* is a message that carries such writes. A node sends its
+//! rumors in *rounds*, and keeps a written key *pending* until it stops spreading that key.
 //!
 //! The algorithm is rumor mongering in the "feedback, counter" variant (Demers et al., "Epidemic Algorithms
 //! for Replicated Database Maintenance", 1987, section 1.4). In addition, each rumor lists the members that
@@ -22,8 +23,8 @@ pub const FANOUT: u8 = 3;
 pub const PENDING_KEYS_MAX: usize = 65_536;
 /// The maximum number of rumors that are waiting for a response.
 pub const AWAITED_RESPONSES_MAX: usize = 256;
-/// A node stops spreading a rumor once this many recipients already knew it. This is the counter k in Demers
-/// et al.
+/// A node stops spreading a key once this many recipients already had its entry. This is the counter k in
+/// Demers et al.
 pub const DUPLICATES_MAX: u8 = 2;
 /// The maximum number of keys in one rumor.
 pub const KEYS_PER_RUMOR_MAX: usize = 1_024;
@@ -96,7 +97,7 @@ impl RumorSpreader {
         if self.fanout == 0 || (self.pending.len() >= PENDING_KEYS_MAX && !self.pending.contains_key(&key)) {
             return;
         }
-        // Replace any pending rumor, because the recipients of the older entry do not have this one.
+        // If the key is already pending, start over: the recipients of its old entry lack the new one.
         self.pending.insert(key, PendingKey { informed: informed.into_iter().collect(), duplicate_count: 0 });
         let earliest = self.last_round_at.map_or(now, |last| now.max(last + ROUND_INTERVAL_MIN));
         self.next_round_at = Some(self.next_round_at.map_or(earliest, |deadline| deadline.min(earliest)));
@@ -126,7 +127,8 @@ impl RumorSpreader {
         self.last_round_at = Some(now);
         self.next_round_at = None;
         // Keys share a rumor if they have the same recipient, the same informed members and the same
-        // `wants_response` flag.
+        // `wants_response` flag. A response matters only if the key stays pending, which it does while
+        // uninformed members remain.
         let mut groups: BTreeMap<(NodeId, Vec<NodeId>, bool), Vec<Key>> = BTreeMap::new();
         let (local_id, fanout) = (self.local_id, self.fanout);
         self.pending.retain(|key, state| {

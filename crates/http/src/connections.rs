@@ -10,7 +10,7 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
 use crate::budget::{AddressLimits, AddressPermit, client_network};
 
-/// How often a full table is scanned again for an idle connection, while a new connection waits.
+/// How often to look for an idle connection to evict, while a new connection waits for capacity.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks whether a connection is in use. The connection's task updates it, and the table reads it.

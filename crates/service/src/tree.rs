@@ -36,11 +36,11 @@ pub struct TreeComparison {
     pub whole_range: RangeComparison,
     /// The comparisons of the 16 subranges, ordered by their next digit. Empty if the path has all 16 digits.
     pub subranges: Vec<RangeComparison>,
-    /// The keys that differ, in key order, or `None` if either node has too many entries in the range.
+    /// The keys that differ, in key order, or `None` if the range is too large to list on either node.
     pub differing_keys: Option<Vec<KeyDifference>>,
 }
 
-/// The entry counts of two members in one range, and whether their data is equal.
+/// The entry counts of this node and the peer in one range, and whether their data is equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeComparison {
     /// The number of entries on this node.
@@ -51,7 +51,7 @@ pub struct RangeComparison {
     pub equal: bool,
 }
 
-/// A key whose entry differs between two members.
+/// A key whose entry differs between this node and the peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyDifference {
     /// The key.

@@ -114,7 +114,7 @@ impl World {
         OpResult::Pending
     }
 
-    /// Starts the full read for a pending read, unless it has already started.
+    /// Starts the full read for the pending read with the ID `reply`, unless it has already started.
     pub(crate) fn start_full_read(&mut self, host: HostId, reply: ReplyId) {
         let now = self.now;
         let Some(read) = self.pending_read_mut(reply) else { return };
@@ -130,7 +130,7 @@ impl World {
         self.schedule_core_event(host, Event::QuorumRead(Box::new(request)));
     }
 
-    /// Checks and completes a read after enough members have responded.
+    /// Runs the invariant checks for a read that enough members have responded to, and completes the read.
     pub(crate) fn complete_quorum_read(
         &mut self,
         host: HostId,
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// Checks that `stored_entry` is recent enough for the client, and builds the response.
+    /// Builds the response, and records an invariant violation if `stored_entry` is too old for the client.
     fn check_freshness_and_respond(
         &mut self,
         host: HostId,

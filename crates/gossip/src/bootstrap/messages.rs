@@ -17,7 +17,7 @@ const REQUEST_BYTES_MAX: usize = 2_048;
 /// The maximum size of a join response, which allows for the largest possible membership.
 const RESPONSE_BYTES_MAX: usize = 1_024 * IDS_HARD_MAX;
 
-/// The inclusive range of wire versions that a node supports.
+/// The inclusive range of wire versions (versions of the protocol between members) that a node supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireVersions {
     pub oldest: u8,
@@ -70,7 +70,7 @@ pub enum JoinResponse {
     },
 }
 
-/// The reason why a seed rejects a join request. The messages call the seed "the member".
+/// The reason why a seed rejects a join request. The error messages refer to the seed as "the member".
 #[derive(Clone, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinRejection {
     /// The requester and the seed belong to different clusters. The summary describes the seed's cluster.
@@ -108,8 +108,8 @@ pub enum JoinRejection {
 }
 
 impl JoinRejection {
-    /// Returns whether a retry may succeed without a change to the requester's settings. A joining node
-    /// retries even if this is false, because an operator may fix the problem on the cluster's side.
+    /// Returns whether the cause of the rejection is usually temporary. A joining node also retries after
+    /// other rejections, because an operator may fix the problem on the cluster's side.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::NotReady | Self::NameInUse { .. } | Self::NoMajority { .. })
     }

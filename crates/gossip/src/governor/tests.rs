@@ -5,9 +5,9 @@
 //! short *probes*. It also *pauses* repair to measure the *baseline*, the client latency without repair.
 //! *Credit* is the number of bytes that the receiver allows the sender to send (flow control).
 //!
-//! `ForegroundLoad` is the number and latency of client requests. `Brake` is the reason for throttling.
-//! `Foreground` means that client requests are slow, `Floor` means that repair is at its minimum share, and
-//! `Recovering` means that the limit is rising again.
+//! `ForegroundLoad` is the number and latency of client requests. `Brake` is the reason for throttling:
+//! client requests are slow (`Brake::Foreground`), repair is at its minimum share (`Brake::Floor`), or the
+//! limit is rising again (`Brake::Recovering`).
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -232,7 +232,8 @@ fn never_throttles_below_minimum_share() {
     }
 }
 
-/// The minimum rate must be a share of this machine's real repair rate, not of the default estimate.
+/// If repair ran faster than the governor's default estimate of the unthrottled rate, the minimum rate must
+/// be a share of that faster rate.
 #[test]
 fn minimum_rate_before_first_probe_uses_rate_measured_without_clients() {
     for seed in 0..10 {
@@ -419,6 +420,7 @@ fn two_governed_peers_do_not_starve_each_other() {
 #[test]
 fn flow_control_credit_counts_against_the_limit_when_granted() {
     let (mut now, mut governor) = (Duration::ZERO, fixed_governor(Some(1 << 20)));
+    // A slice is the number of bytes that the governor allows at a time.
     assert!(governor.slice_bytes() <= SEND_BYTES);
     let mut received = 0;
     // The data for a second's worth of credit arrives late, in one burst.
@@ -428,6 +430,7 @@ fn flow_control_credit_counts_against_the_limit_when_granted() {
             governor.record_credit_granted(now, SEND_BYTES);
         }
         for _ in 0..8 {
+            // Each frame also has 20 bytes of overhead, which need no credit.
             governor.record_received(now, SEND_BYTES + 20, SEND_BYTES);
             received += SEND_BYTES;
         }

@@ -7,7 +7,8 @@
 //! The responder, which accepted the session, sends the cells of its sketch. The initiator subtracts its own
 //! cells and *peels* the result, which recovers the differing units one by one. The initiator requests more
 //! cells until it has recovered all differing units. It then sends those units to the responder. Finally,
-//! each side reports its own entries in those units to its caller.
+//! each side reports its own entries in those units to its caller. If decoding fails, both sides fall back to
+//! the *tree method*, which compares their Merkle trees.
 
 use super::message::{
     Blob, CELL_REQUESTS_MAX, DIFFERING_ENTRIES_PER_STEP, DiffError, DiffMessage, EXCESS_UNITS_MAX,
@@ -310,7 +311,8 @@ impl DiffSearch {
             MessageBody::Units { has_more, units } => {
                 let units = sender.handle_units(&units, has_more)?;
                 self.jobs.push_back(ScanJob::ScanUnits(ScanUnitsJob::new(sender.field, units)));
-                // These messages are not counted against the turn, because `handle_units` limits them.
+                // `messages_in_turn` can stay 0, because `handle_units` already bounds the number of these
+                // messages.
                 if has_more { TurnState::Receiving { messages_in_turn: 0 } } else { TurnState::Finishing }
             }
             MessageBody::TreeFallback if sender.units_received == 0 => {

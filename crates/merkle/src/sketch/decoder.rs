@@ -1,9 +1,10 @@
 //! The peeling decoder, which finds the differences between two sketches (rateless IBLTs).
 //!
 //! The items of a sketch are *units*: small ranges of key hashes that usually contain at most one key. Each
-//! unit has an *index sequence*, which is a pseudorandom list of the cells that it belongs to. Unit k with
-//! value v adds the *moments* (v, kv, k²v) to each of those cells. A *pure* cell contains exactly one unit
-//! and reveals it. *Peeling* subtracts that unit from all of its cells, which may make other cells pure.
+//! unit has an *index sequence*, which is a pseudorandom list of the cells that it belongs to. A unit has a
+//! number k and a value v, which derives from the digests of its entries. It adds the *moments* (v, kv, k²v)
+//! to each of its cells. A *pure* cell contains exactly one unit and reveals it. *Peeling* subtracts that
+//! unit from all of its cells, which may make other cells pure.
 //!
 //! A cell with several units can look pure by chance. Peeling such a cell yields a *false unit*. The decoder
 //! later peels the same unit with the opposite value, which undoes the mistake.

@@ -9,7 +9,7 @@
 //!   the member had at that time. The earliest of these timestamps is the node's *stable time*.
 //! - The *watermark* is the time up to which every member has every write.
 //! - A *quarantined* write was moved from the store to a separate file.
-//! - A *promise* is a member's persisted vote for an eviction.
+//! - A *promise* is a member's persisted vote for an *eviction*, the removal of another member.
 //!
 //! The second column is the name under which a violation is reported. The last column is the invariant's
 //! number in `docs/internals/correctness.md`.
@@ -155,9 +155,11 @@ mod tests {
         entry
     }
 
+    /// Checks `entry` against the ledger, which is the simulator's record of all client writes.
     fn check_coverage(world: &mut World, entry: &Entry) -> Result<(), String> {
         let member = first_member(world);
         let (cluster, watermark) = (member.cluster, member.store.gc_bounds().watermark);
+        // No write is excused for existing only on nodes outside the cluster.
         let is_only_outside_cluster = |_: Dot, _: &LedgerWrite| false;
         verify_coverage(&world.ledger, cluster, &key(1), entry, watermark, &is_only_outside_cluster)
     }

@@ -23,7 +23,7 @@ pub struct ClusterConfig {
     pub nodes: u16,
     /// The number of writes. Each writes a different key at a random node.
     pub writes: u16,
-    /// The loss rate, in thousandths. Lost datagrams are dropped, and lost frames are retransmitted.
+    /// The packet loss rate, in thousandths. Lost messages are retransmitted only on connections, as in TCP.
     pub loss_permille: u32,
     /// An optional network partition.
     pub partition: Option<Partition>,
@@ -45,7 +45,7 @@ pub struct ClusterReport {
     /// The longest time from a write until it has reached every node. If a partition delayed the write, the
     /// time is measured from the end of the partition.
     pub max_convergence: Duration,
-    /// The number of rumors and rumor responses that the busiest node sent.
+    /// The number of rumors (messages that gossip new writes) and rumor responses that the busiest node sent.
     pub max_rumors_sent: u64,
     /// The number of datagrams (failure detector messages) sent per node per second.
     pub datagram_rate: f64,

@@ -1,8 +1,7 @@
 //! Tracks a lower bound on the first key of a keyspace, so that scans can skip deleted rows.
 //!
-//! The expiry and tombstone indexes are consumed from the front like queues. Their deleted rows remain as LSM
-//! tombstones until the tables are merged, and every scan from the start would otherwise iterate over all of
-//! them.
+//! The expiry and tombstone indexes are consumed from the front like queues. Their deleted rows stay in the
+//! LSM tree until compaction. Without the bound, every scan from the start would iterate over all of them.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -53,6 +52,7 @@ impl ScanStart {
             let smallest_written_key = state.smallest_written_key.take();
             state.lower_bound =
                 smallest_written_key.filter(|smallest| &**smallest < key).unwrap_or_else(|| key.to_vec());
+            // This keeps a second call for the same scan from advancing the bound further.
             state.smallest_written_key = Some(state.lower_bound.clone());
         }
     }

@@ -1,4 +1,4 @@
-//! Test helpers that parse arguments and build sample results.
+//! Test helpers for `mangrove bench repair`, which parse arguments and build example results.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(super) fn parse_args(arguments: &[&str]) -> RepairArgs {
     TestCli::try_parse_from(["repair"].iter().chain(arguments)).unwrap().args
 }
 
-/// Returns a result with realistic values.
+/// Returns a result with realistic values, and one `Sample` (measurement) per run.
 pub(super) fn sample_case_result(differing_count: u64, run_count: u64) -> CaseResult {
     let case = BenchCase {
         key_count: 1_000_000,

@@ -1,5 +1,6 @@
-//! Incremental membership gossip for large clusters. Changes are batched briefly. Otherwise, when a thousand
-//! members start together, each change would cause a full membership to be sent.
+//! Incremental membership gossip for large clusters. An *update* lists only the members that changed, and
+//! changes are batched briefly. Sending the full membership for each change would cost too much when a
+//! thousand members start together.
 //!
 //! Losing an update is harmless. In each anti-entropy session, the two nodes compare their membership
 //! versions. If the versions differ, the nodes exchange their full memberships.

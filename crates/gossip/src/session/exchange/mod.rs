@@ -1,5 +1,8 @@
 //! The exchange phase of an anti-entropy session, in which each side sends the data that the other lacks.
 //!
+//! It follows the *diff*, which finds the differing keys in a snapshot of each side's store. The exchange
+//! runs in *steps*: calls of [`Exchange::poll`] that each do a bounded amount of work.
+//!
 //! The *offerer* sends its differing keys, each with a summary of its entry. These *offers* are sorted by
 //! *position*: by token (the key's hash) and then by key. The *requester* merge-joins these offers with its
 //! own differing keys, so it knows both versions of each key. It immediately sends the data that the offerer
@@ -270,7 +273,7 @@ impl Outbox {
         !self.frames.is_empty()
     }
 
-    /// Adds the delta for one key. `key_bytes` is the length of the key.
+    /// Adds one key, with its delta if there is data to send. `key_bytes` is the length of the key.
     pub fn push(
         &mut self,
         key_bytes: usize,
@@ -293,6 +296,7 @@ impl Outbox {
         }
         self.buffered_bytes += item_bytes;
         self.key_bytes += if has_delta { key_bytes } else { 0 };
+        // Only the receiver fills in `sibling_bytes`, when it unpacks the item.
         self.items.push(DataItem { key_ref, delta, sibling_bytes: 0 });
         if item_bytes > CHUNK_BYTES {
             self.finish_frame(env);

@@ -118,7 +118,7 @@ impl NodeFiles {
     }
 
     /// Returns this node's ID, generating and saving one at the first start. If the node is a member, the ID
-    /// in its metadata takes precedence, even if the `node` file is missing.
+    /// in its metadata overrides the `node` file, and is used to recreate that file if it is missing.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read or written, or is damaged.

@@ -226,6 +226,8 @@ fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>
     }
 }
 
+/// Returns the description of a token that clients see, which omits the secret and its hash. Returns `None`
+/// if the stored value is malformed.
 fn to_view(
     name: &str,
     sibling: &Sibling,
@@ -243,5 +245,6 @@ fn to_view(
     })
 }
 
+// Tests that the stored format does not change.
 #[cfg(test)]
 mod frozen;
