@@ -115,7 +115,7 @@ impl TimeSource for NodeClock {
         self.clock.borrow_mut().advance_past(at);
     }
 
-    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
+    fn read_expiry_clock(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
         self.expiry_clock.borrow_mut().time_at(horizon, now, rules)
     }
 }

@@ -472,7 +472,9 @@ impl World {
                     host.disk.slowdown = 1;
                 }
             }
-            Fault::FlushFailure { host, .. } | Fault::DiskFull { host, .. } => self.fix_disk(*host),
+            Fault::FlushFailure { host, .. } | Fault::DiskFull { host, .. } => {
+                self.fix_disk_and_restart(*host)
+            }
             // The peer budget is the number of bytes that the store still accepts from peers.
             Fault::NoSpaceForPeers { host, .. } => self.set_peer_budget(*host, u64::MAX),
             // This fault "ends" after `detected_after`, when the scrub is due.
@@ -516,7 +518,7 @@ impl World {
                 host.paused_until = Duration::ZERO;
                 host.scheduled_crash = None;
             }
-            self.fix_disk(id);
+            self.fix_disk_and_restart(id);
             self.scrub(id);
             self.finish_upgrade(id);
         }

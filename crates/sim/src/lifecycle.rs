@@ -178,7 +178,7 @@ impl World {
 
     /// Starts a new incarnation on every host whose store has stopped after finding a damaged record. Skips
     /// stores whose engine has failed.
-    pub(crate) fn recover_corrupted_stores(&mut self) {
+    pub(crate) fn recover_damaged_stores(&mut self) {
         if !self.store_stopped.swap(false, Ordering::Relaxed) {
             return;
         }

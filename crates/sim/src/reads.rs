@@ -169,7 +169,7 @@ impl World {
         let Some(host) = self.hosts.get(&host) else { return 0 };
         let Some(member) = host.member() else { return host.wall_clock.unix_ms(self.now) };
         let now = member.now(self.now, &host.wall_clock);
-        member.clock.expiry_time(member.store.gc_bounds().horizon, now, self.core_config.rules).now_ms
+        member.clock.read_expiry_clock(member.store.gc_bounds().horizon, now, self.core_config.rules).now_ms
     }
 
     fn build_read_result(

@@ -164,7 +164,7 @@ pub struct World {
     /// The client requests that are waiting for other members.
     pub(crate) pending_ops: BTreeMap<ReplyId, PendingOp>,
     pub(crate) last_reply_id: u64,
-    /// Set when any host's store stops after a failure, and cleared by `recover_corrupted_stores`.
+    /// Set when any host's store stops after a failure, and cleared by `recover_damaged_stores`.
     pub(crate) store_stopped: Arc<AtomicBool>,
     /// Collects measurements during experiments.
     pub(crate) monitor: Option<Box<crate::experiments::monitor::Monitor>>,
@@ -291,7 +291,7 @@ impl World {
             }
             self.stats.steps += 1;
             self.dispatch(event);
-            self.recover_corrupted_stores();
+            self.recover_damaged_stores();
         }
         match &self.violation {
             Some(violation) => Err(violation.clone()),

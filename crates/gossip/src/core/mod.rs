@@ -178,7 +178,7 @@ pub trait TimeSource {
     /// node may have published.
     fn advance_past(&self, timestamp: Hlc);
     /// Returns the current time for expiry checks. It is the wall-clock time, unless `horizon` is far ahead.
-    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading;
+    fn read_expiry_clock(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading;
 }
 
 /// The inputs that the core borrows while it handles one event.

@@ -94,7 +94,7 @@ impl Timer {
                 poll: Core::poll_down_members,
             },
             Self::MembershipUpdates => TimerEntry {
-                deadline: |core| core.peers.update_batch_deadline(),
+                deadline: |core| core.peers.membership_batch_deadline(),
                 poll: Core::poll_membership_updates,
             },
             Self::AutoEviction => TimerEntry {

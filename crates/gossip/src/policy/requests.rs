@@ -161,7 +161,7 @@ impl WriteCoordinator<'_> {
         let updated = self.store.update(key, |stored_entry| {
             // The horizon is the time up to which expired values are removed.
             let (now, horizon) = ((self.now)(), self.store.gc_bounds().horizon);
-            let now_ms = self.clock.expiry_time(horizon, now, self.limits.rules).now_ms;
+            let now_ms = self.clock.read_expiry_clock(horizon, now, self.limits.rules).now_ms;
             let visible = coordinator::visible_siblings(&stored_entry, now_ms);
             created = visible.is_empty();
             if !conditions.are_met_by(&visible) {

@@ -41,7 +41,7 @@ impl TimeSource for TestClock {
         self.0.borrow_mut().advance_past(timestamp);
     }
 
-    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
+    fn read_expiry_clock(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
         self.1.borrow_mut().time_at(horizon, now, rules)
     }
 }

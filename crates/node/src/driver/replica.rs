@@ -69,7 +69,7 @@ impl Replica {
     /// wall clock is far behind the horizon, the wall clock must be wrong, and this method returns a
     /// corrected time.
     pub fn now_for_expiry(&self) -> ExpiryClockReading {
-        self.clock.expiry_time(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
+        self.clock.read_expiry_clock(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
     }
 
     pub fn read_coordinator(&self, time: ExpiryClockReading) -> ReadCoordinator {

@@ -58,7 +58,7 @@ impl World {
             for id in self.hosts.keys().copied().collect::<Vec<_>>() {
                 if self.has_undetected_corruption(id, None) {
                     self.scrub(id);
-                    self.recover_corrupted_stores();
+                    self.recover_damaged_stores();
                 }
             }
             let verify_gc = |world: &Self, targets: &mut Option<GcTargets>| {

@@ -47,7 +47,7 @@ impl World {
 
     /// Acts as an operator: repairs the disk, and then restarts the node if its store has stopped or its
     /// process has exited.
-    pub(crate) fn fix_disk(&mut self, id: HostId) {
+    pub(crate) fn fix_disk_and_restart(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.disk.fail_next_flush = false;
         host.disk.files.borrow_mut().is_full = false;
@@ -102,7 +102,7 @@ impl World {
     /// Verifies every record in the host's store, to detect corruption.
     pub(crate) fn scrub(&mut self, id: HostId) {
         let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) else { return };
-        // The result is not needed: a corrupted record stops the store, which `recover_corrupted_stores` then
+        // The result is not needed: a corrupted record stops the store, which `recover_damaged_stores` then
         // reopens.
         let _ = member.store.scrub(None, u64::MAX);
     }

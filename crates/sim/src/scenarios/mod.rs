@@ -183,7 +183,7 @@ impl World {
     fn lose_record(&mut self, host: HostId, key: &Key) -> Result<(), Violation> {
         self.corrupt_key(host, key);
         self.scrub(host);
-        self.recover_corrupted_stores();
+        self.recover_damaged_stores();
         if self.has_record(host, key) { self.scenario_error("the record was not lost") } else { Ok(()) }
     }
 

@@ -56,14 +56,16 @@ impl CleanStopMarker {
     fn encode(&self, digest_key: &DigestKey) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
         out.extend_from_slice(CLEAN_STOP_MAGIC);
-        let TombstoneStats {
+        let TombstoneStats { tombstones, tombstone_bytes, awaiting_purge, awaiting_purge_bytes } =
+            self.stats.tombstone_stats;
+        let numbers = [
+            self.stats.live_keys,
             tombstones,
             tombstone_bytes,
             awaiting_purge,
             awaiting_purge_bytes,
-        } = self.stats.tombstone_stats;
-        let numbers =
-            [self.stats.live_keys, tombstones, tombstone_bytes, awaiting_purge, awaiting_purge_bytes, self.root.count];
+            self.root.count,
+        ];
         numbers.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
         out.extend_from_slice(&self.root.sum.to_be_bytes());
         out.extend_from_slice(&self.gc_cursor.time.as_u64().to_be_bytes());

@@ -277,13 +277,13 @@ fn format_si_bytes(bytes: f64) -> String {
 mod tests {
     use super::*;
     use crate::bench::repair::args::build_plan;
-    use crate::bench::repair::test_support::{parse_args, sample_case_result};
+    use crate::bench::repair::test_support::{example_case_result, parse_args};
 
     #[test]
     fn chart_is_well_formed_for_any_row_count() {
         let plan = build_plan(&parse_args(&[])).unwrap();
         let rows: Vec<CaseResult> = [0, 1, 100, 1_000, 10_000, 100_000]
-            .map(|differing_count| sample_case_result(differing_count, 1))
+            .map(|differing_count| example_case_result(differing_count, 1))
             .into();
         let chart = render_svg(&rows, &plan);
         assert_well_formed(&chart);

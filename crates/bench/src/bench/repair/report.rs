@@ -123,23 +123,23 @@ mod tests {
 
     use super::*;
     use crate::bench::repair::results::BenchCase;
-    use crate::bench::repair::test_support::sample_case_result;
+    use crate::bench::repair::test_support::example_case_result;
 
     #[test]
     fn formats_rows_as_table() {
         let rows: Vec<CaseResult> =
-            [0, 1, 1_000, 100_000].map(|differing_count| sample_case_result(differing_count, 3)).into();
+            [0, 1, 1_000, 100_000].map(|differing_count| example_case_result(differing_count, 3)).into();
         insta::assert_snapshot!(format_table(Screen::PLAIN, &rows));
     }
 
     #[test]
     fn formats_rows_as_json_and_csv() {
-        insta::assert_snapshot!(output::json_line(&sample_case_result(1_000, 2)).unwrap());
-        let csv = format_csv(&sample_case_result(1_000, 2), true)
+        insta::assert_snapshot!(output::json_line(&example_case_result(1_000, 2)).unwrap());
+        let csv = format_csv(&example_case_result(1_000, 2), true)
             + &format_csv(
                 &CaseResult {
-                    case: BenchCase { rtt: None, ..sample_case_result(1, 1).case },
-                    ..sample_case_result(1, 1)
+                    case: BenchCase { rtt: None, ..example_case_result(1, 1).case },
+                    ..example_case_result(1, 1)
                 },
                 false,
             );

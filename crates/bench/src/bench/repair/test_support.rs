@@ -19,7 +19,7 @@ pub(super) fn parse_args(arguments: &[&str]) -> RepairArgs {
 }
 
 /// Returns a result with realistic values, and one `Sample` (measurement) per run.
-pub(super) fn sample_case_result(differing_count: u64, run_count: u64) -> CaseResult {
+pub(super) fn example_case_result(differing_count: u64, run_count: u64) -> CaseResult {
     let case = BenchCase {
         key_count: 1_000_000,
         differing_count,

@@ -375,7 +375,7 @@ impl GarbageCollector {
         env: Env<'_>,
     ) {
         let horizon = node.meta.stability.horizon;
-        let now_for_expiry = env.clock.expiry_time(horizon, env.now, node.config.rules);
+        let now_for_expiry = env.clock.read_expiry_clock(horizon, env.now, node.config.rules);
         self.horizon_advance_deadline = None;
         if now_for_expiry.ahead_ms == 0 || !node.config.gc_enabled {
             return;

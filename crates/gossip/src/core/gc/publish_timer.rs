@@ -160,7 +160,7 @@ impl GarbageCollector {
 fn is_publication_needed_for_progress(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     let stability = &node.meta.stability;
     let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
-    let now_ms = env.clock.expiry_time(stability.horizon, env.now, node.config.rules).now_ms;
+    let now_ms = env.clock.read_expiry_clock(stability.horizon, env.now, node.config.rules).now_ms;
     // A read error can be ignored here. It stops the store, and the node then stops publishing.
     let has_expired_values = env.store.has_expired_values(Hlc::new(now_ms, 0)).unwrap_or(false);
     // The watermark must advance if this node has tombstones, may lack data, or is not validated yet.

@@ -90,7 +90,7 @@ impl Peers {
             Some(self.updates.flush_at.map_or(deadline, |flush_at| flush_at.min(deadline)));
     }
 
-    pub(in crate::core) fn update_batch_deadline(&self) -> Option<Duration> {
+    pub(in crate::core) fn membership_batch_deadline(&self) -> Option<Duration> {
         self.updates.flush_at
     }
 

@@ -472,7 +472,8 @@ impl QuorumCoordinator {
         let gc_bounds = cx.node.meta.stability.gc_bounds();
         let client_context =
             client_context.as_ref().filter(|_| cx.node.config.rules.is_enabled(Rule::ReadWaitsForContext));
-        let now_ms = cx.env.clock.expiry_time(gc_bounds.horizon, cx.env.now, cx.node.config.rules).now_ms;
+        let now_ms =
+            cx.env.clock.read_expiry_clock(gc_bounds.horizon, cx.env.now, cx.node.config.rules).now_ms;
         let is_covered = |client_context: &ClientContext| {
             client_context.is_satisfied_by(
                 stored_entry.as_ref(),

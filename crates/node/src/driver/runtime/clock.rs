@@ -214,7 +214,7 @@ impl TimeSource for IncarnationClock {
 
     /// Returns the current time for expiry checks. The cluster has already removed the values that expired
     /// before `horizon`.
-    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
+    fn read_expiry_clock(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
         self.expiry.lock().unwrap_or_else(PoisonError::into_inner).time_at(horizon, now, rules)
     }
 }

@@ -18,7 +18,7 @@ const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Spawns the expiry task, which runs until the node shuts down or the store is dropped.
-pub fn spawn_notifier(replica: &Arc<Replica>, draining: CancellationToken) {
+pub fn spawn_expiry_task(replica: &Arc<Replica>, draining: CancellationToken) {
     let (wake_tx, wake_rx) = channel(1);
     // The store invokes this callback when the next expiry moves to an earlier time. The callback owns the
     // only sender, so the channel closes when the store is dropped.

@@ -295,7 +295,7 @@ pub fn spawn_dispatcher(replica: &Arc<Replica>, draining: CancellationToken) {
     let notify = Arc::clone(&replica.watches.dispatcher_wakeup);
     replica.store.on_change(Box::new(move || notify.notify_one()));
     let close_guard = CloseOnDrop(Arc::clone(&replica.watches));
-    expiry::spawn_notifier(replica, draining.clone());
+    expiry::spawn_expiry_task(replica, draining.clone());
     tokio::spawn(run_dispatcher(Arc::downgrade(replica), close_guard, draining));
 }
 
