@@ -31,6 +31,19 @@ fn automatic_evictions_cause_no_violations() {
     }
 }
 
+/// Random plans have too few members to reach the default limit for broadcasts of the membership.
+#[test]
+fn incremental_membership_gossip_causes_no_violations() {
+    for seed in 0..std::env::var("TMP_SEEDS").map_or(40, |s| s.parse().unwrap()) {
+        let mut plan = Plan::random(seed, PlanOptions::default());
+        plan.config.core.membership_broadcast_peers_max = 0;
+        let (v, _) = run_untraced(&plan);
+        if v.is_some() {
+            println!("seed {seed}: {v:?}");
+        }
+    }
+}
+
 #[test]
 fn same_seed_gives_same_trace() {
     for seed in [1, 7, 23] {

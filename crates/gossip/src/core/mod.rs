@@ -137,6 +137,10 @@ pub struct CoreConfig {
     /// both current and removed members. The default is high, because older releases cannot collect these
     /// records. After a collection, a node with an older release may never agree on the membership again.
     pub membership_gc_threshold: usize,
+    /// A node with at most this many peers sends its whole membership to all of them after each change. With
+    /// more peers, it sends only the change to a few. Every recipient repeats the broadcast, so the cost of
+    /// starting N members together would otherwise grow with N⁴.
+    pub membership_broadcast_peers_max: usize,
     /// How long a member may be down before this node evicts it. `None` leaves that to an operator.
     pub evict_after: Option<Duration>,
     /// The supported wire versions. A node that supports none of them cannot join.
@@ -155,6 +159,7 @@ impl Default for CoreConfig {
             gc_enabled: true,
             purge_grace: Duration::from_secs(600),
             membership_gc_threshold: IDS_MAX / 4 * 3,
+            membership_broadcast_peers_max: 16,
             evict_after: None,
             wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
             rules: Rules::default(),

@@ -79,7 +79,7 @@ impl Peers {
                 self.handle_contact_change(*peer, previous.contact(*peer), node, env);
             }
         }
-        if self.is_large_cluster() {
+        if self.peer_count() > node.config.membership_broadcast_peers_max {
             self.queue_membership_update(previous, node, env);
         } else {
             self.live_peers(node).iter().for_each(|peer| node.send_membership(*peer));

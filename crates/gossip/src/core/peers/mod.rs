@@ -3,8 +3,8 @@
 //! A member's `ContactRecord` has its addresses and the start time of its current *incarnation* (one run of
 //! the node). Each incarnation writes under its own `WriterId`.
 //!
-//! In a large cluster, a node sends membership changes instead of the full membership, and sends them only to
-//! a random sample of its peers.
+//! A node with many peers sends membership changes instead of the full membership, and sends them only to a
+//! random sample of its peers.
 
 pub(super) mod connections;
 pub(super) mod exchange;

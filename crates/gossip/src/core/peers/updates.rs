@@ -1,6 +1,6 @@
-//! Incremental membership gossip for large clusters. An *update* lists only the members that changed, and
-//! changes are batched briefly. Sending the full membership for each change would cost too much when a
-//! thousand members start together.
+//! Incremental membership gossip. An *update* lists only the members that changed, and changes are batched
+//! briefly. Sending the full membership for each change would cost too much when dozens of members start
+//! together.
 //!
 //! Losing an update is harmless. In each anti-entropy session, the two nodes compare their membership
 //! versions. If the versions differ, the nodes exchange their full memberships.
@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use model::{Hlc, NodeId};
 use rand::RngExt;
+use rand::seq::IndexedRandom;
 
-use super::Peers;
+use super::{LARGE_CLUSTER_FANOUT, Peers};
 use crate::core::Env;
 use crate::core::local::LocalNode;
 use crate::membership::Membership;
@@ -110,7 +111,8 @@ impl Peers {
             return;
         }
         let live = self.live_peers(node);
-        for peer in self.sample_peers(&live, node) {
+        let recipients: Vec<NodeId> = live.sample(&mut node.rng, LARGE_CLUSTER_FANOUT).copied().collect();
+        for peer in recipients {
             node.send(peer, Frame::MembershipUpdate(Box::new(update.clone())));
         }
     }
