@@ -371,7 +371,7 @@ fn meta_encoding_is_stable() {
         vector: [(NodeId(2 << 56), at(3))].into_iter().collect(),
         reconfigured_at: at(4),
         published_at: at(5),
-        unvalidated_limit: Some(at(6)),
+        cap_while_unvalidated: Some(at(6)),
         lost_own_writes: true,
         sole_member_since: Some(at(7)),
         behind_reason: Some(behind_reason),

@@ -180,11 +180,14 @@ fn stale_disk_must_be_validated_by_every_member() {
         assert_eq!(status(&cluster, 3).serving, ServingState::Ready);
         assert_eq!(cluster.values(id(3), &key("k")), ["later"]);
         let stability = &cluster.nodes[&id(3)].meta.stability;
-        assert_eq!((stability.unvalidated_limit.is_some(), stability.lost_own_writes), (is_stale, is_stale));
+        assert_eq!(
+            (stability.cap_while_unvalidated.is_some(), stability.lost_own_writes),
+            (is_stale, is_stale)
+        );
         cluster.restart(id(2));
         cluster.run_for(secs(5));
         let stability = &cluster.nodes[&id(3)].meta.stability;
-        assert!(stability.unvalidated_limit.is_none() && !stability.lost_own_writes);
+        assert!(stability.cap_while_unvalidated.is_none() && !stability.lost_own_writes);
         let write_time = latest_write_time(&cluster, 3, &key("k"));
         cluster.run_for(secs(40));
         assert!(watermark(&cluster, 3) > write_time);

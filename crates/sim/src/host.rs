@@ -138,7 +138,7 @@ pub(crate) struct Member {
     pub(crate) last_reply_id: u64,
     /// Whether this is the first incarnation after a process restart that found member metadata on disk. Only
     /// in that incarnation does the node exit if its seeds belong to another cluster.
-    pub(crate) is_first_incarnation_after_restart: bool,
+    pub(crate) is_process_restart: bool,
     /// The seeds' responses in the current polling round.
     pub(crate) seed_results: Vec<(String, SeedResult)>,
     pub(crate) observed_store: ObservedState,

@@ -50,20 +50,15 @@ impl World {
                 // node trust its disk, as if the node had just created the cluster. The flag is never
                 // persisted, so it must be set after decoding.
                 meta.stability.just_founded = has_prepopulated_disk;
-                self.start_incarnation(id, meta, /* is_first_incarnation_after_restart */ true);
+                self.start_incarnation(id, meta, /* is_process_restart */ true);
             }
             None => self.start_bootstrap(id),
         }
     }
 
     /// Starts a new incarnation of a member from the contents of its disk.
-    /// `is_first_incarnation_after_restart` is true if a new process has just found existing member metadata.
-    pub(crate) fn start_incarnation(
-        &mut self,
-        id: HostId,
-        mut meta: Meta,
-        is_first_incarnation_after_restart: bool,
-    ) {
+    /// `is_process_restart` is true if a new process has just found existing member metadata.
+    pub(crate) fn start_incarnation(&mut self, id: HostId, mut meta: Meta, is_process_restart: bool) {
         let (now, rules) = (self.now, self.core_config.rules);
         let Some(host) = self.hosts.get_mut(&id) else { return };
         // A missing engine directory means that the data was lost. The node must persist that fact before it
@@ -123,7 +118,7 @@ impl World {
             pending_merges: Vec::new(),
             pending_join_requests: Default::default(),
             last_reply_id: 0,
-            is_first_incarnation_after_restart,
+            is_process_restart,
             seed_results: Vec::new(),
             observed_store: ObservedState::default(),
         };
@@ -192,7 +187,7 @@ impl World {
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.writer_before_data_loss = incarnation;
             if let Some(meta) = host.stored_meta() {
-                // `is_first_incarnation_after_restart` is false because the real process would keep running.
+                // `is_process_restart` is false because the real process would keep running.
                 // Only a new process checks that its seeds belong to its cluster.
                 self.start_incarnation(id, Rc::unwrap_or_clone(meta), false);
             }

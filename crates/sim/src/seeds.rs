@@ -162,7 +162,7 @@ impl World {
         if !self.persist_meta(id, Rc::new(meta.clone())) {
             return self.exit_with_error(id, "cannot write the member metadata");
         }
-        self.start_incarnation(id, meta, /* is_first_incarnation_after_restart */ false);
+        self.start_incarnation(id, meta, /* is_process_restart */ false);
     }
 
     fn send_seed_request(&mut self, host: HostId, seed: &str, request: Bytes, purpose: SeedRequestPurpose) {
@@ -262,7 +262,7 @@ impl World {
         let Some(host) = self.hosts.get(&id) else { return };
         let Some(member) = host.member() else { return };
         let (seeds, cluster) = (host.settings.seeds.clone(), member.cluster);
-        let started_with_data = is_first_poll && member.is_first_incarnation_after_restart;
+        let started_with_data = is_first_poll && member.is_process_restart;
         let should_poll =
             member.status.as_ref().is_some_and(|status| started_with_data || should_poll_seeds(status));
         let request = self.build_join_request(id, Some(cluster)).filter(|_| should_poll && !seeds.is_empty());

@@ -107,14 +107,6 @@ pub enum JoinRejection {
     BadRequest(String),
 }
 
-impl JoinRejection {
-    /// Returns whether the cause of the rejection is usually temporary. A joining node also retries after
-    /// other rejections, because an operator may fix the problem on the cluster's side.
-    pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::NotReady | Self::NameInUse { .. } | Self::NoMajority { .. })
-    }
-}
-
 /// The error returned when a join request or response cannot be decoded.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum JoinDecodeError {

@@ -358,5 +358,4 @@ fn join_messages_round_trip_and_reject_corruption() {
     assert_eq!(JoinResponse::decode(&[9, 1]), Err(JoinDecodeError::UnsupportedVersion(9)));
     assert!(JoinResponse::decode(&[&bytes[..], &[0]].concat()).is_err());
     assert!(JoinRequest::decode(&vec![1; 1 << 20]).is_err());
-    assert!(JoinRejection::NotReady.is_retryable() && !JoinRejection::MembershipFull.is_retryable());
 }

@@ -178,9 +178,9 @@ pub(super) fn handle_rumor(
 }
 
 /// Returns whether this node may send and accept rumors. A node is *behind* if it may lack data, and such a
-/// node ignores rumors (`Rule::BehindNodeIgnoresRumors`). When a rumor carries an old value that the receiver
-/// lacks, the receiver concludes that the value was replaced or deleted. A node that is behind may simply
-/// never have received the value.
+/// node ignores rumors (`Rule::BehindNodeIgnoresRumors`). If a node lacks a value from before the watermark
+/// (the time up to which every member has every write), it concludes that the value was replaced or deleted.
+/// A node that is behind may simply never have received the value.
 fn can_exchange_rumors(node: &LocalNode) -> bool {
     let is_caught_up = node.meta.caught_up || !node.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
     node.is_active_member() && is_caught_up && node.config.fanout > 0

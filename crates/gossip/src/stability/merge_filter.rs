@@ -278,10 +278,10 @@ impl StabilityState {
     /// The node's component for itself is normally `published_at`, the time at which it last *published*
     /// (gossiped) its vector. After a start, however, the disk is *unvalidated*: it may be a restored backup
     /// that lacks the node's own recent writes. Until a session validates the disk, the component is
-    /// `unvalidated_limit`, the time up to which the disk is known to have those writes
+    /// `cap_while_unvalidated`, the time up to which the disk is known to have those writes
     /// (`Rule::CapOwnComponentUntilValidated`).
     pub fn stable_time(&self, local_id: NodeId, membership: &Membership) -> Hlc {
-        let own_component = self.unvalidated_limit.unwrap_or(self.published_at);
+        let own_component = self.cap_while_unvalidated.unwrap_or(self.published_at);
         self.full_vector(local_id, own_component, membership).min_component()
     }
 
@@ -308,7 +308,8 @@ impl StabilityState {
         validates_disk: bool,
         own_writes_on_peer_until: Hlc,
     ) -> CatchUpOutcome {
-        self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.max(own_writes_on_peer_until));
+        self.cap_while_unvalidated =
+            self.cap_while_unvalidated.map(|limit| limit.max(own_writes_on_peer_until));
         self.advance_published_at();
         if validates_disk {
             self.mark_validated();
@@ -361,10 +362,10 @@ mod tests {
         // The removal has no effect if the removed member's component was already below the watermark, or if
         // the disk is validated.
         let mut already_below_watermark = StabilityState { watermark: at(40), ..state.clone() };
-        already_below_watermark.unvalidated_limit = Some(at(90));
+        already_below_watermark.cap_while_unvalidated = Some(at(90));
         already_below_watermark.handle_member_removed(removed_component);
         assert!(!already_below_watermark.lags_watermark(id(1), &membership));
-        let mut validated = StabilityState { unvalidated_limit: None, watermark: at(4), ..state };
+        let mut validated = StabilityState { cap_while_unvalidated: None, watermark: at(4), ..state };
         validated.handle_member_removed(removed_component);
         validated.watermark = at(40);
         assert!(!validated.lags_watermark(id(1), &membership));

@@ -74,7 +74,7 @@ pub struct StabilityState {
     /// The local time of the last reconfiguration.
     pub reconfigured_at: Hlc,
     /// The time of this node's last publication. It also serves as this node's own component, unless
-    /// `unvalidated_limit` is lower.
+    /// `cap_while_unvalidated` is lower.
     pub published_at: Hlc,
     /// The upper bound on this node's own component while the node is unvalidated, or `None` once it is
     /// validated.
@@ -82,7 +82,7 @@ pub struct StabilityState {
     /// The bound starts at the time of the last publication on disk, because a backup may lack any later
     /// write (`Rule::CapOwnComponentUntilValidated`). In a session, this node fetches its own writes back
     /// from the peer. Each completed session therefore raises the bound.
-    pub unvalidated_limit: Option<Hlc>,
+    pub cap_while_unvalidated: Option<Hlc>,
     /// Whether this unvalidated node is known to lack some of its own writes, because it lost records or runs
     /// on a backup. Each other member may have a different part of the missing data.
     pub lost_own_writes: bool,
@@ -108,21 +108,21 @@ impl StabilityState {
     /// already unvalidated, it keeps its earlier limit.
     pub fn start_incarnation(&mut self, started_at: Hlc) {
         self.reconfigured_at = self.reconfigured_at.max(started_at);
-        self.unvalidated_limit.get_or_insert(self.published_at);
+        self.cap_while_unvalidated.get_or_insert(self.published_at);
     }
 
     /// Returns this node's own component as of the local time `time`. The result is capped while the node is
     /// unvalidated, because a restored disk lacks the writes that the node made after the backup.
     #[must_use]
     pub fn own_component_at(&self, time: Hlc) -> Hlc {
-        self.unvalidated_limit.map_or(time, |limit| limit.min(time))
+        self.cap_while_unvalidated.map_or(time, |limit| limit.min(time))
     }
 
     /// Sets `lost_own_writes` if a peer shows that this node's disk is outdated.
     ///
     /// `peer_component` is the time up to which the peer has this node's writes. The disk is outdated if that
-    /// time is later than `unvalidated_limit`. Peers initialize a member's component to its join time, so a
-    /// component up to that time proves nothing (`Rule::ClockStartsAboveWatermark`).
+    /// time is later than `cap_while_unvalidated`. Peers initialize a member's component to its join time, so
+    /// a component up to that time proves nothing (`Rule::ClockStartsAboveWatermark`).
     pub fn detect_lost_own_writes(
         &mut self,
         local_id: NodeId,
@@ -131,22 +131,22 @@ impl StabilityState {
     ) {
         let added_at = membership.addition(local_id).map_or(Hlc::ZERO, |addition| addition.added_at);
         self.lost_own_writes |=
-            self.unvalidated_limit.is_some_and(|limit| peer_component > limit.max(added_at));
+            self.cap_while_unvalidated.is_some_and(|limit| peer_component > limit.max(added_at));
     }
 
     /// Records that the disk is not a restored backup, as far as the cluster can tell.
     pub fn mark_validated(&mut self) {
         self.advance_published_at();
-        (self.unvalidated_limit, self.sole_member_since, self.lost_own_writes) = (None, None, false);
+        (self.cap_while_unvalidated, self.sole_member_since, self.lost_own_writes) = (None, None, false);
     }
 
-    /// Raises `published_at` to `unvalidated_limit`, but not above the watermark.
+    /// Raises `published_at` to `cap_while_unvalidated`, but not above the watermark.
     ///
     /// `published_at` claims that the node has all of its own writes up to that time, so new writes must get
     /// later timestamps. But the node's clock resumes from the last publication on disk, so a new timestamp
-    /// may be below `unvalidated_limit`. The only guarantee is that new writes are above the watermark.
+    /// may be below `cap_while_unvalidated`. The only guarantee is that new writes are above the watermark.
     fn advance_published_at(&mut self) {
-        let limit = self.unvalidated_limit.unwrap_or_default();
+        let limit = self.cap_while_unvalidated.unwrap_or_default();
         self.published_at = self.published_at.max(limit.min(self.watermark));
     }
 
@@ -158,15 +158,15 @@ impl StabilityState {
             // A new member also starts with an empty store. It has not published anything yet, so it has lost
             // no writes of its own.
             self.lost_own_writes |= self.published_at > Hlc::ZERO;
-            self.unvalidated_limit = Some(Hlc::ZERO);
+            self.cap_while_unvalidated = Some(Hlc::ZERO);
         }
         if rules.is_enabled(Rule::MarkBehindIfBelowWatermark) {
             self.behind_reason.get_or_insert(BehindReason::LostRecords);
         }
     }
 
-    /// Lowers `unvalidated_limit` to `removed_component`, which is this node's component for a member that
-    /// was just removed.
+    /// Lowers `cap_while_unvalidated` to `removed_component`, which is this node's component for a member
+    /// that was just removed.
     ///
     /// If this disk is a backup, it may lack the removed member's writes after that time. A node detects
     /// missing writes when the watermark exceeds one of its components, but it checks only those of current
@@ -176,7 +176,7 @@ impl StabilityState {
     /// being computed without the removed member.
     pub fn handle_member_removed(&mut self, removed_component: Hlc) {
         if removed_component >= self.watermark {
-            self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.min(removed_component));
+            self.cap_while_unvalidated = self.cap_while_unvalidated.map(|limit| limit.min(removed_component));
         }
     }
 

@@ -11,7 +11,8 @@
 //! * A *reconfiguration* is a membership change, a restart or a loss of records.
 //! * A node is *behind* if it may lack data from before the watermark. `lags_watermark` checks for this.
 //! * A node that has just started is *unvalidated*, because its disk may be a restored backup. Until a peer
-//!   confirms that no data is missing, the node claims to have its own writes only up to `unvalidated_limit`.
+//!   confirms that no data is missing, the node claims to have its own writes only up to
+//!   `cap_while_unvalidated`.
 //!
 //! Names such as `Rule::TwoMemberHorizon` refer to the safety rules in `crate::rules`.
 
@@ -482,7 +483,7 @@ fn restored_node_is_behind_once_watermark_passes_its_last_publication() {
     restored.published_at = at(500);
     restored.watermark = at(450);
     assert!(restored.lags_watermark(id(2), &membership));
-    // The node restarts again before any session completes. Its `unvalidated_limit` stays at 355.
+    // The node restarts again before any session completes. Its `cap_while_unvalidated` stays at 355.
     restored.start_incarnation(at(600));
     assert!(restored.lags_watermark(id(2), &membership));
     // The last argument is the time up to which the peer had this node's writes.
@@ -490,7 +491,7 @@ fn restored_node_is_behind_once_watermark_passes_its_last_publication() {
         restored.handle_session_completed(id(2), &membership, VALIDATED_PEER, Hlc::ZERO),
         CatchUpOutcome::CaughtUp
     );
-    assert_eq!((restored.unvalidated_limit, restored.behind_reason), (None, None));
+    assert_eq!((restored.cap_while_unvalidated, restored.behind_reason), (None, None));
 }
 
 /// A node that loses records resets its vector, so its components fall below the watermark
@@ -553,7 +554,8 @@ fn peer_restart_with_earlier_clock_lowers_its_component() {
 }
 
 /// Two nodes that may both be restored backups cannot validate each other. A session between them only raises
-/// this node's `unvalidated_limit`. The new limit is the time up to which the peer had this node's writes.
+/// this node's `cap_while_unvalidated`. The new limit is the time up to which the peer had this node's
+/// writes.
 #[test]
 fn unvalidated_peer_does_not_validate_disk() {
     let membership = membership(3);
@@ -568,7 +570,7 @@ fn unvalidated_peer_does_not_validate_disk() {
         CatchUpOutcome::StillBehind
     );
     assert_eq!(
-        (restored.unvalidated_limit, restored.behind_reason),
+        (restored.cap_while_unvalidated, restored.behind_reason),
         (Some(at(400)), Some(BehindReason::Restored))
     );
     assert_eq!(
@@ -577,7 +579,7 @@ fn unvalidated_peer_does_not_validate_disk() {
         "the peer had everything up to the watermark"
     );
     assert_eq!(
-        (restored.unvalidated_limit, restored.sole_member_since, restored.behind_reason),
+        (restored.cap_while_unvalidated, restored.sole_member_since, restored.behind_reason),
         (Some(at(450)), Some(at(500)), None)
     );
     restored.watermark = at(460);
@@ -587,7 +589,7 @@ fn unvalidated_peer_does_not_validate_disk() {
         CatchUpOutcome::CaughtUp
     );
     assert_eq!(
-        (restored.unvalidated_limit, restored.sole_member_since, restored.published_at),
+        (restored.cap_while_unvalidated, restored.sole_member_since, restored.published_at),
         (None, None, at(460))
     );
 }

@@ -253,8 +253,8 @@ define_settings! {
 
         require_token: bool {
             summary: "Require clients to present an access token (see mangrove token)",
-            details: "Set it on all nodes, and give them a cluster secret, from which the first token is \
-                derived.",
+            details: "Set it on all nodes, and give them a cluster secret, from which the built-in admin \
+                token is derived.",
             syntax: SWITCH,
             default: false,
         }
@@ -324,9 +324,9 @@ define_settings! {
 
         disk_kept_free: Option<u64> {
             summary: "Refuse new values when the disk has less free space than this",
-            details: "The node also leaves enough free space for its engine's compaction. If this \
-                setting is given, that extra space is at most 4GiB. Deletes and repair continue. `0` \
-                disables this limit and the reserve file (space set aside for a full disk).",
+            details: "In addition to this amount, the node keeps space free for its engine's compaction. \
+                That extra space has no limit by default, and is limited to 4GiB if you set this value. \
+                Deletes and repair continue. `0` disables this limit and the reserve file (space set aside for a full disk).",
             syntax: OPTIONAL_SIZE,
             expected: "a size, like 256MiB, or 0 for no limit",
             default: None,

@@ -100,7 +100,7 @@ fn validate_client_security(
     }
     if settings.require_token && !settings.has_secret() {
         return Err(SettingsError(format!(
-            "{} needs a cluster secret, from which the first access token is derived: add --secret-file (mangrove secret new FILE \
+            "{} needs a cluster secret, from which the built-in admin token is derived: add --secret-file (mangrove secret new FILE \
              creates one)",
             describe_source("require_token")
         )));

@@ -95,10 +95,10 @@ impl World {
     fn may_have_stale_watermark(&self, local_meta: &Meta) -> bool {
         let is_up_to_date =
             || local_meta.stability.watermark >= self.stored_gc_bounds(local_meta.cluster, None).watermark;
-        // `unvalidated_limit` is `Some` from a node's start until an anti-entropy session confirms that its
-        // disk is not an old backup.
+        // `cap_while_unvalidated` is `Some` from a node's start until an anti-entropy session confirms that
+        // its disk is not an old backup.
         self.ledger.restored_with_stale_watermark.contains(&local_meta.node)
-            && (local_meta.stability.unvalidated_limit.is_some() || !is_up_to_date())
+            && (local_meta.stability.cap_while_unvalidated.is_some() || !is_up_to_date())
     }
 
     /// Returns the watermark that the host's new dots must exceed. This is the highest watermark of any node
@@ -223,8 +223,8 @@ pub(crate) fn is_collected_tombstone(entry: &Entry, watermark: Hlc) -> bool {
 
 impl World {
     /// Returns whether a write exists only outside the cluster, so that the members may continue without it.
-    /// This requires that no current member has the value. A member is ignored if the watermark has advanced
-    /// without it (see `is_orphan`). In addition, one of the following must be true:
+    /// This requires that no current member has the value, not counting orphans (see `is_orphan`). In
+    /// addition, one of the following must be true:
     ///
     /// - A removed member coordinated the write, or still has the write after a fault destroyed another copy.
     ///   That member's disk is retained for operators to inspect.
@@ -260,12 +260,12 @@ impl World {
         };
         let has_sibling = |entry: &Entry| entry.sibling(dot).is_some();
         let covers = |entry: &Entry| entry.context().covers(dot);
-        let is_linked_to_non_member = is_removed(write.node)
+        let non_member_wrote_or_has_write = is_removed(write.node)
             || any_host_has_entry(&|meta| membership.addition(meta.node).is_none(), &covers)
             || (write.lost_a_copy && any_host_has_entry(&|meta| is_removed(meta.node), &covers));
         let is_non_orphan_member =
             |meta: &Meta| membership.contains(meta.node) && !self.is_orphan(meta, dot.hlc);
-        is_linked_to_non_member && !any_host_has_entry(&is_non_orphan_member, &has_sibling)
+        non_member_wrote_or_has_write && !any_host_has_entry(&is_non_orphan_member, &has_sibling)
     }
 
     /// Returns whether the node is an orphan at time `at`: the cluster's watermark has reached `at` without

@@ -32,14 +32,15 @@ impl World {
         let previously_removed = self.ledger.removed_nodes.clone();
         self.ledger.removed_nodes.extend(current.membership.removals().map(|(id, _)| id));
         // After a start, a node's disk could be a restored backup. The node is *unvalidated* until an
-        // anti-entropy session has checked the disk. `unvalidated_limit` is `Some` during that time.
-        let was_unvalidated = previous.is_some_and(|previous| previous.stability.unvalidated_limit.is_some());
-        let became_validated = current.stability.unvalidated_limit.is_none() && was_unvalidated;
+        // anti-entropy session has checked the disk. `cap_while_unvalidated` is `Some` during that time.
+        let was_unvalidated =
+            previous.is_some_and(|previous| previous.stability.cap_while_unvalidated.is_some());
+        let became_validated = current.stability.cap_while_unvalidated.is_none() && was_unvalidated;
         if became_validated {
             self.ledger.unvalidated_restored_nodes.remove(&current.node);
         }
         // A restored node's watermark stops being stale once it matches or exceeds those on all other disks.
-        let is_validated = current.stability.unvalidated_limit.is_none();
+        let is_validated = current.stability.cap_while_unvalidated.is_none();
         if is_validated
             && current.stability.watermark >= self.stored_gc_bounds(current.cluster, Some(host)).watermark
         {

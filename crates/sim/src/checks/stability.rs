@@ -12,7 +12,7 @@
 //! - The *expiry horizon* is the time up to which expired values can be removed.
 //! - A node is *behind* if it may lack data that the other members rely on. Otherwise it is *caught up*.
 //! - A node is *unvalidated* from its start until an anti-entropy session shows that its disk is not an old
-//!   backup. Until then, `unvalidated_limit` is `Some` and caps the node's own component.
+//!   backup. Until then, `cap_while_unvalidated` is `Some` and caps the node's own component.
 //! - A node is an *orphan* if the member that admitted it was later removed. The other members may have
 //!   advanced the watermark without waiting for it.
 
@@ -183,7 +183,8 @@ impl World {
     ) -> bool {
         let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
         // The cluster may continue without a write that only non-members have. This closure judges by the
-        // node's own membership. `only_on_removed_members` also counts removals that the node has not heard of.
+        // node's own membership. `only_on_removed_members` also counts removals that the node has not heard
+        // of.
         let is_only_outside_cluster =
             |write: &LedgerWrite| self.exists_only_outside_cluster(&meta.membership, acquired.dot, write);
         covers(acquired.dot)
@@ -386,8 +387,8 @@ impl World {
     fn is_up_to_date_member(&self, host: &Host, cluster: ClusterId) -> bool {
         let Some(member) = host.member() else { return false };
         let meta = member.core.meta();
-        let may_be_restored =
-            !self.ledger.unvalidated_restored_nodes.is_empty() && meta.stability.unvalidated_limit.is_some();
+        let may_be_restored = !self.ledger.unvalidated_restored_nodes.is_empty()
+            && meta.stability.cap_while_unvalidated.is_some();
         member.cluster == cluster
             && meta.caught_up
             && !may_be_restored

@@ -49,7 +49,7 @@ fn restored_members_remove_newer_member_after_one_minute_of_silence() {
     world.run_for(secs(60)).unwrap();
     // Hosts 1 and 2 do not know host 3, although their watermark has passed the time at which it joined. They
     // therefore treat it as removed. Before the restore, host 3 had verified that it was in sync with them.
-    // Host 3 therefore wrongly assumes that they still have its write.
+    // Host 3 therefore wrongly assumes that they still have its write, which remains only in its store.
     let third_member = world.hosts.get(&h(3)).and_then(|host| host.member()).unwrap();
     assert_eq!(
         third_member.status.as_ref().map(|status| status.serving.clone()),

@@ -119,7 +119,8 @@ impl InboundConnection {
         else {
             let limits = &shared.limits;
             let (local_min, local_max) = (limits.transport_version_min, limits.transport_version_max);
-            // Messages for operators call the transport version the "wire version".
+            // This message says "wire versions" for the versions of the transport. They are separate from the
+            // `WireVersions` of the protocol's frames.
             let reason = format!(
                 "wire versions {remote_min} to {remote_max} were offered, this node speaks {local_min} to {local_max}"
             );
@@ -241,7 +242,7 @@ impl InboundConnection {
         }
         // Refuse the caller if another running process has the same node ID.
         if let Some(address) = self.shared.find_live_duplicate(&local_incarnation.identity, &hello).await {
-            // The message means "is already running at". docs/runbook.md quotes it, so do not reword it.
+            // "Runs already" means "is already running". docs/runbook.md quotes it, so do not reword it.
             let reason =
                 format!("{} runs already, at {address}, and that process takes precedence", hello.name);
             self.refuse(RefusalCode::DuplicateNode, None, reason).await;

@@ -481,8 +481,8 @@ fn advance_clock_past(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
 /// the component of each removed member. If the watermark passes that cap, the node marks itself as behind.
 pub(super) fn handle_removals(previous_membership: &Membership, node: &mut LocalNode) {
     let (local_id, stability) = (node.meta.node, &mut node.meta.stability);
-    // `unvalidated_limit` is the cap. It is `None` once the node is validated.
-    if stability.unvalidated_limit.is_none() {
+    // `cap_while_unvalidated` is the cap. It is `None` once the node is validated.
+    if stability.cap_while_unvalidated.is_none() {
         return;
     }
     for removed in

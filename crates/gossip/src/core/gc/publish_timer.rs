@@ -101,10 +101,11 @@ impl GarbageCollector {
         let stability = &node.meta.stability;
         let is_publication_current = || {
             let publication = self.publications.get_for_version(node.membership_version, node.meta.node);
-            // `unvalidated_limit` is set until the node is validated. Once it is validated, the node must
+            // `cap_while_unvalidated` is set until the node is validated. Once it is validated, the node must
             // replace a publication that is still marked as unvalidated.
-            publication
-                .is_some_and(|publication| publication.unvalidated == stability.unvalidated_limit.is_some())
+            publication.is_some_and(|publication| {
+                publication.unvalidated == stability.cap_while_unvalidated.is_some()
+            })
         };
         let needs_publication_without_gc = || stability.watermark > Hlc::ZERO && !is_publication_current();
         (node.config.gc_enabled || needs_publication_without_gc())
@@ -164,8 +165,9 @@ fn is_publication_needed_for_progress(node: &LocalNode, peers: &Peers, env: Env<
     // A read error can be ignored here. It stops the store, and the node then stops publishing.
     let has_expired_values = env.store.has_expired_values(Hlc::new(now_ms, 0)).unwrap_or(false);
     // The watermark must advance if this node has tombstones, may lack data, or is not validated yet.
-    let needs_watermark =
-        env.store.counts().tombstones > 0 || !node.meta.caught_up || stability.unvalidated_limit.is_some();
+    let needs_watermark = env.store.counts().tombstones > 0
+        || !node.meta.caught_up
+        || stability.cap_while_unvalidated.is_some();
     // The watermark advances only if every member publishes.
     let all_members_live = peers.live_peers(node).len() + 1 >= node.meta.membership.len();
     is_clock_ahead || has_expired_values || (needs_watermark && all_members_live)

@@ -199,7 +199,7 @@ impl GarbageCollector {
             self.sent_publication_seq.insert(peer, self.publications.last_seq());
         }
         let GcBounds { watermark, horizon } = node.meta.stability.gc_bounds();
-        let unvalidated = node.meta.stability.unvalidated_limit.is_some();
+        let unvalidated = node.meta.stability.cap_while_unvalidated.is_some();
         StabilityInfo {
             watermark,
             horizon,
@@ -267,6 +267,6 @@ fn local_publisher_state(node: &LocalNode) -> PublisherState {
     PublisherState {
         membership_version: node.membership_version,
         reconfigured_at: stability.reconfigured_at,
-        unvalidated: stability.unvalidated_limit.is_some(),
+        unvalidated: stability.cap_while_unvalidated.is_some(),
     }
 }

@@ -51,15 +51,15 @@ impl GarbageCollector {
 
     /// Records that this node is about to admit a member.
     pub(in crate::core) fn record_admission(&mut self, node: &LocalNode) {
-        // `unvalidated_limit` is set for as long as this node is unvalidated.
-        self.admitted_while_unvalidated |= node.meta.stability.unvalidated_limit.is_some();
+        // `cap_while_unvalidated` is set for as long as this node is unvalidated.
+        self.admitted_while_unvalidated |= node.meta.stability.cap_while_unvalidated.is_some();
     }
 
     /// Returns whether this node must delay leaving because it admitted a member while unvalidated. The new
     /// member copied its member list from this node's disk, which may be an old backup. If the backup omits
     /// any members, they must first get time to connect.
     pub(in crate::core) fn must_delay_leave_for_new_member(&self, now: Duration, node: &LocalNode) -> bool {
-        node.meta.stability.unvalidated_limit.is_some()
+        node.meta.stability.cap_while_unvalidated.is_some()
             && self.admitted_while_unvalidated
             && self.is_in_discovery_window(now)
     }
@@ -283,7 +283,7 @@ impl GarbageCollector {
             let stability = &meta.stability;
             (
                 meta.caught_up,
-                stability.unvalidated_limit.is_some(),
+                stability.cap_while_unvalidated.is_some(),
                 stability.published_at,
                 stability.lost_own_writes,
             )

@@ -97,9 +97,10 @@ impl Peers {
     pub(in crate::core) fn gc_removal_records(&mut self, node: &mut LocalNode) -> Option<MembershipChange> {
         let membership = &node.meta.membership;
         // This node's membership may be outdated if the node lacks data, or if its disk may be a restored
-        // backup. `unvalidated_limit` is set as long as a restore has not been ruled out.
-        let is_validated_and_caught_up =
-            node.is_active_member() && node.meta.caught_up && node.meta.stability.unvalidated_limit.is_none();
+        // backup. `cap_while_unvalidated` is set as long as a restore has not been ruled out.
+        let is_validated_and_caught_up = node.is_active_member()
+            && node.meta.caught_up
+            && node.meta.stability.cap_while_unvalidated.is_none();
         if membership.id_count() < node.config.membership_gc_threshold || !is_validated_and_caught_up {
             return None;
         }

@@ -305,7 +305,7 @@ impl QuorumCoordinator {
         //   An anti-entropy session will soon resolve the difference.
         let stability = &cx.node.meta.stability;
         if !cx.node.can_serve_quorum()
-            || (stability.unvalidated_limit.is_some() && stability.watermark < replica_watermark)
+            || (stability.cap_while_unvalidated.is_some() && stability.watermark < replica_watermark)
         {
             return;
         }

@@ -105,8 +105,9 @@ pub(super) async fn run(
 /// Imports the values that the cluster is missing. With `--bring-back`, a second pass imports deleted values
 /// after confirmation.
 async fn import_missing(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<ImportReport, CliError> {
-    // The first pass brings back deleted values only in a dry run. A real import must first ask the user to
-    // confirm.
+    // A real import sets `bring_back` only in the second pass, after the user confirms. A dry run writes
+    // nothing, so it needs no second pass. `outcomes.deleted` counts the values that were skipped because
+    // they were deleted after the export.
     let bring_back = arguments.bring_back && arguments.dry_run;
     let mut report = job
         .send_entries(ImportMode::Merge(ImportOptions { bring_back, dry_run: arguments.dry_run }), |_| true)
