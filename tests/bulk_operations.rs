@@ -192,6 +192,11 @@ fn prefix_delete_replicates_and_is_not_undone_by_returning_node() {
         "This deletes 1500 keys that start with 'dir01/'",
     );
     assert_fails(run_cli(api, &["delete", "--prefix", "", "--yes"]), 2, "--all");
+    // Only a range delete has a dry run, so the key must not be deleted.
+    api.put("kept", "v");
+    run_cli(api, &["delete", "kept", "--dry-run"]).expect_code(2);
+    assert_eq!(api.get_text("kept").as_deref(), Some("v"));
+    api.delete("kept");
     // A range delete cannot check a condition, so it must not run as if there were none.
     for condition in ["--if-match", "--if-none-match"] {
         let output = run_cli(api, &["delete", "--prefix", "dir01/", "--yes", condition, "*"]).expect_code(2);

@@ -98,6 +98,7 @@ fn import_restore_resets_prefix_to_exported_state() {
     // prefix.
     let before = etags(api);
     restore(&[]).expect_code(0);
+    run_cli(api, &["import", prefix_export, "--bring-back", "--delete-added"]).expect_code(2);
     run_cli(api, &["import", prefix_export, "--restore", "--delete-added"]).expect_code(0);
     assert_eq!(etags(api), before);
 }

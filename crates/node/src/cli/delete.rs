@@ -31,7 +31,8 @@ pub(crate) struct DeleteArgs {
     prefix: Option<OsString>,
 
     /// Print how many keys would be deleted, without deleting them
-    #[arg(long, requires = "prefix")]
+    // Clap ignores `requires` if the required argument conflicts with one that is present.
+    #[arg(long, requires = "prefix", conflicts_with = "key")]
     dry_run: bool,
 
     /// Skip the confirmation prompt

@@ -52,7 +52,7 @@ pub(crate) struct FromExportArgs {
     restore: bool,
 
     /// With --restore, also delete keys that were added after the export
-    #[arg(long, requires = "restore", conflicts_with = "start_offset")]
+    #[arg(long, requires = "restore", conflicts_with_all = ["start_offset", "bring_back", "dir"])]
     delete_added: bool,
 
     /// Skip the confirmation prompt
