@@ -76,7 +76,7 @@ fn repairs_command_reports_catch_up_and_its_cost() {
     let text = run_cli(api, &["repairs"]).expect_code(0).stdout_text();
     for fragment in [
         &text_field("peer"),
-        "recent",
+        "ended",
         "identical",
         &text_field("method"),
         "found equal roots",

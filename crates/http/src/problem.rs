@@ -367,8 +367,7 @@ pub(crate) fn key_not_found(key: &Key, message_start: &str) -> Problem {
         key_excerpt.push_str("...");
     }
     let detail = format!(
-        "{message_start} the key {key_excerpt} on this node. PUT a value first, or list the keys with GET \
-         /v1/kv."
+        "{message_start} the key {key_excerpt}. PUT a value first, or list the keys with GET /v1/kv."
     );
     Problem::new(ProblemKind::KeyNotFound, detail)
 }

@@ -28,7 +28,7 @@ pub(crate) struct GetArgs {
     #[arg(value_name = "KEY", value_parser = NonOptionParser, allow_negative_numbers = true)]
     key: OsString,
 
-    /// Write the value to this file instead, or - for stdout
+    /// Write the value to this file (- for stdout)
     #[arg(long, short, value_name = "FILE", conflicts_with_all = ["siblings", "json"])]
     output: Option<PathBuf>,
 
@@ -36,7 +36,7 @@ pub(crate) struct GetArgs {
     #[arg(long)]
     siblings: bool,
 
-    /// Print the result as JSON, with all siblings in base64 and the context token
+    /// Print JSON with the context token and every sibling's value in base64
     #[arg(long)]
     json: bool,
 

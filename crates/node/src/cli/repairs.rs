@@ -108,9 +108,8 @@ fn render(screen: Screen, view: &Repairs) -> String {
         text.push('\n');
     }
     if !finished.is_empty() {
-        // The first column holds the peer's name. Its heading serves as the title of the table.
         let header = [
-            "recent",
+            "peer",
             "initiator",
             "ended",
             "outcome",
@@ -547,9 +546,9 @@ pub(crate) mod tests {
         n2       n1         exchanging  sketch  880    205   20        52.7 KiB  105.5 KiB/s  ████░░░░░░░░░░░░  25 %  1.5 s  about 900 keys differ: cheapest by sketch
         n3       n1         finding     -       0      0     0         52.7 KiB  0 B/s        -                       -      -
 
-        recent  initiator  ended     outcome    method  found  sent  received  bytes     overhead  duration  reason
-        n2      n2         29 s ago  identical  sketch  880    205   20        52.7 KiB  1.80x     12 s      about 900 keys differ: cheapest by sketch
-        n2      n2         29 s ago  failed     sketch  880    205   20        52.7 KiB  -         12 s      connection closed
+        peer  initiator  ended     outcome    method  found  sent  received  bytes     overhead  duration  reason
+        n2    n2         29 s ago  identical  sketch  880    205   20        52.7 KiB  1.80x     12 s      about 900 keys differ: cheapest by sketch
+        n2    n2         29 s ago  failed     sketch  880    205   20        52.7 KiB  -         12 s      connection closed
 
         1204 other sessions of n1 found equal roots; failed so far: timed out (2)
         repair is not throttled; p99 1.2 ms, without repair 0.9 ms
