@@ -21,26 +21,30 @@ fn seed_range_has_no_violations() {
 /// The delay is so short that many of the simulated crashes and partitions end in an eviction.
 #[test]
 fn automatic_evictions_cause_no_violations() {
-    for seed in 0..std::env::var("TMP_SEEDS").map_or(40, |s| s.parse().unwrap()) {
+    for seed in 0..30 {
         let mut plan = Plan::random(seed, PlanOptions::default());
         plan.config.core.evict_after = Some(Duration::from_secs(5));
-        let (v, _) = run_untraced(&plan);
-        if v.is_some() {
-            println!("seed {seed}: {v:?}");
-        }
+        assert_eq!(run_untraced(&plan).0, None, "seed {seed}");
     }
+    // Without the setting, only an operator or a joining node starts an eviction.
+    let count_promise_requests = |seed, evict_after| {
+        let mut plan = Plan::random(seed, PlanOptions::default());
+        plan.config.core.evict_after = evict_after;
+        run(&plan, true).log.iter().filter(|line| line.contains("frame: PromiseRequest")).count()
+    };
+    assert!((0..30).any(|seed| {
+        count_promise_requests(seed, Some(Duration::from_secs(5))) > 0
+            && count_promise_requests(seed, None) == 0
+    }));
 }
 
 /// Random plans have too few members to reach the default limit for broadcasts of the membership.
 #[test]
 fn incremental_membership_gossip_causes_no_violations() {
-    for seed in 0..std::env::var("TMP_SEEDS").map_or(40, |s| s.parse().unwrap()) {
+    for seed in 0..30 {
         let mut plan = Plan::random(seed, PlanOptions::default());
         plan.config.core.membership_broadcast_peers_max = 0;
-        let (v, _) = run_untraced(&plan);
-        if v.is_some() {
-            println!("seed {seed}: {v:?}");
-        }
+        assert_eq!(run_untraced(&plan).0, None, "seed {seed}");
     }
 }
 
