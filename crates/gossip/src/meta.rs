@@ -130,10 +130,9 @@ impl Meta {
     /// Returns whether a loss of data must be noted in the metadata, so that the node recovers the data from
     /// another member.
     ///
-    /// This is true if the cluster has other members. It is also true for a sole member that has ever
-    /// published its sync progress (`published_at`), because its disk may be a backup from before other
-    /// members joined. Those members may still have the data. A node that has just founded its cluster has
-    /// nothing to lose.
+    /// This is true if the cluster has other members. It is also true for a sole member, because its disk may
+    /// be a backup from before other members joined, and those members may still have the data. The exception
+    /// is a node that has just founded its cluster and has nothing to lose. Its `published_at` is still zero.
     pub fn should_record_data_loss(&self) -> bool {
         self.has_other_members() || self.stability.published_at > Hlc::ZERO
     }

@@ -319,10 +319,8 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         self.shared.get_buffered(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok)
     }
 
-    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.shared
-            .get_buffered(space, key)
-            .map_or_else(|| self.shared.engine.get_inline_or_prefix(space, key), Ok)
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.shared.get_buffered(space, key).map_or_else(|| self.shared.engine.get_value_head(space, key), Ok)
     }
 
     fn range(

@@ -203,7 +203,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// See [`Engine::get`].
-    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get(space, key)
     }
 

@@ -374,7 +374,7 @@ impl Engine for OpenDatabase {
         })
     }
 
-    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         const OPERATION: &str = "read a value";
         catch_panic(OPERATION, || {
             let encoded = self

@@ -392,7 +392,7 @@ impl Engine for SledEngine {
         self.with_encoded(space, key, |encoded| self.read_full_value(space, key, encoded))
     }
 
-    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.with_encoded(space, key, |encoded| {
             decode_inline_or_prefix(&Bytes::from_owner(encoded)).map(Some)
         })

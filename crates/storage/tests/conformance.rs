@@ -190,12 +190,12 @@ fn prefix_read_returns_at_least_requested_bytes(engine: &dyn Engine) {
             .range(Space::Entries, Bound::Unbounded, Bound::Unbounded, ValuePart::InlineOrPrefix, &mut visit)
             .unwrap();
         assert_eq!(small, test_value(size, 1)[..if size > 16 << 10 { INLINE_PREFIX_BYTES } else { size }]);
-        let prefix = engine.get_inline_or_prefix(Space::Entries, b"k").unwrap().unwrap();
+        let prefix = engine.get_value_head(Space::Entries, b"k").unwrap().unwrap();
         assert!(
             prefix.len() >= INLINE_PREFIX_BYTES.min(size) && test_value(size, 1).starts_with(&prefix),
             "value of {size} bytes"
         );
-        assert_eq!(engine.get_inline_or_prefix(Space::Entries, b"other").unwrap(), None);
+        assert_eq!(engine.get_value_head(Space::Entries, b"other").unwrap(), None);
         for requested in [0, 16, INLINE_PREFIX_BYTES, INLINE_PREFIX_BYTES + 1, 39_000, 1 << 20] {
             let mut actual = Vec::new();
             let mut visit = |_: &[u8], value: &[u8]| {
@@ -222,7 +222,7 @@ fn get_small_returns_only_prefix_of_large_value_on_disk() {
     for EngineFixture { engine, .. } in &[EngineKind::Sled, EngineKind::Fjall].map(disk_engine) {
         put(&**engine, Space::Entries, b"k", &test_value(1 << 20, 1));
         engine.flush().unwrap();
-        let prefix = engine.get_inline_or_prefix(Space::Entries, b"k").unwrap().unwrap();
+        let prefix = engine.get_value_head(Space::Entries, b"k").unwrap().unwrap();
         assert_eq!(prefix, test_value(1 << 20, 1)[..INLINE_PREFIX_BYTES]);
     }
 }

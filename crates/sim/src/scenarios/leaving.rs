@@ -46,9 +46,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::RemoveLateAdditions,
         description: "A partitioned member admits a new node. The other members evict that member, and their \
-                watermark passes the time of the admission. A write replaces all values below the \
-                watermark. If the new node remained a member, the others would therefore overwrite its \
-                values without having seen them.",
+                watermark passes the time of the admission. Every write replaces those values of its key \
+                that are older than the watermark. If the new node remained a member, the others would \
+                therefore overwrite its values without having seen them.",
         configure: gc_without_rumors,
         script: orphan_reaches_cluster_after_partition,
     },
@@ -220,7 +220,7 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
     world.add_and_start_host(h(4), "n4", seeds);
     world.wait_until_serving(&[h(4)])?;
     // The contexts of hosts 2 and 3 will cover this write through their floors, although neither host has it.
-    world.put_acked(h(4), 1, "under their floors", None)?;
+    world.put_acked(h(4), 1, "the orphan's value", None)?;
     world.run_for(secs(10))?;
     world.inject(&Fault::Evict { host: h(2), target: h(1), force: false });
     if !world.run_until(secs(7), |world| world.knows_of_removal(h(2), h(1)))? {
@@ -244,7 +244,7 @@ fn write_to_orphan_key(world: &mut World, orphan: NodeId) -> Result<(), Violatio
     if !world.run_until(secs(120), knows_addition)? {
         return world.scenario_error("the cluster did not learn of the addition");
     }
-    world.put_acked(h(2), 1, "over their floors", None)?;
+    world.put_acked(h(2), 1, "a value of host 2", None)?;
     world.run_for(secs(30))
 }
 
@@ -353,9 +353,9 @@ mod tests {
     use crate::host::HostSettings;
     use crate::world::seed_name;
 
-    /// Host 2 force-evicts the other members. From then on, host 2's watermark does not imply that they have
-    /// host 2's writes. Host 2 must therefore not trust the floor of a context token from an evicted member,
-    /// even if its own watermark has passed that floor.
+    /// Hosts 1 and 3 evict the partitioned host 2, which then force-evicts both of them. From then on, host
+    /// 2's watermark does not imply that they have its writes. Host 2 must therefore not trust the floor of
+    /// their context tokens, even if its own watermark has passed that floor.
     #[test]
     fn context_token_from_force_evicted_member_does_not_overwrite_unseen_value() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
@@ -380,7 +380,7 @@ mod tests {
     /// join requests. The introducer must accept this request, because the new node is already a member and
     /// no other member can take over the data. The random run with seed 700049931 found this case.
     #[test]
-    fn leaving_member_readmits_node_that_failed_to_persist_join() {
+    fn leaving_member_accepts_repeated_join_request() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
         let mut scenario = || {
             world.start_cluster(1)?;

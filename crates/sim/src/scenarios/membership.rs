@@ -243,7 +243,7 @@ fn join_during_id_pruning(world: &mut World) -> Result<(), Violation> {
     world.inject(&Fault::Partition { group: [h(3), h(8)].into(), one_way: false, duration: secs(90) });
     world.add_and_start_host(h(8), "n8", &[h(3)]);
     world.wait_until_serving(&[h(8)])?;
-    world.put_acked(h(8), 1, "of one that few know", None)?;
+    world.put_acked(h(8), 1, "the new node's value", None)?;
     for id in 6..=7 {
         world.join_and_leave(h(id))?;
     }

@@ -112,8 +112,8 @@ impl Engine for FjallEngine {
         self.with_database(|database| database.get(space, key))
     }
 
-    fn get_inline_or_prefix(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_database(|database| database.get_inline_or_prefix(space, key))
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.with_database(|database| database.get_value_head(space, key))
     }
 
     fn range(

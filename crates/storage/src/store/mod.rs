@@ -349,7 +349,7 @@ impl Store {
     /// lock. If this method returned large records, each writer would hold one in memory while it waits for
     /// the lock.
     fn read_small_record(&self, key: &Key, engine_key: &[u8]) -> Result<Option<LoadedRecord>, StoreError> {
-        match self.engine.get_inline_or_prefix(Space::Entries, engine_key) {
+        match self.engine.get_value_head(Space::Entries, engine_key) {
             // For a large record, the engine returns either a prefix of exactly `INLINE_PREFIX_BYTES` or, if
             // the record is still in memory, all of it.
             Ok(Some(value)) if value.len() == INLINE_PREFIX_BYTES || value.len() > INLINE_BYTES_MAX => {

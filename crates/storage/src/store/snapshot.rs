@@ -399,7 +399,7 @@ impl SnapshotReader for StoreSnapshot<'_> {
             let record = self
                 .store
                 .engine
-                .get_inline_or_prefix(Space::Entries, &engine_key)
+                .get_value_head(Space::Entries, &engine_key)
                 .map_err(|error| self.stop_on_read_error(&error))?;
             let header = record
                 .map(|record| record::decode_header(&record).ok_or_else(|| self.stop_on_truncated_record()))

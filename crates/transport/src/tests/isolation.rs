@@ -58,6 +58,7 @@ async fn isolation_can_end_early_and_timed_out_frames_are_dropped() {
     }
     a.send(2, "too late");
     assert_eq!(a.next_disconnect().await, (2, None, Direction::Outbound, DisconnectReason::Unreachable));
+    // `None` ends the isolation.
     a.transport.isolate(None);
     a.send(2, "new");
     assert_eq!(b.next_frame().await.2, "new");

@@ -277,6 +277,7 @@ impl Scrubber {
             entries: counts.entries,
             bytes: counts.bytes,
             passes: counts.passes,
+            // Every record has been verified at least once within this many milliseconds.
             oldest_unverified_age_ms: scheduler
                 .and_then(|scheduler| scheduler.verified_since_ms())
                 .map(|since| now_ms.saturating_sub(since)),

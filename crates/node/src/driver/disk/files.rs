@@ -139,8 +139,8 @@ impl NodeFiles {
     /// Writes a marker file beside the data directory. If a later start finds the marker but no data, the
     /// data volume is probably not mounted.
     ///
-    /// A failure is logged as a warning only at the first start, and only if `require_data` is off. That
-    /// setting detects an unmounted volume without the marker.
+    /// A failure is logged as a warning only at the first start, and only if `require_data` is off. With that
+    /// setting on, the node does not need the marker to detect an unmounted volume.
     pub fn write_volume_marker(&self, require_data: bool) {
         let Err(error) = storage::write_location_markers(self.dir.path(), NODE_FILE) else { return };
         if require_data || self.dir.file_path(MEMBER_FILE).exists() {
