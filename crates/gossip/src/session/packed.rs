@@ -16,11 +16,14 @@
 //! - A *blank* entry is the entry of a key that was never written.
 //!
 //! In the format below, numbers in parentheses are sizes in bytes. `header` is the header of one item, not of
-//! the frame. ```text frame    newest time in ms (varint), writer count (varint), each writer (8), then items
-//! until the end time     (newest - ms) << 1 | has_counter (varint), then the counter (varint) if it is not
-//! zero dot      index of the writer (varint), time shape    bits 0-3: flags; bits 4-5: sibling count (3
-//! means that a varint follows); bits 6-7: key_ref tag header   unless IMPLICIT_CONTEXT: extra component
-//! count << 1 | has_floor (varint), the floor (time) if it
+//! the frame.
+//!
+//! ```text
+//! frame    newest time in ms (varint), writer count (varint), each writer (8), then items until the end
+//! time     (newest - ms) << 1 | has_counter (varint), then the counter (varint) if it is not zero
+//! dot      index of the writer (varint), time
+//! shape    bits 0-3: flags; bits 4-5: sibling count (3 means that a varint follows); bits 6-7: key_ref tag
+//! header   unless IMPLICIT_CONTEXT: extra component count << 1 | has_floor (varint), the floor (time) if it
 //!                                   is not zero, each extra component (dot)
 //!          if HAS_EXPIRY: the entry's maximum expiry (8)
 //! key      length (varint), bytes
