@@ -38,8 +38,8 @@ macro_rules! routes {
     };
 }
 
-// The request kind `Cluster` covers all administrative requests and web pages. `Probe` covers health checks
-// and, as a request kind, metrics scrapes.
+// The request kind `Cluster` covers all administrative requests and web pages, and the kind `Probe` covers
+// health checks and metrics scrapes. The `AuthRequirement` named `Probe` is for health checks only.
 routes! {
     GET    "/"                     DashboardPage  Cluster     dashboard::dashboard::<S>;
     GET    "/dashboard/{page}"     DashboardPage  Cluster     dashboard::dashboard::<S>, undocumented();

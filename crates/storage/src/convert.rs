@@ -79,8 +79,9 @@ fn copy_rows(
     progress: &mut dyn FnMut(ConversionProgress),
 ) -> Result<ConversionProgress, EngineError> {
     let mut totals = ConversionProgress::default();
-    // The entries take the longest and are copied last. They are sorted by token (the hash of the key).
-    // Tokens are uniformly distributed, so the top 32 bits of the last copied token measure the progress.
+    // A space is one of the engine's keyspaces. `Space::Entries` holds the records, takes the longest and is
+    // copied last. Its rows are sorted by token (the hash of the key). Tokens are uniformly distributed, so
+    // the top 32 bits of the last copied token measure the progress.
     for space in Space::ALL.into_iter().rev() {
         let mut after: Option<Box<[u8]>> = None;
         loop {

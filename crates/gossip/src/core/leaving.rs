@@ -1,7 +1,5 @@
 //! Removes this node from the cluster without losing data.
 //!
-//! A `Rule` is a safety rule that only the simulator can disable.
-//!
 //! A node leaves in four steps:
 //!
 //! 1. It marks itself as leaving in the membership, and stops accepting writes.
@@ -21,6 +19,8 @@
 //!
 //! A node aborts its sessions when it starts to leave. Otherwise they could bring in new data after the
 //! handover session has started, and that data would not be handed over.
+//!
+//! A `Rule` is a safety rule that only the simulator can disable.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -272,8 +272,9 @@ impl LeaveState {
         let Some(LeavePhase::HandingOver { prior_sessions, .. }) = &self.phase else { return None };
         if !prior_sessions.contains(&session.id())
             && can_hand_over_to(session.peer(), node)
-            // This node's disk may be an old backup that omits some members. If it has admitted a new member,
-            // that member does not know them either, so this node stays until they have had time to connect.
+            // This node's disk may be an old backup that omits some members. A member that this node admitted
+            // has copied the incomplete list, so this node stays until the omitted members have had time to
+            // connect.
             && !gc.must_delay_leave_for_new_member(env.now.mono, node)
         {
             tracing::info!(to = %node.meta.membership.display_name(session.peer()), "handed over this node's data");

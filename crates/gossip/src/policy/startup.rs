@@ -51,8 +51,9 @@ pub fn open_store<E: Error + Send + Sync + 'static>(
     Store::open_with_recovery(engine, digest_key, gc_bounds, on_progress, &mut handle_loss)
 }
 
-/// Returns the first timestamp of a new incarnation (one run of the node). The timestamp is later than both
-/// the time at which the node joined and the time at which it last updated its addresses (the *clock floor*).
+/// Returns the first timestamp of a new incarnation (one run of the node). The timestamp is above the
+/// *clock floor*, which is the later of two times: when the node joined, and when it last updated its
+/// addresses.
 ///
 /// A node with a slow clock could otherwise write below the *watermark*, the time up to which every member
 /// has every write. The other members would discard such writes as already replaced. Only the simulator can

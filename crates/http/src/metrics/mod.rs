@@ -373,8 +373,8 @@ fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
         ([&blocker.name], report_age_seconds)
     });
     encoder.write_series(&WATERMARK_BLOCKER_REPORT_AGE, blocker_series);
-    // Once the watermark passes a tombstone, the tombstone is *purged*: it leaves the Merkle tree, but stays
-    // on disk for a grace period.
+    // Once the watermark passes a tombstone, the tombstone leaves the Merkle tree, but stays on disk for a
+    // grace period. Despite its name, `purged` counts the tombstones that are still in that period.
     let backlog = gc.waiting;
     encoder.write_series(
         &TOMBSTONES_WAITING,

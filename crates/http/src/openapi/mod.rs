@@ -234,7 +234,7 @@ mod tests {
         if std::env::var_os("UPDATE_DOCS").is_some() {
             return std::fs::write(path, generated).unwrap();
         }
-        // The filter `page` in the command selects this test by its name.
+        // In the suggested command, `page` is a test name filter that selects this test.
         assert!(
             generated == super::DOCUMENT,
             "{} is out of date: run UPDATE_DOCS=1 cargo test -p mangrove-http --lib page, and review the \

@@ -202,6 +202,8 @@ impl World {
             self.check_no_rejected_value(host, key, entry);
         }
         self.record_acquired_writes(host, key, &context_of(previous.as_ref()), &context_of(current.as_ref()));
+        // A tombstone that was purged (removed from disk) must not return, nor may the values that it
+        // deleted.
         self.check_purged(host, key, previous.as_ref(), current.as_ref());
         let writer_count = current.as_ref().map_or(0, |entry| entry.context().writer_count());
         // A node enforces `context_writers_max` only on client writes. Merges can exceed that limit, so the
