@@ -101,7 +101,7 @@ pub enum OpResult {
     /// The values that a read returned, and the context token that came with them.
     Read(Vec<Bytes>, Option<ReceivedContextToken>),
     /// The write was applied, and will be acknowledged once it is durable. Contains the write's dot, or
-    /// `None` for a delete that needed no dot.
+    /// `None` if a delete recorded no dot, usually because it had nothing to remove.
     Written(Option<Dot>),
     /// Too few members are available (HTTP 503), or a precondition failed (HTTP 412). Nothing was stored.
     RequirementUnmet(String),
@@ -255,7 +255,7 @@ impl World {
 
     /// Deletes a key with request options.
     pub fn delete_with_options(&mut self, request: OpRequest<'_>) -> OpResult {
-        // Check that the node has not missed writes to the key that all other members had when it started.
+        // If all other members had a write to this key when the node started, the node must have it by now.
         self.check_caught_up(request.host, request.key);
         self.coordinate_write(request, &WriteOp::Delete)
     }
@@ -304,7 +304,8 @@ impl World {
             context_token.map_or(previous_dots, |context_token| context_token.returned_dots.clone());
         let mut replaced_dots = client_seen_dots.clone();
         replaced_dots.extend(self.unreadable_dots_in_context(cluster, key, client_context.as_ref()));
-        // Keep the dot only if the entry recorded it. A delete may not need one.
+        // Keep the dot only if the entry recorded it. A delete records none if it has nothing to write, or
+        // if a safety rule (`Rule::DeleteMakesDot`) is disabled.
         let dot = Some(dot).filter(|dot| updated.changed && updated.entry.context().covers(*dot));
         self.record_write(host, cluster, key, dot.map(|dot| (dot, &updated.entry)), &replaced_dots);
         self.check_precondition(request, &conditions, dot);

@@ -162,6 +162,7 @@ fn goodbye_marks_member_down_immediately() {
 fn member_refutes_stale_goodbye() {
     let mut net = converged_net(3, 6);
     let now = net.now();
+    // Node 0 acts on a goodbye from node 2, although node 2 is running.
     net.node(0).declare_down(now, NodeId(2));
     net.collect_output(0);
     assert_eq!(net.state(0, 2), LivenessState::Down);

@@ -3,7 +3,8 @@
 //! all reads fail.
 //!
 //! A *token* is a key's hash position. *Cells* are the elements of the sketch, a rateless IBLT (invertible
-//! Bloom lookup table) that the tree also maintains.
+//! Bloom lookup table) that the tree also maintains. The second argument of `StaticStore::new` is the number
+//! of keys for which the tree is sized.
 
 use std::ops::Bound;
 

@@ -42,7 +42,7 @@ pub(super) enum ScanMode {
 /// The result of scanning all entries.
 pub(super) struct StartupScanResult {
     pub(super) tree: Tree,
-    /// The sum of the checksum terms of all intact records. Each term is derived from a record's digest.
+    /// A checksum over the digests of all intact records. The store uses it to detect silently lost writes.
     pub(super) checksum: u64,
     /// The entry counters. A [`ScanMode::DigestsOnly`] scan leaves them at zero.
     pub(super) stats: EntryStats,
@@ -85,7 +85,7 @@ enum ScanMessage {
     ReadFailed(Box<[u8]>, EngineError),
 }
 
-/// Receives the messages of a reader. Returns an error if the receiver has disconnected.
+/// The callback through which a reader sends its messages. It fails if the merging thread has disconnected.
 type ScanSink<'a> = &'a mut dyn FnMut(ScanMessage) -> Result<(), ()>;
 
 struct Scanner<'a> {

@@ -163,7 +163,8 @@ async fn rotates_and_revokes_secret_on_live_connections() {
         assert_eq!(a.next_disconnect().await.3, DisconnectReason::CertificateRejected);
         b.next_disconnect().await;
     }
-    // `a` must also close the RPC connections, both as client and as server.
+    // `a` must also close the RPC connections, both as client and as server. Each wait returns true if the
+    // connection closed in time.
     assert_eq!((wait_for_rpc_disconnect(&a, 2).await, wait_for_rpc_disconnect(&b, 1).await), (true, true));
     assert_eq!(await_response(send_when_connected(&a, 2, "again").await).await.unwrap(), "1 again");
     assert_ping_pong(&mut a, 1, &mut b, 2).await;

@@ -26,7 +26,7 @@ impl Peers {
 
     /// Sends the membership to `peer`. In a large cluster, sends only two versions (hashes), one of the
     /// member list and one of the contact records. If either differs, the peer responds with its full
-    /// membership. The peer needs this node's contact record in order to respond, so that is sent too.
+    /// membership. This node also sends its own contact record, which the peer needs in order to respond.
     pub(super) fn send_membership_or_version(&mut self, peer: NodeId, node: &mut LocalNode) {
         if self.is_large_cluster() {
             let own_contact_update = node.meta.membership.subset(&[node.meta.node].into());

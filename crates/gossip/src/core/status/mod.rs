@@ -126,9 +126,9 @@ impl LastExchange {
 /// Shows whether this node regularly completes sessions with a majority of the members, counting itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityRepairStatus {
-    /// The latest time since which this node has synced with enough peers to form a majority, as a
-    /// [`crate::clock::Now::mono`] value. If it has never synced with that many, this is when it first had a
-    /// peer.
+    /// When this node last synced with its n-th most recently synced peer, as a [`crate::clock::Now::mono`]
+    /// value. Here n is the number of peers that the node needs for a majority. If the node has synced with
+    /// fewer than n peers, this is when it first had a peer.
     pub completed_at: Duration,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::max_expected_gap`].
@@ -172,7 +172,7 @@ pub struct Status {
     /// [`crate::stability::PAIRWISE_MEMBERS_MAX`] members.
     pub pairs: Vec<MemberPair>,
     /// The latest time at which the cluster is known to have converged, in Unix milliseconds. Garbage
-    /// collection does not use this time, but [`GcStatus::watermark`].
+    /// collection uses [`GcStatus::watermark`] instead of this time.
     pub converged_ms: Option<u64>,
     /// The time up to which this node is known to have the data of a majority of the members, counting
     /// itself, in Unix milliseconds. `None` in a cluster of one, and while `has_complete_data` is false.
