@@ -9,6 +9,7 @@
 //! each hash one byte at a time. A test checks that its output matches bincode's.
 //!
 //! In the layout below, `*` marks repetition and `|` separates alternatives. Every number is a varint.
+//! `max expiry` is the latest expiry of any write that the entry has seen, including replaced writes.
 //!
 //! ```text
 //! entry    floor, writer count, (writer, timestamp)*, sibling count, sibling*, max expiry

@@ -110,6 +110,7 @@ impl Transport {
         let address = lock(&self.shared.peer(refused_by)?.state).address.clone();
         self.isolate(Some(ISOLATION_DURING_RECHECK));
         let refusal = self.check_for_duplicate(&local.identity, &[(refused_by, address)]).await;
+        // Passing `None` ends the isolation.
         self.isolate(refusal.is_some().then_some(ISOLATION_UNTIL_EXIT));
         refusal
     }

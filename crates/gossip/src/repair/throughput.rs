@@ -111,9 +111,9 @@ impl Throughput {
         self.entry_bytes_sent > self.entry_bytes_received.max(TRANSFER_BYTES_MIN)
     }
 
-    /// Returns whether this node should avoid starting another session while this one runs. That applies to a
-    /// new session, and to a fast session that is not an upload. A second session would probably fetch the
-    /// same entries without speeding up the repair.
+    /// Returns whether this node should avoid starting another session while this one runs. That is the case
+    /// during this session's first window, and later if it is fast and is not an upload. A second session
+    /// would probably fetch the same entries without speeding up the repair.
     pub fn should_run_alone(&self) -> bool {
         self.was_fast_in_last_window.is_none_or(|fast| fast && !self.is_upload())
     }

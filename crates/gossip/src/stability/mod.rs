@@ -79,9 +79,9 @@ pub struct StabilityState {
     /// The upper bound on this node's own component while the node is unvalidated, or `None` once it is
     /// validated.
     ///
-    /// The bound starts at the time of the last publication on disk, because a backup may lack any later
+    /// The cap starts at the time of the last publication on disk, because a backup may lack any later
     /// write (`Rule::CapOwnComponentUntilValidated`). In a session, this node fetches its own writes back
-    /// from the peer. Each completed session therefore raises the bound.
+    /// from the peer. Each completed session therefore raises the cap.
     pub cap_while_unvalidated: Option<Hlc>,
     /// Whether this unvalidated node is known to lack some of its own writes, because it lost records or runs
     /// on a backup. Each other member may have a different part of the missing data.
@@ -105,7 +105,7 @@ impl StabilityState {
     }
 
     /// Records a restart, which counts as a reconfiguration and makes the node unvalidated. If the node was
-    /// already unvalidated, it keeps its earlier limit.
+    /// already unvalidated, it keeps its earlier `cap_while_unvalidated`.
     pub fn start_incarnation(&mut self, started_at: Hlc) {
         self.reconfigured_at = self.reconfigured_at.max(started_at);
         self.cap_while_unvalidated.get_or_insert(self.published_at);
@@ -170,7 +170,7 @@ impl StabilityState {
     ///
     /// If this disk is a backup, it may lack the removed member's writes after that time. A node detects
     /// missing writes when the watermark exceeds one of its components, but it checks only those of current
-    /// members. Lowering the limit caps this node's own component, so the check still detects the gap.
+    /// members. The lower cap holds back this node's own component, so the check still detects the gap.
     ///
     /// Does nothing if `removed_component` is below the watermark. The watermark can have passed it only by
     /// being computed without the removed member.

@@ -30,7 +30,7 @@ pub struct DiffMessage(pub(crate) MessageBody);
 /// sketch method.
 ///
 /// In the first message of a turn, `mismatches` has one bit for each digest or fingerprint of the peer's last
-/// turn. A bit is set if that item differed.
+/// turn. A bit is set if that item differed. `has_more` is set if more messages follow in the same turn.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MessageBody {
     /// A query with the digests of ranges further down the tree.

@@ -437,6 +437,8 @@ impl World {
         let entries = self.durable_entries_on_members(host, &(&members_throughout_request - &removed), key);
         let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, *dot)).count();
         let Some(write) = self.ledger.writes.get(dot) else { return };
+        // With `|_| false`, a later write makes this one obsolete only if the later write is at or below the
+        // watermark.
         let is_obsolete = || self.ledger.is_obsolete(*dot, self.max_watermark(write.cluster), &|_| false);
         // The coordinator's quarantine file counts as a copy.
         let copies = copies + usize::from(write.quarantined);

@@ -197,6 +197,7 @@ async fn idle_outbound_connection_times_out() {
     let mut raw = RawPeer(stream);
     let welcome =
         super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None };
+    // The arguments of `encode` are the lowest and the highest supported transport version.
     raw.send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap()).await;
     assert_eq!(a.next_outbound_connection().await, (2, 200));
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Outbound, DisconnectReason::IdleTimeout));
