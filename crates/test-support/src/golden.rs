@@ -2,8 +2,8 @@
 //! must decode those bytes to the same value.
 //!
 //! A golden file starts with a header of comment lines, which explains who depends on the format and how to
-//! change it. A failing test prints this header. The test cases follow. Each case is a line with the case's
-//! name, followed by indented lines with the bytes in hexadecimal.
+//! change it. A failing test prints this header. The rest of the file lists the test cases. Each case is a
+//! line with the case's name, followed by indented lines with the bytes in hexadecimal.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write};

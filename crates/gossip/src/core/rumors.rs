@@ -177,10 +177,12 @@ pub(super) fn handle_rumor(
     );
 }
 
-/// Returns whether this node may send and accept rumors. A node is *behind* if it may lack data, and such a
-/// node ignores rumors (`Rule::BehindNodeIgnoresRumors`). If a node lacks a value from before the watermark
-/// (the time up to which every member has every write), it concludes that the value was replaced or deleted.
-/// A node that is behind may simply never have received the value.
+/// Returns whether this node may send and accept rumors.
+///
+/// A rumor can bring a value from before the watermark (the time up to which every member has every write). A
+/// receiver that lacks the value concludes that it was replaced or deleted. That conclusion is unsafe on a
+/// node that is *behind* (not `caught_up`), which may never have received the value. Such a node therefore
+/// ignores rumors (`Rule::BehindNodeIgnoresRumors`).
 fn can_exchange_rumors(node: &LocalNode) -> bool {
     let is_caught_up = node.meta.caught_up || !node.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
     node.is_active_member() && is_caught_up && node.config.fanout > 0

@@ -110,6 +110,8 @@ impl OpenDatabase {
             return Ok(false);
         }
         tracing::info!("the disk is nearly full: compacting the store before it is opened");
+        // A *version* is one state of an LSM tree. Releasing old ones lets the flush omit overwritten
+        // values.
         self.release_old_versions()?;
         for tree in self.trees.all() {
             tree.tree.flush_active_memtable(self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc())?;

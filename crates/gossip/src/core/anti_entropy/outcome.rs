@@ -50,6 +50,7 @@ impl Core {
         ) {
             self.gc.resend_all_publications(peer);
         }
+        // The merge mode shows whether the session ran while every member of the cluster was behind.
         self.gc.record_whether_all_members_were_behind(session.merge_mode());
         if let Some(root) = session.peer_root() {
             self.peers.record_root(peer, session.is_peer_behind(), root, &mut self.node);

@@ -156,8 +156,8 @@ impl GarbageCollector {
 }
 
 /// Returns whether a publication now could let GC make progress, or help this node to catch up or become
-/// validated. Also returns true while the last publication is far ahead of the wall clock, because the hybrid
-/// logical clock then needs publications to advance.
+/// validated. Also returns true while the last publication is far ahead of the wall clock, because an idle
+/// node's hybrid logical clock then advances only when the node publishes.
 fn is_publication_needed_for_progress(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     let stability = &node.meta.stability;
     let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);

@@ -97,8 +97,8 @@ impl Drop for MergePool {
 impl Merger {
     fn merge(&self, op: u64, entries: &[(Key, Entry)]) {
         let (event, dot_collisions) = gossip::policy::store::merge(&self.store, op, entries);
-        // A dot identifies one write. The runbook quotes the log line below, which means that two different
-        // values have the same dot.
+        // A dot is the ID of a write, and a collision means that two different values have the same dot. The
+        // runbook quotes the log line below.
         if dot_collisions > 0 {
             tracing::error!(
                 dots = dot_collisions,

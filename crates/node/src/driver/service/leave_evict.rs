@@ -92,7 +92,7 @@ impl ActiveMember {
             }
             LeaveError::NotReady => return ServiceError::NotReady { reason: error.to_string() },
         };
-        // This function is not async, so it cannot wait for a permit to block.
+        // Blocking calls normally wait for a permit, but this function is not async and cannot wait.
         let keys = self.replica.blocking_limiter.run_without_permit(|| self.replica.store.counts()).keys;
         let detail = format!(
             "{error}. Its {keys} keys would remain in its data directory, but no node would serve them. Let another node \
@@ -272,6 +272,7 @@ fn member_name(status: &Status, id: NodeId) -> String {
 fn scan_unreplicated_keys(store: &Store, replicated_bound: ReplicatedBound) -> Result<u64, StoreError> {
     let (mut key_count, mut after) = (0, None);
     loop {
+        // The range from 0 to `u64::MAX` includes the hash positions of all keys.
         let page = store.read_range(after.as_ref(), 0, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
         let is_unreplicated = |entry: &model::Entry| {
             entry.siblings().iter().any(|sibling| !replicated_bound.covers(sibling.dot()))
