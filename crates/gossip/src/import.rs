@@ -4,8 +4,8 @@
 //! A value is imported as a client write with a new *dot* (write ID) and an empty *context* (the version
 //! vector of writes that it replaces). Its original dot cannot be reused, because that dot may be below the
 //! *watermark* (the time up to which every member has every write). A member that lacks such a write assumes
-//! that it was replaced, and rejects it (`Rule::RejectStaleRumorSiblings`,
-//! `Rule::ClockStartsAboveWatermark`).
+//! that it was replaced, and rejects it. See the safety rules `Rule::RejectStaleRumorSiblings` and
+//! `Rule::ClockStartsAboveWatermark`.
 //!
 //! Values that are already present are skipped, which makes an import idempotent. Values that have since been
 //! replaced or deleted are skipped too, unless the operator asks to restore them.

@@ -89,8 +89,8 @@ pub(crate) struct Ledger {
     pub(crate) max_watermarks: BTreeMap<ClusterId, Hlc>,
     /// The highest expiry horizon that each cluster has ever persisted.
     pub(crate) max_horizons: BTreeMap<ClusterId, Hlc>,
-    /// Maps each version that a node has reported to a hash of that node's members at the time. The checks
-    /// verify that one version always denotes the same members.
+    /// For each membership version that a node has reported, a hash of that node's member set at the time.
+    /// The checks verify that one version always denotes the same members.
     pub(crate) member_sets_by_version: BTreeMap<(ClusterId, MembershipVersion), MembershipVersion>,
     /// The membership that was last checked on each host, as
     /// `(version, number of IDs, number of removed IDs)`.

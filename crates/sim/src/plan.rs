@@ -603,6 +603,7 @@ fn random_degradations(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<
         let (a, b) = (HostId(rng.random_range(1..=host_count)), HostId(rng.random_range(1..=host_count)));
         let fault = match rng.random_range(0..5) {
             0 => Fault::HungDisk { host: a, duration },
+            // The disk is nearly full, so the node rejects the values that peers replicate to it.
             4 => Fault::NoSpaceForPeers { host: a, duration },
             1 => Fault::StallConnections {
                 a,

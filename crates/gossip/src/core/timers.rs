@@ -186,6 +186,7 @@ impl Core {
         // The GC bounds determine which tombstones and expired values may be garbage-collected. `poll_bounds`
         // returns true if it has recomputed them.
         if self.gc.poll_bounds(&mut self.node, &self.peers, &mut self.repair, env) {
+            // Drop the old records of removed members from the membership.
             let change = self.peers.gc_removal_records(&mut self.node);
             self.handle_optional_membership_change(change, env);
             // A *publication* gossips this node's replication progress.

@@ -21,6 +21,7 @@ const FINISHED_REPAIRS_MAX: usize = 5;
 /// The data from which the overview is rendered.
 pub(super) struct OverviewData {
     pub cluster: ClusterView,
+    /// When each pair of members was last verified in sync.
     pub pairs: Vec<PairView>,
     pub repairs: Repairs,
     pub history: Vec<SampleView>,

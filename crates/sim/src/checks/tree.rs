@@ -21,6 +21,7 @@ use crate::world::World;
 impl World {
     /// Compares the store's root and counts with those of the observed state.
     pub(crate) fn check_root(&mut self, host: HostId) {
+        // `None` asks about the records of all keys.
         if self.has_undetected_corruption(host, None) {
             return;
         }

@@ -1,4 +1,4 @@
-//! Defers writes to the key index (the ordered index of *live* keys, which have a value), and repairs that
+//! Defers writes to the key index (the ordered index of *live* keys, which have a value), and rebuilds that
 //! index after a crash.
 //!
 //! A repair session delivers keys in the order of their tokens (hash positions). The index is sorted by key,

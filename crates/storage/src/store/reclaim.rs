@@ -132,8 +132,8 @@ impl CompactionScheduler {
         } else {
             (2 * self.retry_backoff_steps).clamp(RETRY_STEPS_MIN, RETRY_STEPS_MAX)
         };
-        // If the engine declined while disk space was not low, record 0 free bytes. The compaction is then
-        // retried as soon as disk space becomes low.
+        // If the engine declined while disk space was not low, record 0 free bytes. The free space will then
+        // appear to have grown, so the compaction is retried as soon as disk space becomes low.
         self.free_bytes_when_declined = (!compacted).then_some(if disk.is_low { disk.free } else { 0 });
         if compacted {
             self.shrunk_bytes = 0;

@@ -1,4 +1,5 @@
-//! A cost model of a fixed-segment Merkle tree, which the chart shows for comparison.
+//! A cost model of a fixed-segment Merkle tree, which the chart of `mangrove bench repair` shows next to the
+//! measured costs.
 
 /// The tree has Riak's layout of 1,024 buckets with 1,024 segments each.
 const BUCKETS: f64 = 1024.0;

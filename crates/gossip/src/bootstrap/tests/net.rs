@@ -61,7 +61,7 @@ impl TestNetwork {
 
     /// Returns the number of members in the first founder's cluster.
     pub fn joined_count(&self) -> u64 {
-        // `settings` derives the ID of a node's own cluster from the node's number.
+        // The helper `settings` derives the ID of a founder's cluster from the founder's number.
         let founded_cluster = self.founders.first().map(|node| ClusterId([*node as u8; 16]));
         let is_member =
             |node: &&Node| matches!(node, Node::Member(cluster, _) if Some(*cluster) == founded_cluster);

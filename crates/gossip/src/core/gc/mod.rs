@@ -189,7 +189,8 @@ impl GarbageCollector {
         }
         if self.publish_deadline(node).is_some_and(|deadline| deadline <= env.now.mono) {
             self.publish_if_useful(node, peers, repair, env);
-            // A tombstone is *late* if it was collected after the watermark last rose.
+            // A tombstone is *late* if it was collected without a rise of the watermark, so no purge was
+            // queued for it.
             self.queue_purge_of_late_tombstones(env);
         }
         std::mem::take(&mut self.needs_recompute) && self.recompute_gc_bounds(node, peers, repair, env)

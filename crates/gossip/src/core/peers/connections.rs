@@ -155,7 +155,8 @@ impl Peers {
                 node.emit(Action::Disconnect { peer, permanent: true });
             }
         }
-        // Use a sample, because most members appear down in a large cluster that has just started.
+        // Use a sample, because most members appear down in a large cluster that has just started. Such a
+        // cluster also sends the version (a hash) of the membership instead of the full list.
         for peer in self.sample_peers(&down, node) {
             self.send_membership_or_version(peer, node);
         }
