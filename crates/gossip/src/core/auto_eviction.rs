@@ -18,8 +18,8 @@ use super::peers::Peers;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// If a check is overdue by more than this, the node was paused and does not know what happened meanwhile.
 const CHECK_DELAY_MAX: Duration = Duration::from_secs(5);
-/// A node waits this much longer for each live member with a lower ID. Normally only one member then starts
-/// the eviction. If that member has a longer `evict_after` or none, the next one takes over.
+/// A node delays an eviction by this much per live member with a lower ID, so normally only the member with
+/// the lowest ID starts it. If that member has a longer `evict_after` or none, the next one takes over.
 const STAGGER_PER_MEMBER: Duration = Duration::from_secs(2);
 /// The time between two attempts to evict the same member.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);

@@ -16,6 +16,7 @@ pub struct ReadCoordinator {
     pub now_ms: u64,
     /// The store's expiry horizon: the time up to which expired values are removed.
     pub horizon: Hlc,
+    /// The enabled safety rules. Only the simulator disables any.
     pub rules: Rules,
 }
 

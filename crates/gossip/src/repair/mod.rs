@@ -8,7 +8,8 @@
 //! delay the others. The limit acts as a pool of *permits*, one per repair. A session uses bounded memory, so
 //! the permits also bound the memory used for repair.
 //!
-//! A repair that mostly receives data is a *download*, and one that mostly sends data is an *upload*.
+//! A repair is *fast* if its throughput is high or if this node is the bottleneck, and *slow* otherwise. A
+//! repair that mostly receives data is a *download*, and one that mostly sends data is an *upload*.
 //! Concurrent downloads may fetch the same entries. Three rules limit that waste and keep the permits
 //! available:
 //!
@@ -175,7 +176,7 @@ impl RepairScheduler {
         );
     }
 
-    /// Removes a session that has ended. The caller must release its snapshot and call
+    /// Removes a session that has ended. The caller must release the session's store snapshot and call
     /// [`RepairScheduler::record_outcome`].
     pub fn remove(&mut self, id: SessionId, now: Duration) -> Option<Session> {
         let SessionSlot { session, .. } = self.slots.remove(&id)?;

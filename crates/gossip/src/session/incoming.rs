@@ -82,7 +82,7 @@ impl DeltaReceiver {
     /// An orphan is a sibling that is older than the watermark (the time up to which every member has every
     /// write), but that an up-to-date peer has never seen. The peer's entry neither stores the sibling nor
     /// covers it in its causal context. A node has orphans only while it is *behind* (it may lack data that
-    /// the other members have).
+    /// the other members assume it has).
     pub fn find_orphans(
         &self,
         deltas: &[ReceivedDelta],

@@ -259,6 +259,8 @@ mod tests {
     #[test]
     fn status_summary_reports_convergence() {
         use Liveness::{Alive, Down};
+        // The fixtures are `member(id, liveness, sync_age_ms)` and
+        // `cluster_view(members, converged_age_ms, has_differences)`.
         let with_third_member = |third| vec![member(1, Alive, 9_000), member(2, Alive, 9_000), third];
         let partitioned = vec![member(1, Alive, 9_000), member(2, Down, 60_000), member(3, Down, 61_000)];
         let mut behind = cluster_view(with_third_member(member(3, Alive, 9_000)), 9_000, false);

@@ -145,8 +145,8 @@ fn empty_difference_decodes_from_any_number_of_cells() {
 /// from one cell, the unit's other cells still look pure. They could be peeled in turn forever.
 #[test]
 fn cyclic_peeling_terminates() {
-    // A pure cell of unit 0 is (v, 0, 0) for any v. Decoding terminates only because each cell is peeled at
-    // most twice.
+    // A pure cell of unit 0 is (v, 0, 0) for any v. Two limits can end the cycle: each cell is peeled at most
+    // twice, and the total number of peeled units is bounded.
     let mut decoder = SketchDecoder::new(SketchField::Small);
     let cells: Vec<[u32; 3]> = (0..300_u32).map(|value| [value + 1, 0, 0]).collect();
     decoder.push(&cells);

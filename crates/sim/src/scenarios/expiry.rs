@@ -110,6 +110,7 @@ fn clock_one_day_ahead(world: &mut World) -> Result<(), Violation> {
 
 fn expiring_value_replaces_permanent_value(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
+    // Host 2 is down during both writes. After the overwrite, only host 3 has the permanent value.
     world.inject(&Fault::Crash {
         host: h(2),
         surviving: SurvivingWrites::Nothing,

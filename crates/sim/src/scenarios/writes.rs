@@ -209,8 +209,8 @@ mod tests {
     use super::*;
     use crate::SurvivingWrites;
 
-    /// Enough keys to exceed the sender's initial flow-control credit, which delays the session's closing
-    /// frame. The test needs the receiver's merges to stay pending, and that frame completes them all.
+    /// The test needs the receiver's merges to stay pending, but the session's closing frame completes them
+    /// all. This many keys exceed the sender's initial flow-control credit, which delays that frame.
     const KEY_COUNT: u16 = 1_800;
 
     /// Returns the IDs of host 2's pending merges, in the order in which the end of the session would

@@ -2,7 +2,7 @@
 //!
 //! After a start, a node is *unvalidated*, because its disk may be a restored backup. An anti-entropy session
 //! with a validated member validates the node. A node that is found to lack data is *behind*, and rejects
-//! clients until a session has repaired it. Otherwise the node is *caught up*, or *up to date*.
+//! clients until a session has repaired it. A node that is not behind is *caught up*, or *up to date*.
 //!
 //! The *watermark* is the time up to which every member has every write. A node's *summary vector* has one
 //! *component* per member: the time up to which the node has that member's data. Each node periodically
@@ -165,7 +165,7 @@ impl GarbageCollector {
     /// * At least one peer is live, and every live peer has reported that it is behind.
     /// * No member that is down is known to be up to date.
     ///
-    /// A member leaves the result once a session with it has completed while all members were behind.
+    /// The result omits any member with which a session has completed while all members were behind.
     pub(super) fn members_left_to_sync_with(&self, node: &LocalNode, peers: &Peers) -> Vec<NodeId> {
         if node.meta.caught_up {
             return Vec::new();
@@ -313,8 +313,8 @@ impl GarbageCollector {
             repair.set_behind(!is_caught_up);
         }
         if is_caught_up && !was_caught_up {
-            // Catching up may have brought in collected tombstones. Give them the full grace period before
-            // they are purged (deleted from disk).
+            // While catching up, this node may have received tombstones that are already below the watermark.
+            // Give them the full grace period before they are purged (deleted from disk).
             self.restart_purge_grace(now);
             self.recovered_from_all_behind = std::mem::take(&mut self.saw_all_behind);
             if self.recovered_from_all_behind {

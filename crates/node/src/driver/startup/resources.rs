@@ -37,7 +37,7 @@ pub struct NodeResources {
 
 impl NodeResources {
     /// Locks the data directory and then binds the ports. Transient errors are retried for as long as the
-    /// `start_wait` setting allows.
+    /// `start_wait` setting allows. `gate` comes from [`durability_gate`].
     pub async fn acquire(settings: &Settings, gate: DurabilityGate) -> Result<Self, FatalError> {
         let mut retry = Retry::new(settings.start_wait);
         let watchdog = Arc::<Watchdog>::default();
