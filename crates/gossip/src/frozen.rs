@@ -4,8 +4,8 @@
 //! macro lists examples in the form `Variant "label" = value`, and checks that every variant of the enum has
 //! one.
 //!
-//! A node is *unvalidated* until a session has shown that its disk is not an old backup. A *reconfiguration*
-//! is a membership change or the restart of a member.
+//! A *session* is one round of anti-entropy. A restarted node is *unvalidated* until a session has shown that
+//! its disk is not an old backup. A *reconfiguration* is a membership change or the restart of a member.
 //!
 //! The field values are arbitrary. A *dot* is the ID of a write, and a *promise* is a member's vote to evict
 //! another member. The `stability` module computes the bounds for garbage collection: the *watermark* for

@@ -56,8 +56,8 @@ fn to_millis(duration: Duration) -> i64 {
 #[derive(Debug)]
 pub(crate) struct NodeClock {
     clock: RefCell<Clock>,
-    /// The clock against which values with a time to live expire. It follows the wall clock, unless that is
-    /// well behind the *horizon*, the time up to which values have expired on every member.
+    /// The clock against which values with a time to live expire. It follows the wall clock, unless the wall
+    /// clock is well behind the *horizon*, the time up to which the cluster removes expired values.
     expiry_clock: RefCell<ExpiryClock>,
     files: Rc<RefCell<StateFiles>>,
 }

@@ -1,5 +1,7 @@
 //! Decides how a member responds to a join request. Also decides whether a node dissolves (abandons) its own
 //! cluster when it meets another cluster.
+//!
+//! Names such as `Rule::RandomClusterId` refer to the safety rules in [`crate::rules`].
 
 use model::{Hlc, NodeId};
 

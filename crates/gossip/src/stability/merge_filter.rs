@@ -1,5 +1,5 @@
 //! Decides which received siblings to accept, so that deleted values do not come back, and detects whether
-//! the local node is behind.
+//! the local node is *behind* (may lack data).
 //!
 //! A *sibling* is one value of a key, and its *dot* is the ID and timestamp of the write. The *watermark* is
 //! the time up to which every member has every write. A sibling or dot is *stable* if it is at or below the

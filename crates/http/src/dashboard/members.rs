@@ -196,6 +196,7 @@ fn render_matrix_cell(pair: [&MemberView; 2], sync_times: &PairSyncTimes<'_>, no
 /// Renders the sync matrix as a heatmap, with a list of the pairs that were verified least recently.
 fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
     let (sync_times, member_count) = (pair_sync_times(pairs), view.members.len());
+    // Builds an SVG path with one square for each pair that has this CSS class.
     let squares_path = |css_class: &str| {
         let mut path = String::new();
         for (row, first) in view.members.iter().enumerate() {

@@ -1,20 +1,19 @@
-//! The state machine that runs one side of a diff, with its frontier and its incremental snapshot reads.
+//! The state machine that runs one side of a diff: a search for the entries that differ between two stores.
 //!
 //! The *initiator* opens the session, and the *responder* accepts it. The two sides alternate *turns* of one
 //! or more messages. A *step* is one call into the state machine, which does a bounded amount of work. A
 //! *tree summary* describes one side's tree, and is exchanged before the diff starts.
 //!
 //! The *tree method* descends the two Merkle trees. The *sketch method* decodes the differences from a
-//! sketch.
+//! *sketch*, a rateless IBLT of all entries.
 //!
 //! A *token* is a key's hash position. A *range* is all tokens with a given prefix, and its *depth* is the
 //! length of that prefix in bits. The *frontier* is the list of ranges that are still unresolved. A *span* is
 //! any interval of tokens, such as the unresolved part of a range.
 //!
 //! A *query* is a list of range digests or fingerprints for the peer to compare with its own. A *fingerprint*
-//! is the digest of one entry, usually truncated. The sketch (a rateless IBLT) is an array of *cells*. A
-//! *unit* is a small token range that the sketch treats as one item. A *page* is one bounded read of the
-//! snapshot.
+//! is the digest of one entry, usually truncated. The sketch is an array of *cells*. A *unit* is a small
+//! token range that the sketch treats as one item. A *page* is one bounded read of the snapshot.
 
 use std::collections::VecDeque;
 

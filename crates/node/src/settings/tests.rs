@@ -84,6 +84,7 @@ fn enforces_documented_ranges() {
         ("repair_interval", ["10ms", "1h"], ["9ms", "61m"]),
         ("repair_max_bytes_per_second", ["128KiB", "9GiB"], ["131071", "0"]),
         ("scrub_bytes_per_second", ["64KiB", "0"], ["65535", "1"]),
+        // This setting is how long a garbage-collected tombstone stays on disk.
         ("forget_grace", ["6m", "7d"], ["5m", "8d"]),
         ("transport_delay", ["0s", "5s"], ["5001ms", "1"]),
     ] {

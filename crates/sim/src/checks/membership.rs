@@ -63,9 +63,9 @@ impl World {
         // members may have advanced the watermark without waiting for the orphan.
         //
         // A node must have no resurrected values once it is validated or has caught up (no longer lacks
-        // data). The same holds for an orphan once it has learned the cluster's watermark. That has just
-        // happened if the node's previous state was that of an orphan, relative to the watermark that it has
-        // now.
+        // data). The same holds for an orphan once it has learned the cluster's watermark. The call below
+        // detects that moment: it asks whether, before this update, the node was an orphan that lagged behind
+        // the watermark that it has now.
         let orphan_learned_watermark = self.is_orphan(previous, current.stability.watermark);
         if became_validated || (current.caught_up && !previous.caught_up) || orphan_learned_watermark {
             self.check_no_resurrected_keys(host);

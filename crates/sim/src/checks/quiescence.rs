@@ -56,7 +56,7 @@ impl World {
             // A node that was down when the faults ended has not been scrubbed (scanned for corrupted
             // records) yet.
             for id in self.hosts.keys().copied().collect::<Vec<_>>() {
-                if self.has_undetected_corruption(id, None) {
+                if self.has_undetected_corruption(id, /* key */ None) {
                     self.scrub(id);
                     self.recover_damaged_stores();
                 }
@@ -394,7 +394,7 @@ impl World {
     /// and the values that the write replaced must be gone.
     ///
     /// Expired values are ignored. A node that was restored from an old backup may still have an expired
-    /// value after it has applied the delete.
+    /// value after it has applied the write that replaced or deleted that value.
     pub(crate) fn is_write_applied(&self, entry: &Entry, dot: Dot) -> bool {
         let is_replaced_by_write = |sibling: &Sibling| {
             let write = self.ledger.writes.get(&sibling.dot());

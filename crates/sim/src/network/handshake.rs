@@ -154,7 +154,7 @@ impl World {
         if let Some(outbound_id) =
             outbound_id.filter(|outbound_id| self.is_superseded(*outbound_id, Side::Dialer, new_connection))
         {
-            self.break_connection(outbound_id, Some(to), /* timed_out */ false);
+            self.break_connection(outbound_id, /* closed_by */ Some(to), /* timed_out */ false);
         }
         let is_partitioned = self.net.is_partitioned(from, to);
         let Some(conn) = self.connections.get_mut(&id) else { return };
@@ -218,7 +218,7 @@ impl World {
             (conn.dialer, conn.acceptor_node, conn.acceptor_incarnation, conn.dialer_epoch);
         let is_broken = conn.is_broken;
         let Some(incarnation) = incarnation.filter(|_| !is_broken && epoch == self.epoch_of(from)) else {
-            return self.break_connection(id, None, /* timed_out */ false);
+            return self.break_connection(id, /* closed_by */ None, /* timed_out */ false);
         };
         let Some(member) = self.hosts.get_mut(&from).and_then(|host| host.member_mut()) else { return };
         let inbound_id = member.inbound.get(&peer).copied();

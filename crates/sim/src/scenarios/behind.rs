@@ -78,6 +78,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
+/// Shortens the time for which a garbage-collected tombstone stays on disk.
 fn short_purge_grace(config: &mut SimConfig) {
     config.core.purge_grace = secs(2);
 }

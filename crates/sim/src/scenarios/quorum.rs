@@ -2,7 +2,7 @@
 //!
 //! Each scenario shows what goes wrong if its `rule` is disabled. `h(n)` is host n. `HowMany` is the
 //! consistency level of a request. `without_rumors` disables the gossip of new writes, so that members can
-//! lag behind.
+//! lag behind. `put_acked(host, n, ..)` writes key n.
 
 use std::num::NonZeroU16;
 use std::time::Duration;

@@ -12,9 +12,10 @@
 //! keys. A compaction consists of *passes*. Each pass rewrites most pages, and then drains the sparse
 //! segments in one or more *rounds*.
 //!
-//! The file shrinks reliably only if little live data is left. Once half of the segments are free, sled keeps
-//! moving the pages that it has just written, and never reaches the pages at the end of the file. In that
-//! case the file keeps its size, and the engine reports the free segments as reusable space.
+//! The file shrinks reliably only if little live data is left (`SHRINKABLE_LIVE_BYTES_MAX`). With more live
+//! data, draining can stall: once half of the segments are free, sled keeps moving the pages that it has just
+//! written, and never reaches the pages at the end of the file. The file then keeps its size, and the engine
+//! reports the free segments as reusable space.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;

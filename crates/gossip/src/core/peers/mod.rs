@@ -29,7 +29,7 @@ use crate::membership::{ContactRecord, MembershipVersion};
 use crate::meta::Meta;
 use crate::repair::RepairScheduler;
 
-/// Gives the failure detector a random sequence that differs from the core's.
+/// Gives the failure detector a random sequence that differs from the rest of the protocol's.
 const SWIM_SEED_SALT: u64 = 0x5357_494d;
 /// The number of peers that a node notifies in a large cluster. When a peer comes up, about this many members
 /// also connect to it.

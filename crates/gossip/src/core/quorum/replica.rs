@@ -21,8 +21,8 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
         return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
     }
     let (entry, informed_members) = match operation {
-        // A node that lost records may have caught up without recovering all of them yet. It accepts writes,
-        // but must not count toward a read quorum.
+        // A node that lost records can resume serving before it has recovered all of them. Until the recovery
+        // is complete, it accepts writes but must not count toward a read quorum.
         KeyOperation::Read { .. } if !cx.node.has_complete_data() => {
             return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
         }
