@@ -54,6 +54,8 @@ fn member_that_stays_down_is_evicted_automatically() {
     cluster.nodes[0].stop();
     cluster.nodes[0].flags.extend(["--evict-after", "10s"].map(str::to_owned));
     cluster.nodes[0].start_and_wait();
+    // An automatic eviction needs the votes of members that the whole cluster is known to have seen.
+    cluster.wait_in_sync(Timestamp::now());
     cluster.nodes[2].kill9();
     cluster.nodes[0].wait_log("the member has been down for longer than evict_after", 1);
     for node in &cluster.nodes[..2] {

@@ -19,7 +19,8 @@
 //! * A node that shuts down sends a *goodbye*, so that its peers mark it down immediately.
 //!
 //! This module does not authenticate packets. It trusts any packet that has the right cluster ID prefix.
-//! Liveness only affects which members are tried first, never the stored data or the membership.
+//! Liveness never affects the stored data. It decides which members are tried first, whether a member votes
+//! for an eviction, and when an automatic eviction starts.
 
 mod idle;
 

@@ -354,6 +354,17 @@ impl Eviction {
         membership.member_set_hash() == self.request.membership_version && self.counts().is_sufficient()
     }
 
+    /// Returns whether the established members that promised outnumber all members that did not. `counts`
+    /// must belong to this attempt. An automatic eviction needs this in addition to the two majorities.
+    ///
+    /// The two majorities can exist on both sides of a partition if one side knows few or no established
+    /// members and admits new nodes. This condition cannot. Each side's established voters are known to the
+    /// other side, where they count as members that did not promise, so each group would have to be larger
+    /// than the other.
+    pub fn has_established_lead(&self, counts: PromiseCounts) -> bool {
+        counts.established_promised > self.members.len() - counts.promised
+    }
+
     /// Returns the members that refused, with their reasons.
     pub fn rejections(&self) -> &BTreeMap<NodeId, PromiseRejection> {
         &self.rejections

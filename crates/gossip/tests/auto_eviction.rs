@@ -1,8 +1,12 @@
 //! Tests the automatic eviction of members that stay down.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::core::CoreConfig;
+use gossip::bootstrap::JoinRequest;
+use gossip::core::{CoreConfig, Event, ReplyId};
+use gossip::meta::Meta;
+use storage::MemoryEngine;
 
 use crate::support::{TestCluster, id};
 
@@ -102,4 +106,57 @@ fn one_member_with_the_setting_is_enough() {
     cluster.kill(id(3));
     run(&mut cluster, EVICT_AFTER_SECS + MARGIN_SECS);
     assert_eq!(members_of(&cluster, 1), [1, 2]);
+}
+
+/// Admits a node through member `seed_node`, and starts it on that member's side of any partition.
+fn join(cluster: &mut TestCluster, seed_node: u64, node: u64) {
+    let request = JoinRequest {
+        node: id(node),
+        name: format!("n{node}"),
+        gossip: format!("n{node}:7711"),
+        http: format!("n{node}:7710"),
+        wire_versions: cluster.config.wire_versions,
+        can_found: false,
+        cluster: None,
+    };
+    let event = Event::JoinRequest { reply: ReplyId(node), request: request.encode().into() };
+    cluster.handle_event(id(seed_node), event);
+    let meta = Meta {
+        node: id(node),
+        name: request.name,
+        caught_up: false,
+        stability: Default::default(),
+        last_identical_ms: Default::default(),
+        ..cluster.nodes[&id(seed_node)].meta.clone()
+    };
+    assert!(meta.membership.contains(id(node)));
+    if cluster.partitioned.contains(&id(seed_node)) {
+        cluster.partitioned.insert(id(node));
+    }
+    cluster.start(meta, Arc::new(MemoryEngine::new()));
+    run(cluster, 5);
+}
+
+#[test]
+fn evicts_member_whose_replacement_has_already_joined() {
+    let mut cluster = start_cluster(3);
+    cluster.kill(id(3));
+    join(&mut cluster, 1, 4);
+    run(&mut cluster, EVICT_AFTER_SECS + MARGIN_SECS);
+    assert_eq!(members_of(&cluster, 1), [1, 2, 4]);
+}
+
+/// Without garbage collection the watermark stays at zero, so the new nodes know no established member.
+#[test]
+fn minority_that_admits_new_nodes_evicts_no_one() {
+    let evict_after = Some(Duration::from_secs(EVICT_AFTER_SECS));
+    let config = CoreConfig { evict_after, gc_enabled: false, ..CoreConfig::default() };
+    let mut cluster = TestCluster::new(3, 1, config);
+    run(&mut cluster, 10);
+    cluster.partitioned = [id(1)].into();
+    join(&mut cluster, 1, 4);
+    join(&mut cluster, 1, 5);
+    run(&mut cluster, 4 * EVICT_AFTER_SECS);
+    assert_eq!(members_of(&cluster, 2), [2, 3]);
+    assert_eq!(members_of(&cluster, 4), [1, 2, 3, 4, 5]);
 }

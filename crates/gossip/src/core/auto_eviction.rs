@@ -1,6 +1,7 @@
 //! Decides when to evict a member that has been down for longer than [`CoreConfig::evict_after`].
 //!
-//! The eviction itself needs the same majority as one that an operator requests (see [`super::eviction`]).
+//! The eviction itself needs the same promises as one that an operator requests (see [`super::eviction`]), and
+//! must also satisfy [`crate::promise::Eviction::has_established_lead`].
 //!
 //! Only time during which this node runs and reaches a majority counts as a member's downtime. A node that
 //! was cut off or paused therefore does not mistake its own absence for that of the others.
@@ -47,9 +48,7 @@ impl AutoEviction {
         (node.config.evict_after.is_some() && !node.stopping).then_some(self.next_check_at)
     }
 
-    /// Resets the member's downtime to zero. Otherwise a member that came up and went down again between two
-    /// checks would count as continuously down.
-    pub(super) fn handle_liveness_change(&mut self, member: NodeId) {
+    pub(super) fn restart_downtime(&mut self, member: NodeId) {
         self.down_members.remove(&member);
     }
 

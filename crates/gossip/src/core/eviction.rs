@@ -246,8 +246,8 @@ impl Evictions {
         Ok(())
     }
 
-    /// Starts to evict a member that has been down for too long. No request waits for the result, so it is
-    /// only logged.
+    /// Starts to evict a member that has been down for too long. Returns `false` if the attempt cannot
+    /// succeed. No request waits for the result, so it is only logged.
     pub(super) fn evict_automatically(
         &mut self,
         target: NodeId,
@@ -255,14 +255,30 @@ impl Evictions {
         peers: &Peers,
         gc: &GarbageCollector,
         env: Env<'_>,
-    ) {
+    ) -> bool {
+        if self.pending.contains_key(&target) {
+            return true;
+        }
         let member = node.meta.membership.display_name(target);
         tracing::warn!(%member, "the member has been down for longer than evict_after; trying to evict it");
-        if self.start(target, node, peers, gc, env).is_ok()
-            && let Some(pending) = self.pending.get_mut(&target)
-        {
-            pending.is_automatic = true;
+        if self.start(target, node, peers, gc, env).is_err() {
+            return false;
         }
+        let best_case = self.best_case_promise_counts(target, node, peers);
+        let Some((pending, best_case)) = self.pending.get_mut(&target).zip(best_case) else { return false };
+        if best_case.is_sufficient() && pending.eviction.has_established_lead(best_case) {
+            pending.is_automatic = true;
+            return true;
+        }
+        // Send no requests. A voter's promise would keep the target from evicting others after it returns.
+        tracing::warn!(
+            %member,
+            "cannot evict the member automatically, because too few reachable members are known to the whole \
+             cluster; run mangrove evict if it will not return"
+        );
+        self.pending.remove(&target);
+        self.release_own_promises(node);
+        false
     }
 
     /// Returns the promise counts of the eviction of `target`, or `None` if none is in progress.
@@ -311,7 +327,7 @@ impl Evictions {
         // Unless the eviction is automatic, an operator or a joining node must still be waiting for it. If
         // the node that wanted to replace the target has given up, the target stays, because it may return.
         let is_still_wanted = |target: NodeId, pending: &PendingEviction| {
-            pending.is_automatic
+            (pending.is_automatic && pending.eviction.has_established_lead(pending.eviction.counts()))
                 || !pending.replies.is_empty()
                 || membership
                     .addition(target)

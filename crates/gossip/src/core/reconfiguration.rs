@@ -154,7 +154,8 @@ impl Core {
     pub(super) fn dispatch_liveness_changes(&mut self, env: Env<'_>) {
         for (peer, state) in self.peers.process_liveness_output(&mut self.node) {
             self.gc.handle_liveness_change();
-            self.auto_eviction.handle_liveness_change(peer);
+            // The peer may have been up only between two of the periodic checks.
+            self.auto_eviction.restart_downtime(peer);
             let Some(peer_down) =
                 self.peers.handle_liveness_change(peer, state, &mut self.node, &mut self.repair, env)
             else {

@@ -170,8 +170,11 @@ impl Core {
     }
 
     fn poll_auto_eviction(&mut self, env: Env<'_>) {
-        if let Some(target) = self.auto_eviction.poll(env.now.mono, &self.node, &self.peers) {
-            self.evictions.evict_automatically(target, &mut self.node, &self.peers, &self.gc, env);
+        if let Some(target) = self.auto_eviction.poll(env.now.mono, &self.node, &self.peers)
+            && !self.evictions.evict_automatically(target, &mut self.node, &self.peers, &self.gc, env)
+        {
+            // This node may be on the minority side of a partition, where downtime must not count.
+            self.auto_eviction.restart_downtime(target);
         }
     }
 
