@@ -8,7 +8,7 @@ use gossip::core::{
 };
 use model::NodeId;
 
-use crate::support::{TestCluster, id, key, sessions_only};
+use crate::support::{TestCluster, id, key, rumors_only, sessions_only};
 
 const REPLY: ReplyId = ReplyId(7);
 
@@ -211,6 +211,18 @@ fn evicts_only_members_that_are_down() {
     assert!(result.promise_counts.is_some_and(|counts| counts.promised == 2 && counts.is_sufficient()));
     assert!(result.last_in_sync_ms.is_some());
     assert_eq!((members_of(&cluster, 1), members_of(&cluster, 2)), (vec![id(1), id(2)], vec![id(1), id(2)]));
+}
+
+/// Without sessions, nothing would correct a member that the news of a removal misses.
+#[test]
+fn removal_is_sent_to_every_member_of_medium_cluster() {
+    let mut cluster = TestCluster::new(24, 1, rumors_only());
+    cluster.run_for(secs(3));
+    cluster.kill(id(24));
+    cluster.handle_event(id(1), Event::EvictRequest { reply: REPLY, target: id(24), force: true });
+    // This is the time for one hop, so that no member has heard of the removal from a third one.
+    cluster.run_for(Duration::from_micros(600));
+    assert!((1..24).all(|node| members_of(&cluster, node).len() == 23));
 }
 
 /// The target of a failed eviction comes back, and can still collect the promises to evict another member.

@@ -1,7 +1,7 @@
 //! Decides when to evict a member that has been down for longer than [`CoreConfig::evict_after`].
 //!
-//! The eviction itself needs the same promises as one that an operator requests (see [`super::eviction`]), and
-//! must also satisfy [`crate::promise::Eviction::has_established_lead`].
+//! The eviction itself needs the same promises as one that an operator requests (see [`super::eviction`]),
+//! and must also satisfy [`crate::promise::Eviction::has_established_lead`].
 //!
 //! Only time during which this node runs and reaches a majority counts as a member's downtime. A node that
 //! was cut off or paused therefore does not mistake its own absence for that of the others.

@@ -79,7 +79,14 @@ impl Peers {
                 self.handle_contact_change(*peer, previous.contact(*peer), node, env);
             }
         }
-        if self.peer_count() > node.config.membership_broadcast_peers_max {
+        // An update can miss a peer. A peer that misses an addition or a new address soon hears from the
+        // member itself. Only a session would correct a missed removal or GC cutoff, so those are broadcast
+        // unless the cluster is large.
+        let membership = &node.meta.membership;
+        let needs_broadcast = self.peer_count() <= node.config.membership_broadcast_peers_max
+            || previous.members().any(|id| !membership.contains(id))
+            || previous.gc_cutoff() != membership.gc_cutoff();
+        if self.is_large_cluster() || !needs_broadcast {
             self.queue_membership_update(previous, node, env);
         } else {
             self.live_peers(node).iter().for_each(|peer| node.send_membership(*peer));
