@@ -61,8 +61,8 @@ pub trait AdminService {
     fn revoke_access_token(&self, name: String) -> impl Future<Output = Result<(), ServiceError>> + Send;
 
     /// Starts an export of all keys under a prefix. Concurrent writes may or may not be included, but each
-    /// entry is read atomically. The export may include reserved keys (the cluster's internal data), so that
-    /// its Merkle root matches that of the store.
+    /// entry is read atomically. An export of all keys also includes the reserved keys (the cluster's
+    /// internal data), so that its Merkle root matches that of the store.
     ///
     /// # Errors
     /// Same as [`crate::DataService::get`].

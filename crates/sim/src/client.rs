@@ -389,15 +389,16 @@ impl World {
         key: &Key,
         client_context: Option<&ClientContext>,
     ) -> Vec<Dot> {
-        // A write is ignored if it was never acknowledged and is expected to be lost. A delete has no
-        // `value_hash`.
-        let has_no_live_value = |write: &LedgerWrite| {
-            (write.acknowledged || !write.is_loss_expected)
-                && (write.value_hash.is_none() || self.ledger.is_expired(write))
-        };
+        let is_discarded = |write: &LedgerWrite| !write.acknowledged && write.is_loss_expected;
+        // A delete has no `value_hash`.
+        let is_delete_or_expired =
+            |write: &LedgerWrite| write.value_hash.is_none() || self.ledger.is_expired(write);
         let covers = |dot| client_context.is_some_and(|client_context| client_context.context().covers(dot));
         let writes = self.ledger.writes_for_key(cluster, key);
-        writes.filter(|(dot, write)| has_no_live_value(write) && covers(*dot)).map(|(dot, _)| dot).collect()
+        writes
+            .filter(|(dot, write)| !is_discarded(write) && is_delete_or_expired(write) && covers(*dot))
+            .map(|(dot, _)| dot)
+            .collect()
     }
 
     /// Records a write in the ledger and runs the checks for it.

@@ -374,8 +374,8 @@ fn evaluate_join(request: &JoinRequest, node: &LocalNode, peers: &Peers, env: En
 }
 
 /// If the requester appears to be down, dials the address in its request, because the requester may have
-/// moved. Members announce a new address only to other members. If this node was removed without knowing it,
-/// it has missed that announcement.
+/// moved. The requester announces a new address only to the members that it knows. It may know that this node
+/// was removed, while this node still considers itself a member.
 fn try_requester_address(request: &JoinRequest, node: &mut LocalNode, peers: &mut Peers, env: Env<'_>) {
     if peers.liveness().state(request.node) == LivenessState::Down {
         peers.try_alternate_address(request.node, &request.gossip, node, env);

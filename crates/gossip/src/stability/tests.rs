@@ -300,6 +300,7 @@ fn watermark_is_minimum_of_all_components() {
     );
 }
 
+/// Member 2 has the smallest component, but member 3 stopped publishing long before the others.
 #[test]
 fn down_member_is_reported_as_blocker() {
     let membership = membership(3);
@@ -616,8 +617,9 @@ fn unvalidated_node_claims_only_writes_on_its_disk() {
 }
 
 /// A restored node recovers its own writes up to 320 from a peer. The session raises `published_at` (the time
-/// of the node's last publication) only to the watermark, 300. The node's clock may still give a new write a
-/// timestamp between 300 and 320, so the node must not claim that its writes up to 320 are complete.
+/// of the node's last publication) only to the watermark, 300. A restored node's clock is only guaranteed to
+/// be above the watermark. If it is slow, a new write can get a timestamp between 300 and 320, so the node
+/// must not claim that its writes up to 320 are complete.
 #[test]
 fn session_raises_published_at_no_higher_than_watermark() {
     let mut restored = stability_state(300, 200, &[(1, 470), (3, 521)]);

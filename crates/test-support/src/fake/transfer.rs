@@ -55,9 +55,9 @@ pub fn build_export(prefix: Vec<u8>, fails: bool) -> ExportStream {
     stream::iter([Ok(first_chunk.into()), Ok("rest".into())].into_iter().chain(failure)).boxed()
 }
 
-/// Rejects every entry. The response also echoes the request's flags, so that tests can check them. Each flag
-/// becomes a count of 0 or 1: `undelete` in `brought` (new values), `restore` in `restored`, and `dry_run` in
-/// `there` (values that were already present).
+/// Rejects every entry. The response also echoes the request's flags, so that tests can check them. The field
+/// `brought` (new values) is 1 if `undelete` is set. Likewise, the field `restored` reports `restore`, and
+/// the field `there` (values that were already present) reports `dry_run`.
 pub fn import(request: &ImportRequest) -> Imported {
     let refused =
         request.entries.iter().map(|entry| Refused { key: entry.key.to_percent(), reason: "no".into() });
