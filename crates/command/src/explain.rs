@@ -156,8 +156,8 @@ fn describe_unreachable(endpoint: &str, reason: &str, sent: bool, is_write: bool
 const UNKNOWN_CA_HINT: &str =
     "pass the issuing CA with --ca, and check that the port is not the gossip port (use 7710, not 7711)";
 
-const CLIENT_CERTIFICATE_HINT: &str = "this command cannot present one: use a node's HTTP address (port 7710, not the gossip port \
-                                       7711), or a proxy address that requires no client certificate";
+const CLIENT_CERTIFICATE_HINT: &str = "this command cannot present a client certificate: use a node's HTTP address (port 7710, not \
+                                       the gossip port 7711), or a proxy address that requires none";
 
 /// Known TLS failures, as (substring of the TLS library's error, diagnosis, suggested fix).
 const TLS_ERRORS: &[(&str, &str, &str)] = &[

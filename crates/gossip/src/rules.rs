@@ -131,19 +131,20 @@ rules! {
     DataLossStartsIncarnation(H24) = "a node that detects a lost record starts a new incarnation",
     /// A node restored from a backup would otherwise claim to have all of its own writes. It would not notice
     /// that it is behind, and its next write to a key would replace a value that it has never seen.
-    CapOwnComponentUntilValidated(H25) = "until a session validates its disk, a node claims only what that disk last published",
+    CapOwnComponentUntilValidated(H25) = "until a session validates its disk, a node claims no more than in the last publication on that disk",
     /// Suppose that only B and C have a write, and C is restored from a backup that lacks it. A then syncs
-    /// with C, and does not get the write. Without this rule, all summary vectors could later look complete
-    /// although A still lacks the write.
+    /// with C, and does not get the write. A nevertheless records that it has all of C's data, while B still
+    /// assumes that C has the write. Without this rule, all summary vectors would then look complete although
+    /// A lacks the write.
     RestartIsReconfiguration(H26) = "every member that learns of a new incarnation treats it like a membership change",
     /// A joining node knows the watermark before it has the data. If a rumor brought a value below the
     /// watermark, the node would treat the value as already replaced, and would cause other members to drop
     /// it too.
     BehindNodeIgnoresRumors(H27) = "a node that is behind does not accept, send or forward rumors",
-    /// Two nodes that are both behind cannot distinguish a lost value from a replaced one, so such an entry
-    /// is *undecidable*. If their session counted as catching up, they would serve clients again. A write
-    /// could then replace a value that its coordinator has not seen.
-    WithholdUndecidableEntries(H28) = "a session omits entries that neither side can decide, and then does not count as catching up",
+    /// If two nodes are behind and only one has a value, they cannot tell whether the other lost or replaced
+    /// it. Such an entry is *undecidable*. If their session counted as catching up, they would serve clients
+    /// again. A write could then replace a value that its coordinator has not seen.
+    WithholdUndecidableEntries(H28) = "a session omits undecidable entries; a session that omits any does not count as catching up",
     /// If every member is behind, the members would otherwise wait forever for an up-to-date peer.
     MergeWhenAllBehind(H29) = "if every member is behind, sessions merge all entries as usual",
     /// A partitioned node that has lost a record would otherwise keep serving. Its next write to that key
@@ -155,10 +156,10 @@ rules! {
     /// A partitioned member can admit a node and then be evicted. By the time the new node meets the other
     /// members, its writes may be below their watermark. The other members would mistake these writes for
     /// replaced ones.
-    RemoveLateAdditions(H32) = "a node removes any unknown member that was added at or below its watermark",
+    RemoveLateAdditions(H32) = "a node removes a newly discovered member that was added at or below the node's watermark",
     /// A partitioned member could otherwise admit enough new nodes to form a majority. The two sides of the
     /// partition could then evict each other.
-    EvictionNeedsEstablishedMajority(H33) = "an eviction also requires a majority of the members whose addition all members know",
+    EvictionNeedsEstablishedMajority(H33) = "an eviction also requires a majority of the established members (those known to every member)",
     /// A single member that cannot reach a healthy peer could otherwise let another node take its place.
     ReplacementIsEviction(H34) = "replacing a member is an eviction and requires the same promises",
     /// When an expiring value replaces a permanent one, the entry would otherwise be removed on expiry, and a
@@ -202,7 +203,7 @@ rules! {
     /// The membership eventually drops the records of removed members. After that, an unknown ID that was
     /// added before a cutoff time counts as removed. If the cutoff were the node's current time, a member
     /// that was added on the other side of a partition would count as removed.
-    CollectRemovedMembers(H49) = "removed IDs are collected only up to a time for which every member knows all additions",
+    CollectRemovedMembers(H49) = "records of removed members are dropped only up to a cutoff before which every member knows all additions",
 }
 
 /// The set of enabled rules. By default all rules are enabled.

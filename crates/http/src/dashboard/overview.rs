@@ -157,7 +157,7 @@ fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
     let gc = &view.forgetting;
     // `waiting` counts the tombstones that are still stored.
     let backlog = gc.waiting;
-    // `is_idle` means that the watermark lags only because there are no tombstones to collect.
+    // `is_idle` means that there are no tombstones to collect, so a lagging watermark is not a problem.
     let blocker = gc
         .waits_for
         .as_ref()

@@ -22,7 +22,8 @@
 //! Both sides send digests, so every turn moves further down the tree. The search therefore needs half as
 //! many round trips as a protocol in which only one side sends digests. The price is about 5% more bytes,
 //! because a query must contain the digests of all children. A one-sided protocol could omit the last child,
-//! because the receiver could derive that digest from the sender's earlier digest of the parent.
+//! because the receiver could derive that digest from the sender's earlier digest of the parent. Here the
+//! parent's digest came from the other side.
 //!
 //! | file | contents |
 //! |---|---|

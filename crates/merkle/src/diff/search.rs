@@ -67,7 +67,7 @@ pub struct DiffSearch {
     /// The depth of the most recent digests in the peer's current turn. The frontier is ordered from deep to
     /// shallow ranges, so later digests in the turn must not be deeper. Enforcing this rule keeps the
     /// reported differences in token order.
-    pub(super) peer_turn_depth: Option<u8>,
+    pub(super) last_peer_depth_in_turn: Option<u8>,
     pub(super) tree_messages_received: u64,
     /// The number of fingerprints that the peer may still send. It may send at most one for each of its
     /// entries.
@@ -208,7 +208,7 @@ impl DiffSearch {
             mismatches: Bitmap::default(),
             differing_ranges: Vec::new(),
             jobs,
-            peer_turn_depth: None,
+            last_peer_depth_in_turn: None,
             tree_messages_received: 0,
             fingerprints_remaining: remote.root.count,
             remote_entry_count: remote.root.count,

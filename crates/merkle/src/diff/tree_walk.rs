@@ -9,7 +9,8 @@
 //! - The *frontier* is the list of unresolved ranges. Comparing digests removes the equal ranges from it.
 //!   Tokens that have not been compared at any depth are *unexplored*.
 //! - At the leaves, *fingerprints* (entry digests, usually truncated) identify the differing entries.
-//! - A *span* is the unresolved part of a range, and a *page* is one bounded read of the snapshot.
+//! - A *span* is the part of a range whose fingerprints have not been sent yet.
+//! - A *page* is one bounded read of the snapshot.
 //! - The *plan* sets the depths to compare, and which side sends the fingerprints.
 //!
 //! The other way to find differences is the sketch method, which sends the *cells* of a rateless IBLT. This
@@ -87,7 +88,7 @@ impl DiffSearch {
             }
             _ => TurnState::Receiving { messages_in_turn: 0 },
         };
-        self.peer_turn_depth = None;
+        self.last_peer_depth_in_turn = None;
         Ok(DiffMessage(body))
     }
 
@@ -190,10 +191,10 @@ struct DigestPage {
 }
 
 impl DigestPage {
-    /// Reads the frontier's spans, starting at `index`. Returns the number of spans that were read
-    /// completely.
+    /// Reads the frontier's spans, starting at `index`. Returns the number of spans that the caller should
+    /// try to add: those that were read completely, or only the first if it exceeds a page.
     ///
-    /// If the first span alone exceeds a page, this returns 1 but records no count for that span.
+    /// In the second case, no count is recorded for the span.
     /// [`FingerprintBatch::add_complete_spans`] then adds nothing, and the caller reads the span with
     /// `add_span_until_full`.
     fn read(
@@ -455,7 +456,10 @@ impl DiffSearch {
         if digest_count == 0 || !digests.0.len().is_multiple_of(digest_bytes) {
             return Err(error);
         }
-        if bits == 0 || bits > self.plan.leaf_bits || self.peer_turn_depth.is_some_and(|depth| bits > depth) {
+        if bits == 0
+            || bits > self.plan.leaf_bits
+            || self.last_peer_depth_in_turn.is_some_and(|depth| bits > depth)
+        {
             return Err(DiffError::InvalidDepth { bits });
         }
         let children = match self.frontier.head() {
@@ -473,7 +477,7 @@ impl DiffSearch {
             FrontierHead::Ranges { .. } => return Err(DiffError::InvalidDepth { bits }),
             FrontierHead::Empty => None,
         };
-        self.peer_turn_depth = Some(bits);
+        self.last_peer_depth_in_turn = Some(bits);
         self.compare_digests(snapshot, &children.ok_or(error)?, &digests.0)
     }
 
@@ -513,12 +517,12 @@ impl DiffSearch {
         let error = || DiffError::InvalidFingerprints { bytes: fingerprints.0.len(), ranges: counts.len() };
         let is_at_leaves = matches!(self.frontier.head(),
             FrontierHead::Ranges { depth: bits, len } if bits == self.plan.leaf_bits && len >= counts.len());
-        // Within a turn, all fingerprints must precede the digests. `peer_turn_depth` is `Some` if the peer
-        // has already sent digests in this turn.
+        // Within a turn, all fingerprints must precede the digests. `last_peer_depth_in_turn` is `Some` if
+        // the peer has already sent digests in this turn.
         if !is_at_leaves
             || counts.is_empty()
             || self.plan.fingerprint_sender == FingerprintSender::Local
-            || self.peer_turn_depth.is_some()
+            || self.last_peer_depth_in_turn.is_some()
         {
             return Err(error());
         }

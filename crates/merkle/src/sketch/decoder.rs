@@ -70,7 +70,7 @@ struct PeeledUnit {
 #[derive(Clone, Copy, Debug, Default)]
 struct CellState {
     is_queued: bool,
-    /// The number of units that were peeled from this cell since the last `push`.
+    /// The number of times that this cell has yielded a unit since the last `push`.
     peel_count: u8,
 }
 

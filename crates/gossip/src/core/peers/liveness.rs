@@ -134,7 +134,8 @@ impl Peers {
     /// Returns a member's liveness for decisions that cannot be undone. If this node has not heard from the
     /// member yet, the result is `Suspect` instead of `Down` until `FIRST_HEARTBEAT_TIMEOUT` has passed.
     pub(in crate::core) fn conservative_liveness(&self, member: NodeId, env: Env<'_>) -> LivenessState {
-        // The epoch is the member's SWIM generation number. It is zero until this node hears from the member.
+        // The epoch rises when the member restarts or rejoins after being declared down. It is zero until
+        // this node hears from the member.
         let is_down_state_trusted = self.liveness.members().any(|(id, liveness)| {
             id == member && (liveness.epoch != 0 || env.now.mono >= liveness.since + FIRST_HEARTBEAT_TIMEOUT)
         });

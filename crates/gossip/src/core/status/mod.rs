@@ -126,9 +126,9 @@ impl LastExchange {
 /// Shows whether this node regularly completes sessions with a majority of the members, counting itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityRepairStatus {
-    /// When this node last synced with its n-th most recently synced peer, as a [`crate::clock::Now::mono`]
-    /// value. Here n is the number of peers that the node needs for a majority. If the node has synced with
-    /// fewer than n peers, this is when it first had a peer.
+    /// The latest time since which this node has synced with enough peers to form a majority, as a
+    /// [`crate::clock::Now::mono`] value. If it has never synced with that many, this is when it first had a
+    /// peer.
     pub completed_at: Duration,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::max_expected_gap`].
@@ -219,9 +219,9 @@ pub struct GcStatus {
     pub watermark: Hlc,
     /// The expiry horizon. Values that expire at or below it have expired on every member.
     pub horizon: Hlc,
-    /// The member that holds the watermark back, with its last known timestamp. The slowest member determines
-    /// the watermark, so this is set even in a healthy cluster. `None` if GC is disabled or the watermark has
-    /// not been computed yet.
+    /// The member that holds the watermark back, with the time at which its progress is stuck. The slowest
+    /// member determines the watermark, so this is set even in a healthy cluster. `None` if GC is disabled or
+    /// the watermark has not been computed yet.
     pub blocker: Option<WatermarkBlocker>,
     /// The reason why that member holds the watermark back.
     pub blocker_reason: Option<WaitsWhy>,

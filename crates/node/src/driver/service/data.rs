@@ -44,8 +44,8 @@ impl DataService for NodeService {
         let entry = match plan {
             ReadPlan::Local => local_entry,
             ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
-            // The client's causal context includes writes that the local entry lacks. Fetch those writes from
-            // peers through the gossip protocol.
+            // The client's causal context includes writes that the local entry lacks. The protocol's quorum
+            // read fetches those writes from peers, even if `r` is 1.
             ReadPlan::CatchUp => member.quorum_read_via_protocol(quorum, key.clone(), client_context).await?,
         };
         let membership_version = member.membership_version();
