@@ -2,7 +2,7 @@
 //! this file.
 //!
 //! Each record starts with a header line that gives the key, the time of detection, the kind of damage and
-//! the record's length. The raw bytes from the storage engine follow, and then a newline.
+//! the record's length. The raw bytes from the engine follow, and then a newline.
 
 use std::fmt::Write as _;
 use std::fs::OpenOptions;
@@ -41,19 +41,20 @@ pub fn save_damaged_records(path: &Path, timestamp: &str, records: &[DamagedReco
     sync_parent(path)
 }
 
+/// The wording of the header line is part of the file format (`tests/frozen/disk.txt`).
 fn encode_record(timestamp: &str, record: &DamagedRecord, file_len: u64) -> Vec<u8> {
-    let mut line = format!("mangrove: a damaged record, found at {timestamp}: ");
+    let mut line = format!("mangrove: a damaged record, set aside {timestamp}: ");
     match &record.key {
         Some(key) => _ = write!(line, "key {key}"),
         None => {
             // The key cannot be decoded, so print the engine's raw key in hexadecimal.
-            line.push_str("undecodable key ");
+            line.push_str("of no key, at ");
             record.engine_key.iter().for_each(|byte| _ = write!(line, "{byte:02x}"));
         }
     }
     let (byte_count, reason) = (record.bytes.len(), record.reason.replace(char::is_control, " "));
     let fits = file_len + (line.len() + byte_count) as u64 <= DAMAGED_FILE_BYTES_MAX;
-    let suffix = if fits { "follow" } else { "were not saved, because this file is full" };
+    let suffix = if fits { "follow" } else { "are not kept, for this file is full" };
     _ = writeln!(line, ": {reason}; its {byte_count} bytes {suffix}");
     let mut out = line.into_bytes();
     if fits {
@@ -84,12 +85,12 @@ mod tests {
     fn writes_header_line_for_each_record() {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("damaged");
-        save_damaged_records(&path, "12:00", &[record(Some("a b"), b"\x00raw\nbytes")]).unwrap();
-        save_damaged_records(&path, "13:00", &[record(None, b"")]).unwrap();
+        save_damaged_records(&path, "today", &[record(Some("a b"), b"\x00raw\nbytes")]).unwrap();
+        save_damaged_records(&path, "later", &[record(None, b"")]).unwrap();
         let contents = fs::read(&path).unwrap();
-        let expected = "mangrove: a damaged record, found at 12:00: key a%20b: it does not match; its 10 bytes follow\n\
+        let expected = "mangrove: a damaged record, set aside today: key a%20b: it does not match; its 10 bytes follow\n\
                         \0raw\nbytes\n\
-                        mangrove: a damaged record, found at 13:00: undecodable key 0001fe: it does not match; its 0 \
+                        mangrove: a damaged record, set aside later: of no key, at 0001fe: it does not match; its 0 \
                         bytes follow\n\n";
         assert_eq!(String::from_utf8_lossy(&contents), expected);
     }
@@ -103,10 +104,7 @@ mod tests {
         save_damaged_records(&path, "now", std::slice::from_ref(&damaged)).unwrap();
         let contents = fs::read(&path).unwrap();
         let appended = String::from_utf8_lossy(&contents[DAMAGED_FILE_BYTES_MAX as usize..]);
-        assert!(
-            appended.contains("its 6 bytes were not saved") && !appended.contains("secret"),
-            "{appended}"
-        );
+        assert!(appended.contains("its 6 bytes are not kept") && !appended.contains("secret"), "{appended}");
         let max_file_len = DAMAGED_FILE_BYTES_MAX + EXTRA_HEADER_BYTES_MAX;
         fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(max_file_len).unwrap();
         save_damaged_records(&path, "now", &[damaged]).unwrap();
