@@ -34,9 +34,10 @@ async fn blocks_all_traffic_until_isolation_expires() {
     a.assert_no_frame().await;
     assert_eq!((a.counters().joins, a.counters().datagrams_in, b.counters().datagrams_in), (0, 0, 0));
     b.wait_for_counters(|counters| counters.dial_failures > 0).await;
-    // Calling `isolate` again replaces the one-hour deadline.
+    // Calling `isolate` again replaces the one-hour deadline. It also discards the node's queued frames.
     let start = tokio::time::Instant::now();
     a.transport.isolate(Some(ISOLATION_DURATION));
+    a.send(2, "waits");
     // The queued frames arrive once the isolation expires. The third field of a frame is its payload.
     assert_eq!(b.next_frame().await.2, "waits");
     assert_eq!(a.next_frame().await.2, "waits too");
