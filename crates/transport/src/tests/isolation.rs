@@ -70,7 +70,7 @@ async fn isolation_closes_connections_during_their_handshake() {
     let a = start_node(1).await;
     let mut handshaking_peer = RawPeer::connect(&a).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
-    a.transport.isolate(Some(ISOLATION_DURATION));
+    a.transport.isolate(Some(Duration::from_secs(3_600)));
     handshaking_peer.assert_closed().await;
     let mut late_peer = RawPeer::connect(&a).await;
     late_peer.assert_closed().await;
