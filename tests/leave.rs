@@ -54,8 +54,9 @@ fn member_that_stays_down_is_evicted_automatically() {
     cluster.nodes[0].stop();
     cluster.nodes[0].flags.extend(["--evict-after", "10s"].map(str::to_owned));
     cluster.nodes[0].start_and_wait();
-    // An automatic eviction needs the votes of members that the whole cluster is known to have seen.
-    cluster.wait_in_sync(Timestamp::now());
+    // Votes for an automatic eviction count only once n1 has been in sync with every member since its
+    // restart. The restart's timestamp comes from the clock reservation, up to three seconds in the future.
+    cluster.wait_in_sync(Timestamp::now() + Duration::from_secs(5));
     cluster.nodes[2].kill9();
     cluster.nodes[0].wait_log("the member has been down for longer than evict_after", 1);
     for node in &cluster.nodes[..2] {
