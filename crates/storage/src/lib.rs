@@ -88,9 +88,9 @@ pub use store::{
     BatchMergeOutcome, CompactionScheduler, DAMAGED_RECORDS_MAX, DEFERRED_INDEX_BYTES_MAX, DamagedRecord,
     DamagedRecordInfo, DataLoss, DiskState, EntryCounts, FlushCallback, FlushEvent, GapStatus, GcBounds,
     GcProgress, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow,
-    LossHandler, LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure, SNAPSHOT_CHANGES_MAX,
-    SNAPSHOTS_MAX, ScrubBatch, Seq, SnapshotId, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry,
-    TombstoneStats, UpdateError, UpdateOutcome, read_all,
+    LossHandler, LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure, ReplicationLog,
+    SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq, SnapshotId, SnapshotRow, Store, StoreError,
+    StoreSnapshot, StoredEntry, TombstoneStats, UpdateError, UpdateOutcome, read_all,
 };
 
 pub use crate::damaged_file::{DAMAGED_FILE_BYTES_MAX, save_damaged_records};

@@ -185,7 +185,7 @@ impl Store {
         progress: &mut GcProgress,
     ) -> Result<usize, StoreError> {
         let rows = self.read_index_rows(Space::Expiry, Bound::Unbounded, horizon, rows_max)?;
-        let mut txn = WriteTxn::with_capacity(rows.len());
+        let mut txn = WriteTxn::for_gc(rows.len());
         let row_count = rows.len();
         let mut records = self.load_indexed_records(&state.gc_cursor, Space::Expiry, rows, &mut txn)?;
         for IndexedRecord { row, time, key, token, engine_key, loaded, previous } in &mut records {
@@ -251,7 +251,7 @@ impl Store {
         let next_cursor = last_row_of_full_batch.map_or(GcCursor::up_to(watermark), |(time, engine_key)| {
             GcCursor { time, last_key: Some(engine_key.into()) }
         });
-        let mut txn = WriteTxn::with_capacity(row_count);
+        let mut txn = WriteTxn::for_gc(row_count);
         let records = self.load_indexed_records(&state.gc_cursor, Space::Tombstones, rows, &mut txn)?;
         for IndexedRecord { row, time, key, token, previous, .. } in &records {
             // `gc_time` is the time under which a tombstone is indexed. A row with another time is stale.
@@ -292,7 +292,7 @@ impl Store {
                 .is_none_or(|(time, engine_key)| state.gc_cursor.has_passed(time, engine_key))
         });
         let row_count = rows.len();
-        let mut txn = WriteTxn::with_capacity(row_count);
+        let mut txn = WriteTxn::for_gc(row_count);
         let records = self.load_indexed_records(&state.gc_cursor, Space::Tombstones, rows, &mut txn)?;
         for IndexedRecord { row, time, key, token, engine_key, previous, .. } in &records {
             if previous.times.gc_time == Some(*time) {

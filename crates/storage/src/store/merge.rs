@@ -99,6 +99,61 @@ impl Store {
         Ok(outcome)
     }
 
+    /// Replaces the entry of each key in `batch` with the result of `resolve`, which receives the stored entry
+    /// and the entry from the batch. A missing entry is blank, and a blank result removes the record.
+    ///
+    /// The batch is split into chunks as in [`Store::merge`]. `resolve` runs in the critical section, so it must
+    /// not call the store.
+    ///
+    /// # Errors
+    /// Returns an error if the store fails or is closed. Part of the batch may have been applied.
+    pub fn update_many(
+        &self,
+        batch: &[(Key, Entry)],
+        mut resolve: impl FnMut(Entry, &Entry) -> Entry,
+    ) -> Result<(), StoreError> {
+        let mut rest = batch;
+        while !rest.is_empty() {
+            let (chunk, tail) = rest.split_at(next_chunk_len(rest));
+            self.update_chunk(&self.prepare_chunk(chunk), &mut resolve)?;
+            rest = tail;
+        }
+        Ok(())
+    }
+
+    fn update_chunk(
+        &self,
+        incoming: &[IncomingEntry<'_>],
+        resolve: &mut impl FnMut(Entry, &Entry) -> Entry,
+    ) -> Result<(), StoreError> {
+        let mut txn = WriteTxn::with_capacity(incoming.len());
+        let groups: Vec<_> = incoming.chunk_by(|a, b| a.engine_key == b.engine_key).collect();
+        let prefetched = self.prefetch(&groups)?;
+        let mut state = self.lock_for_write()?;
+        for (group, (write_count, prefetched)) in groups.into_iter().zip(prefetched) {
+            let Some(last) = group.last() else { continue };
+            let loaded =
+                self.reload_if_stale(last.key, last.token, &last.engine_key, write_count, prefetched)?;
+            let previous = PreviousRecord::new(&loaded, &last.engine_key, &state.gc_cursor);
+            let entry = group.iter().fold(loaded.entry, |stored, incoming| resolve(stored, incoming.entry));
+            // The result usually is the incoming entry, whose digest and record are already computed.
+            let encoded = if entry == *last.entry {
+                last.digest.map(|digest| (digest, last.record.clone()))
+            } else {
+                let digest = (!entry.is_blank()).then(|| entry.digest(last.key, &self.digest_key));
+                digest.map(|digest| (digest, record::encode(&entry, digest).into()))
+            };
+            if encoded.as_ref().map(|(digest, _)| *digest) != previous.digest {
+                let new_record = encoded.map(|(digest, record)| (&entry, digest, record));
+                txn.replace(last.key, last.token, &last.engine_key, previous, new_record, &state.gc_cursor);
+            }
+        }
+        if !txn.changes.is_empty() {
+            self.commit(&mut state, txn)?;
+        }
+        Ok(())
+    }
+
     /// Hashes and encodes the entries of a chunk, and sorts them by engine key. Entries for the same key keep
     /// their order.
     fn prepare_chunk<'a>(&self, chunk: &'a [(Key, Entry)]) -> Vec<IncomingEntry<'a>> {

@@ -24,6 +24,7 @@
 //! | `clean_stop` | the shutdown marker that lets the next start skip verification |
 //! | `flush` | flushing, and waking the flusher |
 //! | `changes` | access to the change log |
+//! | `replication_log` | the log of changed entries, which feeds followers |
 //! | `maintenance` | background work, such as resizing the tree |
 //! | `error` | the error types |
 //! | `snapshot` | point-in-time snapshots |
@@ -50,6 +51,7 @@ mod open;
 mod open_report;
 mod reclaim;
 mod record;
+mod replication_log;
 mod scan;
 mod snapshot;
 mod txn;
@@ -57,7 +59,7 @@ mod write_counters;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
@@ -78,6 +80,7 @@ use model::{DigestKey, Entry, Key};
 pub use open_report::{DamagedRecordInfo, GapStatus, LISTED_DAMAGED_RECORDS_MAX, OpenReport, ReadFailure};
 use reclaim::ChurnCounters;
 pub use reclaim::{CompactionScheduler, DiskState};
+pub use replication_log::ReplicationLog;
 pub use scan::read_all;
 pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, SnapshotRow, StoreSnapshot};
 use txn::{EntryStats, PreviousRecord, WriteTxn};
@@ -175,6 +178,8 @@ pub struct Store {
     stop_state: StopState,
     gc_bounds: AtomicGcBounds,
     change_log: SharedChangeLog,
+    /// Unset until a follower connects.
+    replication_log: OnceLock<SharedChangeLog>,
     /// Counts the bytes written and replaced, for the scheduling of compactions.
     churn: ChurnCounters,
     peer_data_budget: budget::PeerBudget,

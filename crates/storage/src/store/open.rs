@@ -135,6 +135,7 @@ impl Store {
             deferred_index_keys: Default::default(),
             expiry_notifier: Default::default(),
             change_log: Default::default(),
+            replication_log: Default::default(),
             churn: Default::default(),
             peer_data_budget: Default::default(),
             open_report: report,

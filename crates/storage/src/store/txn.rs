@@ -131,6 +131,8 @@ pub(super) struct WriteTxn<'a> {
     pub(super) changes: Vec<KeyChange<'a>>,
     /// Whether new key index rows are buffered in memory instead of being written with the records.
     pub(super) defer_key_index: bool,
+    /// Whether the transaction removes garbage. Followers do that themselves, so the replication log omits it.
+    pub(super) is_gc: bool,
     records: Vec<RecordWrite>,
     index_puts: Vec<(Space, Box<[u8]>)>,
     index_deletes: Vec<(Space, Box<[u8]>)>,
@@ -149,6 +151,10 @@ impl<'a> WriteTxn<'a> {
             records: Vec::with_capacity(keys),
             ..WriteTxn::default()
         }
+    }
+
+    pub(super) fn for_gc(keys: usize) -> WriteTxn<'a> {
+        WriteTxn { is_gc: true, ..WriteTxn::with_capacity(keys) }
     }
 
     /// Adds the replacement or removal of a key's record, together with the resulting index updates.
@@ -297,6 +303,7 @@ impl Store {
             _ => self.assign_seqs(write_count),
         };
         self.append_to_change_log(&txn, write_count, seq);
+        self.append_to_replication_log(&txn, write_count, seq);
         txn.earliest_expiry.into_iter().for_each(|expiry| self.expiry_notifier.notify_if_earlier(expiry));
         // Advance any resize of the Merkle tree that is in progress. If this step fails, the store stops, but
         // the write has already been applied. Callers that wait for the write to become durable receive the
