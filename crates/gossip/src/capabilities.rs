@@ -13,8 +13,10 @@ impl Capabilities {
     pub const NONE: Self = Self(0);
     /// The node can merge a membership list from which removed members have been garbage-collected.
     pub const MEMBER_GC: Self = Self(1);
+    /// The node can decode [`crate::wire::Frame::FleetSummary`].
+    pub const FLEET_SUMMARY: Self = Self(2);
     /// Every capability of this version.
-    pub const ALL: Self = Self::MEMBER_GC;
+    pub const ALL: Self = Self(Self::MEMBER_GC.0 | Self::FLEET_SUMMARY.0);
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.
     pub fn from_bits(bits: u64) -> Self {

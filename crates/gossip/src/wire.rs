@@ -79,6 +79,9 @@ pub enum Frame {
         /// The summary, or `None` if the responder cannot provide one.
         summary: Option<Box<RangeSummary>>,
     },
+    /// The counts of the followers below the sender, for status reports. The `follow` crate defines the
+    /// encoding, and the driver handles the frame.
+    FleetSummary(Bytes),
 }
 
 impl Frame {
@@ -115,6 +118,7 @@ impl Frame {
             | Self::KeyResponse { .. }
             | Self::RangeRequest(_)
             | Self::RangeResponse { .. } => Capabilities::NONE,
+            Self::FleetSummary(_) => Capabilities::FLEET_SUMMARY,
         }
     }
 
@@ -130,6 +134,7 @@ impl Frame {
                 | Self::KeyResponse { .. }
                 | Self::RangeRequest(_)
                 | Self::RangeResponse { .. }
+                | Self::FleetSummary(_)
         )
     }
 }

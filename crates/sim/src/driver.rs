@@ -500,6 +500,7 @@ fn event_kind(event: &Event) -> &'static str {
         Event::JoinRequest { .. } => "join request",
         Event::SeedMembership { .. } => "seed membership",
         Event::ForegroundLoad(_) => "foreground load",
+        Event::HasFollowers(_) => "has followers",
         Event::RepairRequest { .. } => "repair request",
         Event::LeaveRequest { .. } => "leave request",
         Event::EvictRequest { .. } => "evict request",

@@ -58,7 +58,7 @@ impl Core {
             self.handle_peer_incarnation(from, incarnation, env);
         }
         match frame {
-            Frame::Membership(_) | Frame::MembershipVersions { .. } => {}
+            Frame::Membership(_) | Frame::MembershipVersions { .. } | Frame::FleetSummary(_) => {}
             Frame::MembershipUpdate(update) => {
                 if self.peers.handle_membership_update(&update, &mut self.node, env) {
                     self.poll_membership_updates(env);

@@ -124,6 +124,9 @@ pub enum Event {
     },
     /// The client load during the last measurement window. The driver sends it four times per second.
     ForegroundLoad(ForegroundLoad),
+    /// Whether followers replicate from this node. Their staleness includes the age of this node's sessions,
+    /// so the node does not slow its sessions down while it has followers.
+    HasFollowers(bool),
     /// A request for an anti-entropy session with a member. It is honoured even if periodic sessions are
     /// disabled. The session starts as soon as the member is reachable and neither side is busy with other
     /// repairs.

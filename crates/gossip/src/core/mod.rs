@@ -331,6 +331,9 @@ impl Core {
                 // repairs.
                 self.node.status_dirty |= self.repair.is_repairing();
             }
+            Event::HasFollowers(has_followers) => {
+                self.repair.set_has_followers(has_followers, env.now.mono, &mut self.node.rng)
+            }
             Event::SeedMembership { membership } => self.merge_membership_and_check_leave(&membership, env),
             Event::RepairRequest { peer } => {
                 anti_entropy::request_repair(peer, &mut self.node, &mut self.repair, env)

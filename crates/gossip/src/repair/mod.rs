@@ -290,6 +290,11 @@ impl RepairScheduler {
         self.schedule.is_identical(peer)
     }
 
+    /// Keeps the configured interval between sessions while this node has followers.
+    pub fn set_has_followers(&mut self, has_followers: bool, now: Duration, rng: &mut impl Rng) {
+        self.schedule.set_slows_when_idle(!has_followers, now, rng);
+    }
+
     /// Sets whether this node is behind, in which case it starts sessions even if they are disabled.
     pub fn set_behind(&mut self, behind: bool) {
         self.schedule.set_force_enabled(behind);
@@ -576,7 +581,14 @@ impl RepairScheduler {
             SessionOutcome::MembershipMismatch(_) | SessionOutcome::GcBoundsMismatch => return,
         };
         match session_outcome {
-            SessionOutcome::Identical => self.peers.record_in_sync(peer, now),
+            SessionOutcome::Identical => {
+                self.peers.record_in_sync(peer, now);
+                // An initiator takes its snapshot before the responder's session starts. Only the initiator
+                // therefore knows a time that precedes both snapshots.
+                if session.is_initiator() && !session.is_peer_behind() {
+                    self.peers.record_data_as_of(peer, session.started_at().mono);
+                }
+            }
             SessionOutcome::Partial | SessionOutcome::EntriesUnmerged if outcome == RepairOutcome::More => {
                 self.peers.record_exchange(peer, now)
             }
@@ -642,6 +654,11 @@ impl RepairScheduler {
     /// T.
     pub fn nth_latest_sync_time(&self, peer_count: usize) -> Duration {
         self.peers.nth_latest_sync_time(peer_count)
+    }
+
+    /// Returns the latest time T such that this node has all data that `peer_count` distinct peers had at T.
+    pub fn has_data_of_peers_as_of(&self, peer_count: usize) -> Option<Duration> {
+        self.peers.nth_latest_data_time(peer_count)
     }
 
     /// Returns the latest error among the peers whose last session failed.

@@ -36,6 +36,8 @@ struct PeerRepairState {
     /// differed.
     retry_count: u32,
     last_synced_at: Option<Duration>,
+    /// This node has all data that the peer had at this time.
+    data_as_of: Option<Duration>,
     /// The error of the last session, if it failed.
     error: Option<LastSessionError>,
     /// The number of consecutive sessions that failed after they had opened.
@@ -70,6 +72,18 @@ impl PeerRepairStates {
     pub fn record_in_sync(&mut self, peer: NodeId, now: Duration) {
         self.record_exchange(peer, now);
         self.peers.entry(peer).or_default().last_synced_at = Some(now);
+    }
+
+    /// Records that this node has all data that `peer` had at the time `as_of`.
+    pub fn record_data_as_of(&mut self, peer: NodeId, as_of: Duration) {
+        self.peers.entry(peer).or_default().data_as_of = Some(as_of);
+    }
+
+    /// Returns the `n`th most recent of the times from `record_data_as_of`, counting from 1.
+    pub fn nth_latest_data_time(&self, n: usize) -> Option<Duration> {
+        let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.data_as_of).collect();
+        times.sort_unstable_by(|a, b| b.cmp(a));
+        times.get(n.checked_sub(1)?).copied()
     }
 
     /// Records a session that exchanged data without an error, even if differences remain.

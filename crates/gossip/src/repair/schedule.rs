@@ -25,6 +25,7 @@ pub struct Schedule {
     next_periodic_at: Duration,
     /// The factor by which the configured interval is lengthened while all peers are identical.
     idle_factor: u32,
+    idle_factor_max: u32,
     /// The members that were found identical since the last change. The value is the sequence number of the
     /// member's last check, which determines the round-robin order.
     identical_peers: BTreeMap<NodeId, u64>,
@@ -44,6 +45,7 @@ impl Schedule {
             enabled: config.enabled,
             next_periodic_at,
             idle_factor: 1,
+            idle_factor_max: IDLE_INTERVAL_FACTOR_MAX,
             identical_peers: BTreeMap::new(),
             last_check_number: 0,
             urgent: BTreeMap::new(),
@@ -59,6 +61,12 @@ impl Schedule {
             self.idle_factor = 1;
             self.next_periodic_at = self.next_periodic_at.min(self.next_periodic_deadline(now, rng));
         }
+    }
+
+    /// Sets whether the interval grows while all peers are identical.
+    pub fn set_slows_when_idle(&mut self, slows_when_idle: bool, now: Duration, rng: &mut impl Rng) {
+        self.idle_factor_max = if slows_when_idle { IDLE_INTERVAL_FACTOR_MAX } else { 1 };
+        self.reset_interval(now, rng);
     }
 
     /// Records that `peer` has exactly the same data as this node.
@@ -163,8 +171,7 @@ impl Schedule {
             return None;
         }
         let all_identical = live.iter().all(|peer| self.is_identical(*peer));
-        self.idle_factor =
-            if all_identical { (self.idle_factor * 2).min(IDLE_INTERVAL_FACTOR_MAX) } else { 1 };
+        self.idle_factor = if all_identical { (self.idle_factor * 2).min(self.idle_factor_max) } else { 1 };
         self.next_periodic_at = self.next_periodic_deadline(now, rng);
         // Skip peers that already have an urgent session scheduled, such as a retry. Otherwise a peer that
         // stays busy would be picked repeatedly, and starve the others.

@@ -130,6 +130,9 @@ pub struct MajorityRepairStatus {
     /// [`crate::clock::Now::mono`] value. If it has never synced with that many, this is when it first had a
     /// peer.
     pub completed_at: Duration,
+    /// This node has every write that a majority of the members had at this time, a
+    /// [`crate::clock::Now::mono`] value. `None` in a cluster of one, and until enough sessions have completed.
+    pub has_majority_data_as_of: Option<Duration>,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::max_expected_gap`].
     pub max_expected_age: Option<Duration>,

@@ -132,6 +132,7 @@ impl Core {
             * u32::try_from(peers_for_majority).unwrap_or(u32::MAX);
         MajorityRepairStatus {
             completed_at: self.repair.nth_latest_sync_time(peers_for_majority),
+            has_majority_data_as_of: self.repair.has_data_of_peers_as_of(peers_for_majority),
             max_expected_age: self.max_expected_session_gap().map(|max_gap| max_gap + round_robin_time),
             last_error: self.repair.last_error().cloned(),
         }
