@@ -12,7 +12,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("api", &["model"]),
     ("storage", &["merkle", "model"]),
     ("gossip", &["api", "merkle", "model", "storage"]),
-    ("sim", &["gossip", "merkle", "model", "storage"]),
+    ("follow", &["gossip", "merkle", "model", "storage"]),
+    ("sim", &["follow", "gossip", "merkle", "model", "storage"]),
     ("transport", &["gossip", "model", "storage"]),
     ("service", &["api", "model"]),
     ("http", &["api", "model", "service"]),
@@ -26,6 +27,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "bench",
             "client",
             "command",
+            "follow",
             "gossip",
             "http",
             "merkle",
@@ -40,7 +42,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// The crates that perform no I/O. `clippy-no-io.toml` restricts their use of the standard library.
-const CRATES_WITHOUT_IO: &[&str] = &["api", "gossip", "merkle", "model", "sim"];
+const CRATES_WITHOUT_IO: &[&str] = &["api", "follow", "gossip", "merkle", "model", "sim"];
 
 const IO_LIBRARIES: &[&str] =
     &["axum", "hyper", "hyper-util", "mio", "rustix", "socket2", "tokio", "tokio-util"];

@@ -1,0 +1,155 @@
+//! Encodes frames for a byte stream, and splits a byte stream into frames.
+//!
+//! ```text
+//! frame    length of the rest (4), then a message or entries
+//! message  0, then the bincode encoding of a ChildFrame or a Control
+//! entries  1, watermark (8), horizon (8), then a data frame of gossip::session::packed with explicit keys
+//! ```
+//! Numbers in parentheses are sizes in bytes. Integers are big-endian.
+
+use bytes::{Buf, Bytes, BytesMut};
+use gossip::session::packed::{self, DataItem, KeyRef, UnpackError};
+use model::{Entry, EntrySummary, Hlc, Key};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use thiserror::Error;
+
+use crate::frames::{Bounds, ChildFrame, Control, UpstreamFrame};
+
+const LENGTH_BYTES: usize = 4;
+const MESSAGE_TAG: u8 = 0;
+const ENTRIES_TAG: u8 = 1;
+/// The maximum length of a frame before the handshake has completed.
+pub const HANDSHAKE_BYTES_MAX: usize = 8 << 10;
+/// The maximum length of any frame except entries. It is enough for a diff message or a full request.
+pub const MESSAGE_BYTES_MAX: usize = 320 << 10;
+/// The maximum length of a frame of entries. An entry is never split, so the largest entry must fit.
+pub const ENTRIES_BYTES_MAX: usize = model::stored::BYTES_MAX + (1 << 20);
+
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub enum FrameError {
+    #[error("a frame has {0} bytes, which exceeds the limit")]
+    TooLong(usize),
+    #[error("a frame is malformed: {0}")]
+    Malformed(String),
+    #[error("a frame has an invalid field")]
+    InvalidField,
+    #[error(transparent)]
+    Entries(#[from] UnpackError),
+}
+
+/// Buffers the bytes of a connection until they form frames. The buffer grows only as bytes arrive.
+#[derive(Debug, Default)]
+pub struct FrameReader {
+    buffer: BytesMut,
+}
+
+impl FrameReader {
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Returns the next frame from a follower, or `None` if it is incomplete.
+    pub fn next_child_frame(&mut self, bytes_max: usize) -> Result<Option<ChildFrame>, FrameError> {
+        let Some(body) = self.next_body(bytes_max)? else { return Ok(None) };
+        let Some((&MESSAGE_TAG, message)) = body.split_first() else { return Err(FrameError::InvalidField) };
+        let frame: ChildFrame = deserialize(message)?;
+        if frame.is_valid() { Ok(Some(frame)) } else { Err(FrameError::InvalidField) }
+    }
+
+    /// Returns the next frame from an upstream, or `None` if it is incomplete.
+    pub fn next_upstream_frame(&mut self, bytes_max: usize) -> Result<Option<UpstreamFrame>, FrameError> {
+        let Some(body) = self.next_body(bytes_max)? else { return Ok(None) };
+        match body.split_first() {
+            Some((&ENTRIES_TAG, _)) => decode_entries(body.slice(1..)).map(Some),
+            Some((&MESSAGE_TAG, message)) => Some(deserialize(message)?)
+                .filter(Control::is_valid)
+                .map(|control| Some(UpstreamFrame::Control(control)))
+                .ok_or(FrameError::InvalidField),
+            _ => Err(FrameError::InvalidField),
+        }
+    }
+
+    fn next_body(&mut self, bytes_max: usize) -> Result<Option<Bytes>, FrameError> {
+        let Some(length) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
+        let length = u32::from_be_bytes(*length) as usize;
+        if length > bytes_max {
+            return Err(FrameError::TooLong(length));
+        }
+        if self.buffer.len() < LENGTH_BYTES + length {
+            return Ok(None);
+        }
+        self.buffer.advance(LENGTH_BYTES);
+        let body = self.buffer.split_to(length).freeze();
+        if self.buffer.is_empty() {
+            // The buffer would otherwise keep the capacity of the largest frame.
+            self.buffer = BytesMut::new();
+        }
+        Ok(Some(body))
+    }
+}
+
+pub fn encode_child_frame(frame: &ChildFrame) -> Bytes {
+    with_length(serialize(frame, frame_header(MESSAGE_TAG)))
+}
+
+pub fn encode_control(control: &Control) -> Bytes {
+    with_length(serialize(control, frame_header(MESSAGE_TAG)))
+}
+
+/// Encodes an [`UpstreamFrame::Entries`].
+pub fn encode_entries(bounds: Bounds, entries: impl IntoIterator<Item = (Key, Entry)>) -> Bytes {
+    let to_item = |(key, entry): (Key, Entry)| DataItem {
+        key_ref: KeyRef::Explicit(key),
+        delta: entry.to_complete_delta_for(&EntrySummary::default()),
+        sibling_bytes: 0,
+    };
+    let (items, _) = packed::pack_data(&entries.into_iter().map(to_item).collect::<Vec<_>>());
+    let mut frame = frame_header(ENTRIES_TAG);
+    frame.extend_from_slice(&bounds.watermark.as_u64().to_be_bytes());
+    frame.extend_from_slice(&bounds.horizon.as_u64().to_be_bytes());
+    frame.extend_from_slice(&items);
+    with_length(frame)
+}
+
+fn decode_entries(mut body: Bytes) -> Result<UpstreamFrame, FrameError> {
+    let mut read_time = || body.try_get_u64().map(Hlc::from_u64).map_err(|_| UnpackError::Truncated);
+    let bounds = Bounds { watermark: read_time()?, horizon: read_time()? };
+    let to_entry = |item: DataItem| match item.key_ref {
+        KeyRef::Explicit(key) => Some((key, item.delta.resolve(&Entry::default()).ok()?)),
+        KeyRef::Offered(_) | KeyRef::NextRequested => None,
+    };
+    let entries: Option<Vec<_>> = packed::unpack_data(body)?.into_iter().map(to_entry).collect();
+    Ok(UpstreamFrame::Entries { bounds, entries: entries.ok_or(FrameError::InvalidField)? })
+}
+
+fn frame_header(tag: u8) -> Vec<u8> {
+    vec![0, 0, 0, 0, tag]
+}
+
+fn with_length(mut frame: Vec<u8>) -> Bytes {
+    // A length that does not fit exceeds every limit, so the receiver rejects the frame.
+    let length = u32::try_from(frame.len().saturating_sub(LENGTH_BYTES)).unwrap_or(u32::MAX);
+    if let Some(prefix) = frame.first_chunk_mut() {
+        *prefix = length.to_be_bytes();
+    }
+    frame.into()
+}
+
+/// Appends the bincode encoding of `value` to `out`.
+pub(crate) fn serialize(value: &impl Serialize, mut out: Vec<u8>) -> Vec<u8> {
+    // Writing to a vector cannot fail, and bincode supports all of this crate's types.
+    let _ = bincode::serde::encode_into_std_write(value, &mut out, bincode::config::standard());
+    out
+}
+
+pub(crate) fn deserialize<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FrameError> {
+    if bytes.len() > MESSAGE_BYTES_MAX {
+        return Err(FrameError::TooLong(bytes.len()));
+    }
+    // bincode counts the decoded size against its limit, which exceeds the encoded size of small integers.
+    let config = bincode::config::standard().with_limit::<{ 8 * MESSAGE_BYTES_MAX }>();
+    let (value, consumed) = bincode::serde::decode_from_slice(bytes, config)
+        .map_err(|error| FrameError::Malformed(error.to_string()))?;
+    if consumed == bytes.len() { Ok(value) } else { Err(FrameError::Malformed("trailing bytes".into())) }
+}

@@ -1,0 +1,52 @@
+//! The events that the state machines consume and the actions that they return.
+
+use bytes::Bytes;
+
+use crate::frames::Address;
+
+/// Identifies a connection. The driver numbers the connections of children, and the follower numbers the
+/// connections that it dials. Neither reuses a number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Connection {
+    Child(u64),
+    Upstream(u64),
+}
+
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// A caller has opened the connection `Connection::Child(id)`, presenting this access token.
+    Accepted { id: u64, access_token: Option<String> },
+    /// The connection of an [`Action::Dial`] is open.
+    Connected { id: u64 },
+    /// The connection of an [`Action::Dial`] could not be opened.
+    DialFailed { id: u64, error: DialError },
+    /// Bytes have arrived. They need not end at a frame boundary.
+    Received { connection: Connection, bytes: Bytes },
+    /// The peer has closed the connection, or the connection has failed.
+    Closed { connection: Connection },
+}
+
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// Opens the connection `Connection::Upstream(id)`.
+    Dial { id: u64, address: Address },
+    /// Sends the chunks in order. Several connections may share a chunk.
+    Send { connection: Connection, chunks: Vec<Bytes> },
+    /// Closes a connection after a short attempt to send its queued bytes, or cancels a dial.
+    Close { connection: Connection },
+}
+
+/// The reason why a connection to an upstream could not be opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DialError {
+    /// The network or TLS failed, with this error message.
+    Unreachable(String),
+    /// The server does not know the protocol. It is too old, or is not a Mangrove node.
+    Unsupported(String),
+    /// The node accepts no followers.
+    Disabled,
+    /// The node rejected the access token, with this explanation.
+    Unauthorized(String),
+    /// The node cannot accept followers now, with this explanation.
+    NotReady(String),
+}

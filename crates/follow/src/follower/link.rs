@@ -1,0 +1,283 @@
+//! A follower's connection to its upstream, which applies the upstream's rounds to the replica.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use merkle::RangeDigest;
+use model::{Entry, Key};
+
+use super::failure::FailureKind;
+use super::replica::{Disk, Replica};
+use super::session::SessionReceiver;
+use crate::codec::{self, ENTRIES_BYTES_MAX, FrameReader};
+use crate::frames::{
+    Address, Bounds, ChildFrame, Control, FollowerId, Path, Refusal, RoundStart, UpstreamFrame, to_millis,
+};
+use crate::rules::{Rule, Rules};
+
+/// The follower acknowledges data each time it has processed this many bytes.
+const ACK_BYTES: u64 = 256 << 10;
+/// The pause before another session, after values were left out because the disk is nearly full.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(30);
+
+/// The data that a follower has received since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TrafficCounters {
+    pub bytes_received: u64,
+    pub bytes_sent: u64,
+    pub entries_received: u64,
+    pub sessions_completed: u64,
+    /// The number of times that an upstream has accepted the follower.
+    pub links_opened: u64,
+}
+
+/// The reason why a link ends.
+pub(super) enum LinkEnd {
+    Failed(FailureKind),
+    /// The follower has lost its slot, and should ask this relay.
+    Redirected(Address),
+}
+
+impl<T: Into<FailureKind>> From<T> for LinkEnd {
+    fn from(error: T) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+/// The state that a link borrows while it handles frames.
+pub(super) struct LinkContext<'a> {
+    pub now: Duration,
+    pub own_id: FollowerId,
+    pub replica: &'a mut Replica,
+    pub disk: &'a mut dyn Disk,
+    pub counters: &'a mut TrafficCounters,
+}
+
+struct Round {
+    start: RoundStart,
+    session: Option<SessionReceiver>,
+    /// Whether every entry of the round so far equals the upstream's.
+    is_exact: bool,
+    has_omissions: bool,
+}
+
+pub(super) struct Link {
+    pub connection: u64,
+    pub address: Address,
+    pub path: Path,
+    pub opened_at: Duration,
+    pub last_heard_at: Duration,
+    /// The last time at which a session delivered entries, or the time at which the link opened.
+    pub last_sync_progress_at: Duration,
+    pub has_completed_round: bool,
+    /// The last time at which the replica was equal to the upstream's, if it is not equal now.
+    pub inexact_since: Option<Duration>,
+    /// Whether values were left out because the disk is nearly full, and have not been received since.
+    pub has_omissions: bool,
+    pub outbox: Vec<Bytes>,
+    pub received_bytes: u64,
+    acked_bytes: u64,
+    rules: Rules,
+    reader: FrameReader,
+    round: Option<Round>,
+    verify_interval: Duration,
+    /// The last time at which a session or equal roots verified the replica.
+    verified_at: Duration,
+    /// Whether the upstream knows that the follower needs a session.
+    awaits_session: bool,
+}
+
+impl Link {
+    /// Creates the link after the upstream's `Welcome`. `reader` may already contain later frames.
+    pub fn new(
+        connection: u64,
+        address: Address,
+        (reader, received_bytes): (FrameReader, u64),
+        verify_interval: Duration,
+        rules: Rules,
+        now: Duration,
+    ) -> Self {
+        Self {
+            connection,
+            address,
+            path: Path::default(),
+            opened_at: now,
+            last_heard_at: now,
+            last_sync_progress_at: now,
+            has_completed_round: false,
+            inexact_since: Some(now),
+            has_omissions: false,
+            outbox: Vec::new(),
+            received_bytes,
+            acked_bytes: 0,
+            rules,
+            reader,
+            round: None,
+            verify_interval,
+            verified_at: now,
+            awaits_session: true,
+        }
+    }
+
+    pub fn send(&mut self, frame: &ChildFrame) {
+        self.outbox.push(codec::encode_child_frame(frame));
+    }
+
+    pub fn is_in_session(&self) -> bool {
+        self.round.as_ref().is_some_and(|round| round.session.is_some())
+    }
+
+    pub fn handle_bytes(&mut self, bytes: &[u8], cx: &mut LinkContext<'_>) -> Result<(), LinkEnd> {
+        self.last_heard_at = cx.now;
+        self.received_bytes += bytes.len() as u64;
+        self.reader.push(bytes);
+        while let Some(frame) = self.reader.next_upstream_frame(ENTRIES_BYTES_MAX)? {
+            match frame {
+                UpstreamFrame::Entries { bounds, entries } => self.handle_entries(bounds, entries, cx)?,
+                UpstreamFrame::Control(control) => self.handle_control(control, cx)?,
+            }
+        }
+        if self.received_bytes >= self.acked_bytes + ACK_BYTES {
+            self.acked_bytes = self.received_bytes;
+            self.send(&ChildFrame::Ack { bytes: self.received_bytes });
+        }
+        Ok(())
+    }
+
+    fn handle_control(&mut self, control: Control, cx: &mut LinkContext<'_>) -> Result<(), LinkEnd> {
+        match control {
+            Control::Welcome(_) => return Err(FailureKind::unexpected_frame().into()),
+            Control::Redirect { address, .. } => return Err(LinkEnd::Redirected(address)),
+            Control::Refuse(refusal) => return Err(FailureKind::Refused(refusal).into()),
+            Control::Path(path) if path.relays.contains(&cx.own_id) => {
+                return Err(FailureKind::Refused(Refusal::Cycle).into());
+            }
+            Control::Path(path) => self.path = path,
+            Control::Keepalive => {}
+            Control::RoundStart(start) => self.start_round(start, cx)?,
+            Control::RoundEnd { root } => self.end_round(root, cx)?,
+            // The upstream follows up with a session.
+            Control::RoundAbort => (self.round, self.awaits_session) = (None, true),
+            Control::Diff(message) => self.session()?.handle_diff(message)?,
+            Control::DiffDone { remainder } => self.session()?.handle_diff_done(remainder),
+            Control::RequestDone => self.session()?.handle_request_done(),
+        }
+        Ok(())
+    }
+
+    fn session(&mut self) -> Result<&mut SessionReceiver, FailureKind> {
+        self.round.as_mut().and_then(|round| round.session.as_mut()).ok_or_else(FailureKind::unexpected_frame)
+    }
+
+    fn start_round(&mut self, mut start: RoundStart, cx: &mut LinkContext<'_>) -> Result<(), FailureKind> {
+        if self.round.is_some() || (start.session.is_none() && !self.has_completed_round) {
+            return Err(FailureKind::unexpected_frame());
+        }
+        if !start.bounds.includes(cx.replica.meta.bounds) && self.rules.is_enabled(Rule::RejectOlderRounds) {
+            return Err(FailureKind::Refused(Refusal::Watermark));
+        }
+        cx.replica.raise_bounds(start.bounds);
+        cx.replica.meta.membership_hash = start.membership_hash;
+        start.started_after_ms = match self.rules.is_enabled(Rule::StalenessFromHeartbeat) {
+            true => start.started_after_ms.min(to_millis(cx.now)),
+            false => to_millis(cx.now),
+        };
+        let mut session = None;
+        if let Some(session_start) = &start.session {
+            let (receiver, frame) = SessionReceiver::open(session_start, &cx.replica.store)?;
+            self.send(&ChildFrame::Session { number: receiver.number, frame });
+            session = Some(receiver);
+        }
+        self.round = Some(Round { start, session, is_exact: true, has_omissions: false });
+        Ok(())
+    }
+
+    fn handle_entries(
+        &mut self,
+        bounds: Bounds,
+        entries: Vec<(Key, Entry)>,
+        cx: &mut LinkContext<'_>,
+    ) -> Result<(), FailureKind> {
+        let round = self.round.as_mut().ok_or_else(FailureKind::unexpected_frame)?;
+        cx.counters.entries_received += entries.len() as u64;
+        cx.replica.raise_bounds(bounds);
+        let applied = cx.replica.apply(entries, round.start.bounds.watermark, cx.disk)?;
+        round.is_exact &= applied.is_exact;
+        round.has_omissions |= applied.has_omissions;
+        self.has_omissions |= applied.has_omissions;
+        if !applied.is_exact {
+            self.inexact_since.get_or_insert(cx.now);
+        }
+        if round.session.is_some() {
+            self.last_sync_progress_at = cx.now;
+        }
+        Ok(())
+    }
+
+    fn end_round(&mut self, root: Option<RangeDigest>, cx: &mut LinkContext<'_>) -> Result<(), FailureKind> {
+        let round = self.round.take().ok_or_else(FailureKind::unexpected_frame)?;
+        let is_session = match &round.session {
+            Some(session) if !session.is_verified() => return Err(FailureKind::unexpected_frame()),
+            session => session.is_some(),
+        };
+        let has_equal_root = root.is_some_and(|root| root == cx.replica.store.root());
+        if is_session || has_equal_root {
+            (self.verified_at, self.has_omissions) = (cx.now, round.has_omissions);
+            self.inexact_since = self.inexact_since.filter(|_| !round.is_exact);
+        }
+        if is_session {
+            (self.has_completed_round, self.awaits_session) = (true, false);
+            cx.counters.sessions_completed += 1;
+        }
+        if self.has_omissions {
+            return Ok(());
+        }
+        // The feed names only keys that changed upstream. A key in which the replica differs may not be among
+        // them, although the new watermark shows that it was deleted.
+        let is_complete = is_session
+            || self.inexact_since.is_none()
+            || !self.rules.is_enabled(Rule::FeedCompletesOnlyExactReplica);
+        if is_complete {
+            cx.replica.complete_round(round.start.bounds, cx.disk)?;
+        }
+        if !cx.replica.meta.is_behind() || !self.rules.is_enabled(Rule::BehindFollowerStaysStale) {
+            let RoundStart { started_after_ms, staleness_ms, .. } = round.start;
+            let as_of =
+                staleness_ms.and_then(|ms| i64::try_from(i128::from(started_after_ms) - i128::from(ms)).ok());
+            cx.replica.fresh_as_of_ms = cx.replica.fresh_as_of_ms.max(as_of);
+        }
+        Ok(())
+    }
+
+    /// Returns the time at which the follower asks for a session, unless it has already done so.
+    fn session_due_at(&self, replica: &Replica) -> Option<Duration> {
+        let pause = match (self.has_omissions, self.inexact_since.is_some() && replica.meta.is_behind()) {
+            (true, _) => DISK_FULL_PAUSE,
+            (false, true) => Duration::ZERO,
+            (false, false) => self.verify_interval,
+        };
+        (!self.awaits_session && !self.is_in_session()).then(|| self.verified_at + pause)
+    }
+
+    /// Continues the session, or asks for one if it is due.
+    pub fn poll(&mut self, replica: &Replica, now: Duration) -> Result<(), FailureKind> {
+        if self.session_due_at(replica).is_some_and(|due_at| due_at <= now) {
+            self.awaits_session = true;
+            self.send(&ChildFrame::WantSession);
+        }
+        if let Some(session) = self.round.as_mut().and_then(|round| round.session.as_mut()) {
+            let (number, frames) = (session.number, session.step(&replica.store)?);
+            frames.into_iter().for_each(|frame| self.send(&ChildFrame::Session { number, frame }));
+        }
+        Ok(())
+    }
+
+    pub fn next_deadline(&self, replica: &Replica) -> Option<Duration> {
+        let session = self.round.as_ref().and_then(|round| round.session.as_ref());
+        if session.is_some_and(SessionReceiver::is_runnable) {
+            Some(Duration::ZERO)
+        } else {
+            self.session_due_at(replica)
+        }
+    }
+}

@@ -1,0 +1,552 @@
+//! The receiving side of the protocol.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `search` | finding an upstream |
+//! | `link` | the connection to the upstream, and its rounds |
+//! | `session` | the follower's side of a session |
+//! | `replica` | the store and its metadata |
+//! | `reconcile` | the rule for one key |
+//! | `failure`, `status` | reports for operators |
+
+mod failure;
+mod link;
+mod reconcile;
+mod replica;
+mod search;
+mod session;
+mod status;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::clock::Now;
+use model::WriterId;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+pub use self::failure::{Failure, FailureKind};
+pub use self::link::TrafficCounters;
+use self::link::{Link, LinkContext, LinkEnd};
+use self::replica::Replica;
+pub use self::replica::{Disk, FollowerMeta, RecoveredReplica, ServedReplica};
+use self::search::{Accepted, Search};
+pub use self::status::{BLOCKED_AFTER, FollowerStatus, LinkStatus};
+use crate::codec;
+use crate::event::{Action, Connection, Event};
+use crate::frames::{
+    Address, Bounds, ChildFrame, FollowerId, Heartbeat, Hello, Path, Position, Refusal, SILENT_INTERVALS_MAX,
+    STALE_AFTER, Vacancy, Welcome, to_millis,
+};
+use crate::rules::{Rule, Rules};
+use crate::summary::{FleetSummary, Stalest};
+use crate::upstream::{Authorizer, Source, Upstream, UpstreamEnv};
+
+/// A follower that is more hops than this from a member looks for a better slot.
+const DEPTH_MAX: u8 = 5;
+/// How often, on average, a session verifies a replica that equal roots have not verified.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
+/// A relay reports a change of its vacancy after this long, without waiting for its next heartbeat.
+const VACANCY_REPORT_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Debug)]
+pub struct FollowerConfig {
+    /// The follower's name and version in status reports.
+    pub name: String,
+    pub version: String,
+    pub seeds: Vec<Address>,
+    /// The address at which other followers reach this one. `None` makes the follower a leaf.
+    pub relay_address: Option<Address>,
+    /// The number of children that a relay accepts.
+    pub slots: usize,
+    pub zone: Option<String>,
+    /// One of [`crate::frames::HEARTBEAT_INTERVALS`].
+    pub heartbeat_interval: Duration,
+    pub rules: Rules,
+}
+
+/// The inputs that a follower borrows for one call.
+pub struct FollowerEnv<'a> {
+    /// The monotonic clock must keep counting while the machine is suspended, because it measures staleness.
+    pub now: Now,
+    pub disk: &'a mut dyn Disk,
+    /// Checks the tokens of a relay's children against the replica that the follower serves.
+    pub authorizer: &'a dyn Authorizer,
+}
+
+/// The state machine of one follower.
+pub struct Follower {
+    config: FollowerConfig,
+    id: FollowerId,
+    rng: StdRng,
+    replica: Option<Replica>,
+    /// The replica of a newer lineage, which replaces `replica` once it is filled.
+    staged: Option<Replica>,
+    search: Search,
+    link: Option<Link>,
+    /// The time of the last heartbeat, and the relay's vacancy in it.
+    last_heartbeat: (Duration, Vacancy),
+    disconnected_since: Option<Duration>,
+    store_error: Option<String>,
+    traffic: TrafficCounters,
+    relay: Option<Upstream>,
+    deadline: Option<Duration>,
+    actions: Vec<Action>,
+}
+
+impl Follower {
+    /// Creates a follower. Call [`Follower::poll`] afterwards.
+    pub fn start(
+        config: FollowerConfig,
+        recovered: Option<RecoveredReplica>,
+        rng_seed: u64,
+        env: &mut FollowerEnv<'_>,
+    ) -> Self {
+        let (mut rng, rules) = (StdRng::seed_from_u64(rng_seed), config.rules);
+        let has_lost_records = recovered.as_ref().is_some_and(|recovered| recovered.has_lost_records);
+        let relay = config
+            .relay_address
+            .as_ref()
+            .map(|_| Upstream::new(config.slots, config.zone.clone(), rules, rng.random()));
+        let mut follower = Self {
+            id: FollowerId(rng.random()),
+            replica: recovered.map(|recovered| Replica::recover(recovered, WriterId(rng.random()), rules)),
+            staged: None,
+            search: Search::new(config.seeds.clone(), rules),
+            link: None,
+            last_heartbeat: (env.now.mono, Vacancy::default()),
+            disconnected_since: Some(env.now.mono),
+            store_error: None,
+            traffic: TrafficCounters::default(),
+            relay,
+            deadline: None,
+            actions: Vec::new(),
+            rng,
+            config,
+        };
+        if has_lost_records && rules.is_enabled(Rule::RestartEmptyAfterLoss) {
+            follower.discard_replica("records were lost", env);
+        }
+        follower
+    }
+
+    /// Handles an event. Call [`Follower::poll`] afterwards.
+    pub fn handle(&mut self, event: Event, env: &mut FollowerEnv<'_>) {
+        let is_link = |id: u64| self.link.as_ref().is_some_and(|link| link.connection == id);
+        match event {
+            Event::Connected { id } => self.send_hello(id, env.now.mono),
+            Event::DialFailed { id, error } => {
+                self.search.fail(id, FailureKind::Dial(error), &mut self.actions)
+            }
+            Event::Closed { connection: Connection::Upstream(id) } if is_link(id) => {
+                self.end_link(FailureKind::Closed.into(), env.now.mono);
+            }
+            Event::Closed { connection: Connection::Upstream(id) } => {
+                self.search.fail(id, FailureKind::Closed, &mut self.actions);
+            }
+            Event::Received { connection: Connection::Upstream(id), bytes } => {
+                self.traffic.bytes_received += bytes.len() as u64;
+                if is_link(id) {
+                    self.handle_link_bytes(&bytes, env);
+                } else if let Some(welcome) = self.search.handle_bytes(id, &bytes, &mut self.actions) {
+                    self.handle_welcome(id, welcome, env);
+                }
+            }
+            event => {
+                let source = self.source(env.now.mono);
+                let env =
+                    UpstreamEnv { now: env.now.mono, source: source.as_ref(), authorizer: env.authorizer };
+                match (&mut self.relay, event) {
+                    (Some(relay), event) => relay.handle(event, env),
+                    (None, Event::Accepted { id, .. }) => {
+                        self.actions.push(Action::Close { connection: Connection::Child(id) });
+                    }
+                    (None, _) => {}
+                }
+            }
+        }
+    }
+
+    /// Does the work that is due, and returns all pending actions. A relay may execute them before its data is
+    /// durable, because the members already have that data on disk.
+    pub fn poll(&mut self, env: &mut FollowerEnv<'_>) -> Vec<Action> {
+        let now = env.now.mono;
+        self.check_stores(env);
+        let has_garbage = self.collect_garbage(env);
+        if let Err(failure) = self.poll_link(now) {
+            self.end_link(failure.into(), now);
+        }
+        if self.store_error.is_none() {
+            self.poll_search(now);
+        }
+        let source = self.source(now);
+        if let Some(relay) = &mut self.relay {
+            self.actions.extend(relay.poll(UpstreamEnv {
+                now,
+                source: source.as_ref(),
+                authorizer: env.authorizer,
+            }));
+        }
+        let heartbeat_at = self.poll_heartbeat(now);
+        let deadlines = [
+            has_garbage.then_some(now),
+            heartbeat_at,
+            self.link.as_ref().map(|link| self.link_timeout_at(link)),
+            self.link.as_ref().zip(self.target()).and_then(|(link, replica)| link.next_deadline(replica)),
+            self.search.next_deadline(),
+            self.relay.as_ref().and_then(Upstream::next_deadline),
+        ];
+        self.deadline = deadlines.into_iter().flatten().min();
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Returns the time by which the driver must poll again.
+    pub fn next_deadline(&self) -> Option<Duration> {
+        self.deadline
+    }
+
+    /// Saves the progress that an idle follower has kept only in memory. Call this before a clean stop.
+    pub fn save(&mut self, disk: &mut dyn Disk) -> Result<(), FailureKind> {
+        self.replica.as_mut().map_or(Ok(()), |replica| replica.save(disk))
+    }
+
+    /// Returns the replica from which to serve reads, or `None` before the initial sync has completed.
+    pub fn served(&self) -> Option<ServedReplica> {
+        self.replica.as_ref().filter(|replica| replica.is_filled()).map(Replica::served)
+    }
+
+    pub fn status(&self) -> FollowerStatus {
+        let reports_failures =
+            self.disconnected_since.is_some() && self.config.rules.is_enabled(Rule::ReportBlocked);
+        FollowerStatus {
+            replica: self.replica.as_ref().map(|replica| (replica.meta.lineage, replica.meta.bounds)),
+            is_behind: self.replica.as_ref().is_none_or(|replica| replica.meta.is_behind()),
+            is_resetting: self.staged.is_some(),
+            link: self.link.as_ref().map(|link| LinkStatus {
+                url: link.address.url.clone(),
+                member_url: link.path.member_url.clone(),
+                depth: link.path.depth(),
+                opened_at: link.opened_at,
+                inexact_since: link.inexact_since,
+                is_disk_full: link.has_omissions,
+            }),
+            disconnected_since: self.disconnected_since,
+            failures: if reports_failures { self.search.failures.clone() } else { Vec::new() },
+            store_error: self.store_error.clone(),
+            traffic: self.traffic,
+            relay: self.relay.as_ref().map(Upstream::status),
+        }
+    }
+
+    /// Sets the hash of the relay's certificate, which the next heartbeat reports.
+    pub fn set_certificate_hash(&mut self, certificate_hash: Option<[u8; 32]>) {
+        if let Some(address) = &mut self.config.relay_address {
+            address.certificate_hash = certificate_hash;
+        }
+    }
+
+    /// Returns the replica that the upstream's rounds are applied to.
+    fn target(&self) -> Option<&Replica> {
+        self.staged.as_ref().or(self.replica.as_ref())
+    }
+
+    /// Returns the state that a relay passes on to its children.
+    fn source(&self, now: Duration) -> Option<Source> {
+        self.relay.as_ref()?;
+        let replica =
+            self.replica.as_ref().filter(|replica| replica.is_filled() && self.store_error.is_none())?;
+        let mut path = self.link.as_ref().map_or_else(Path::default, |link| Path {
+            fallback: Some(link.address.clone()),
+            ..link.path.clone()
+        });
+        path.relays.push(self.id);
+        Some(Source {
+            store: Arc::clone(&replica.store),
+            lineage: replica.meta.lineage,
+            digest_key: replica.meta.digest_key.clone(),
+            bounds: replica.meta.bounds,
+            is_complete: !replica.meta.is_behind(),
+            membership_hash: replica.meta.membership_hash,
+            staleness: replica.staleness(now),
+            path,
+            requires_token: replica.meta.requires_token,
+            session_bytes_per_second: None,
+        })
+    }
+}
+
+// The link to the upstream.
+impl Follower {
+    fn send_hello(&mut self, id: u64, now: Duration) {
+        let connection = Connection::Upstream(id);
+        if !self.search.handle_connected(id) {
+            return self.actions.push(Action::Close { connection });
+        }
+        let hello = Hello {
+            id: self.id,
+            heartbeat_interval_ms: u32::try_from(self.config.heartbeat_interval.as_millis())
+                .unwrap_or(u32::MAX),
+            zone: self.config.zone.clone(),
+            is_relay: self.relay.is_some(),
+            replica: self.target().map(|replica| (replica.meta.lineage, replica.meta.bounds)),
+            is_filled: self.target().is_some_and(Replica::is_filled),
+            excluded: self.search.excluded.clone(),
+            current_position: self.position(now),
+            heartbeat: Heartbeat { acked_bytes: 0, ..self.heartbeat(now) },
+        };
+        let frame = codec::encode_child_frame(&ChildFrame::Hello(Box::new(hello)));
+        self.traffic.bytes_sent += frame.len() as u64;
+        self.actions.push(Action::Send { connection, chunks: vec![frame] });
+    }
+
+    fn handle_welcome(&mut self, id: u64, welcome: Welcome, env: &mut FollowerEnv<'_>) {
+        if let Err(failure) = self.prepare_replica(&welcome, env.disk) {
+            return self.search.fail(id, failure, &mut self.actions);
+        }
+        let Some(Accepted { address, welcome, stream }) =
+            self.search.take_connection(id, welcome, &mut self.actions)
+        else {
+            return;
+        };
+        if let Some(replica) = self.staged.as_mut().or(self.replica.as_mut()) {
+            replica.meta.requires_token = welcome.requires_token;
+        }
+        tracing::info!(upstream = %address.url, "following");
+        self.close_link();
+        self.traffic.links_opened += 1;
+        let verify_interval = VERIFY_INTERVAL.mul_f64(self.rng.random_range(0.75..1.25));
+        self.link = Some(Link::new(id, address, stream, verify_interval, self.config.rules, env.now.mono));
+        self.handle_link_bytes(&[], env);
+    }
+
+    /// Checks that the follower can use an upstream, and creates a store if the upstream has a new lineage.
+    fn prepare_replica(&mut self, welcome: &Welcome, disk: &mut dyn Disk) -> Result<(), FailureKind> {
+        let rules = self.config.rules;
+        if let Some(target) = self.target().filter(|target| target.meta.lineage == welcome.lineage) {
+            if target.meta.digest_key != welcome.digest_key {
+                return Err(FailureKind::Refused(Refusal::Cluster));
+            }
+            let is_older =
+                !welcome.bounds.includes(target.meta.bounds) && rules.is_enabled(Rule::RejectOlderRounds);
+            return if is_older { Err(FailureKind::Refused(Refusal::Watermark)) } else { Ok(()) };
+        }
+        let served_lineage = self.served().map(|served| served.lineage);
+        if rules.is_enabled(Rule::ResetNeedsSeed) {
+            if self.search.confirmed_lineage != Some(welcome.lineage) {
+                return Err(FailureKind::UnconfirmedLineage);
+            }
+            if let Some(old) = served_lineage.filter(|old| !welcome.lineage.succeeds(old)) {
+                let is_same_cluster = old.cluster == welcome.lineage.cluster;
+                return Err(FailureKind::Refused(if is_same_cluster {
+                    Refusal::Generation
+                } else {
+                    Refusal::Cluster
+                }));
+            }
+        }
+        let (store_number, store) =
+            disk.create_store(&welcome.digest_key).map_err(|error| FailureKind::Disk(error.to_string()))?;
+        let meta = FollowerMeta {
+            store_number,
+            lineage: welcome.lineage,
+            digest_key: welcome.digest_key.clone(),
+            bounds: Bounds::default(),
+            complete: None,
+            membership_hash: 0,
+            requires_token: welcome.requires_token,
+        };
+        let mut replica = Replica::new(store, meta, WriterId(self.rng.random()), rules);
+        replica.is_staged = served_lineage.is_some();
+        if replica.is_staged {
+            tracing::warn!(cluster = %welcome.lineage.cluster, "the followers were reset; filling a new store");
+            self.staged = Some(replica);
+        } else {
+            (self.replica, self.staged) = (Some(replica), None);
+        }
+        Ok(())
+    }
+
+    fn handle_link_bytes(&mut self, bytes: &[u8], env: &mut FollowerEnv<'_>) {
+        let (Some(link), Some(replica)) = (&mut self.link, self.staged.as_mut().or(self.replica.as_mut()))
+        else {
+            return;
+        };
+        let (now, was_filled) = (env.now.mono, replica.is_filled());
+        let mut cx =
+            LinkContext { now, own_id: self.id, replica, disk: env.disk, counters: &mut self.traffic };
+        let result = link.handle_bytes(bytes, &mut cx);
+        if !was_filled && cx.replica.is_filled() {
+            tracing::info!(keys = cx.replica.store.counts().keys, "the initial sync is complete");
+        }
+        if link.has_completed_round && self.disconnected_since.take().is_some() {
+            self.search.failures.clear();
+        }
+        if let Some(mut replica) = self.staged.take_if(|staged| staged.is_saved()) {
+            replica.is_staged = false;
+            self.replica = Some(replica);
+        }
+        result.unwrap_or_else(|end| self.end_link(end, now));
+    }
+
+    fn link_timeout_at(&self, link: &Link) -> Duration {
+        link.last_heard_at + self.config.heartbeat_interval * SILENT_INTERVALS_MAX
+    }
+
+    fn poll_link(&mut self, now: Duration) -> Result<(), FailureKind> {
+        if self.link.as_ref().is_some_and(|link| now >= self.link_timeout_at(link)) {
+            return Err(FailureKind::TimedOut);
+        }
+        match (&mut self.link, self.staged.as_ref().or(self.replica.as_ref())) {
+            (Some(link), Some(replica)) => link.poll(replica, now),
+            _ => Ok(()),
+        }
+    }
+
+    fn close_link(&mut self) -> Option<Link> {
+        let link = self.link.take()?;
+        self.actions.push(Action::Close { connection: Connection::Upstream(link.connection) });
+        Some(link)
+    }
+
+    /// Closes the link and looks for another upstream. A relay keeps its children meanwhile.
+    fn end_link(&mut self, end: LinkEnd, now: Duration) {
+        let Some(link) = self.close_link() else { return };
+        self.disconnected_since.get_or_insert(now);
+        self.search.stop(&mut self.actions);
+        // A link that keeps failing soon after it opens must not cause a busy loop.
+        let was_healthy = now >= link.opened_at + self.config.heartbeat_interval;
+        if was_healthy {
+            self.search.reset_backoff();
+        }
+        let (hint, avoided) = match end {
+            LinkEnd::Redirected(address) => (Some(address), None),
+            LinkEnd::Failed(FailureKind::SnapshotLost) if was_healthy => (Some(link.address.clone()), None),
+            LinkEnd::Failed(kind) => {
+                self.search.record_failure(Failure { url: link.address.url.clone(), kind });
+                (link.path.fallback, Some(&link.address))
+            }
+        };
+        if was_healthy || avoided.is_none() {
+            self.search.start(hint.map(|hint| (hint, &link.address)), avoided, &mut self.rng);
+        }
+    }
+
+    /// Returns the follower's place in the tree, if it has an upstream.
+    fn position(&self, now: Duration) -> Option<Position> {
+        let link = self.link.as_ref()?;
+        let is_stale = now >= link.last_sync_progress_at + STALE_AFTER
+            && !link.has_omissions
+            && self
+                .target()
+                .and_then(|replica| replica.staleness(now))
+                .is_none_or(|staleness| staleness >= STALE_AFTER);
+        Some(Position { depth: link.path.depth(), is_stale })
+    }
+
+    fn poll_search(&mut self, now: Duration) {
+        let position = self.position(now);
+        if position.is_some_and(|position| position.depth <= DEPTH_MAX && !position.is_stale) {
+            self.search.stop(&mut self.actions);
+            if self.link.as_ref().is_some_and(|link| now >= link.opened_at + 2 * STALE_AFTER) {
+                self.search.reset_backoff();
+            }
+            return;
+        }
+        self.search.poll(now, &mut self.rng, &mut self.actions);
+        self.search.schedule(position.is_some(), now, &mut self.rng);
+    }
+
+    /// Returns the relay's vacancy, which is empty until the relay can accept children.
+    fn vacancy(&self) -> Vacancy {
+        let is_ready = self.staged.is_none() && self.replica.as_ref().is_some_and(Replica::is_filled);
+        self.relay.as_ref().filter(|_| is_ready).map(Upstream::vacancy).unwrap_or_default()
+    }
+
+    fn heartbeat(&self, now: Duration) -> Heartbeat {
+        let staleness = self.replica.as_ref().and_then(|replica| replica.staleness(now));
+        let own_state = Stalest { name: self.config.name.clone(), staleness_ms: staleness.map(to_millis) };
+        let depth = self.link.as_ref().map_or(1, |link| link.path.depth());
+        let mut subtree =
+            FleetSummary::of_follower(own_state, &self.config.version, self.relay.is_some(), depth);
+        if let Some(relay) = &self.relay {
+            subtree.add(&relay.subtree());
+        }
+        Heartbeat {
+            sent_at_ms: to_millis(now),
+            acked_bytes: self.link.as_ref().map_or(0, |link| link.received_bytes),
+            relay_address: self.config.relay_address.clone(),
+            vacancy: self.vacancy(),
+            subtree,
+        }
+    }
+
+    /// Sends a heartbeat if one is due, and all other queued frames. Returns the time of the next heartbeat.
+    fn poll_heartbeat(&mut self, now: Duration) -> Option<Duration> {
+        let (vacancy, interval) = (self.vacancy(), self.config.heartbeat_interval);
+        let due_at = |(sent_at, reported): (Duration, Vacancy)| {
+            sent_at + if reported == vacancy { interval } else { VACANCY_REPORT_DELAY.min(interval) }
+        };
+        let heartbeat =
+            (self.link.is_some() && now >= due_at(self.last_heartbeat)).then(|| self.heartbeat(now));
+        let link = self.link.as_mut()?;
+        if let Some(heartbeat) = heartbeat {
+            link.send(&ChildFrame::Heartbeat(Box::new(heartbeat)));
+            self.last_heartbeat = (now, vacancy);
+        }
+        if !link.outbox.is_empty() {
+            let chunks = std::mem::take(&mut link.outbox);
+            self.traffic.bytes_sent += chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
+            self.actions.push(Action::Send { connection: Connection::Upstream(link.connection), chunks });
+        }
+        Some(due_at(self.last_heartbeat))
+    }
+}
+
+// The care of the stores.
+impl Follower {
+    /// Does one step of garbage collection, and returns whether more work remains.
+    fn collect_garbage(&mut self, env: &mut FollowerEnv<'_>) -> bool {
+        // A session assumes that nothing else changes the store.
+        if self.store_error.is_some() || self.link.as_ref().is_some_and(Link::is_in_session) {
+            return false;
+        }
+        let Some(replica) = self.staged.as_mut().or(self.replica.as_mut()) else { return false };
+        replica.collect_garbage(env.now.wall_ms, env.disk).unwrap_or_else(|failure| {
+            self.end_link(failure.into(), env.now.mono);
+            false
+        })
+    }
+
+    /// Handles a store that has stopped. After damage, the follower starts again with an empty store. After
+    /// any other failure, it keeps serving reads until it is restarted.
+    fn check_stores(&mut self, env: &mut FollowerEnv<'_>) {
+        if let Some(reason) = self.staged.as_ref().and_then(|staged| staged.store.stop_reason()) {
+            self.staged = None;
+            self.end_link(FailureKind::Disk(reason).into(), env.now.mono);
+        }
+        let Some(replica) = self.replica.as_ref().filter(|_| self.store_error.is_none()) else { return };
+        let Some(reason) = replica.store.stop_reason() else { return };
+        if replica.store.engine_for_recovery().is_some() {
+            self.discard_replica(&reason, env);
+        } else {
+            self.halt(reason, env.now.mono);
+        }
+    }
+
+    fn discard_replica(&mut self, reason: &str, env: &mut FollowerEnv<'_>) {
+        tracing::error!(%reason, "the store is damaged; this follower starts again with an empty one");
+        self.end_link(FailureKind::Disk(reason.to_owned()).into(), env.now.mono);
+        (self.replica, self.staged) = (None, None);
+        if let Err(error) = env.disk.remove_meta() {
+            self.halt(error.to_string(), env.now.mono);
+        }
+    }
+
+    fn halt(&mut self, reason: String, now: Duration) {
+        tracing::error!(%reason, "the store stopped; this follower no longer replicates");
+        self.close_link();
+        self.search.stop(&mut self.actions);
+        self.disconnected_since.get_or_insert(now);
+        self.store_error = Some(reason);
+    }
+}

@@ -1,0 +1,272 @@
+//! A follower's copy of the data, and the record of how far it has got.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::{DigestKey, Entry, Hlc, Key, WriterId};
+use serde::{Deserialize, Serialize};
+use storage::{GcBounds, Store};
+
+use super::failure::FailureKind;
+use super::reconcile::Reconciler;
+use crate::codec::{self, FrameError};
+use crate::frames::{Bounds, to_millis};
+use crate::lineage::Lineage;
+use crate::rules::{Rule, Rules};
+
+/// The number of rows that one step of garbage collection processes.
+const GC_ROWS_PER_STEP: usize = 1_024;
+
+/// A follower's files. Every operation is durable when it returns.
+pub trait Disk {
+    /// Creates an empty store beside the existing ones, and returns its number. A store that is no longer in
+    /// use and that the saved metadata does not name may be deleted.
+    fn create_store(&mut self, digest_key: &DigestKey) -> io::Result<(u64, Arc<Store>)>;
+
+    /// Replaces the metadata atomically.
+    fn save_meta(&mut self, meta: &FollowerMeta) -> io::Result<()>;
+
+    fn remove_meta(&mut self) -> io::Result<()>;
+}
+
+/// The persistent state of a follower, apart from its entries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FollowerMeta {
+    /// The number of the store that this metadata describes.
+    pub store_number: u64,
+    pub lineage: Lineage,
+    pub digest_key: DigestKey,
+    /// The highest bounds that the follower has received.
+    pub bounds: Bounds,
+    /// The watermark of the last round that omitted nothing, or `None` before the initial sync has completed.
+    /// The follower is *behind* while this is lower than the watermark in `bounds`.
+    pub complete: Option<Hlc>,
+    pub membership_hash: u64,
+    /// Whether the last upstream required access tokens.
+    pub requires_token: bool,
+}
+
+impl FollowerMeta {
+    /// The version of the encoding.
+    pub const VERSION: u32 = 1;
+
+    pub fn encode(&self) -> Vec<u8> {
+        codec::serialize(self, Vec::new())
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
+        codec::deserialize(bytes)
+    }
+
+    /// Returns the bounds with which to open the store.
+    pub fn gc_bounds(&self) -> GcBounds {
+        GcBounds { watermark: self.complete.unwrap_or_default(), horizon: self.bounds.horizon }
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        self.complete != Some(self.bounds.watermark)
+    }
+}
+
+/// The replica that a starting follower found on its disk.
+pub struct RecoveredReplica {
+    pub meta: FollowerMeta,
+    pub store: Arc<Store>,
+    /// Whether the store has lost or damaged records.
+    pub has_lost_records: bool,
+}
+
+/// The state that a follower's reads need.
+#[derive(Clone)]
+pub struct ServedReplica {
+    pub store: Arc<Store>,
+    pub lineage: Lineage,
+    pub digest_key: DigestKey,
+    /// Identifies this run of this store in the event IDs of watches.
+    pub run_id: WriterId,
+    /// The store reflects every write up to this time.
+    pub watermark: Hlc,
+    pub membership_hash: u64,
+    pub requires_token: bool,
+    fresh_as_of_ms: Option<i64>,
+}
+
+impl ServedReplica {
+    /// Returns the staleness bound at the monotonic time `now`: the store reflects every write that a majority
+    /// of the members had that long ago. There is none until a round has completed since the start.
+    pub fn staleness(&self, now: Duration) -> Option<Duration> {
+        staleness(self.fresh_as_of_ms, now)
+    }
+}
+
+fn staleness(fresh_as_of_ms: Option<i64>, now: Duration) -> Option<Duration> {
+    let now_ms = i64::try_from(to_millis(now)).unwrap_or(i64::MAX);
+    // The extra millisecond compensates for the rounding of `now`.
+    Some(Duration::from_millis(u64::try_from(now_ms.saturating_sub(fresh_as_of_ms?)).unwrap_or(0) + 1))
+}
+
+pub(super) struct Replica {
+    pub store: Arc<Store>,
+    pub meta: FollowerMeta,
+    /// The metadata on disk. It lags until the store changes, so that an idle follower writes nothing.
+    saved: Option<FollowerMeta>,
+    /// Whether the replica is filled in the background to replace another. It is saved only when it is full.
+    pub is_staged: bool,
+    run_id: WriterId,
+    /// The time on the follower's clock from which the staleness counts. It may precede the clock's origin.
+    pub fresh_as_of_ms: Option<i64>,
+    /// The bounds up to which garbage has been removed.
+    cleaned_up_to: Option<GcBounds>,
+    rules: Rules,
+}
+
+/// The result of applying a frame of entries.
+pub(super) struct Applied {
+    /// Whether every resulting entry equals the upstream's.
+    pub is_exact: bool,
+    /// Whether values were left out because the disk is nearly full.
+    pub has_omissions: bool,
+}
+
+impl Replica {
+    pub fn new(store: Arc<Store>, meta: FollowerMeta, run_id: WriterId, rules: Rules) -> Self {
+        let run_id = if rules.is_enabled(Rule::WatchIdsBelongToOneRun) { run_id } else { WriterId(0) };
+        Self {
+            store,
+            meta,
+            saved: None,
+            is_staged: false,
+            run_id,
+            fresh_as_of_ms: None,
+            cleaned_up_to: None,
+            rules,
+        }
+    }
+
+    pub fn recover(recovered: RecoveredReplica, run_id: WriterId, rules: Rules) -> Self {
+        Self {
+            saved: Some(recovered.meta.clone()),
+            ..Self::new(recovered.store, recovered.meta, run_id, rules)
+        }
+    }
+
+    pub fn is_filled(&self) -> bool {
+        self.meta.complete.is_some()
+    }
+
+    pub fn staleness(&self, now: Duration) -> Option<Duration> {
+        staleness(self.fresh_as_of_ms, now)
+    }
+
+    /// Returns the watermark up to which the follower claims to have applied every write.
+    fn vouched_watermark(&self) -> Hlc {
+        match self.rules.is_enabled(Rule::VouchOnlyForComplete) {
+            true => self.meta.complete.unwrap_or_default(),
+            false => self.meta.bounds.watermark,
+        }
+    }
+
+    pub fn served(&self) -> ServedReplica {
+        ServedReplica {
+            store: Arc::clone(&self.store),
+            lineage: self.meta.lineage,
+            digest_key: self.meta.digest_key.clone(),
+            run_id: self.run_id,
+            watermark: self.vouched_watermark(),
+            membership_hash: self.meta.membership_hash,
+            requires_token: self.meta.requires_token,
+            fresh_as_of_ms: self.fresh_as_of_ms,
+        }
+    }
+
+    /// Records the bounds of a round or a frame. They are saved before the next change to the store.
+    pub fn raise_bounds(&mut self, bounds: Bounds) {
+        if self.rules.is_enabled(Rule::RaiseBoundsBeforeApplying) {
+            self.meta.bounds = self.meta.bounds.union(bounds);
+        }
+    }
+
+    /// Records that a round with these bounds has omitted nothing.
+    pub fn complete_round(&mut self, bounds: Bounds, disk: &mut dyn Disk) -> Result<(), FailureKind> {
+        self.meta.bounds = self.meta.bounds.union(bounds);
+        self.meta.complete = self.meta.complete.max(Some(bounds.watermark));
+        // Saving can wait as long as the metadata on disk describes a complete replica.
+        if self.saved.as_ref().is_none_or(FollowerMeta::is_behind) {
+            self.save(disk)?;
+        }
+        Ok(())
+    }
+
+    /// Saves the metadata if it has changed.
+    pub fn save(&mut self, disk: &mut dyn Disk) -> Result<(), FailureKind> {
+        if self.saved.as_ref() == Some(&self.meta) || (self.is_staged && !self.is_filled()) {
+            return Ok(());
+        }
+        let has_new_claim = self.saved.as_ref().and_then(|saved| saved.complete) != self.meta.complete;
+        if has_new_claim && self.rules.is_enabled(Rule::FlushBeforeSavingComplete) {
+            self.store.flush()?;
+        }
+        disk.save_meta(&self.meta).map_err(|error| FailureKind::Disk(error.to_string()))?;
+        self.saved = Some(self.meta.clone());
+        Ok(())
+    }
+
+    /// Returns whether the metadata on disk names this replica.
+    pub fn is_saved(&self) -> bool {
+        self.saved.is_some()
+    }
+
+    /// Applies entries from a round with this watermark.
+    pub fn apply(
+        &mut self,
+        mut entries: Vec<(Key, Entry)>,
+        watermark: Hlc,
+        disk: &mut dyn Disk,
+    ) -> Result<Applied, FailureKind> {
+        self.save(disk)?;
+        let received_count = entries.len();
+        entries.retain(|(key, entry)| self.store.admit_from_peer(key, entry));
+        let has_omissions = entries.len() < received_count;
+        let reconciler = Reconciler { watermark, horizon: self.meta.bounds.horizon, rules: self.rules };
+        let mut is_exact = !has_omissions;
+        self.store.update_many(&entries, |local, upstream| {
+            let (entry, is_equal) = reconciler.reconcile(local, upstream);
+            is_exact &= is_equal;
+            entry
+        })?;
+        // A tombstone may arrive that is already below the watermark.
+        if entries.iter().any(|(_, entry)| entry.is_tombstone()) {
+            self.cleaned_up_to = None;
+        }
+        Ok(Applied { is_exact, has_omissions })
+    }
+
+    fn gc_bounds(&self, wall_ms: u64) -> GcBounds {
+        let horizon = match self.rules.is_enabled(Rule::HorizonOnlyFromUpstream) {
+            true => self.meta.bounds.horizon,
+            false => Hlc::new(wall_ms - wall_ms % 1_000, 0),
+        };
+        GcBounds { watermark: self.vouched_watermark(), horizon }
+    }
+
+    /// Does one step of removing expired values and tombstones, and returns whether more work remains.
+    ///
+    /// A follower needs no grace period for tombstones, because it accepts no round with a lower watermark.
+    pub fn collect_garbage(&mut self, wall_ms: u64, disk: &mut dyn Disk) -> Result<bool, FailureKind> {
+        let bounds = self.gc_bounds(wall_ms);
+        if self.cleaned_up_to == Some(bounds) {
+            return Ok(false);
+        }
+        if self.store.has_expired_values(bounds.horizon)? {
+            self.save(disk)?;
+        }
+        let mut is_done = self.store.advance_gc(bounds, GC_ROWS_PER_STEP)?.done;
+        if self.store.tombstone_stats().awaiting_purge > 0 {
+            self.save(disk)?;
+            is_done &= self.store.purge_tombstones(bounds.watermark, GC_ROWS_PER_STEP)?.done;
+        }
+        self.cleaned_up_to = is_done.then_some(bounds);
+        Ok(!is_done)
+    }
+}

@@ -1,0 +1,54 @@
+//! The status of a follower, for operators.
+
+use std::time::Duration;
+
+use super::failure::Failure;
+use super::link::TrafficCounters;
+use crate::frames::Bounds;
+use crate::lineage::Lineage;
+use crate::upstream::UpstreamStatus;
+
+/// A follower without a working upstream counts as blocked after this long.
+pub const BLOCKED_AFTER: Duration = Duration::from_secs(60);
+
+/// All times are readings of the follower's monotonic clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FollowerStatus {
+    /// The lineage and the GC bounds of the replica, if the follower has one.
+    pub replica: Option<(Lineage, Bounds)>,
+    /// Whether the replica may lack deletes below its watermark. It still serves reads.
+    pub is_behind: bool,
+    /// Whether the follower is filling a second store because of a reset.
+    pub is_resetting: bool,
+    pub link: Option<LinkStatus>,
+    /// The time since which the follower has had no upstream that completed a round.
+    pub disconnected_since: Option<Duration>,
+    /// The recent failures while the follower is disconnected, oldest first.
+    pub failures: Vec<Failure>,
+    /// The reason why the store has stopped writing. The follower then serves reads, but no longer replicates.
+    pub store_error: Option<String>,
+    pub traffic: TrafficCounters,
+    /// The child slots of a relay.
+    pub relay: Option<UpstreamStatus>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkStatus {
+    pub url: String,
+    /// The HTTP address of the member at the top of the follower's branch.
+    pub member_url: Option<String>,
+    /// The number of hops from that member.
+    pub depth: u8,
+    pub opened_at: Duration,
+    /// The time since which the replica has not been known to equal the upstream's.
+    pub inexact_since: Option<Duration>,
+    /// Whether values are left out because the disk is nearly full.
+    pub is_disk_full: bool,
+}
+
+impl FollowerStatus {
+    /// Returns whether the follower has found no acceptable upstream for [`BLOCKED_AFTER`].
+    pub fn is_blocked(&self, now: Duration) -> bool {
+        self.link.is_none() && self.disconnected_since.is_some_and(|since| now >= since + BLOCKED_AFTER)
+    }
+}

@@ -1,0 +1,352 @@
+//! The upstream's state for one child: its link, its position in the feed and its current round.
+
+use std::time::Duration;
+
+use merkle::DigestWidth;
+use storage::Seq;
+
+use super::batch::FeedReader;
+use super::outbox::{Outbox, WINDOW_BYTES};
+use super::session::{SessionEnd, SessionSender};
+use super::{Authorizer, Caller, Grant, Source};
+use crate::codec::{FrameReader, MESSAGE_BYTES_MAX};
+use crate::diff::Snapshot;
+use crate::frames::{
+    Address, Bounds, ChildFrame, Control, FollowerId, Heartbeat, Hello, Refusal, RoundStart,
+    SILENT_INTERVALS_MAX, SessionStart, to_millis,
+};
+use crate::rules::{Rule, Rules};
+
+/// A child is disconnected if it acknowledges nothing, or leaves a session unanswered, for this long. A long
+/// heartbeat interval extends the limit.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The minimum pause between two sessions of one child. After a longer session, the pause is as long as the
+/// session was, up to `SESSION_PAUSE_MAX`.
+const SESSION_PAUSE_MIN: Duration = Duration::from_secs(1);
+const SESSION_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// A child is disconnected if it sends more frames per second that make no progress, such as heartbeats.
+const IDLE_FRAMES_PER_SECOND_MAX: u32 = 200;
+/// The number of feed frames that one poll sends to a child, so that a backlog does not delay other children.
+const FEED_FRAMES_PER_POLL: usize = 8;
+
+enum Round {
+    None,
+    /// A feed round that ends at this position of the log.
+    Feed {
+        end: Seq,
+    },
+    Session(Box<SessionSender>),
+}
+
+pub(super) struct Child {
+    pub id: FollowerId,
+    pub zone: Option<String>,
+    pub grant: Grant,
+    pub is_relay: bool,
+    pub is_filled: bool,
+    pub heartbeat: Heartbeat,
+    pub outbox: Outbox,
+    rules: Rules,
+    access_token: Option<String>,
+    reader: FrameReader,
+    interval: Duration,
+    heartbeat_received_at: Duration,
+    last_heard_at: Duration,
+    /// The start of the current second, and the number of frames without progress in it.
+    idle_frames: (Duration, u32),
+    round: Round,
+    /// The position in the replication log up to which the child has all changes. It is `None` until a session
+    /// completes, and again after the log has dropped that position.
+    position: Option<Seq>,
+    /// The time from which the child waits for a session, if it needs one.
+    session_due_at: Option<Duration>,
+    next_session_at: Duration,
+    session_count: u32,
+    width: DigestWidth,
+    /// The last time at which a round started or a keepalive was sent.
+    last_sent_at: Duration,
+    /// The bounds of the last round, and the time as of which it showed the data to be fresh.
+    last_round: (Bounds, Option<Duration>),
+}
+
+impl Child {
+    pub fn new(
+        caller: Caller,
+        hello: Hello,
+        grant: Grant,
+        bounds: Bounds,
+        rules: Rules,
+        now: Duration,
+    ) -> Self {
+        let window_bytes = if rules.is_enabled(Rule::BoundChildResources) { WINDOW_BYTES } else { u64::MAX };
+        Self {
+            id: hello.id,
+            zone: hello.zone,
+            is_relay: hello.is_relay && grant.may_relay,
+            grant,
+            is_filled: hello.is_filled,
+            heartbeat: hello.heartbeat,
+            outbox: Outbox::new(window_bytes, bounds, now),
+            rules,
+            access_token: caller.access_token,
+            reader: caller.reader,
+            interval: Duration::from_millis(hello.heartbeat_interval_ms.into()),
+            heartbeat_received_at: now,
+            last_heard_at: now,
+            idle_frames: (now, 0),
+            round: Round::None,
+            position: None,
+            session_due_at: Some(now),
+            next_session_at: now,
+            session_count: 0,
+            width: DigestWidth::Truncated,
+            last_sent_at: now,
+            last_round: (bounds, None),
+        }
+    }
+
+    /// Returns the address to which callers may be redirected.
+    pub fn relay_address(&self) -> Option<&Address> {
+        self.heartbeat.relay_address.as_ref().filter(|_| self.is_relay)
+    }
+
+    pub fn handle_bytes(
+        &mut self,
+        bytes: &[u8],
+        authorizer: &dyn Authorizer,
+        now: Duration,
+    ) -> Result<(), Refusal> {
+        self.last_heard_at = now;
+        self.reader.push(bytes);
+        while let Some(frame) =
+            self.reader.next_child_frame(MESSAGE_BYTES_MAX).map_err(|_| Refusal::Protocol)?
+        {
+            if !self.handle_frame(frame, authorizer, now)? {
+                self.count_idle_frame(now)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a frame, and returns whether it made progress.
+    fn handle_frame(
+        &mut self,
+        frame: ChildFrame,
+        authorizer: &dyn Authorizer,
+        now: Duration,
+    ) -> Result<bool, Refusal> {
+        match frame {
+            ChildFrame::Hello(_) => return Err(Refusal::Protocol),
+            ChildFrame::Ack { bytes } => return Ok(self.acknowledge(bytes, now)),
+            ChildFrame::Heartbeat(heartbeat) => {
+                if self.rules.is_enabled(Rule::RecheckTokens) {
+                    authorizer.authorize(self.access_token.as_deref()).ok_or(Refusal::Token)?;
+                }
+                self.acknowledge(heartbeat.acked_bytes, now);
+                (self.heartbeat, self.heartbeat_received_at) = (*heartbeat, now);
+            }
+            ChildFrame::WantSession if self.session().is_none() => {
+                self.session_due_at.get_or_insert(now.max(self.next_session_at));
+            }
+            ChildFrame::WantSession => {}
+            ChildFrame::Session { number, frame } => {
+                if let Round::Session(session) = &mut self.round
+                    && session.start.number == number
+                {
+                    return session.handle_frame(frame, now).map(|()| true).ok_or(Refusal::Protocol);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    fn acknowledge(&mut self, bytes: u64, now: Duration) -> bool {
+        // A child on a slow link answers a session only after it has received the entries in flight.
+        let was_receiving = self.outbox.has_entries_in_flight();
+        let made_progress = self.outbox.acknowledge(bytes, now);
+        if let Round::Session(session) = &mut self.round
+            && made_progress
+            && (was_receiving || !self.outbox.has_capacity())
+        {
+            session.last_progress_at = now;
+        }
+        made_progress
+    }
+
+    fn count_idle_frame(&mut self, now: Duration) -> Result<(), Refusal> {
+        let (second_start, count) = &mut self.idle_frames;
+        if now >= *second_start + Duration::from_secs(1) {
+            (*second_start, *count) = (now, 0);
+        }
+        *count += 1;
+        if *count > IDLE_FRAMES_PER_SECOND_MAX { Err(Refusal::Protocol) } else { Ok(()) }
+    }
+
+    /// Returns the time at which the child is disconnected unless it makes progress.
+    pub fn timeout_at(&self) -> Duration {
+        let silence_max = self.interval * SILENT_INTERVALS_MAX;
+        let stalled_since = match self.rules.is_enabled(Rule::BoundChildResources) {
+            true => self
+                .session()
+                .map_or(Duration::MAX, |session| session.last_progress_at)
+                .min(self.outbox.last_progress_at),
+            false => self.last_heard_at,
+        };
+        (self.last_heard_at + silence_max).min(stalled_since + STALL_TIMEOUT.max(silence_max))
+    }
+
+    fn can_start_round(&self, source: &Source) -> bool {
+        matches!(self.round, Round::None)
+            && self.outbox.has_capacity()
+            && (source.is_complete || !self.rules.is_enabled(Rule::BehindNodeStartsNoRound))
+            && (source.bounds.includes(self.outbox.child_bounds)
+                || !self.rules.is_enabled(Rule::RejectOlderRounds))
+    }
+
+    fn send_round_start(&mut self, source: &Source, session: Option<SessionStart>, now: Duration) {
+        let since_heartbeat = to_millis(now.saturating_sub(self.heartbeat_received_at));
+        self.outbox.send(&Control::RoundStart(RoundStart {
+            bounds: source.bounds,
+            membership_hash: source.membership_hash,
+            started_after_ms: self.heartbeat.sent_at_ms.saturating_add(since_heartbeat),
+            staleness_ms: source.staleness.map(|staleness| to_millis(staleness).saturating_add(1)),
+            session,
+        }));
+        self.outbox.child_bounds = self.outbox.child_bounds.union(source.bounds);
+        self.last_round = (source.bounds, fresh_as_of(source, now));
+        self.last_sent_at = now;
+    }
+
+    /// Returns the time at which the child must receive something, even if nothing has changed.
+    ///
+    /// A relay passes on each round from its own upstream, so that staleness does not grow by one interval per
+    /// hop. Its timer is slower, and fires only if those rounds stop.
+    pub fn keepalive_at(&self, source: &Source) -> Duration {
+        self.last_sent_at + if source.is_relay() { self.interval + self.interval / 4 } else { self.interval }
+    }
+
+    pub fn send_keepalive_if_due(&mut self, source: &Source, now: Duration) {
+        if now >= self.keepalive_at(source) {
+            self.outbox.send(&Control::Keepalive);
+            self.last_sent_at = now;
+        }
+    }
+
+    /// Starts a feed round if there is anything to report.
+    pub fn start_feed_round(&mut self, source: &Source, log_end: Seq, now: Duration) {
+        let Some(position) = self.position.filter(|_| self.can_start_round(source)) else { return };
+        let (last_bounds, last_fresh_as_of) = self.last_round;
+        let is_fresher = source.is_relay()
+            && fresh_as_of(source, now) > last_fresh_as_of.map(|as_of| as_of + self.interval / 4);
+        if position < log_end
+            || source.bounds != last_bounds
+            || is_fresher
+            || now >= self.keepalive_at(source)
+        {
+            self.send_round_start(source, None, now);
+            if position < log_end {
+                self.round = Round::Feed { end: log_end };
+            } else {
+                self.outbox.send(&Control::RoundEnd { root: Some(source.store.root()) });
+            }
+        }
+    }
+
+    /// Returns whether an open feed round can continue.
+    pub fn is_feed_runnable(&self) -> bool {
+        matches!(self.round, Round::Feed { .. }) && self.outbox.has_capacity()
+    }
+
+    /// Returns whether a feed round with changes could start now.
+    pub fn has_unsent_changes(&self, source: &Source, log_end: Seq) -> bool {
+        self.position.is_some_and(|position| position < log_end) && self.can_start_round(source)
+    }
+
+    pub fn continue_feed_round(&mut self, feed: &mut FeedReader<'_>, now: Duration) -> Result<(), Refusal> {
+        for _ in 0..FEED_FRAMES_PER_POLL {
+            let (Round::Feed { end }, Some(position), true) =
+                (&self.round, self.position, self.outbox.has_capacity())
+            else {
+                break;
+            };
+            let Some(step) = feed.step_after(position).map_err(|_| Refusal::NotReady)? else {
+                self.position = None;
+                self.abort_round(now);
+                break;
+            };
+            step.batch.into_iter().for_each(|batch| self.outbox.send_batch(batch));
+            self.position = Some(step.next);
+            if step.next >= *end {
+                self.outbox.send(&Control::RoundEnd { root: None });
+                self.round = Round::None;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn session(&self) -> Option<&SessionSender> {
+        match &self.round {
+            Round::Session(session) => Some(session),
+            Round::None | Round::Feed { .. } => None,
+        }
+    }
+
+    /// Returns the time from which the child waits for a session, if one could start.
+    pub fn session_due_at(&self, source: &Source) -> Option<Duration> {
+        self.session_due_at.filter(|_| self.can_start_round(source))
+    }
+
+    pub fn start_session(&mut self, source: &Source, now: Duration) {
+        let Some(snapshot) = Snapshot::take(&source.store) else {
+            self.session_due_at = Some(now + SESSION_PAUSE_MIN);
+            return;
+        };
+        self.session_count = self.session_count.wrapping_add(1);
+        let session = SessionSender::new(self.session_count, self.width, snapshot, now);
+        self.send_round_start(source, Some(session.start), now);
+        (self.round, self.session_due_at) = (Round::Session(Box::new(session)), None);
+    }
+
+    pub fn is_session_runnable(&self) -> bool {
+        self.session().is_some_and(SessionSender::is_runnable) && self.outbox.has_capacity()
+    }
+
+    pub fn continue_session(&mut self, source: &Source, now: Duration) -> Result<(), Refusal> {
+        let Round::Session(session) = &mut self.round else { return Ok(()) };
+        match session.step(source, &mut self.outbox, self.rules, now).map_err(|_| Refusal::NotReady)? {
+            None => {}
+            Some(SessionEnd::Complete) => {
+                (self.position, self.is_filled) = (Some(session.snapshot_seq), true);
+                self.width = DigestWidth::Truncated;
+                self.outbox.send(&Control::RoundEnd { root: None });
+                self.end_round(now);
+            }
+            Some(SessionEnd::MissedKeys) => {
+                self.width = DigestWidth::Full;
+                self.abort_round(now);
+            }
+            Some(SessionEnd::SnapshotLost) => self.abort_round(now),
+            Some(SessionEnd::ProtocolError) => return Err(Refusal::Protocol),
+        }
+        Ok(())
+    }
+
+    /// Ends the round without a result, and queues a session in its place.
+    pub fn abort_round(&mut self, now: Duration) {
+        self.outbox.send(&Control::RoundAbort);
+        self.end_round(now);
+        self.session_due_at = Some(now.max(self.next_session_at));
+    }
+
+    fn end_round(&mut self, now: Duration) {
+        if let Round::Session(session) = std::mem::replace(&mut self.round, Round::None) {
+            let duration = now.saturating_sub(session.started_at);
+            self.next_session_at = now + duration.clamp(SESSION_PAUSE_MIN, SESSION_PAUSE_MAX);
+        }
+    }
+}
+
+/// Returns the time as of which the source has every write of a majority, if that is after the clock's origin.
+fn fresh_as_of(source: &Source, now: Duration) -> Option<Duration> {
+    now.checked_sub(source.staleness?)
+}

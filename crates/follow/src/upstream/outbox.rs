@@ -1,0 +1,85 @@
+//! The frames that wait to be sent to one child, and the flow control that bounds them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::batch::Batch;
+use crate::codec;
+use crate::frames::{Bounds, Control};
+
+/// An upstream produces no further data for a child that has not acknowledged this many bytes.
+pub const WINDOW_BYTES: u64 = 4 << 20;
+
+pub(super) struct Outbox {
+    chunks: Vec<Bytes>,
+    window_bytes: u64,
+    sent_bytes: u64,
+    acked_bytes: u64,
+    /// The value of `sent_bytes` after the last frame of entries.
+    entries_end: u64,
+    /// The last time at which the child acknowledged more bytes, or had none to acknowledge.
+    pub last_progress_at: Duration,
+    /// The highest bounds that the child has. It rejects a round with lower ones.
+    pub child_bounds: Bounds,
+    /// The number of entries since the last call of `take`.
+    entry_count: u64,
+}
+
+impl Outbox {
+    pub fn new(window_bytes: u64, child_bounds: Bounds, now: Duration) -> Self {
+        Self {
+            chunks: Vec::new(),
+            window_bytes,
+            sent_bytes: 0,
+            acked_bytes: 0,
+            entries_end: 0,
+            last_progress_at: now,
+            child_bounds,
+            entry_count: 0,
+        }
+    }
+
+    pub fn send(&mut self, control: &Control) {
+        self.push(codec::encode_control(control));
+    }
+
+    pub fn send_batch(&mut self, batch: Batch) {
+        self.child_bounds = self.child_bounds.union(batch.bounds);
+        self.entry_count += batch.entry_count as u64;
+        self.push(batch.frame);
+        self.entries_end = self.sent_bytes;
+    }
+
+    fn push(&mut self, frame: Bytes) {
+        self.sent_bytes += frame.len() as u64;
+        self.chunks.push(frame);
+    }
+
+    /// Returns the queued frames and the number of entries in them.
+    pub fn take(&mut self) -> (Vec<Bytes>, u64) {
+        (std::mem::take(&mut self.chunks), std::mem::take(&mut self.entry_count))
+    }
+
+    /// Records an acknowledgement, and returns whether it covers new bytes.
+    pub fn acknowledge(&mut self, bytes: u64, now: Duration) -> bool {
+        let previous = self.acked_bytes;
+        self.acked_bytes = bytes.clamp(previous, self.sent_bytes);
+        if self.acked_bytes > previous || self.acked_bytes == self.sent_bytes {
+            self.last_progress_at = now;
+        }
+        self.acked_bytes > previous
+    }
+
+    pub fn sent_bytes(&self) -> u64 {
+        self.sent_bytes
+    }
+
+    pub fn has_entries_in_flight(&self) -> bool {
+        self.acked_bytes < self.entries_end
+    }
+
+    pub fn has_capacity(&self) -> bool {
+        self.sent_bytes - self.acked_bytes < self.window_bytes
+    }
+}

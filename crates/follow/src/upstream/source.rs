@@ -1,0 +1,74 @@
+//! The state of the node whose data an [`super::Upstream`] sends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::core::{ServingState, Status};
+use model::DigestKey;
+use storage::Store;
+
+use crate::frames::{Bounds, Path};
+use crate::lineage::{Lineage, reset_key};
+use crate::rules::{Rule, Rules};
+
+/// A member's or a relay's replica, sampled before the upstream reads the store.
+#[derive(Clone)]
+pub struct Source {
+    pub(crate) store: Arc<Store>,
+    pub(crate) lineage: Lineage,
+    pub(crate) digest_key: DigestKey,
+    pub(crate) bounds: Bounds,
+    /// Whether the store has all writes up to the watermark.
+    pub(crate) is_complete: bool,
+    pub(crate) membership_hash: u64,
+    /// The store has every write that a majority of the members had this long ago.
+    pub(crate) staleness: Option<Duration>,
+    /// The path of this node's children.
+    pub(crate) path: Path,
+    pub(crate) requires_token: bool,
+    /// The limit that repair throttling puts on sessions.
+    pub(crate) session_bytes_per_second: Option<u64>,
+}
+
+impl Source {
+    /// Returns the state of a member, or `None` if the member cannot serve followers now. `now` is the member's
+    /// monotonic time.
+    pub fn of_member(
+        store: &Arc<Store>,
+        digest_key: &DigestKey,
+        status: &Status,
+        now: Duration,
+        rules: Rules,
+    ) -> Option<Self> {
+        let is_complete = match status.serving {
+            ServingState::Ready | ServingState::Leaving => true,
+            ServingState::Behind if !rules.is_enabled(Rule::BehindNodeStartsNoRound) => false,
+            _ => return None,
+        };
+        if store.stop_reason().is_some() {
+            return None;
+        }
+        // A single node is its own majority.
+        let as_of = match status.members.len() {
+            1 => Some(now),
+            _ => status.majority_repair.has_majority_data_as_of.filter(|_| status.has_complete_data),
+        };
+        let own_status = status.members.iter().find(|member| member.id == status.node);
+        Some(Self {
+            store: Arc::clone(store),
+            lineage: Lineage::of_member(status.cluster, store.get(&reset_key()).ok()?.as_ref()),
+            digest_key: digest_key.clone(),
+            bounds: Bounds { watermark: status.gc.watermark, horizon: status.gc.horizon },
+            is_complete,
+            membership_hash: status.membership_version.short_hash(),
+            staleness: as_of.map(|as_of| now.saturating_sub(as_of)),
+            path: Path { member_url: own_status.and_then(|member| member.http.clone()), ..Path::default() },
+            requires_token: false,
+            session_bytes_per_second: status.governor.limit_bytes_per_second,
+        })
+    }
+
+    pub(super) fn is_relay(&self) -> bool {
+        !self.path.relays.is_empty()
+    }
+}
