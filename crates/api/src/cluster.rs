@@ -264,16 +264,22 @@ pub enum WarningType {
     RepairStalled,
     /// One of the node's seeds belongs to another cluster.
     ForeignSeed,
+    /// The follower has no upstream, so its data is getting stale.
+    NoUpstream,
+    /// The follower has an upstream, but its data has differed from the upstream's for a long time.
+    ReplicaDiffers,
 }
 
 impl WarningType {
     /// All warning types.
-    pub const ALL: [WarningType; 5] = [
+    pub const ALL: [WarningType; 7] = [
         WarningType::Isolated,
         WarningType::NoDatagrams,
         WarningType::StoreMovedAside,
         WarningType::RepairStalled,
         WarningType::ForeignSeed,
+        WarningType::NoUpstream,
+        WarningType::ReplicaDiffers,
     ];
 
     /// Returns the name used in JSON and in metric labels.
@@ -284,6 +290,8 @@ impl WarningType {
             WarningType::StoreMovedAside => "store-moved-aside",
             WarningType::RepairStalled => "repair-stalled",
             WarningType::ForeignSeed => "foreign-seed",
+            WarningType::NoUpstream => "no-upstream",
+            WarningType::ReplicaDiffers => "replica-differs",
         }
     }
 }

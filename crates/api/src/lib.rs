@@ -19,6 +19,7 @@
 #![deny(missing_docs)]
 
 mod cluster;
+mod followers;
 pub mod format;
 mod kv;
 mod list;
@@ -35,6 +36,10 @@ pub use cluster::{
     MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, WaitingTombstones, WaitsFor, WaitsWhy,
     Warning, WarningType,
 };
+pub use followers::{
+    FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,
+    StalestFollower, UpstreamFailure,
+};
 pub use kv::{KeyRepr, Sibling, SiblingsView, WatchInterruption};
 pub use list::{
     CountView, DeletedView, FolderView, ItemView, KeyRange, LastLine, ListView, Listed, NameView, PageView,
@@ -46,6 +51,6 @@ pub use repairs::{
     Brake, Drills, Governor, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession,
     RepairTotals, Repairs,
 };
-pub use tokens::{AccessToken, NewAccessToken, TokensView};
+pub use tokens::{AccessToken, NewAccessToken, TokensView, WithFollowRight};
 pub use transfer::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
 pub use tree::{TreeEntry, TreePart, TreeRange};

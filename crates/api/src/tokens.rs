@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::FollowRight;
+
 /// The name and permissions of an access token. The secret is not included, because the cluster does not
 /// store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +44,17 @@ impl<Time: fmt::Debug> fmt::Debug for NewAccessToken<Time> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("NewAccessToken").field("view", &self.view).finish_non_exhaustive()
     }
+}
+
+/// An [`AccessToken`] or a [`NewAccessToken`], together with its right to follow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithFollowRight<Token> {
+    /// The token's other fields.
+    #[serde(flatten)]
+    pub token: Token,
+    /// The token's right to replicate all data. Omitted if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow: Option<FollowRight>,
 }
 
 // The response of `GET /v1/tokens`.

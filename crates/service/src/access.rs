@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api::FollowRight;
 use model::{Key, prefix_to_percent};
 use thiserror::Error;
 
@@ -28,6 +29,8 @@ pub struct Rights {
     pub write: Vec<Vec<u8>>,
     /// Whether every operation is allowed, including cluster administration.
     pub admin: bool,
+    /// The right to replicate all data as a follower. It excludes `write` and `admin`.
+    pub follow: Option<FollowRight>,
 }
 
 /// The name and permissions of a valid access token.

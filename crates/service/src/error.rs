@@ -185,6 +185,15 @@ pub enum ServiceError {
     /// `--allow-drills`.
     #[error("drills are not allowed")]
     DrillsNotAllowed,
+    /// A follower called, but the node was not started with `--followers-max` or `--relay`.
+    #[error("this node accepts no followers")]
+    FollowersDisabled,
+    /// This node is a follower, and only a member can perform the operation. Nothing has changed.
+    #[error("this node is a follower; ask {member}")]
+    MemberRequired {
+        /// The URL of a member or, if the follower knows none, of a seed.
+        member: String,
+    },
     /// The wait for the operation timed out. The operation may have completed, or may complete shortly.
     #[error("timed out: {reason}")]
     Timeout {

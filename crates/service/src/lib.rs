@@ -1,6 +1,6 @@
 //! The interface between a node and its front ends, such as the HTTP API.
 //!
-//! The node implements [`DataService`], [`AdminService`] and [`TelemetryService`], which do not check
+//! The node implements [`DataService`], [`AdminService`], [`FollowerService`] and [`TelemetryService`], which do not check
 //! permissions. A front end never sees that implementation. It receives a [`ServiceHandle`], whose methods
 //! check the client's [`Access`] (its permissions) before they call the node. Only the handle can create an
 //! `Access`.
@@ -13,6 +13,7 @@ mod access;
 mod admin;
 mod data;
 mod error;
+mod followers;
 mod handle;
 mod metrics;
 mod telemetry;
@@ -25,6 +26,7 @@ pub use access::*;
 pub use admin::*;
 pub use data::*;
 pub use error::*;
+pub use followers::*;
 pub use handle::*;
 pub use metrics::*;
 pub use telemetry::*;
@@ -38,6 +40,12 @@ pub use watch::*;
 /// Methods are called concurrently. A future may be dropped at any await point if the client disconnects. If
 /// that happens after a write was submitted, the write must still leave the node in a consistent state, even
 /// though the client gets no acknowledgement.
-pub trait Service: DataService + AdminService + TelemetryService + Send + Sync + 'static {}
+pub trait Service:
+    DataService + AdminService + FollowerService + TelemetryService + Send + Sync + 'static
+{
+}
 
-impl<S: DataService + AdminService + TelemetryService + Send + Sync + 'static> Service for S {}
+impl<S: DataService + AdminService + FollowerService + TelemetryService + Send + Sync + 'static> Service
+    for S
+{
+}

@@ -1,0 +1,94 @@
+//! The interface for followers: serving them, reporting on them, and forwarding a follower's requests.
+
+use std::sync::Arc;
+
+use api::{FollowersReset, FollowersView, KeyRange};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use model::{ClusterId, Key};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::ServiceError;
+
+/// The value of the `Upgrade` header with which a follower opens its connection.
+pub const FOLLOW_PROTOCOL: &str = "mangrove-follow/1";
+
+/// A connection that carries the replication protocol of followers.
+pub trait FollowerConnection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> FollowerConnection for T {}
+
+/// Hands the connection of an admitted follower over to the node.
+pub type FollowerAcceptor = Box<dyn FnOnce(Box<dyn FollowerConnection>) + Send>;
+
+/// Operations that concern followers, on members and on followers.
+pub trait FollowerService {
+    /// Checks that a caller may follow this node. The node checks the token itself, because a relay requires one
+    /// whenever its upstream does, whatever its own access policy is.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::FollowersDisabled`], [`ServiceError::NotReady`],
+    /// [`ServiceError::BadAccessToken`] or [`ServiceError::AccessDenied`].
+    fn admit_follower(
+        &self,
+        access_token: Option<String>,
+    ) -> impl Future<Output = Result<FollowerAcceptor, ServiceError>> + Send;
+
+    /// Returns the state of the followers, even if the node is not ready. This must be cheap.
+    fn followers_view(&self) -> FollowersView;
+
+    /// Starts a new generation, for which every follower replaces its data. With `replaces`, the followers of
+    /// that cluster may switch to this one.
+    ///
+    /// # Errors
+    /// Same as [`crate::DataService::put`].
+    fn reset_followers(
+        &self,
+        replaces: Option<ClusterId>,
+    ) -> impl Future<Output = Result<FollowersReset, ServiceError>> + Send;
+
+    /// Returns the forwarder if this node is a follower. A front end uses it for the reads and writes of keys
+    /// that fail with [`ServiceError::MemberRequired`].
+    fn forwarder(&self) -> Option<Arc<dyn Forwarder>>;
+}
+
+/// Sends a follower's requests to one of its seeds. The seed checks the client's permissions.
+pub trait Forwarder: Send + Sync {
+    /// Sends an HTTP request once, and returns the response whatever its status is.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::NotReady`] if the request was not sent, and [`ServiceError::Timeout`] if its
+    /// outcome is unknown.
+    fn forward(&self, request: ForwardedRequest) -> BoxFuture<'_, Result<ForwardedResponse, ServiceError>>;
+
+    /// Waits up to one second until the local replica reflects the results of a forwarded request, so that the
+    /// client's next read sees them.
+    fn wait_for_replication(&self, expected: Vec<ExpectedState>) -> BoxFuture<'_, ()>;
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForwardedRequest {
+    pub method: String,
+    /// The path and the query.
+    pub target: String,
+    pub headers: Vec<(String, Bytes)>,
+    pub body: Bytes,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForwardedResponse {
+    pub status: u16,
+    pub headers: Vec<(String, Bytes)>,
+    pub body: Bytes,
+}
+
+/// The state that a member reported in its response to a forwarded request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ExpectedState {
+    /// The key has seen every write that this context token covers.
+    Covers { key: Key, context: String },
+    /// The key has the value with this entity tag, without quotes.
+    HasValue { key: Key, etag: String },
+    /// The range has no keys.
+    EmptyRange(KeyRange),
+}
