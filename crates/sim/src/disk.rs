@@ -117,19 +117,25 @@ pub(crate) fn list_storage_keys(engine: &MemoryEngine) -> Result<Vec<Box<[u8]>>,
     Ok(storage_keys)
 }
 
+/// Discards the unflushed writes that do not survive a crash.
+pub(crate) fn crash_engine(engine: &MemoryEngine, surviving: SurvivingWrites) {
+    match surviving {
+        SurvivingWrites::Nothing => engine.crash(),
+        SurvivingWrites::Prefix(permille) => {
+            engine.crash_keeping(engine.unflushed_count() * usize::from(permille) / 1_000);
+        }
+        SurvivingWrites::Torn(seed) => {
+            let mut rng = StdRng::seed_from_u64(seed);
+            engine.crash_torn(&mut || rng.random());
+        }
+    }
+}
+
 impl Disk {
     /// Simulates a crash by discarding the unflushed writes that do not survive.
     pub(crate) fn crash(&mut self, surviving: SurvivingWrites) {
-        let Some(engine) = &self.engine else { return };
-        match surviving {
-            SurvivingWrites::Nothing => engine.crash(),
-            SurvivingWrites::Prefix(permille) => {
-                engine.crash_keeping(engine.unflushed_count() * usize::from(permille) / 1_000);
-            }
-            SurvivingWrites::Torn(seed) => {
-                let mut rng = StdRng::seed_from_u64(seed);
-                engine.crash_torn(&mut || rng.random());
-            }
+        if let Some(engine) = &self.engine {
+            crash_engine(engine, surviving);
         }
     }
 

@@ -125,6 +125,7 @@ impl Runtime for HostRuntime<'_> {
         if let Some(member) = self.member() {
             member.status = Some(status);
         }
+        self.world.notify_upstream_of_status(self.id);
     }
 
     /// Reports immediately that the node has stopped accepting client writes and that none is in progress.
@@ -457,6 +458,7 @@ impl World {
         ready.for_each(|waiter| self.wake_waiter(id, waiter));
         // Send the frames that were waiting for this flush.
         self.drain_all_queues(id);
+        self.notify_fleet_of_flush(id);
         self.request_flush(id, requested_seq);
     }
 

@@ -11,6 +11,7 @@ use gossip::core::{Event, ReplyId};
 use gossip::wire::WIRE_VERSION;
 
 use crate::disk::SurvivingWrites;
+use crate::fleet::{FollowerFault, FollowerId};
 use crate::host::{HostId, ScheduledCrash};
 use crate::network::{ConnectionId, DatagramDirections};
 use crate::throttle::ThrottledLink;
@@ -263,6 +264,18 @@ pub enum Fault {
         /// Whether to evict without the consent of a majority of the members.
         force: bool,
     },
+    /// A fault of a follower.
+    Follower {
+        /// The affected follower.
+        follower: FollowerId,
+        /// What happens to it.
+        fault: FollowerFault,
+    },
+    /// An operator runs `mangrove followers reset`.
+    ResetFollowers {
+        /// The host that receives the request.
+        host: HostId,
+    },
 }
 
 impl fmt::Display for Fault {
@@ -346,6 +359,8 @@ impl World {
             Fault::Join { host } => self.start(*host),
             Fault::Leave { host, force } => self.request_removal(*host, *host, *force),
             Fault::Evict { host, target, force } => self.request_removal(*host, *target, *force),
+            Fault::Follower { follower, fault } => self.inject_follower_fault(*follower, fault),
+            Fault::ResetFollowers { host } => self.reset_followers(*host, None),
             _ => self.inject_network_fault(fault),
         }
     }
@@ -522,5 +537,6 @@ impl World {
             self.scrub(id);
             self.finish_upgrade(id);
         }
+        self.end_follower_faults();
     }
 }

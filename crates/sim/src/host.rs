@@ -110,7 +110,7 @@ pub(crate) struct BootstrappingNode {
 pub(crate) struct Member {
     /// The production protocol state machine.
     pub(crate) core: Core,
-    pub(crate) store: Store,
+    pub(crate) store: Arc<Store>,
     pub(crate) engine: Arc<MemoryEngine>,
     pub(crate) clock: NodeClock,
     pub(crate) node: NodeId,

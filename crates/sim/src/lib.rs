@@ -15,6 +15,7 @@
 //! | `client`, `reads`, `digest_reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
 //! | `checks` | the invariant checks |
 //! | `fault` | fault injection |
+//! | `fleet` | followers, with their connections, faults and checks |
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
 //! | `experiments` | measurements on large clusters, and a narrated demonstration |
 //! | `scenarios` | one scripted run for each safety rule that can be disabled |
@@ -31,6 +32,7 @@
 //! | `driver` | `crates/node/src/driver/runtime/protocol.rs`, which implements [`gossip::policy::runtime::Runtime`] for real nodes |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives; `crates/node/src/driver/runtime/inbound.rs` decodes |
 //! | `client`, `reads`, `digest_reads`, `quorum` | `crates/node/src/driver/service/`, which serves writes and reads |
+//! | `fleet` | the code in `crates/node/src/driver/` that drives [`follow::Upstream`] and [`follow::Follower`] |
 //!
 //! Change the simulator and the production code together. Where they differ, the simulator does not test the
 //! production behaviour.
@@ -43,6 +45,7 @@ mod disk;
 mod driver;
 pub mod experiments;
 pub mod fault;
+pub mod fleet;
 mod host;
 mod ledger;
 mod lifecycle;

@@ -99,7 +99,7 @@ impl World {
         let (core, initial_actions) = Core::start(config, meta, contact, rng_seed, env);
         let member = Member {
             core,
-            store,
+            store: Arc::new(store),
             engine,
             clock,
             node,
@@ -305,6 +305,7 @@ impl World {
 
     fn terminate_process(&mut self, id: HostId, power_loss: bool) {
         self.drop_connections(id, power_loss);
+        self.drop_upstream(id, power_loss);
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.epoch += 1;
         host.state = HostState::Down;

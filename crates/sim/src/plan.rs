@@ -21,6 +21,7 @@ use rand::{Rng, RngExt};
 use crate::client::{Op, OpKind};
 use crate::disk::SurvivingWrites;
 use crate::fault::Fault;
+use crate::fleet::{self, FleetConfig};
 use crate::host::{HostId, HostSettings};
 use crate::network::NetworkConfig;
 use crate::throttle::ThrottledLink;
@@ -40,11 +41,21 @@ pub struct PlanOptions {
     /// Whether some requests use quorums, preconditions, or reads with context tokens. This flag does not
     /// change the hosts, the faults or the base workload that a seed generates.
     pub use_request_options: bool,
+    /// The number of followers.
+    pub followers: u16,
+    /// The safety rules of followers that are enabled.
+    pub follower_rules: fleet::Rules,
 }
 
 impl Default for PlanOptions {
     fn default() -> Self {
-        Self { rules: Rules::default(), gc_enabled: true, use_request_options: true }
+        Self {
+            rules: Rules::default(),
+            gc_enabled: true,
+            use_request_options: true,
+            followers: 0,
+            follower_rules: fleet::Rules::default(),
+        }
     }
 }
 
@@ -89,6 +100,7 @@ impl Plan {
             limits,
             retain_context_tokens_from_writes,
             disable_digest_reads: false,
+            fleet: FleetConfig::default(),
         };
         let hosts = random_hosts(host_count, &mut rng);
         let mut ops = random_workload(host_count, end, &mut rng_source.derive("clients", [0, 0]));
@@ -136,7 +148,11 @@ impl Plan {
             }
         }
         ops.sort_by_key(|(at, _)| *at);
-        Self { config, hosts, ops, faults, end }
+        let mut plan = Self { config, hosts, ops, faults, end };
+        if options.followers > 0 {
+            fleet::plan::add_fleet(&mut plan, options);
+        }
+        plan
     }
 }
 
@@ -463,7 +479,7 @@ fn request_flood(host: HostId, start: Duration, end: Duration, rng: &mut StdRng)
     (0..200).map(build_op).take_while(|(at, _)| *at < end).collect()
 }
 
-fn random_duration(rng: &mut impl Rng, min_ms: u64, max_ms: u64) -> Duration {
+pub(crate) fn random_duration(rng: &mut impl Rng, min_ms: u64, max_ms: u64) -> Duration {
     // The distribution favours short durations but still produces long ones.
     let upper_ms = *[min_ms + (max_ms - min_ms) / 20, min_ms + (max_ms - min_ms) / 4, max_ms]
         .choose(rng)

@@ -62,7 +62,11 @@ fn execute(plan: &Plan, world: &mut World) -> Option<Violation> {
             false => world.event_queue.push(*at, SimEvent::Fault(fault.clone())),
         }
     }
-    world.run_for(plan.end).and_then(|()| world.run_until_quiescent()).err()
+    world
+        .run_for(plan.end)
+        .and_then(|()| world.run_until_quiescent())
+        .and_then(|()| world.run_until_fleet_converges())
+        .err()
 }
 
 /// Removes as many faults as possible from a failing plan, and then as many requests as possible. A removal

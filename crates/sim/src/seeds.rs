@@ -326,6 +326,7 @@ impl World {
         host.disk.engine = None;
         host.disk.files.borrow_mut().meta = None;
         self.drop_connections(id, /* power_loss */ false);
+        self.drop_upstream(id, /* power_loss */ false);
         self.start_bootstrap(id);
     }
 }

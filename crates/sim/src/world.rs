@@ -24,6 +24,7 @@ use crate::clock::WallClock;
 use crate::digest_reads::DigestRpc;
 use crate::disk::Disk;
 use crate::fault::Fault;
+use crate::fleet::{Fleet, FleetConfig, FleetEvent};
 use crate::host::{Host, HostId, HostSettings, HostState};
 use crate::ledger::{Ledger, LedgerWrite};
 use crate::network::{ConnectionId, Network, NetworkConfig, Side, SimConnection};
@@ -50,6 +51,8 @@ pub struct SimConfig {
     /// Whether quorum reads skip the comparison of digests and always merge the members' entries. A real node
     /// skips the comparison while it has no RPC connection to a peer.
     pub disable_digest_reads: bool,
+    /// The followers, if there are any.
+    pub fleet: FleetConfig,
 }
 
 /// The counters of a run.
@@ -130,6 +133,7 @@ pub(crate) enum SimEvent {
     Op(Op),
     Fault(Fault),
     FaultEnd(Fault),
+    Fleet(FleetEvent),
 }
 
 /// The whole simulation: the hosts of one or more clusters, the network, the clients and the state of the
@@ -168,13 +172,14 @@ pub struct World {
     pub(crate) store_stopped: Arc<AtomicBool>,
     /// Collects measurements during experiments.
     pub(crate) monitor: Option<Box<crate::experiments::monitor::Monitor>>,
+    pub(crate) fleet: Fleet,
 }
 
 impl World {
-    /// Creates a world without hosts.
+    /// Creates a world without hosts, but with the configured followers.
     pub fn new(config: &SimConfig) -> Self {
         let rng_source = RngSource::new(config.seed);
-        Self {
+        let mut world = Self {
             now: Duration::ZERO,
             event_queue: EventQueue::default(),
             hosts: BTreeMap::new(),
@@ -199,7 +204,10 @@ impl World {
             last_reply_id: 0,
             store_stopped: Arc::default(),
             monitor: None,
-        }
+            fleet: Fleet::new(&config.fleet, rng_source),
+        };
+        world.add_configured_followers();
+        world
     }
 
     /// Enables the readable event log, which helps to debug a failure.
@@ -292,6 +300,7 @@ impl World {
             self.stats.steps += 1;
             self.dispatch(event);
             self.recover_damaged_stores();
+            self.poll_notified_upstreams();
         }
         match &self.violation {
             Some(violation) => Err(violation.clone()),
@@ -305,6 +314,7 @@ impl World {
     /// If the event's host is paused or its disk hangs, returns the time until which the event must wait.
     fn deferred_until(&self, event: &SimEvent) -> Option<Duration> {
         let host = match event {
+            SimEvent::Fleet(event) => return self.fleet_event_deferred_until(event),
             SimEvent::FlushCompleted { host, .. } => {
                 let until = self.hosts.get(host).map(|host| host.paused_until.max(host.disk.hangs_until));
                 return until.filter(|until| *until > self.now);
@@ -383,6 +393,7 @@ impl World {
             SimEvent::Op(op) => self.execute_op(op),
             SimEvent::Fault(fault) => self.inject(&fault),
             SimEvent::FaultEnd(fault) => self.end_fault(&fault),
+            SimEvent::Fleet(event) => self.handle_fleet_event(event),
             // The event belongs to an earlier epoch of its host.
             _ => {}
         }
@@ -432,6 +443,11 @@ impl<T> EventQueue<T> {
     pub(crate) fn push(&mut self, at: Duration, event: T) {
         self.last_seq += 1;
         self.events.insert((at, self.last_seq), event);
+    }
+
+    /// Returns the time of the next event.
+    pub(crate) fn next_time(&self) -> Option<Duration> {
+        self.events.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// Removes and returns the next event, unless it is due after `deadline`.

@@ -32,6 +32,8 @@
 //! | | `seen` | A read with a context token returns nothing older than the token. | 10 |
 //! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
 //! | `quiescence` | `quiet` | After faults, members converge, purge tombstones and resurrect nothing. | 5 |
+//!
+//! The checks of followers are in the module `fleet`.
 
 mod dots;
 mod durability;
@@ -44,7 +46,7 @@ mod tree;
 use std::fmt;
 use std::time::Duration;
 
-pub(crate) use self::durability::ReplicationExpectation;
+pub(crate) use self::durability::{ReplicationExpectation, durable_entry};
 pub use self::quiescence::CONVERGENCE_TIMEOUT;
 pub(crate) use self::responses::ReadExpectation;
 pub(crate) use self::stability::{HorizonLimits, MemberHistories};

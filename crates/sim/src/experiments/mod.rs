@@ -7,11 +7,13 @@
 //! | [`demers`] | rumor mongering | the synchronous rounds of Demers et al. (1987) |
 //! | [`detection`] | the failure detector | a network with delay and loss |
 //! | [`cluster`] | full nodes, with protocol core and store | the full simulator |
+//! | [`fleet`] | members and followers, with their stores | the full simulator |
 //! | [`story`] | four full nodes, with a narrative of each round | the full simulator |
 
 pub mod cluster;
 pub mod demers;
 pub mod detection;
+pub mod fleet;
 pub(crate) mod monitor;
 // Creates clusters whose members start with the full membership, so that no node has to join.
 mod preformed;

@@ -12,12 +12,14 @@
 //! | `leaving` | members that leave or are evicted |
 //! | `quorum` | reads and writes that wait for several members |
 //! | `membership` | joining, replacing members and failure detection |
+//! | [`followers`] | the rules of followers |
 //! | `limitations` | tests that demonstrate known limitations |
 //! | `stalls` | tests of slow or stalled links, hung disks and idle clusters |
 
 mod behind;
 mod deletes;
 mod expiry;
+pub mod followers;
 mod leaving;
 #[cfg(test)]
 mod limitations;
@@ -36,22 +38,23 @@ use model::{Hlc, Key};
 use crate::checks::Violation;
 use crate::client::{OpResult, ReceivedContextToken};
 use crate::fault::Fault;
+use crate::fleet;
 use crate::host::{HostId, HostSettings};
 use crate::run::RunOutcome;
 use crate::world::{SimConfig, World, seed_name};
 
 /// A scripted run that demonstrates why a safety rule is needed.
 #[derive(Clone, Copy)]
-pub struct Scenario {
+pub struct Scenario<R = Rule> {
     /// The rule that the scenario exercises.
-    pub rule: Rule,
+    pub rule: R,
     /// A short explanation for users of what happens, and of what would go wrong without the rule.
     pub description: &'static str,
     configure: fn(&mut SimConfig),
     script: fn(&mut World) -> Result<(), Violation>,
 }
 
-/// Returns all scenarios, sorted by rule.
+/// Returns all scenarios of members, sorted by rule.
 pub fn all() -> Vec<Scenario> {
     let groups = [
         behind::SCENARIOS,
@@ -76,13 +79,30 @@ pub fn for_rule(rule: Rule) -> Option<Scenario> {
 impl Scenario {
     /// Runs the script with the given rules enabled, and then runs until the cluster is quiescent.
     pub fn run(&self, seed: u64, rules: Rules, with_log: bool) -> RunOutcome {
+        self.run_with_follower_rules(seed, rules, fleet::Rules::default(), with_log)
+    }
+}
+
+impl<R> Scenario<R> {
+    /// Like [`Scenario::run`], but also selects the rules of followers.
+    pub fn run_with_follower_rules(
+        &self,
+        seed: u64,
+        rules: Rules,
+        follower_rules: fleet::Rules,
+        with_log: bool,
+    ) -> RunOutcome {
         let mut config = SimConfig { seed, rules, ..SimConfig::default() };
+        config.fleet.rules = follower_rules;
         (self.configure)(&mut config);
         let mut world = World::new(&config);
         if with_log {
             world.enable_log();
         }
-        let violation = (self.script)(&mut world).and_then(|()| world.run_until_quiescent()).err();
+        let violation = (self.script)(&mut world)
+            .and_then(|()| world.run_until_quiescent())
+            .and_then(|()| world.run_until_fleet_converges())
+            .err();
         RunOutcome::from_world(&world, violation)
     }
 }

@@ -1,0 +1,138 @@
+//! The check `converged`: after all faults have ended, every follower's Merkle root must equal the members'.
+//!
+//! The simulator acts as an operator where the design needs one. It adds seeds if none of a follower's seeds
+//! serves, adds slots if a member is full, and resets the followers if the members have gone back in time.
+
+use std::time::Duration;
+
+use follow::frames::Bounds;
+use follow::lineage::reset_key;
+use follow::{FailureKind, Follower, Lineage, Refusal};
+use gossip::core::ServingState;
+use model::ClusterId;
+
+use super::{FollowerFault, FollowerId, Node};
+use crate::checks::{CONVERGENCE_TIMEOUT, Violation};
+use crate::host::{HostId, Member};
+use crate::world::World;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time between two interventions of the operator. It lets the followers complete a reset.
+const INTERVENTION_INTERVAL: Duration = Duration::from_secs(40);
+/// The time for which the operator waits before the first intervention.
+const FIRST_INTERVENTION_DELAY: Duration = Duration::from_secs(3);
+
+impl World {
+    /// Runs until all followers equal the members. Call this after [`World::run_until_quiescent`].
+    ///
+    /// # Errors
+    /// Returns a violation if a follower still differs after `CONVERGENCE_TIMEOUT`, or if any other check fails.
+    pub fn run_until_fleet_converges(&mut self) -> Result<(), Violation> {
+        let deadline = self.now + CONVERGENCE_TIMEOUT;
+        let mut intervene_at = self.now + FIRST_INTERVENTION_DELAY;
+        // Without a member that serves, there is nothing to converge to.
+        while self.ready_members().next().is_some() {
+            let differing: Vec<FollowerId> =
+                self.fleet.followers.keys().copied().filter(|id| !self.equals_members(*id)).collect();
+            let Some(first) = differing.first() else { break };
+            if self.now >= deadline {
+                let reason = format!(
+                    "{first} differs from the members {CONVERGENCE_TIMEOUT:?} after the last fault: {:?}",
+                    self.follower(*first).map(Follower::status)
+                );
+                self.record_check("converged", Err(reason));
+            } else if self.now >= intervene_at && self.intervene(&differing) {
+                intervene_at = self.now + INTERVENTION_INTERVAL;
+            }
+            self.run_for(POLL_INTERVAL)?;
+        }
+        Ok(())
+    }
+
+    fn ready_members(&self) -> impl Iterator<Item = (HostId, &Member)> {
+        let members = self.hosts.iter().filter_map(|(id, host)| Some((*id, host.member()?)));
+        members.filter(|(_, member)| {
+            member.status.as_ref().is_some_and(|status| status.serving == ServingState::Ready)
+        })
+    }
+
+    pub(crate) fn equals_members(&self, id: FollowerId) -> bool {
+        self.follower(id).and_then(Follower::served).is_some_and(|served| {
+            self.ready_members().any(|(_, member)| {
+                member.cluster == served.lineage.cluster && member.store.root() == served.store.root()
+            })
+        })
+    }
+
+    /// Does what an operator must do for the followers that differ. Returns whether there was anything to do.
+    fn intervene(&mut self, differing: &[FollowerId]) -> bool {
+        let needs_seeds: Vec<FollowerId> =
+            differing.iter().copied().filter(|id| self.lacks_seed(*id)).collect();
+        let seeds: Vec<Node> = self.ready_members().map(|(id, _)| Node::Member(id)).collect();
+        let needs_slots = self.fleet.config.member_slots < self.fleet.followers.len()
+            && differing.iter().any(|id| self.is_refused_as_full(*id));
+        let reset = differing.iter().find_map(|id| self.required_reset(*id));
+        for id in &needs_seeds {
+            self.inject_follower_fault(*id, &FollowerFault::ChangeSeeds(seeds.clone()));
+        }
+        if needs_slots {
+            self.trace.log(self.now, || "the members get more slots".to_owned());
+            self.fleet.config.member_slots = self.fleet.followers.len();
+            for id in self.fleet.upstreams.keys().copied().collect::<Vec<_>>() {
+                self.drop_upstream(id, /* power_loss */ false);
+            }
+        }
+        if let Some((host, replaces)) = reset {
+            self.reset_followers(host, replaces);
+        }
+        !needs_seeds.is_empty() || needs_slots || reset.is_some()
+    }
+
+    /// Returns whether none of a follower's seeds is a ready member that it could follow.
+    fn lacks_seed(&self, id: FollowerId) -> bool {
+        let Some(host) = self.fleet.followers.get(&id) else { return false };
+        let cluster = self.follower(id).and_then(Follower::served).map(|served| served.lineage.cluster);
+        let cluster =
+            cluster.filter(|cluster| self.ready_members().any(|(_, member)| member.cluster == *cluster));
+        !self.ready_members().any(|(id, member)| {
+            host.settings.seeds.contains(&Node::Member(id))
+                && cluster.is_none_or(|cluster| member.cluster == cluster)
+        })
+    }
+
+    fn is_refused_as_full(&self, id: FollowerId) -> bool {
+        let failures = self.follower(id).map(|follower| follower.status().failures).unwrap_or_default();
+        failures.iter().any(|failure| failure.kind == FailureKind::Refused(Refusal::Full))
+    }
+
+    /// If only a reset can make a follower equal to the members, returns the member at which to run it and the
+    /// cluster that it replaces.
+    fn required_reset(&self, id: FollowerId) -> Option<(HostId, Option<ClusterId>)> {
+        let follower = self.follower(id)?;
+        let (served, (_, bounds)) = (follower.served()?, follower.status().replica?);
+        let Some((host, member)) =
+            self.ready_members().find(|(_, member)| member.cluster == served.lineage.cluster)
+        else {
+            let seeds = &self.fleet.followers.get(&id)?.settings.seeds;
+            let (host, _) = self.ready_members().find(|(id, _)| seeds.contains(&Node::Member(*id)))?;
+            return Some((host, Some(served.lineage.cluster)));
+        };
+        let lineage = Lineage::of_member(member.cluster, member.store.get(&reset_key()).ok()?.as_ref());
+        if lineage.succeeds(&served.lineage) {
+            return None;
+        }
+        let member_bounds = Bounds::from(member.store.gc_bounds());
+        // A lost write remains on a follower until the watermark passes it, which may take arbitrarily long.
+        let rows = served.store.read_range(None, 0, u64::MAX, usize::MAX, usize::MAX).ok()?.rows;
+        let has_lost_write = rows.iter().any(|(key, stored)| {
+            let context = stored.entry.context();
+            let mut seen = member.store.get(key).ok().flatten().unwrap_or_default();
+            seen.raise_floor(member_bounds.watermark);
+            let mut writes = self.ledger.writes_for_key(member.cluster, key);
+            !seen.context().includes(context)
+                && writes.next().is_some_and(|(_, write)| self.is_key_in_doubt(write))
+        });
+        (lineage != served.lineage || !member_bounds.includes(bounds) || has_lost_write)
+            .then_some((host, None))
+    }
+}
