@@ -330,7 +330,10 @@ impl fmt::Display for Refusal {
                 "belongs to another cluster; correct --follow, or run `mangrove followers reset --replaces \
                  CLUSTER` at that cluster to replace this follower's data"
             }
-            Self::Generation => "has an older generation than this follower",
+            Self::Generation => {
+                "has an older generation than this follower; if the cluster has lost its last reset, run \
+                 `mangrove followers reset` again, and if that does not help, erase this follower's data"
+            }
             Self::Watermark => {
                 "has a lower watermark than this follower; if the cluster was restored from a backup, run \
                  `mangrove followers reset`"

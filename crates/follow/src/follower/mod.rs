@@ -323,12 +323,15 @@ impl Follower {
     fn prepare_replica(&mut self, welcome: &Welcome, disk: &mut dyn Disk) -> Result<(), FailureKind> {
         let rules = self.config.rules;
         if let Some(target) = self.target().filter(|target| target.meta.lineage == welcome.lineage) {
-            if target.meta.digest_key != welcome.digest_key {
-                return Err(FailureKind::Refused(Refusal::Cluster));
-            }
-            let is_older =
-                !welcome.bounds.includes(target.meta.bounds) && rules.is_enabled(Rule::RejectOlderRounds);
-            return if is_older { Err(FailureKind::Refused(Refusal::Watermark)) } else { Ok(()) };
+            return target.check_upstream(welcome);
+        }
+        // The cluster may have lost the reset for which the staged replica is being filled.
+        if let Some(replica) = self.replica.as_ref().filter(|replica| replica.meta.lineage == welcome.lineage)
+            && self.search.confirmed_lineage == Some(welcome.lineage)
+        {
+            replica.check_upstream(welcome)?;
+            self.staged = None;
+            return Ok(());
         }
         let served_lineage = self.served().map(|served| served.lineage);
         if rules.is_enabled(Rule::ResetNeedsSeed) {

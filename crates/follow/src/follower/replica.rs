@@ -11,7 +11,7 @@ use storage::{GcBounds, Store};
 use super::failure::FailureKind;
 use super::reconcile::Reconciler;
 use crate::codec::{self, FrameError};
-use crate::frames::{Bounds, to_millis};
+use crate::frames::{Bounds, Refusal, Welcome, to_millis};
 use crate::lineage::Lineage;
 use crate::rules::{Rule, Rules};
 
@@ -178,6 +178,16 @@ impl Replica {
             requires_token: self.meta.requires_token,
             fresh_as_of_ms: self.fresh_as_of_ms,
         }
+    }
+
+    /// Checks that an upstream of the same lineage can continue this replica.
+    pub fn check_upstream(&self, welcome: &Welcome) -> Result<(), FailureKind> {
+        if self.meta.digest_key != welcome.digest_key {
+            return Err(FailureKind::Refused(Refusal::Cluster));
+        }
+        let is_older =
+            !welcome.bounds.includes(self.meta.bounds) && self.rules.is_enabled(Rule::RejectOlderRounds);
+        if is_older { Err(FailureKind::Refused(Refusal::Watermark)) } else { Ok(()) }
     }
 
     /// Records the bounds of a round or a frame. They are saved before the next change to the store.
