@@ -79,7 +79,10 @@ impl Plan {
     pub fn random(seed: u64, options: PlanOptions) -> Self {
         let rng_source = RngSource::new(seed);
         let mut rng = rng_source.derive("plan", [0, 0]);
-        let host_count = *[2, 3, 3, 3, 3, 4, 5].choose(&mut rng).unwrap_or(&3);
+        // The members cause most of the cost of a run, so runs with followers have fewer of them.
+        let host_counts: &[u16] =
+            if options.followers > 0 { &[1, 1, 2, 2, 2, 3, 3, 3, 3, 4] } else { &[2, 3, 3, 3, 3, 4, 5] };
+        let host_count = *host_counts.choose(&mut rng).unwrap_or(&3);
         // The garbage collector advances in steps of ten seconds, so only long runs exercise it.
         let is_long_run = options.gc_enabled && rng.random_ratio(1, 2);
         let end = Duration::from_secs(if is_long_run {

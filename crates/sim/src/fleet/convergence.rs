@@ -2,6 +2,7 @@
 //!
 //! The simulator acts as an operator where the design needs one. It adds seeds if none of a follower's seeds
 //! serves, adds slots if a member is full, and resets the followers if the members have gone back in time.
+//! It wipes a follower whose generation came from a wrong clock and was lost, because no reset can exceed it.
 
 use std::time::Duration;
 
@@ -72,6 +73,11 @@ impl World {
         let needs_slots = self.fleet.config.member_slots < self.fleet.followers.len()
             && differing.iter().any(|id| self.is_refused_as_full(*id));
         let reset = differing.iter().find_map(|id| self.required_reset(*id));
+        let needs_wipe: Vec<FollowerId> =
+            differing.iter().copied().filter(|id| self.has_future_generation(*id)).collect();
+        for id in &needs_wipe {
+            self.inject_follower_fault(*id, &FollowerFault::Wipe(Duration::ZERO));
+        }
         for id in &needs_seeds {
             self.inject_follower_fault(*id, &FollowerFault::ChangeSeeds(seeds.clone()));
         }
@@ -85,7 +91,7 @@ impl World {
         if let Some((host, replaces)) = reset {
             self.reset_followers(host, replaces);
         }
-        !needs_seeds.is_empty() || needs_slots || reset.is_some()
+        !needs_seeds.is_empty() || !needs_wipe.is_empty() || needs_slots || reset.is_some()
     }
 
     /// Returns whether none of a follower's seeds is a ready member that it could follow.
@@ -98,6 +104,20 @@ impl World {
             host.settings.seeds.contains(&Node::Member(id))
                 && cluster.is_none_or(|cluster| member.cluster == cluster)
         })
+    }
+
+    /// Returns whether a follower has a generation that the members lack, and that is ahead of a member's clock.
+    fn has_future_generation(&self, id: FollowerId) -> bool {
+        let Some(served) = self.follower(id).and_then(Follower::served) else { return false };
+        self.ready_members().filter(|(_, member)| member.cluster == served.lineage.cluster).any(
+            |(id, member)| {
+                let next_timestamp = self
+                    .hosts
+                    .get(&id)
+                    .and_then(|host| member.clock.peek_next(host.wall_clock.unix_ms(self.now)));
+                lineage_of(member) != served.lineage && next_timestamp < Some(served.lineage.generation)
+            },
+        )
     }
 
     fn is_refused_as_full(&self, id: FollowerId) -> bool {
@@ -117,11 +137,15 @@ impl World {
             let (host, _) = self.ready_members().find(|(id, _)| seeds.contains(&Node::Member(*id)))?;
             return Some((host, Some(served.lineage.cluster)));
         };
-        let lineage = Lineage::of_member(member.cluster, member.store.get(&reset_key()).ok()?.as_ref());
+        let lineage = lineage_of(member);
         if lineage.succeeds(&served.lineage) {
             return None;
         }
-        let member_bounds = Bounds::from(member.store.gc_bounds());
+        // The follower's upstream may have advanced its bounds a moment before the other members.
+        let peers = self.ready_members().filter(|(_, peer)| peer.cluster == member.cluster);
+        let member_bounds = peers
+            .map(|(_, peer)| Bounds::from(peer.core.meta().stability.gc_bounds()))
+            .reduce(Bounds::union)?;
         // A lost write remains on a follower until the watermark passes it, which may take arbitrarily long.
         let rows = served.store.read_range(None, 0, u64::MAX, usize::MAX, usize::MAX).ok()?.rows;
         let has_lost_write = rows.iter().any(|(key, stored)| {
@@ -135,4 +159,8 @@ impl World {
         (lineage != served.lineage || !member_bounds.includes(bounds) || has_lost_write)
             .then_some((host, None))
     }
+}
+
+fn lineage_of(member: &Member) -> Lineage {
+    Lineage::of_member(member.cluster, member.store.get(&reset_key()).ok().flatten().as_ref())
 }

@@ -37,6 +37,9 @@ pub(crate) fn add_fleet(plan: &mut Plan, options: PlanOptions) {
         op.key_number <= KEY_NUMBER_MAX
             && !matches!(op.kind, OpKind::PutLarge(_, bytes) if bytes > VALUE_BYTES_MAX)
     });
+    // With fewer requests, a key stays deleted for long enough that its tombstone is purged.
+    let request_share = *[0.1, 0.3, 1.0].choose(rng).unwrap_or(&0.3);
+    plan.ops.retain(|_| rng.random_bool(request_share));
     plan.config.fleet = FleetConfig {
         member_slots: *[1, 2, 16].choose(rng).unwrap_or(&2),
         rules: options.follower_rules,

@@ -136,3 +136,28 @@ fn revoked_token(world: &mut World) -> Result<(), Violation> {
     world.inject_at(LEAF, FollowerFault::RevokeToken(secs(90)));
     world.run_for(secs(90))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fault::Fault;
+
+    /// The member is restored from a backup that predates a reset, while the follower is filling its second store.
+    #[test]
+    fn follower_returns_to_its_generation_if_the_reset_is_lost() -> Result<(), Violation> {
+        let mut config = SimConfig::default();
+        super::super::without_gc(&mut config);
+        let world = &mut World::new(&config);
+        world.start_cluster(1)?;
+        world.add_leaf()?;
+        world.inject(&Fault::BackUp { host: h(1) });
+        world.reset_followers(h(1), None);
+        world.step_until("the leaf starts its reset", |world| {
+            world.follower(LEAF).is_some_and(|leaf| leaf.status().is_resetting)
+        })?;
+        world.inject(&Fault::Restore { host: h(1), downtime: secs(1) });
+        world.wait_until_serving(&[h(1)])?;
+        world.put_acked(h(1), KEY, "first", None)?;
+        world.wait_until("the leaf has the write", |world| world.values_at_leaf() == Some(1))
+    }
+}

@@ -193,6 +193,12 @@ fn delete_overtakes_value(world: &mut World) -> Result<(), Violation> {
     world.wait_until_equal(LEAF)
 }
 
+/// The connections are reset too, because they would deliver their frames after the partition.
+fn isolate_third_member(world: &mut World, duration: Duration) {
+    world.inject(&partition(&[3], duration));
+    [1, 2].into_iter().for_each(|other| world.inject(&Fault::ResetConnections { a: h(3), b: h(other) }));
+}
+
 fn lost_overwrite(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     // The sibling keeps the follower's entry from becoming a tombstone, which garbage collection would remove.
@@ -203,7 +209,7 @@ fn lost_overwrite(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), KEY, "sibling", first.as_ref())?;
     world.wait_for_watermark_past_last_write(h(1))?;
     world.add_filled_follower(LEAF, FollowerSettings::leaf(vec![Node::Member(h(3))]))?;
-    world.inject(&partition(&[3], secs(2)));
+    isolate_third_member(world, secs(2));
     world.put_acked(h(3), KEY, "lost", hidden.as_ref())?;
     world.run_for(secs(1))?;
     world.inject(&Fault::LoseEngine { host: h(3), downtime: secs(2) });
@@ -213,7 +219,7 @@ fn lost_overwrite(world: &mut World) -> Result<(), Violation> {
 
 fn sibling_of_purged_delete(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
-    world.inject(&partition(&[3], secs(3)));
+    isolate_third_member(world, secs(3));
     world.put_acked(h(1), KEY, "deleted", None)?;
     world.add_leaf()?;
     world.inject(&Fault::ClockJump { host: h(3), delta_ms: 3_600_000 });
