@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api::FollowRight;
+use api::{FollowRight, FollowersView};
 use model::{Key, prefix_to_percent};
 use thiserror::Error;
 
@@ -10,6 +10,9 @@ use crate::{ClusterView, Readiness, ServiceError, Warning};
 
 /// The text that non-admins see in place of details that could reveal keys or member names.
 pub const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
+
+/// The text that non-admins see in place of the URLs of a follower's seeds and upstreams.
+pub const REDACTED_URL: &str = "(hidden)";
 
 /// Whether the clients of a node must authenticate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -251,6 +254,18 @@ impl Access {
         }
         view
     }
+
+    pub(crate) fn redact_followers_view(&self, mut view: FollowersView) -> FollowersView {
+        let Some(follower) = view.follower.as_mut().filter(|_| !self.is_admin()) else { return view };
+        for url in follower.seeds.iter_mut().chain(&mut follower.upstream).chain(&mut follower.member) {
+            REDACTED_URL.clone_into(url);
+        }
+        for failure in &mut follower.failures {
+            REDACTED_URL.clone_into(&mut failure.url);
+            self.redact(&mut failure.detail);
+        }
+        view
+    }
 }
 
 #[cfg(test)]
@@ -259,7 +274,7 @@ mod tests {
 
     fn access_with_prefixes(read: &[&str], write: &[&str]) -> Access {
         let to_bytes = |prefixes: &[&str]| prefixes.iter().map(|prefix| prefix.as_bytes().to_vec()).collect();
-        let rights = Rights { read: to_bytes(read), write: to_bytes(write), admin: false };
+        let rights = Rights { read: to_bytes(read), write: to_bytes(write), ..Rights::default() };
         Access::authenticated(Identity { name: "web".into(), rights }, "secret")
     }
 

@@ -3,18 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{Drills, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs, TreeRange};
+use api::{
+    Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs,
+    TreeRange,
+};
 use futures_util::StreamExt;
-use model::{Key, SpanRef, TraceParent};
+use model::{ClusterId, Key, SpanRef, TraceParent};
 
 use crate::Permission::{Read, Write};
 use crate::{
     Access, AccessError, AccessPolicy, AccessToken, AccessTokenRequest, BatchOperation, BatchOutcomes,
     BatchRequest, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
-    EvictionView, ExportStream, GetResponse, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder,
-    NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness, SampleView, Service,
-    ServiceError, TracedRequest, TreeComparison, TreePath, WatchRequest, check_access_token_name,
-    check_prefix_count, check_timeout,
+    EvictionView, ExportStream, FollowerAcceptor, Forwarder, GetResponse, ImportRequest, Limits, ListPage,
+    ListRequest, MetricsEncoder, NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness,
+    SampleView, Service, ServiceError, TracedRequest, TreeComparison, TreePath, WatchRequest,
+    check_access_token_name, check_follow_right, check_prefix_count, check_timeout,
 };
 
 /// How often a stream checks that its access token is still valid.
@@ -206,6 +209,7 @@ impl<S: Service> ServiceHandle<S> {
         check_access_token_name(&request.name)?;
         check_prefix_count("read", request.rights.read.len())?;
         check_prefix_count("write", request.rights.write.len())?;
+        check_follow_right(&request.rights)?;
         self.service.create_access_token(request).await
     }
 
@@ -279,6 +283,41 @@ impl<S: Service> ServiceHandle<S> {
     pub fn isolate(&self, access: &Access, duration: Duration) -> Result<Drills, ServiceError> {
         access.check_admin()?;
         self.service.isolate(duration)
+    }
+}
+
+/// The methods of [`crate::FollowerService`].
+impl<S: Service> ServiceHandle<S> {
+    /// The node checks the token itself, whatever the access policy is. Errors are redacted as for a client
+    /// without a token.
+    pub async fn admit_follower(&self, access_token: Option<&str>) -> Result<FollowerAcceptor, ServiceError> {
+        let result = self.service.admit_follower(access_token.map(str::to_owned)).await;
+        result.map_err(|error| self.unauthenticated_access().redact_error(error))
+    }
+
+    /// Any valid access token may read the view, but only admins see URLs and the details of failures.
+    pub fn followers_view(&self, access: &Access) -> Result<FollowersView, AccessError> {
+        access.check_authenticated()?;
+        Ok(access.redact_followers_view(self.service.followers_view()))
+    }
+
+    pub async fn reset_followers(
+        &self,
+        access: &Access,
+        replaces: Option<ClusterId>,
+    ) -> Result<FollowersReset, ServiceError> {
+        access.check_admin()?;
+        self.service.reset_followers(replaces).await
+    }
+
+    /// Needs no permission, because the forwarder adds no credentials. The member that receives a request
+    /// checks the client's own access token.
+    pub fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
+        self.service.forwarder()
+    }
+
+    pub fn is_follower(&self) -> bool {
+        self.forwarder().is_some()
     }
 }
 

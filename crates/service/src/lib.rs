@@ -1,9 +1,9 @@
 //! The interface between a node and its front ends, such as the HTTP API.
 //!
-//! The node implements [`DataService`], [`AdminService`], [`FollowerService`] and [`TelemetryService`], which do not check
-//! permissions. A front end never sees that implementation. It receives a [`ServiceHandle`], whose methods
-//! check the client's [`Access`] (its permissions) before they call the node. Only the handle can create an
-//! `Access`.
+//! The node implements [`DataService`], [`AdminService`], [`FollowerService`] and [`TelemetryService`], which
+//! do not check permissions. A front end never sees that implementation. It receives a [`ServiceHandle`],
+//! whose methods check the client's [`Access`] (its permissions) before they call the node. Only the handle
+//! can create an `Access`.
 //!
 //! A front end parses requests and maps errors to its protocol. The node assigns write IDs, applies the
 //! delimiter of a list request, evaluates preconditions and enforces limits. A front end therefore needs to

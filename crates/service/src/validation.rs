@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::{ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, TIMEOUT_MAX, TIMEOUT_MIN};
+use crate::{ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, Rights, TIMEOUT_MAX, TIMEOUT_MIN};
 
 /// The reason why a request is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -18,6 +18,9 @@ pub enum ValidationError {
         /// The field of [`crate::Rights`] that is too long: `read` or `write`.
         field: &'static str,
     },
+    /// A new access token has the right to follow, and also write or admin rights.
+    #[error("the right to follow excludes write and admin rights")]
+    FollowWithWriteRights,
     /// The timeout is below [`TIMEOUT_MIN`] or above [`TIMEOUT_MAX`].
     #[error("invalid timeout")]
     InvalidTimeout,
@@ -36,6 +39,13 @@ pub fn check_access_token_name(name: &str) -> Result<(), ValidationError> {
 /// Checks the number of prefixes in the `read` or `write` field of a new access token.
 pub fn check_prefix_count(field: &'static str, count: usize) -> Result<(), ValidationError> {
     if count <= ACCESS_TOKEN_PREFIXES_MAX { Ok(()) } else { Err(ValidationError::TooManyPrefixes { field }) }
+}
+
+/// Checks that a token with the right to follow cannot write. A follower receives the digest key, with which
+/// a writer could forge context tokens.
+pub fn check_follow_right(rights: &Rights) -> Result<(), ValidationError> {
+    let can_write = rights.admin || !rights.write.is_empty();
+    if rights.follow.is_some() && can_write { Err(ValidationError::FollowWithWriteRights) } else { Ok(()) }
 }
 
 /// Checks the timeout of a read or write that waits for other members. `None` selects the default.

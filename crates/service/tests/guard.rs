@@ -266,7 +266,7 @@ async fn invalid_access_token_requests_do_not_reach_the_node() {
         ("new", 0, 17, Some(TooManyPrefixes { field: "write" })),
     ] {
         let prefixes = |count: usize| vec![b"app/".to_vec(); count];
-        let rights = Rights { read: prefixes(read_count), write: prefixes(write_count), admin: false };
+        let rights = Rights { read: prefixes(read_count), write: prefixes(write_count), ..Rights::default() };
         let request = AccessTokenRequest { name: name.into(), rights, ttl: None };
         let calls_before = fake.call_count.load(SeqCst);
         let error = handle.create_access_token(&root, request).await.err();
