@@ -38,6 +38,8 @@ pub(crate) enum AuthRequirement {
     Probe,
     /// No access token, because this route is where users submit one. It has a separate concurrency limit.
     SignIn,
+    /// The token of a follower, which the service checks when the handler asks it to admit the follower.
+    Follower,
     /// Any valid access token.
     AnyAccessToken,
     /// An access token that covers the keys in the request.
@@ -74,9 +76,12 @@ pub(crate) fn redact_problem(mut problem: Problem, is_admin: bool) -> Problem {
 
 /// Returns the access token from the `Authorization` header or, if there is no such header, from the cookie.
 pub(crate) fn extract_access_token(parts: &Parts, https: bool) -> Result<Option<&str>, Problem> {
-    let Some(header) = parts.headers.get(header::AUTHORIZATION) else {
-        return Ok(find_cookie(&parts.headers, cookie_name(https)));
-    };
+    Ok(bearer_token(&parts.headers)?.or_else(|| find_cookie(&parts.headers, cookie_name(https))))
+}
+
+/// Returns the access token from the `Authorization` header, or `None` if there is no such header.
+pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
+    let Some(header) = headers.get(header::AUTHORIZATION) else { return Ok(None) };
     let text = header.to_str().unwrap_or_default();
     match text.split_once(' ') {
         Some((scheme, access_token)) if scheme.eq_ignore_ascii_case("bearer") => {

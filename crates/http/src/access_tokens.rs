@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
-use api::TokensView;
+use api::FollowRight;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 use model::prefix_from_percent;
-use service::{AccessTokenRequest, Rights, Service, check_access_token_name, check_prefix_count};
+use serde::Serialize;
+use service::{
+    AccessToken, AccessTokenRequest, Rights, Service, check_access_token_name, check_prefix_count,
+};
 
 use crate::app::{App, json_response};
 use crate::body::{JsonBody, JsonFields, bad_field};
@@ -17,13 +20,22 @@ use crate::options::parse_duration;
 use crate::problem::{Problem, bad_ttl};
 use crate::target::NoQuery;
 
+/// The fields of a request to create an access token.
+const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "ttl"];
+
+/// [`api::TokensView`], with each token's right to follow.
+#[derive(Serialize)]
+struct TokenList {
+    tokens: Vec<AccessToken>,
+}
+
 /// Lists the valid access tokens.
 pub(crate) async fn list<S: Service>(
     _: MayManageAccessTokens,
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&TokensView { tokens: app.service.list_access_tokens(&access).await? })
+    json_response(&TokenList { tokens: app.service.list_access_tokens(&access).await? })
 }
 
 /// Creates an access token.
@@ -33,7 +45,7 @@ pub(crate) async fn create<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
-    let fields = JsonFields::parse(&body, &["name", "read", "write", "admin", "ttl"])?;
+    let fields = JsonFields::parse(&body, FIELDS)?;
     let mut response =
         json_response(&app.service.create_access_token(&access, parse_request(fields)?).await?)?;
     *response.status_mut() = StatusCode::CREATED;
@@ -76,10 +88,22 @@ fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> 
         read: parse_prefixes(&mut fields, "read")?,
         write: parse_prefixes(&mut fields, "write")?,
         admin: fields.take_bool("admin")?,
+        follow: parse_follow_right(&mut fields)?,
     };
     let ttl = fields.take_optional_string("ttl")?.map(|text| parse_duration(&text)).transpose();
     let ttl = ttl.map_err(|error| bad_ttl(&error.to_string()))?;
     Ok(AccessTokenRequest { name, rights, ttl })
+}
+
+fn parse_follow_right(fields: &mut JsonFields) -> Result<Option<FollowRight>, Problem> {
+    match fields.take_optional_string("follow")?.as_deref() {
+        None => Ok(None),
+        Some("leaf") => Ok(Some(FollowRight::Leaf)),
+        Some("relay") => Ok(Some(FollowRight::Relay)),
+        Some(_) => {
+            Err(bad_field("'follow' must be \"leaf\" or \"relay\". Send one of them, or omit it.".to_owned()))
+        }
+    }
 }
 
 fn parse_prefixes(fields: &mut JsonFields, name: &'static str) -> Result<Vec<Vec<u8>>, Problem> {
@@ -167,20 +191,21 @@ pub(crate) mod spec {
 mod tests {
     use std::time::Duration;
 
-    use service::{AccessToken, NewAccessToken, UnixMillis};
+    use api::{AccessToken, NewAccessToken};
+    use service::UnixMillis;
 
     use super::*;
     use crate::problem::ProblemKind;
 
     fn parse(body: &str) -> Result<AccessTokenRequest, Problem> {
-        parse_request(JsonFields::parse(body.as_bytes(), &["name", "read", "write", "admin", "ttl"]).unwrap())
+        parse_request(JsonFields::parse(body.as_bytes(), FIELDS).unwrap())
     }
 
     #[test]
     fn parses_and_validates_access_token_request() {
         let request = parse(r#"{"name":"web","read":["","a%2F"],"write":["app/"],"ttl":"90d"}"#).unwrap();
         let rights =
-            Rights { read: vec![vec![], b"a/".to_vec()], write: vec![b"app/".to_vec()], admin: false };
+            Rights { read: vec![vec![], b"a/".to_vec()], write: vec![b"app/".to_vec()], ..Rights::default() };
         let ttl = Some(Duration::from_secs(90 * 24 * 3600));
         assert_eq!(request, AccessTokenRequest { name: "web".into(), rights, ttl });
         for (body, kind) in [
@@ -190,6 +215,8 @@ mod tests {
             (r#"{"name":"..","admin":true}"#, ProblemKind::BadField),
             (r#"{"name":"a","read":"app/"}"#, ProblemKind::BadField),
             (r#"{"name":"a","read":["%"]}"#, ProblemKind::BadField),
+            (r#"{"name":"a","follow":"member"}"#, ProblemKind::BadField),
+            (r#"{"name":"a","follow":true}"#, ProblemKind::BadField),
             (r#"{"name":"a","admin":true,"ttl":"soon"}"#, ProblemKind::BadTtl),
         ] {
             assert_eq!(parse(body).unwrap_err().kind, kind, "{body}");

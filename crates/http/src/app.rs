@@ -16,6 +16,7 @@ use crate::body::{BodyLimits, RequestBody};
 use crate::budget::{BodyBudget, BudgetReservation};
 use crate::metrics::RequestMetrics;
 use crate::middleware::{AllowedHosts, AuthFailureLog};
+use crate::options::{AS_OF, timestamp_header};
 use crate::problem::{Problem, overloaded};
 use crate::routes::build_routes;
 
@@ -105,7 +106,7 @@ pub fn router<S: Service>(service: ServiceHandle<S>, mut options: RouterOptions)
 impl<S: Service> App<S> {
     /// Authenticates the request and checks that the client meets the route's requirement.
     pub async fn authorize(&self, required: AuthRequirement, parts: &Parts) -> Result<Access, Problem> {
-        if !self.service.requires_access_token() {
+        if !self.service.requires_access_token() || required == AuthRequirement::Follower {
             return Ok(self.service.unauthenticated_access());
         }
         match (required, self.authenticate(parts).await) {
@@ -152,6 +153,17 @@ impl<S: Service> App<S> {
         Ok((bytes, reservation))
     }
 
+    /// Samples the time for `Mangrove-As-Of`. Call this before the read, because a later time could cover a
+    /// write that the read missed.
+    pub fn as_of(&self) -> AsOf {
+        AsOf(timestamp_header(self.service.majority_sync_time_ms()))
+    }
+
+    /// Like `as_of`, but only on a follower. A member sends the header only for the read of a single key.
+    pub fn follower_as_of(&self) -> AsOf {
+        if self.service.is_follower() { self.as_of() } else { AsOf(None) }
+    }
+
     /// Returns the number of request permits in use, and the total number of permits.
     pub fn permit_usage(&self) -> (usize, usize) {
         (self.options.requests_max - self.request_permits.available_permits(), self.options.requests_max)
@@ -160,6 +172,19 @@ impl<S: Service> App<S> {
     /// Acquires a permit for one streamed listing.
     pub fn try_acquire_stream_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
         Arc::clone(&self.stream_permits).try_acquire_owned().map_err(|_| overloaded())
+    }
+}
+
+/// The value of `Mangrove-As-Of`, if it is known. The response reflects every write that a majority of the
+/// members had at that time.
+pub(crate) struct AsOf(pub Option<HeaderValue>);
+
+impl AsOf {
+    pub fn add_to(self, mut response: Response) -> Response {
+        if let Some(time) = self.0 {
+            response.headers_mut().insert(AS_OF, time);
+        }
+        response
     }
 }
 

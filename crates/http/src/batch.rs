@@ -29,6 +29,7 @@ use crate::access::redact_problem;
 use crate::app::{App, json_response};
 use crate::body::{BodyGuard, BodyLimits, strip_bom};
 use crate::budget::reserve_response_memory;
+use crate::forward::Forwarding;
 use crate::list::{NDJSON, append_json_line, is_ndjson, to_content};
 use crate::middleware::AdmittedRequest;
 use crate::options::{self, CONTEXT, COPIES, SIBLINGS, parse_duration, parse_replica_count, parse_timeout};
@@ -53,22 +54,66 @@ pub(crate) async fn run_batch<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     access.check_has_any_key_permission()?;
-    let mut query = Query::parse(request.uri().query(), &["w", "timeout"])?;
+    let (parts, _) = request.into_parts();
+    let mut query = Query::parse(parts.uri.query(), &["w", "timeout"])?;
     // `w` is the number of members that must store each write before it is acknowledged.
     let (write_replicas, timeout) = (parse_replica_count(&mut query, "w")?, parse_timeout(&mut query)?);
-    let trace_span = options::sampled_span(request.headers());
-    let format = batch_format(request.headers())?;
+    let trace_span = options::sampled_span(&parts.headers);
+    let format = batch_format(&parts.headers)?;
     let limits = BodyLimits { bytes_max: BATCH_BYTES_MAX, ..app.body_limits };
     let (bytes, _reservation) = app.read_body(&mut body, &limits).await.map_err(reword_too_large_error)?;
     let (operation_metas, operations) = parse_batch(&bytes, format)?;
-    drop(bytes);
-    let outcomes = app
-        .service
-        .batch(&access, BatchRequest { operations, w: write_replicas, timeout, trace: trace_span })
-        .await?;
-    build_response(&operation_metas, outcomes, format, &access, |response| {
-        reserve_response_memory(response, body.client_ip, &app.response_budget)
+    // A member frees the body here. A follower may have to forward it.
+    let forwarding = Forwarding::new(&app, &parts).zip(Some(bytes));
+    let client_ip = body.client_ip;
+    let charge_budget = |response| reserve_response_memory(response, client_ip, &app.response_budget);
+    let as_of = app.follower_as_of();
+    let request = BatchRequest { operations, w: write_replicas, timeout, trace: trace_span };
+    match (app.service.batch(&access, request).await, forwarding) {
+        (Err(ServiceError::MemberRequired { .. }), Some((forwarding, bytes))) => {
+            forward_batch(forwarding, bytes, format, charge_budget).await
+        }
+        (outcomes, _) => {
+            Ok(as_of.add_to(build_response(&operation_metas, outcomes?, format, &access, charge_budget)?))
+        }
+    }
+}
+
+/// Forwards a whole batch, so that its reads see its writes. As in `build_response`, the successful reads are
+/// replaced with "overloaded" errors if the response does not fit in the memory budget.
+async fn forward_batch<S: Service>(
+    forwarding: Forwarding<'_, S>,
+    body: Bytes,
+    format: BatchFormat,
+    charge_budget: impl FnOnce(Response) -> Result<Response, Problem>,
+) -> Result<Response, Problem> {
+    let response = forwarding.send(body).await?;
+    let Some(results) = decode_results(&response.body, format).filter(|_| response.status == 200) else {
+        return forwarding.relay(response);
+    };
+    forwarding.wait_for_batch(&results).await;
+    charge_budget(forwarding.relay(response)?).or_else(|problem| {
+        let failure = OperationResult::Failed(problem);
+        // Only a successful get has the status 200.
+        let views = results.into_iter().map(|view| match view.status {
+            200 => failure.to_view(&OperationMeta {
+                key: view.key,
+                as_text: false,
+                value_may_be_plain_text: false,
+            }),
+            _ => view,
+        });
+        encode_views(views, format)
     })
+}
+
+fn decode_results(body: &[u8], format: BatchFormat) -> Option<Vec<ResultView>> {
+    match format {
+        BatchFormat::Json => serde_json::from_slice(body).ok().map(|view: ResultsView| view.results),
+        BatchFormat::Ndjson => {
+            serde_json::Deserializer::from_slice(body).into_iter().collect::<Result<_, _>>().ok()
+        }
+    }
 }
 
 /// Parses the operations, along with the metadata needed to build their results.
@@ -177,7 +222,10 @@ fn encode_results(
     results: &[OperationResult],
     format: BatchFormat,
 ) -> Result<Response, Problem> {
-    let views = operation_metas.iter().zip(results).map(|(meta, result)| result.to_view(meta));
+    encode_views(operation_metas.iter().zip(results).map(|(meta, result)| result.to_view(meta)), format)
+}
+
+fn encode_views(views: impl Iterator<Item = ResultView>, format: BatchFormat) -> Result<Response, Problem> {
     if format == BatchFormat::Json {
         return json_response(&ResultsView { results: views.collect() });
     }

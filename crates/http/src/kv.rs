@@ -18,13 +18,15 @@ use axum::response::Response;
 use bytes::Bytes;
 use model::{Key, SiblingSelection};
 use service::{
-    Access, DeleteRequest, GetResponse, Permission, PutRequest, ReadOptions, Service, SiblingData, rfc3339,
+    Access, DeleteRequest, GetResponse, Permission, PutRequest, ReadOptions, Service, ServiceError,
+    SiblingData, rfc3339,
 };
 
 use crate::accept::{self, with_vary_accept};
 use crate::access::AuthRequirement;
-use crate::app::{App, json_response};
+use crate::app::{App, AsOf, json_response};
 use crate::body::{BodyGuard, empty_body_without_length};
+use crate::forward::Forwarding;
 use crate::middleware::AdmittedRequest;
 use crate::options::{
     self, AS_OF, CONTEXT, EXPIRES, SIBLINGS, parse_duration, parse_etags, read_precondition_failed,
@@ -87,7 +89,8 @@ pub(crate) async fn put<S: Service>(
     mut body: BodyGuard,
     request: Request,
 ) -> Result<Response, Problem> {
-    let request_headers = request.headers();
+    let (parts, _) = request.into_parts();
+    let request_headers = &parts.headers;
     // With `add`, the value becomes an additional sibling and replaces nothing.
     let (ttl, add_as_sibling) = (parse_ttl_param(query.take("ttl"))?, query.take_bool("add")?);
     let options = options::parse_write_options(&mut query, request_headers)?;
@@ -100,8 +103,14 @@ pub(crate) async fn put<S: Service>(
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     let (value, _memory_reservation) = app.read_value(&mut body).await?;
+    let forwarding = Forwarding::new(&app, &parts).map(|forwarding| (forwarding, key.clone(), value.clone()));
     let request = PutRequest { key, value, content_type, context, add_as_sibling, ttl, options };
-    let put_response = app.service.put(&access, request).await?;
+    let put_response = match (app.service.put(&access, request).await, forwarding) {
+        (Err(ServiceError::MemberRequired { .. }), Some((forwarding, key, value))) => {
+            return forwarding.forward_key(key, value).await;
+        }
+        (result, _) => result?,
+    };
     let status = if put_response.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
     let mut response = empty_response(status);
     let headers = response.headers_mut();
@@ -125,9 +134,16 @@ pub(crate) async fn delete<S: Service>(
     KeyRequest { access, key, mut query }: KeyRequest,
     request: Request,
 ) -> Result<Response, Problem> {
-    let options = options::parse_write_options(&mut query, request.headers())?;
-    let context = options::parse_context(request.headers())?;
-    let delete_response = app.service.delete(&access, DeleteRequest { key, context, options }).await?;
+    let (parts, _) = request.into_parts();
+    let options = options::parse_write_options(&mut query, &parts.headers)?;
+    let context = options::parse_context(&parts.headers)?;
+    let request = DeleteRequest { key: key.clone(), context, options };
+    let delete_response = match (app.service.delete(&access, request).await, Forwarding::new(&app, &parts)) {
+        (Err(ServiceError::MemberRequired { .. }), Some(forwarding)) => {
+            return forwarding.forward_key(key, Bytes::new()).await;
+        }
+        (result, _) => result?,
+    };
     let mut response = empty_response(StatusCode::NO_CONTENT);
     response.headers_mut().insert(SIBLINGS, HeaderValue::from(delete_response.remaining_sibling_count));
     set_context_header(response.headers_mut(), delete_response.context)?;
@@ -143,7 +159,7 @@ pub(crate) async fn get<S: Service>(
     let (parts, _) = request.into_parts();
     let options = options::parse_read_options(&mut query, &parts.method, &parts.headers)?;
     match watch::parse_long_poll_timeout(query.take("wait"))? {
-        None => get_immediately(&app, &access, key, options, &parts.headers).await,
+        None => get_immediately(&app, &access, key, options, &parts).await,
         Some(wait_timeout) if options.siblings == SiblingSelection::Winner => {
             long_poll(&app, access, key, wait_timeout, options, &parts).await
         }
@@ -156,19 +172,17 @@ async fn get_immediately<S: Service>(
     access: &Access,
     key: Key,
     options: ReadOptions,
-    headers: &HeaderMap,
+    parts: &Parts,
 ) -> Result<Response, Problem> {
-    // The response reflects every write that a majority of members had at the time in `Mangrove-As-Of`. Get
-    // that time before the read, because a later time could cover a write that the read missed.
-    let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
-    match (read_key(app, access, key, options, headers).await, as_of) {
-        (Ok(mut response), Some(as_of)) => {
-            response.headers_mut().insert(AS_OF, as_of);
-            Ok(response)
-        }
+    let as_of = app.as_of();
+    match (read_key(app, access, &key, options, &parts.headers).await, as_of) {
+        (Ok(response), as_of) => Ok(as_of.add_to(response)),
         // A 404 gets the header too, because the absence of a value is just as up to date.
-        (Err(problem), Some(as_of)) if problem.kind == ProblemKind::KeyNotFound => {
+        (Err(problem), AsOf(Some(as_of))) if problem.kind == ProblemKind::KeyNotFound => {
             Err(problem.with_header(AS_OF, as_of))
+        }
+        (Err(problem), _) if problem.kind == ProblemKind::MemberRequired => {
+            Forwarding::new(app, parts).ok_or(problem)?.forward_key(key, Bytes::new()).await
         }
         (result, _) => result,
     }
@@ -177,17 +191,17 @@ async fn get_immediately<S: Service>(
 async fn read_key<S: Service>(
     app: &App<S>,
     access: &Access,
-    key: Key,
+    key: &Key,
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     let if_match = parse_etags(headers, &header::IF_MATCH)?;
     let include_siblings = options.siblings != SiblingSelection::Winner;
     let Some(entry) = app.service.get(access, key.clone(), options).await? else {
-        return Err(key_not_found(&key, "Nothing is stored under"));
+        return Err(key_not_found(key, "Nothing is stored under"));
     };
     let Some(winner) = entry.winner() else {
-        return tombstone_response(&key, entry.context);
+        return tombstone_response(key, entry.context);
     };
     // `If-Match` must list the ETag of every returned sibling. `names` returns whether the header matches an
     // ETag, and its `false` argument rules out weak matches.
@@ -195,7 +209,7 @@ async fn read_key<S: Service>(
         return Err(read_precondition_failed(&winner.etag, entry.sibling_count));
     }
     let mut response = if include_siblings {
-        with_vary_accept(siblings_response(&key, &entry, headers)?)
+        with_vary_accept(siblings_response(key, &entry, headers)?)
     } else {
         value_response(winner, headers)?
     };
@@ -205,7 +219,7 @@ async fn read_key<S: Service>(
 }
 
 /// Handles a GET with `wait`. It responds once the key differs from the client's version, or when the timeout
-/// elapses.
+/// elapses. A follower waits for changes to its own replica, even if it forwards the reads.
 async fn long_poll<S: Service>(
     app: &App<S>,
     mut access: Access,
@@ -214,10 +228,9 @@ async fn long_poll<S: Service>(
     options: ReadOptions,
     parts: &Parts,
 ) -> Result<Response, Problem> {
-    let headers = &parts.headers;
-    let mut poll = LongPoll::start(app, &access, &key, wait_timeout, headers).await?;
+    let mut poll = LongPoll::start(app, &access, &key, wait_timeout, &parts.headers).await?;
     loop {
-        let result = get_immediately(app, &access, key.clone(), options.clone(), headers).await;
+        let result = get_immediately(app, &access, key.clone(), options.clone(), parts).await;
         if poll.should_respond(&result) || !poll.wait_for_change().await {
             return result;
         }

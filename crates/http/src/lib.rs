@@ -5,6 +5,7 @@
 //! request to its handler. Before the handler runs, `middleware` checks the request's size, host name and
 //! access token, and applies the concurrency limit. The main handlers are in `kv` (one key), `list` and
 //! `batch` (many keys), `watch` (change notifications) and `transfer` (export and import).
+//! `followers` accepts the connections of followers, and `forward` sends a follower's writes to a member.
 //!
 //! - **Keys.** A key is the percent-decoded path after `/v1/kv/`. Slashes and plus signs are part of the key.
 //!   In a query string, however, a plus sign means a space, because URL libraries encode spaces that way.
@@ -24,6 +25,8 @@ mod budget;
 mod cluster;
 mod connections;
 mod dashboard;
+mod followers;
+mod forward;
 mod kv;
 mod list;
 mod metrics;

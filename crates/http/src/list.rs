@@ -18,7 +18,8 @@ use futures_util::stream::unfold;
 use model::{KEY_BYTES_MAX, Key};
 use serde::Serialize;
 use service::{
-    Access, ListItem, ListPage, ListRequest, ListRow, Permission, Service, ServiceHandle, rfc3339,
+    Access, ListItem, ListPage, ListRequest, ListRow, Permission, Service, ServiceError, ServiceHandle,
+    rfc3339,
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
@@ -26,6 +27,7 @@ use crate::accept::{self, with_vary_accept};
 use crate::access::redact_problem;
 use crate::app::{App, json_response};
 use crate::body::empty_body_without_length;
+use crate::forward::Forwarding;
 use crate::middleware::AdmittedRequest;
 use crate::options::CONTEXT;
 use crate::problem::{Problem, ProblemKind};
@@ -53,7 +55,8 @@ pub(crate) async fn list<S: Service>(
         return kv::get(State(app), key_request, request).await;
     }
     let (parts, _) = request.into_parts();
-    list_range(&app, &parts, &access).await.map(with_vary_accept)
+    let as_of = app.follower_as_of();
+    Ok(as_of.add_to(with_vary_accept(list_range(&app, &parts, &access).await?)))
 }
 
 async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
@@ -185,8 +188,9 @@ pub(crate) async fn delete<S: Service>(
         let key_request = request.extract_parts().await?;
         return kv::delete(State(app), key_request, request).await;
     }
-    reject_single_key_headers(request.headers())?;
-    let mut query = Query::parse(request.uri().query(), &DELETE_PARAMETERS)?;
+    let (parts, _) = request.into_parts();
+    reject_single_key_headers(&parts.headers)?;
+    let mut query = Query::parse(parts.uri.query(), &DELETE_PARAMETERS)?;
     let range = parse_range(&mut query)?;
     access.check_prefix(Permission::Write, &range.prefix)?;
     let limit = parse_limit(query.take("limit"), u64::MAX)?;
@@ -197,12 +201,18 @@ pub(crate) async fn delete<S: Service>(
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     if dry_run {
+        let as_of = app.follower_as_of();
         let matching_count = app.service.count_deletable(&access, range).await?;
         let key_count = limit.map_or(matching_count, |limit| limit.min(matching_count));
-        return json_response(&DeletedView { keys: key_count, dry_run, next: None });
+        return Ok(as_of.add_to(json_response(&DeletedView { keys: key_count, dry_run, next: None })?));
     }
-    let RangeDeleted { keys, next } =
-        app.service.delete_range(&access, range, limit.unwrap_or(u64::MAX)).await?;
+    let result = app.service.delete_range(&access, range.clone(), limit.unwrap_or(u64::MAX)).await;
+    let RangeDeleted { keys, next } = match (result, Forwarding::new(&app, &parts)) {
+        (Err(ServiceError::MemberRequired { .. }), Some(forwarding)) => {
+            return forwarding.forward_range_delete(range).await;
+        }
+        (result, _) => result?,
+    };
     json_response(&DeletedView { keys, dry_run, next })
 }
 

@@ -155,6 +155,12 @@ fn precondition_problem(
     }
 }
 
+/// Returns the items of a header whose value is a comma-separated list.
+pub(crate) fn list_header_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(',')).map(str::trim)
+}
+
 /// `Mangrove-Context`: a context token, in requests and responses.
 pub(crate) const CONTEXT: HeaderName = HeaderName::from_static("mangrove-context");
 /// `Mangrove-Siblings`: the key's number of siblings.
@@ -169,6 +175,9 @@ pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("mangrove-expires
 
 /// `Mangrove-As-Of`: the response reflects every write that a majority of members had at this time.
 pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
+
+/// `Mangrove-Hops`: the number of followers that have forwarded the request.
+pub(crate) const HOPS: HeaderName = HeaderName::from_static("mangrove-hops");
 
 /// `traceparent`: the caller's tracing span, as defined by W3C Trace Context.
 pub(crate) const TRACE_PARENT: HeaderName = HeaderName::from_static("traceparent");

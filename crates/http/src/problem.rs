@@ -152,6 +152,18 @@ impl From<ServiceError> for Problem {
             ServiceError::BadAccessToken { .. }
             | ServiceError::NoSuchAccessToken { .. }
             | ServiceError::AccessTokenExists { .. } => access_token_problem(&error),
+            ServiceError::FollowersDisabled => Problem::new(
+                Kind::FollowersDisabled,
+                "This node accepts no followers. Start a member with --followers-max or a follower with \
+                 --relay, or follow another node.",
+            ),
+            ServiceError::MemberRequired { member } => Problem::new(
+                Kind::MemberRequired,
+                format!(
+                    "This node is a follower, and only a member can do that. Nothing has changed; send the \
+                     request to {member}."
+                ),
+            ),
             ServiceError::AccessDenied(error) => error.into(),
             ServiceError::InvalidRequest(error) => error.into(),
             ServiceError::AdminActionRefused { kind, detail } => Problem::new(kind.into(), detail),
@@ -182,6 +194,11 @@ impl From<ValidationError> for Problem {
                 format!(
                     "'{field}' is limited to {ACCESS_TOKEN_PREFIXES_MAX} key prefixes. Create several tokens."
                 ),
+            ),
+            ValidationError::FollowWithWriteRights => Problem::new(
+                ProblemKind::BadField,
+                "'follow' cannot be combined with 'write' or 'admin', because a follower receives a key \
+                 with which a writer could forge context tokens. Create a separate token for writing.",
             ),
             ValidationError::InvalidTimeout => Problem::new(
                 ProblemKind::BadParameter,
@@ -528,6 +545,9 @@ kinds! {
     /// `--allow-drills`.
     DrillsNotAllowed FORBIDDEN "drills-not-allowed" "Drills are not allowed here" NOT_STORED
         "Start the node with that flag, in a test cluster.";
+    /// A follower tried to connect to a node that accepts no followers.
+    FollowersDisabled FORBIDDEN "followers-disabled" "This node accepts no followers" NOT_STORED
+        "Start a member with `--followers-max` or a follower with `--relay`, or follow another node.";
     /// The key has no value. If a value was deleted, the response has a `Mangrove-Context`.
     KeyNotFound NOT_FOUND "key-not-found" "No value under this key" NOT_STORED
         "Write a value first, if you expect one.";
@@ -558,6 +578,10 @@ kinds! {
     /// This node was removed from the cluster, so it can neither leave nor evict other members.
     NotAMember CONFLICT "not-a-member" "The node is no longer a member" NOT_STORED
         "Send the request to a member.";
+    /// This node is a follower, and the request administers the cluster. Followers do not forward such
+    /// requests.
+    MemberRequired CONFLICT "member-required" "Only a member can do this" NOT_STORED
+        "Send the request to the node named in `detail`.";
     /// The request would remove the last member of the cluster.
     LastMember CONFLICT "last-member" "The last member cannot be removed" NOT_STORED
         "Let another node join first.";
@@ -610,6 +634,10 @@ kinds! {
     /// `/healthz` and `/readyz` accept any name.
     UnknownHost MISDIRECTED_REQUEST "unknown-host" "Unknown host name" NOT_STORED
         "Use the node's IP address, or add the name to `http_names`.";
+    /// A request for `/v1/follow` does not ask for an upgrade to the protocol in the response's `Upgrade`
+    /// header.
+    UpgradeRequired UPGRADE_REQUIRED "upgrade-required" "The connection must be upgraded" NOT_STORED
+        "Connect with `mangrove serve --follow`. Configure any proxy in between to pass upgrades on.";
     /// The headers exceed 32 KiB.
     HeadersTooLarge REQUEST_HEADER_FIELDS_TOO_LARGE "headers-too-large" "The headers are too large" NOT_STORED
         "Send fewer or shorter headers.";
@@ -623,8 +651,12 @@ kinds! {
     /// still accepted.
     DiskNearlyFull INSUFFICIENT_STORAGE "disk-nearly-full" "This node's disk is nearly full" NOT_STORED
         "Write to another node, and free disk space on this one.";
+    /// Four followers have forwarded the request, and it has not reached a member.
+    TooManyHops LOOP_DETECTED "too-many-hops" "The request was forwarded too often" NOT_STORED
+        "Check that the `follow` settings lead to a member, or send the request to a member.";
     /// The node has not joined yet, is behind, leaving or stopping, or was removed. Also returned if the node
-    /// has reached its limit of concurrent exports.
+    /// has reached its limit of concurrent exports, or if a follower is too stale or cannot reach a seed to
+    /// forward the request.
     NotReady SERVICE_UNAVAILABLE "not-ready" "This node is not ready" NOT_STORED
         "Use another node, or try again after `Retry-After`.";
     /// The node's disk or storage engine failed.
@@ -647,10 +679,11 @@ kinds! {
     /// This node does not yet have all writes that the read's `Mangrove-Context` covers.
     ContextNotReplicated SERVICE_UNAVAILABLE "not-seen-yet" "The context token's writes have not arrived yet" NOT_STORED
         "Try again with a longer `timeout`, or use the node that issued the token.";
-    /// A leave or eviction has started but not finished, or an import was only partly stored.
+    /// A leave or eviction has started but not finished, an import was only partly stored, or a follower
+    /// received no response to a request that it forwarded.
     Timeout SERVICE_UNAVAILABLE "timed-out" "The operation timed out" MAYBE_STORED
-        "Check the membership before you try again. An import is safe to repeat, because nothing is stored \
-         twice.";
+        "Check the membership, or read the key, before you try again. An import is safe to repeat, because \
+         nothing is stored twice.";
 }
 
 #[cfg(test)]

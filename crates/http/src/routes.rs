@@ -20,7 +20,9 @@ use crate::metrics::RequestKind;
 use crate::middleware::handle_request;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::has_any_param;
-use crate::{access_tokens, batch, cluster, dashboard, kv, list, metrics, openapi, transfer, tree, watch};
+use crate::{
+    access_tokens, batch, cluster, dashboard, followers, kv, list, metrics, openapi, transfer, tree, watch,
+};
 
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
 /// for metrics, a handler and, optionally, a `Route` builder method.
@@ -72,6 +74,10 @@ routes! {
     // A drill is a simulated network partition. `isolate` starts one by disconnecting this node.
     GET    "/v1/drills"            AnyAccessToken Cluster     cluster::drills::<S>;
     POST   "/v1/drills"            Admin          Cluster     cluster::isolate::<S>;
+    // A follower upgrades its connection at `/v1/follow`.
+    GET    "/v1/follow"            Follower       Cluster     followers::follow::<S>;
+    GET    "/v1/followers"         AnyAccessToken Cluster     followers::followers::<S>;
+    POST   "/v1/followers/reset"   Admin          Cluster     followers::reset::<S>;
     GET    "/v1/tree"              Admin          Cluster     tree::tree::<S>;
     GET    "/v1/tree/"             Admin          Cluster     tree::tree::<S>, undocumented();
     GET    "/v1/tree/{path}"       Admin          Cluster     tree::tree::<S>;

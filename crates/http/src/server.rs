@@ -18,7 +18,6 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::{GracefulConnection, GracefulShutdown, Watcher};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -142,7 +141,6 @@ pub async fn serve(
     options: ServeOptions,
     shutdown: impl Future<Output = ()>,
 ) -> usize {
-    let graceful = GracefulShutdown::new();
     let mut connections = Connections::new(
         options.connections_max,
         options.connections_per_address_max,
@@ -150,8 +148,9 @@ pub async fn serve(
     );
     let rejection_permits = Arc::new(Semaphore::new(CONCURRENT_REJECTIONS_MAX));
     let options = Arc::new(options);
-    // Dropping the sender aborts unfinished TLS handshakes, so that shutdown does not wait for them.
-    let (abort_handshakes_tx, abort_handshakes_rx) = watch::channel(());
+    // A message on this channel starts the shutdown. Each admitted connection holds a receiver until it has
+    // closed or was upgraded. hyper-util's `GracefulShutdown` does not support upgradable HTTP/1 connections.
+    let shutdown_tx = watch::Sender::new(());
     let mut rejection_logged_at: Option<Instant> = None;
     let mut shutdown = pin!(shutdown);
     loop {
@@ -186,27 +185,23 @@ pub async fn serve(
                 Arc::clone(&rejection_permits).try_acquire_owned().ok().filter(|_| options.tls.is_none())
             {
                 // The connection is served as usual, and `check_connection_limit` rejects its request.
-                let send_rejection = timeout(REJECTION_TIMEOUT, serve_http(socket, context, &options));
+                let connection = serve_http(socket, context, &options, std::future::pending());
+                let send_rejection = timeout(REJECTION_TIMEOUT, connection);
                 // The task holds the permit until the response has been sent or has timed out.
                 connections.spawn_rejected(async move { drop((send_rejection.await, rejection_permit)) });
             }
             continue;
         };
-        let connection = serve_connection(
-            socket,
-            context,
-            Arc::clone(&options),
-            graceful.watcher(),
-            abort_handshakes_rx.clone(),
-        );
+        let connection = serve_connection(socket, context, Arc::clone(&options), shutdown_tx.subscribe());
         connections.spawn(address.ip(), address_permit, activity, async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, caller = %address, "connection ended");
             }
         });
     }
-    drop((listener, abort_handshakes_tx));
-    if tokio::time::timeout(options.drain_timeout, graceful.shutdown()).await.is_ok() {
+    drop(listener);
+    shutdown_tx.send_replace(());
+    if tokio::time::timeout(options.drain_timeout, shutdown_tx.closed()).await.is_ok() {
         return 0;
     }
     connections.close_all()
@@ -220,23 +215,25 @@ async fn back_off_after_accept_error(error: &io::Error) {
     }
 }
 
-/// Serves one connection until it closes.
+/// Serves one connection until it closes or is upgraded. An upgraded connection belongs to the service, so it
+/// no longer counts towards the connection limits and does not delay the shutdown.
 async fn serve_connection(
     stream: ClientSocket,
     context: ConnectionContext,
     options: Arc<ServeOptions>,
-    watcher: Watcher,
-    mut abort_handshakes_rx: watch::Receiver<()>,
+    mut shutdown_rx: watch::Receiver<()>,
 ) -> io::Result<()> {
+    let mut shutdown = pin!(async { drop(shutdown_rx.changed().await) });
     let Some(tls) = options.tls.clone() else {
-        return watcher.watch(serve_http(stream, context, &options)).await.map_err(io::Error::other);
+        return serve_http(stream, context, &options, shutdown).await.map_err(io::Error::other);
     };
     let tls_stream = tokio::select! {
         tls_stream = timeout(TLS_HANDSHAKE_TIMEOUT, accept_tls(stream, tls)) => tls_stream??,
-        _ = abort_handshakes_rx.changed() => None,
+        // The shutdown does not wait for unfinished handshakes.
+        () = &mut shutdown => None,
     };
     let Some(stream) = tls_stream else { return Ok(()) };
-    watcher.watch(serve_http(stream, context, &options)).await.map_err(io::Error::other)
+    serve_http(stream, context, &options, shutdown).await.map_err(io::Error::other)
 }
 
 /// Performs the TLS handshake. If the client does not speak TLS, sends it an error response and returns
@@ -274,11 +271,14 @@ struct ConnectionContext {
     activity: Arc<ConnectionActivity>,
 }
 
-fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+/// Serves the requests on one connection. After `shutdown` completes, the connection closes as soon as the
+/// current request has finished.
+fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static, F: Future<Output = ()> + Send>(
     stream: S,
     ConnectionContext { client, router, activity }: ConnectionContext,
     options: &ServeOptions,
-) -> impl GracefulConnection<Error = hyper::Error> + Send + use<S> {
+    shutdown: F,
+) -> impl Future<Output = hyper::Result<()>> + Send + use<S, F> {
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(client);
@@ -296,12 +296,22 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
             Ok::<_, io::Error>(response.map(|body| ResponseBody { body, _active: active_request }))
         }
     });
-    http1::Builder::new()
+    let connection = http1::Builder::new()
         .keep_alive(!client.over_connection_limit)
         .timer(TokioTimer::new())
         .header_read_timeout(options.header_timeout)
         .max_buf_size(READ_BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
+    async move {
+        let mut connection = pin!(connection);
+        tokio::select! {
+            biased;
+            result = &mut connection => return result,
+            () = shutdown => connection.as_mut().graceful_shutdown(),
+        }
+        connection.await
+    }
 }
 
 /// A response body that keeps the request active until the body ends. Otherwise a connection that streams a

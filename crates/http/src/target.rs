@@ -4,6 +4,7 @@
 //! `..` and empty segments are ordinary parts of a key and must not be normalized.
 
 use axum::extract::FromRequestParts;
+use axum::http::Uri;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use model::{KEY_BYTES_MAX, Key};
@@ -145,13 +146,21 @@ impl<S: Sync> FromRequestParts<S> for NoQuery {
 
 /// Returns whether a raw query contains any of these parameters.
 pub(crate) fn has_any_param(raw: Option<&str>, parameters: &[&str]) -> bool {
-    let mut pairs = raw.unwrap_or_default().split('&');
-    // Names are decoded as in `Query::parse`, so that the two functions agree on percent-encoded names.
-    let decode_name =
-        |pair: &str| percent_decode(pair.split('=').next().unwrap_or_default(), PlusSign::Space).ok();
-    pairs.any(|pair| {
-        decode_name(pair).is_some_and(|name| parameters.iter().any(|parameter| parameter.as_bytes() == name))
-    })
+    raw.unwrap_or_default().split('&').any(|pair| has_name(pair, parameters))
+}
+
+/// Returns the path and query without one parameter. Everything else keeps its encoding.
+pub(crate) fn without_param(uri: &Uri, parameter: &str) -> String {
+    let pairs = uri.query().into_iter().flat_map(|query| query.split('&'));
+    let kept: Vec<&str> = pairs.filter(|pair| !has_name(pair, &[parameter])).collect();
+    if kept.is_empty() { uri.path().to_owned() } else { format!("{}?{}", uri.path(), kept.join("&")) }
+}
+
+/// Returns whether a raw `name=value` pair has one of these names. The name is decoded as in `Query::parse`,
+/// so that the two functions agree on percent-encoded names.
+fn has_name(pair: &str, names: &[&str]) -> bool {
+    let decoded = percent_decode(pair.split('=').next().unwrap_or_default(), PlusSign::Space);
+    decoded.is_ok_and(|decoded| names.iter().any(|name| name.as_bytes() == decoded))
 }
 
 fn unknown_parameter(name: &[u8], allowed: &[&str]) -> Problem {

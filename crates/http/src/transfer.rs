@@ -37,7 +37,7 @@ pub(crate) async fn export<S: Service>(
     let mut query = Query::parse(parts.uri.query(), &["prefix"])?;
     let prefix = check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
     // A HEAD response keeps this empty body, which must not declare `Content-Length: 0`.
-    let mut response = Response::new(empty_body_without_length());
+    let mut response = app.follower_as_of().add_to(Response::new(empty_body_without_length()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(EXPORT_MEDIA_TYPE));
     response.extensions_mut().insert(TolerateSlowReader);
     let entries = app.service.export(&access, prefix).await?;

@@ -24,7 +24,8 @@ pub(crate) async fn tree<S: Service>(
 ) -> Result<Response, Problem> {
     let digits = uri.path().strip_prefix("/v1/tree").unwrap_or_default();
     let path = parse_path(digits.strip_prefix('/').unwrap_or_default())?;
-    json_response(&app.service.tree_range(&access, path).await?)
+    let as_of = app.follower_as_of();
+    Ok(as_of.add_to(json_response(&app.service.tree_range(&access, path).await?)?))
 }
 
 /// Parses the hexadecimal prefix that identifies a range of tokens. An empty prefix means all tokens.

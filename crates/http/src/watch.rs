@@ -56,15 +56,17 @@ pub(crate) async fn watch<S: Service>(
     let include_values = query.take_bool("values")?;
     let resume_after = parse_last_event_id(&parts, query.take("last_event_id"))?;
     let timeout = parse_watch_timeout(query.take("timeout"))?;
+    let as_of = app.follower_as_of();
     let events = app
         .service
         .watch(&access, WatchRequest { prefix, include_values, resume_after }, SSE_ENCODER)
         .await?;
     let events = events.map(Ok::<_, Infallible>);
-    Ok(with_vary_accept(event_stream_response(match timeout {
+    let body = match timeout {
         None => Body::from_stream(events),
         Some(timeout) => Body::from_stream(events.take_until(Box::pin(sleep(timeout)))),
-    })))
+    };
+    Ok(as_of.add_to(with_vary_accept(event_stream_response(body))))
 }
 
 fn event_stream_response(events: Body) -> Response {
@@ -167,6 +169,8 @@ impl LongPoll {
     /// Returns whether the result of a read ends the wait.
     pub fn should_respond(&self, result: &Result<Response, Problem>) -> bool {
         match result {
+            // A follower relays a member's 404 as a response rather than as a problem.
+            Ok(response) if response.status() == StatusCode::NOT_FOUND => self.client_has_value,
             Ok(response) => response.status() != StatusCode::NOT_MODIFIED,
             // If the client has a value, a missing key means that the value is gone, which is a change. A
             // client without a value waits for the key to be created.

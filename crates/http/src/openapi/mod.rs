@@ -215,7 +215,9 @@ mod tests {
             Some(AuthRequirement::KeyAccess | AuthRequirement::DashboardPage) => {
                 &[ProblemKind::Unauthorized, ProblemKind::Forbidden, ProblemKind::ReservedKey]
             }
-            Some(AuthRequirement::Admin) => &[ProblemKind::Unauthorized, ProblemKind::Forbidden],
+            Some(AuthRequirement::Admin | AuthRequirement::Follower) => {
+                &[ProblemKind::Unauthorized, ProblemKind::Forbidden]
+            }
         }
     }
 

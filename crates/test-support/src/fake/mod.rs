@@ -1,6 +1,7 @@
 //! A fake, in-memory implementation of the service traits, with failure injection for tests. From a client's
 //! point of view it follows the same rules as the real service.
 
+mod followers;
 mod members;
 mod multi_key;
 mod sessions;
@@ -8,27 +9,29 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::{Brake, Drills, Governor, Imported, Leave, LeaveState, RepairBegun, RepairTotals, Repairs};
-use api::{KeyRange, RangeDeleted};
+use api::{FollowRight, FollowersView, KeyRange, RangeDeleted, WithFollowRight};
 use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use http_api::metric;
 use model::{
-    Dot, Hlc, HowMany, Key, NodeId, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent, WriterId,
+    ClusterId, Dot, Hlc, HowMany, Key, NodeId, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent,
+    WriterId,
 };
 use tokio::sync::watch;
 
+pub use followers::{FakeForwarder, sample_fleet_view, sample_follower_view};
 use members::sample_cluster_view;
 use service::{
-    AccessPolicy, AccessToken, AccessTokenRequest, AdminService, BatchOutcomes, BatchRequest, ChangeStream,
-    ClusterView, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventId, EventStream,
-    EvictionView, ExportStream, GetResponse, Identity, ImportRequest, Limits, ListPage, ListRequest,
-    MetricsEncoder, NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness, RefusalKind,
-    Rights, SampleView, ServiceError, ServiceHandle, SiblingData, TelemetryService, TracedRequest,
-    TreeComparison, TreePath, UnixMillis, WatchEvent, WatchRequest, WriteOptions,
+    AccessPolicy, AccessToken, AccessTokenRequest, AdminService, BatchOperation, BatchOutcomes, BatchRequest,
+    ChangeStream, ClusterView, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventId,
+    EventStream, EvictionView, ExportStream, GetResponse, Identity, ImportRequest, Limits, ListPage,
+    ListRequest, MetricsEncoder, NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness,
+    RefusalKind, Rights, SampleView, ServiceError, ServiceHandle, SiblingData, TelemetryService,
+    TracedRequest, TreeComparison, TreePath, UnixMillis, WatchEvent, WatchRequest, WriteOptions,
 };
 use sessions::{aborted_session, running_session};
 
@@ -51,6 +54,8 @@ pub struct FakeService {
     pub call_count: AtomicUsize,
     /// Notifies the streams of `watch_key` after each write.
     pub change_notifier: watch::Sender<u64>,
+    /// The forwarder, which is set if the node is a follower.
+    forwarder: OnceLock<Arc<FakeForwarder>>,
 }
 
 #[derive(Default)]
@@ -75,6 +80,10 @@ pub struct FakeState {
     pub watch_requests: Vec<WatchRequest>,
     /// The tracing spans of completed requests.
     pub finished_spans: Vec<TracedRequest>,
+    /// The view of the followers. The node admits followers only if it has slots.
+    pub followers: FollowersView,
+    /// The `replaces` argument of each reset of the followers.
+    pub follower_resets: Vec<Option<ClusterId>>,
 }
 
 #[derive(Clone)]
@@ -204,9 +213,9 @@ fn leave_view(state: LeaveState) -> Leave {
     }
 }
 
-fn access_token_view(name: &str, ttl: Option<Duration>) -> AccessToken {
+fn access_token_view(name: &str, ttl: Option<Duration>) -> api::AccessToken<UnixMillis> {
     let created_ms = BASE_TIME_MS;
-    AccessToken {
+    api::AccessToken {
         name: name.to_owned(),
         read: vec!["app/".to_owned()],
         write: vec![String::new()],
@@ -219,7 +228,7 @@ fn access_token_view(name: &str, ttl: Option<Duration>) -> AccessToken {
 
 impl DataService for FakeService {
     async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
-        self.start_call().await?;
+        self.start_member_call().await?;
         let mut state = self.state.lock().unwrap();
         let previous_count = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
         if request.ttl.is_some_and(|ttl| ttl.is_zero()) {
@@ -242,7 +251,12 @@ impl DataService for FakeService {
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
-        self.start_call().await?;
+        // A fake follower has seen no context.
+        if options.r != HowMany::default() || options.context.is_some() {
+            self.start_member_call().await?;
+        } else {
+            self.start_call().await?;
+        }
         let mut state = self.state.lock().unwrap();
         let selection = options.siblings;
         state.last_read_options = options;
@@ -259,7 +273,7 @@ impl DataService for FakeService {
     }
 
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
-        self.start_call().await?;
+        self.start_member_call().await?;
         let mut state = self.state.lock().unwrap();
         state.check_preconditions(&request.key, &request.options.conditions)?;
         state.last_write_options = request.options;
@@ -283,12 +297,16 @@ impl DataService for FakeService {
     }
 
     async fn delete_range(&self, range: KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {
-        self.start_call().await?;
+        self.start_member_call().await?;
         self.apply_range_delete(&range, limit).await
     }
 
     async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
-        self.start_call().await?;
+        if request.operations.iter().all(|operation| matches!(operation, BatchOperation::Get(_))) {
+            self.start_call().await?;
+        } else {
+            self.start_member_call().await?;
+        }
         self.state.lock().unwrap().last_batch_options = (request.w, request.timeout);
         Ok(self.apply_batch(request).await)
     }
@@ -323,9 +341,12 @@ impl AdminService for FakeService {
     async fn authenticate(&self, access_token: &str) -> Result<Identity, ServiceError> {
         let rights = match access_token {
             "root" => Rights { admin: true, ..Rights::default() },
-            "web" if !self.web_token_revoked.load(Ordering::SeqCst) => {
-                Rights { read: vec![b"app/".to_vec()], write: vec![b"app/web/".to_vec()], admin: false }
-            }
+            "web" if !self.web_token_revoked.load(Ordering::SeqCst) => Rights {
+                read: vec![b"app/".to_vec()],
+                write: vec![b"app/web/".to_vec()],
+                ..Rights::default()
+            },
+            "edge" => Rights { follow: Some(FollowRight::Leaf), ..Rights::default() },
             "none" => Rights::default(),
             "node-starting" => return Err(ServiceError::NotReady { reason: "opening /data".into() }),
             "store-stopped" => return Err(ServiceError::WritesStopped { reason: "/data is damaged".into() }),
@@ -336,7 +357,14 @@ impl AdminService for FakeService {
 
     async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
         self.start_call().await?;
-        Ok(vec![access_token_view("web", None)])
+        let mut tokens = vec![WithFollowRight { token: access_token_view("web", None), follow: None }];
+        if self.state.lock().unwrap().followers.slots.max > 0 {
+            tokens.insert(
+                0,
+                WithFollowRight { token: access_token_view("edge", None), follow: Some(FollowRight::Leaf) },
+            );
+        }
+        Ok(tokens)
     }
 
     async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
@@ -345,7 +373,8 @@ impl AdminService for FakeService {
             return Err(ServiceError::AccessTokenExists { name: request.name });
         }
         let view = access_token_view(&request.name, request.ttl);
-        Ok(NewAccessToken { view, token: "the-secret".into() })
+        let token = api::NewAccessToken { view, token: "the-secret".into() };
+        Ok(WithFollowRight { token, follow: request.rights.follow })
     }
 
     async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
@@ -394,7 +423,7 @@ impl AdminService for FakeService {
     }
 
     async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
-        self.start_call().await?;
+        self.start_member_call().await?;
         Ok(leave_view(if force { LeaveState::Left } else { LeaveState::Leaving }))
     }
 
@@ -428,7 +457,13 @@ impl AdminService for FakeService {
 
 impl TelemetryService for FakeService {
     async fn cluster_view(&self) -> ClusterView {
-        sample_cluster_view(self.state.lock().unwrap().entries.len() as u64)
+        let mut view = sample_cluster_view(self.state.lock().unwrap().entries.len() as u64);
+        if self.forwarder.get().is_some() {
+            view.members.clear();
+            view.node.warnings.clear();
+            (view.damage, view.scrub, view.quarantine_bytes) = (None, None, 0);
+        }
+        view
     }
 
     fn member_pairs(&self) -> Vec<PairView> {

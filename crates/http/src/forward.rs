@@ -1,0 +1,206 @@
+//! Forwards the requests that a follower cannot serve to one of its seeds, and relays the responses.
+//!
+//! A handler first validates the request and calls the service, which checks the client's permissions. It
+//! forwards only if the service returns [`ServiceError::MemberRequired`]. A request is sent once, with the
+//! client's own access token. The follower then waits briefly until its replica has the state that the
+//! response shows, so that the client's next read sees that state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::{KeyRange, PROBLEM_TYPE_PREFIX, RangeDeleted, ResultView};
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::response::Response;
+use bytes::Bytes;
+use model::Key;
+use service::{ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, Service, ServiceError};
+
+use crate::access::extract_access_token;
+use crate::app::App;
+use crate::body::empty_body_without_length;
+use crate::middleware::AdmittedRequest;
+use crate::options::{CONTEXT, HOPS, TRACE_PARENT, list_header_items, single_header};
+use crate::problem::{Problem, ProblemKind};
+use crate::target::without_param;
+
+/// The maximum number of followers that may forward one request. A seed can be a follower too, so wrong
+/// settings can form a loop.
+const HOPS_MAX: u32 = 4;
+
+/// The request headers that are forwarded unchanged.
+const REQUEST_HEADERS: [HeaderName; 6] =
+    [header::IF_MATCH, header::IF_NONE_MATCH, CONTEXT, header::CONTENT_TYPE, header::ACCEPT, TRACE_PARENT];
+
+/// The response headers that describe the connection to the seed (RFC 9110, 7.6.1), and are not relayed.
+const HOP_BY_HOP_HEADERS: [&str; 7] =
+    ["connection", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"];
+
+/// A client's request at a follower, with the means to forward it.
+pub(crate) struct Forwarding<'a, S> {
+    app: &'a App<S>,
+    parts: &'a Parts,
+    forwarder: Arc<dyn Forwarder>,
+}
+
+impl<'a, S: Service> Forwarding<'a, S> {
+    /// Returns `None` if this node is a member.
+    pub fn new(app: &'a App<S>, parts: &'a Parts) -> Option<Self> {
+        app.service.forwarder().map(|forwarder| Forwarding { app, parts, forwarder })
+    }
+
+    /// Forwards a read or write of one key.
+    pub async fn forward_key(self, key: Key, body: Bytes) -> Result<Response, Problem> {
+        let response = self.relay(self.send(body).await?)?;
+        if has_succeeded(response.status().as_u16()) {
+            let headers = response.headers();
+            let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+            let etag = text(header::ETAG).map(|etag| etag.trim_matches('"'));
+            let expected = expected_state(key, text(CONTEXT), etag);
+            self.wait_for(expected.into_iter().collect()).await;
+        }
+        Ok(response)
+    }
+
+    /// Forwards the delete of `range`.
+    pub async fn forward_range_delete(self, mut range: KeyRange) -> Result<Response, Problem> {
+        let response = self.send(Bytes::new()).await?;
+        if response.status == StatusCode::OK
+            && let Ok(RangeDeleted { next, .. }) = serde_json::from_slice(&response.body)
+        {
+            // The member has not yet deleted the keys from `next` on.
+            range.end = next.map(|next| next.as_bytes().to_vec()).or(range.end);
+            self.wait_for(vec![ExpectedState::EmptyRange(range)]).await;
+        }
+        self.relay(response)
+    }
+
+    /// Waits for the state that the last successful operation on each key reported. The replica may never
+    /// have the states that earlier operations reported.
+    pub async fn wait_for_batch(&self, results: &[ResultView]) {
+        let successes = results.iter().filter(|result| has_succeeded(result.status));
+        let last_results: BTreeMap<&Key, &ResultView> =
+            successes.map(|result| (&result.key, result)).collect();
+        let expected = last_results.into_values().filter_map(|result| {
+            expected_state(result.key.clone(), result.context.as_deref(), result.etag.as_deref())
+        });
+        self.wait_for(expected.collect()).await;
+    }
+
+    async fn wait_for(&self, expected: Vec<ExpectedState>) {
+        if !expected.is_empty() {
+            self.forwarder.wait_for_replication(expected).await;
+        }
+    }
+
+    /// Sends the request to a seed.
+    pub async fn send(&self, body: Bytes) -> Result<ForwardedResponse, Problem> {
+        let is_admin = AdmittedRequest::from_parts(self.parts)?.access.is_admin();
+        let request = ForwardedRequest {
+            method: self.parts.method.to_string(),
+            // A long poll waits at the follower, so that it does not occupy a member.
+            target: without_param(&self.parts.uri, "wait"),
+            headers: self.request_headers()?,
+            body,
+        };
+        self.forwarder.forward(request).await.map_err(|error| match error {
+            // The reason can contain the URL of the seed, which only admins may see.
+            ServiceError::Timeout { .. } if !is_admin => {
+                let reason = "this follower forwarded the request, but received no response".to_owned();
+                ServiceError::Timeout { reason }.into()
+            }
+            error => error.into(),
+        })
+    }
+
+    fn request_headers(&self) -> Result<Vec<(String, Bytes)>, Problem> {
+        let hops = next_hop_count(&self.parts.headers)?;
+        let mut headers = vec![(HOPS.to_string(), Bytes::from(hops.to_string()))];
+        for name in REQUEST_HEADERS {
+            let values = self.parts.headers.get_all(&name).iter();
+            headers.extend(values.map(|value| (name.to_string(), Bytes::copy_from_slice(value.as_bytes()))));
+        }
+        // If this node requires tokens, it has already rejected a malformed `Authorization` header.
+        if let Ok(Some(access_token)) = extract_access_token(self.parts, self.app.options.https) {
+            headers.push((header::AUTHORIZATION.to_string(), format!("Bearer {access_token}").into()));
+        }
+        Ok(headers)
+    }
+
+    /// Converts the seed's response to the response for the client.
+    pub fn relay(&self, forwarded: ForwardedResponse) -> Result<Response, Problem> {
+        let status = StatusCode::from_u16(forwarded.status)
+            .map_err(|_| Problem::internal("the response to a forwarded request has an invalid status"))?;
+        if let Some(kind) = problem_kind(&forwarded) {
+            self.app.metrics.record_problem(kind);
+        }
+        let mut headers = end_to_end_headers(forwarded.headers);
+        let body = if self.parts.method == Method::HEAD || status == StatusCode::NOT_MODIFIED {
+            empty_body_without_length()
+        } else {
+            // The server derives the length from the body.
+            headers.remove(header::CONTENT_LENGTH);
+            Body::from(forwarded.body)
+        };
+        let mut response = Response::new(body);
+        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        Ok(response)
+    }
+}
+
+/// Returns the value of `Mangrove-Hops` for the forwarded request.
+fn next_hop_count(headers: &HeaderMap) -> Result<u32, Problem> {
+    let Some(value) = single_header(headers, &HOPS)? else { return Ok(1) };
+    match value.to_str().ok().and_then(|text| text.parse().ok()) {
+        Some(hops @ 0..HOPS_MAX) => Ok(hops + 1),
+        Some(_) => {
+            let detail = format!(
+                "{HOPS_MAX} followers have forwarded the request, and it has not reached a member. Nothing \
+                 was stored; check that --follow leads to a member, or send the request to one."
+            );
+            Err(Problem::new(ProblemKind::TooManyHops, detail))
+        }
+        None => {
+            let detail = "Mangrove-Hops must be a number. Only followers set this header, so omit it.";
+            Err(Problem::new(ProblemKind::BadHeader, detail))
+        }
+    }
+}
+
+/// Returns whether an operation on one key was carried out. A 304 or 404 is the result of a successful read.
+fn has_succeeded(status: u16) -> bool {
+    matches!(status, 200..300 | 304 | 404)
+}
+
+/// Prefers the context token, because the replica still satisfies it after a later write to the key.
+fn expected_state(key: Key, context: Option<&str>, etag: Option<&str>) -> Option<ExpectedState> {
+    match (context, etag) {
+        (Some(context), _) => Some(ExpectedState::Covers { key, context: context.to_owned() }),
+        (None, Some(etag)) => Some(ExpectedState::HasValue { key, etag: etag.to_owned() }),
+        (None, None) => None,
+    }
+}
+
+/// Returns the type of the problem in an error response, if this node knows that type.
+fn problem_kind(response: &ForwardedResponse) -> Option<ProblemKind> {
+    if response.status < 400 {
+        return None;
+    }
+    let problem: api::Problem = serde_json::from_slice(&response.body).ok()?;
+    let slug = problem.kind.strip_prefix(PROBLEM_TYPE_PREFIX)?;
+    ProblemKind::ALL.iter().copied().find(|kind| kind.slug() == slug)
+}
+
+/// Drops the hop-by-hop headers, which include those that `Connection` lists.
+fn end_to_end_headers(headers: Vec<(String, Bytes)>) -> HeaderMap {
+    let parse = |(name, value): (String, Bytes)| {
+        Some((HeaderName::try_from(name).ok()?, HeaderValue::from_maybe_shared(value).ok()?))
+    };
+    let mut headers: HeaderMap = headers.into_iter().filter_map(parse).collect();
+    let listed: Vec<String> = list_header_items(&headers, header::CONNECTION).map(str::to_owned).collect();
+    for name in listed.iter().map(String::as_str).chain(HOP_BY_HOP_HEADERS) {
+        headers.remove(name);
+    }
+    headers
+}
