@@ -149,20 +149,34 @@ pub(crate) fn pinned_tls_config(pem: &[u8]) -> Result<ClientConfig, Error> {
     };
     let certificate =
         CertificateDer::from_pem_slice(&normalize_to_utf8(pem.to_vec())).map_err(|error| to_error(&error))?;
+    tls_config_trusting(Box::new(move |presented| presented == certificate.as_ref()))
+        .map_err(|error| to_error(&error))
+}
+
+/// Decides from a certificate's DER encoding whether it is the expected one.
+pub(crate) type CertificateCheck = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
+
+/// Returns a TLS configuration that trusts only the certificates that pass `is_pinned`.
+pub(crate) fn tls_config_trusting(is_pinned: CertificateCheck) -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(crypto_provider());
-    let verifier = PinnedCertVerifier { certificate, provider: Arc::clone(&provider) };
+    let verifier = PinnedCertVerifier { is_pinned, provider: Arc::clone(&provider) };
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.map_err(|error| to_error(&error))?.dangerous();
+    let config = config?.dangerous();
     Ok(config.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
 }
 
 /// Accepts only a server that presents the pinned certificate and has the matching private key. The
 /// certificate's names, issuer and validity period are not checked, because pinning already identifies the
 /// server.
-#[derive(Debug)]
 struct PinnedCertVerifier {
-    certificate: CertificateDer<'static>,
+    is_pinned: CertificateCheck,
     provider: Arc<CryptoProvider>,
+}
+
+impl std::fmt::Debug for PinnedCertVerifier {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("PinnedCertVerifier").finish_non_exhaustive()
+    }
 }
 
 impl ServerCertVerifier for PinnedCertVerifier {
@@ -174,7 +188,7 @@ impl ServerCertVerifier for PinnedCertVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if *end_entity == self.certificate {
+        if (self.is_pinned)(end_entity) {
             Ok(ServerCertVerified::assertion())
         } else {
             Err(CertificateError::ApplicationVerificationFailure.into())

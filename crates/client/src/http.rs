@@ -18,6 +18,7 @@ use hyper_util::client::legacy::{self, Client};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 use tower::timeout::Timeout;
@@ -101,6 +102,54 @@ impl Http {
         Self::with_transport(tcp_connector(connect_timeout), tls, connect_timeout)
     }
 
+    /// Creates a client for nodes. It trusts the CA certificates in `ca_pem`. Without them, it trusts those of
+    /// the system if `uses_https` is set, and otherwise none.
+    ///
+    /// # Errors
+    /// Returns [`Error::BadRequest`] if there are no usable CA certificates.
+    pub fn for_nodes(
+        ca_pem: Option<&[u8]>,
+        uses_https: bool,
+        connect_timeout: Duration,
+    ) -> Result<Self, Error> {
+        Ok(Self::new(endpoint::tls_config(ca_pem, uses_https)?, connect_timeout))
+    }
+
+    /// Creates a client that trusts a server only if `is_pinned` accepts the DER encoding of its certificate.
+    ///
+    /// # Errors
+    /// Returns [`Error::BadRequest`] if TLS cannot be configured.
+    pub fn pinned(
+        is_pinned: impl Fn(&[u8]) -> bool + Send + Sync + 'static,
+        connect_timeout: Duration,
+    ) -> Result<Self, Error> {
+        let tls = endpoint::tls_config_trusting(Box::new(is_pinned))
+            .map_err(|error| Error::BadRequest { reason: format!("cannot use HTTPS: {error}") })?;
+        Ok(Self::new(tls, connect_timeout))
+    }
+
+    /// Sends a request that asks to switch protocols. Returns the connection if the server agrees, and
+    /// otherwise its response. `request_timeout` is as in [`Http::send`].
+    pub async fn upgrade(
+        &self,
+        request: Request<Bytes>,
+        request_timeout: Duration,
+    ) -> Result<Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>, Response>, HttpError> {
+        let deadline = Instant::now() + request_timeout.min(TIMEOUT_MAX);
+        let response = timeout_at(deadline, self.0.request(request.map(Full::new)));
+        let response = response.await.map_err(|_| HttpError::Late)??;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(Ok(TokioIo::new(hyper::upgrade::on(response).await?)));
+        }
+        let (head, body) = response.into_parts();
+        Ok(Err(Response {
+            status: head.status,
+            headers: head.headers,
+            body,
+            body_timeout: BodyTimeout::Deadline(deadline),
+        }))
+    }
+
     /// Creates a client for a server outside the cluster, such as a trace collector. For HTTPS, the client
     /// trusts the system's CA certificates and honours `HTTPS_PROXY` and `NO_PROXY`.
     ///
@@ -152,7 +201,7 @@ impl Http {
     ///
     /// Buffers in the kernel and in proxies hide the progress of an upload. The wait for the response is
     /// therefore extended by the time that the request body would take at the minimum transfer rate.
-    pub(crate) async fn send_with_idle_timeout(
+    pub async fn send_with_idle_timeout(
         &self,
         request: Request<Bytes>,
         idle_timeout: Duration,

@@ -44,7 +44,7 @@ use std::process::ExitCode;
 use ::bench::{bench, simulate};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use command::{error, output, signals};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 
 use self::error::CliError;
 use crate::exit::EXIT_CODES;
@@ -55,12 +55,19 @@ use crate::settings::values::with_path_expansion;
 #[command(name = "mangrove", version, arg_required_else_help = true, after_help = exit_codes_help())]
 struct CommandLine {
     #[command(subcommand)]
-    command: Command,
+    command: TopCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum TopCommand {
+    // `serve` builds its own runtime, because the right one depends on the node's settings.
+    Serve(Box<serve::ServeArgs>),
+    #[command(flatten)]
+    Other(Box<Command>),
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Serve(Box<serve::ServeArgs>),
     Init(init::InitArgs),
     Secret(secret::SecretArgs),
     Token(token::TokenArgs),
@@ -112,12 +119,10 @@ pub fn run() -> ExitCode {
     // clap's errors quote the offending argument, which may be a credential or a value to be stored.
     let parsed = parse_command_line().map_err(|error| keys::redact_parse_error(error, subcommand.as_deref()));
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
-    let result = build_runtime(&command).and_then(|runtime| {
-        let result = runtime.block_on(execute(command));
-        // A pending read from stdin must not block the exit.
-        runtime.shutdown_background();
-        result
-    });
+    let result = match command {
+        TopCommand::Serve(arguments) => serve::run(&arguments),
+        TopCommand::Other(command) => block_on(runtime_builder(&command), execute(*command)),
+    };
     let Err(error) = result else { return ExitCode::SUCCESS };
     if let Some(message) = error.message() {
         crate::logging::print_final_line(&format!("mangrove: {message}"));
@@ -125,18 +130,9 @@ pub fn run() -> ExitCode {
     ExitCode::from(error.exit_code())
 }
 
-/// Builds the Tokio runtime for `command`.
-///
-/// A node gets one worker per core, plus one because a worker may be blocked on disk I/O at any time. The
-/// other commands mostly wait for the network and need few threads.
-fn build_runtime(command: &Command) -> Result<Runtime, CliError> {
-    let mut builder = match command {
-        Command::Serve(_) => {
-            let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-            let mut builder = Builder::new_multi_thread();
-            builder.worker_threads(cores + 1);
-            builder
-        }
+/// Configures the Tokio runtime for `command`. Commands mostly wait for the network and need few threads.
+fn runtime_builder(command: &Command) -> Builder {
+    match command {
         Command::Bench(_) | Command::Dev(_) | Command::Simulate(_) => Builder::new_current_thread(),
         // Between two requests, a command may block the main thread on output or on user input. A separate
         // worker thread keeps polling the connections meanwhile. If the node closes a connection, the worker
@@ -146,15 +142,25 @@ fn build_runtime(command: &Command) -> Result<Runtime, CliError> {
             builder.worker_threads(1);
             builder
         }
-    };
+    }
+}
+
+/// Builds a runtime and runs `future` on it.
+fn block_on(
+    mut builder: Builder,
+    future: impl Future<Output = Result<(), CliError>>,
+) -> Result<(), CliError> {
     let start_error =
         |error: std::io::Error| CliError::Failed(format!("cannot start the async runtime: {error}"));
-    builder.enable_all().build().map_err(start_error)
+    let runtime = builder.enable_all().build().map_err(start_error)?;
+    let result = runtime.block_on(future);
+    // A pending read from stdin must not block the exit.
+    runtime.shutdown_background();
+    result
 }
 
 async fn execute(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Serve(arguments) => serve::run(*arguments).await,
         Command::Init(arguments) => init::run(&arguments),
         Command::Secret(arguments) => secret::run(arguments),
         Command::Token(arguments) => token::run(arguments).await,

@@ -69,7 +69,22 @@ pub enum LogFormat {
     Json,
 }
 
+/// The number of followers that a relay feeds by default.
+const RELAY_SLOTS_DEFAULT: usize = 16;
+
 impl Settings {
+    /// Returns true if the node is a follower rather than a member.
+    #[must_use]
+    pub fn is_follower(&self) -> bool {
+        !self.follow.is_empty()
+    }
+
+    /// Returns the number of followers that the node feeds directly.
+    #[must_use]
+    pub fn follower_slots(&self) -> usize {
+        self.followers_max.unwrap_or(if self.relay.is_some() { RELAY_SLOTS_DEFAULT } else { 0 })
+    }
+
     /// Returns true if a cluster secret is configured, in which case traffic between nodes is authenticated
     /// and encrypted.
     #[must_use]

@@ -82,6 +82,12 @@ pub fn load(path: &Path) -> Result<Option<Contents>, SmallFileError> {
     decode(&bytes).map(Some).map_err(|reason| SmallFileError::Damaged { path: path.into(), reason })
 }
 
+/// Removes the file durably, if it exists.
+pub fn remove(path: &Path) -> io::Result<()> {
+    ignore_not_found(fs::remove_file(path))?;
+    sync_parent(path)
+}
+
 fn encode(version: u32, contents: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_BYTES + contents.len() + HASH_BYTES);
     out.extend_from_slice(MAGIC);
@@ -182,7 +188,7 @@ pub(crate) fn sync_files_in(dir: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory and any missing ancestors, and syncs their directory entries.
-pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
+pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }

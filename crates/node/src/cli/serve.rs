@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueHint};
 use serde::Serialize;
+use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -43,13 +44,42 @@ pub(crate) struct ServeArgs {
     stop_with_stdin: bool,
 }
 
-pub(crate) async fn run(arguments: ServeArgs) -> Result<(), CliError> {
-    let config = arguments.config.filter(|path| !path.as_os_str().is_empty());
-    let loaded =
-        settings::load(&arguments.flags, std::env::vars_os(), config.as_deref()).map_err(FatalError::from)?;
+impl ServeArgs {
+    fn load_settings(&self) -> Result<LoadedSettings, FatalError> {
+        let config = self.config.as_deref().filter(|path| !path.as_os_str().is_empty());
+        Ok(settings::load(&self.flags, std::env::vars_os(), config)?)
+    }
+}
+
+/// Runs the node on a Tokio runtime that suits its role.
+///
+/// A member gets one worker per core, plus one because a worker may be blocked on disk I/O at any time. A
+/// follower shares its machine with an application, so it serves from one thread.
+pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
+    let loaded = arguments.load_settings()?;
     if arguments.print_config {
         return print_config(&loaded, arguments.json);
     }
+    let builder = if loaded.settings.is_follower() {
+        disable_huge_pages();
+        Builder::new_current_thread()
+    } else {
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(cores + 1);
+        builder
+    };
+    super::block_on(builder, serve(loaded, arguments.stop_with_stdin))
+}
+
+/// Turns transparent huge pages off for this process. They would triple the memory of an idle node, because
+/// every thread's heap would occupy at least one.
+fn disable_huge_pages() {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+}
+
+async fn serve(loaded: LoadedSettings, stop_with_stdin: bool) -> Result<(), CliError> {
     let LoadedSettings { settings, warnings, .. } = loaded;
     logging::init(&settings)?;
     for warning in warnings {
@@ -58,7 +88,7 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<(), CliError> {
     raise_open_file_limit();
     let shutdown = CancellationToken::new();
     stop_on_signals(shutdown.clone())?;
-    if arguments.stop_with_stdin {
+    if stop_with_stdin {
         stop_on_stdin_eof(shutdown.clone());
     }
     driver::run(settings, shutdown).await?;

@@ -9,6 +9,8 @@
 //! | `disk` | the node's files, and monitoring for low free space, damaged records and hung operations |
 //! | `security` | secrets and certificates, and reloading them |
 //! | `telemetry` | status, readiness, metrics and traces |
+//! | `upstream` | serving followers |
+//! | `follower` | running as a follower instead of a member |
 //! | `replica` | the open store, and the state that local reads need |
 //! | `state` | the state that these modules share |
 //!
@@ -16,6 +18,7 @@
 //! cluster ID and the membership.
 
 mod disk;
+mod follower;
 mod replica;
 mod runtime;
 mod security;
@@ -23,6 +26,7 @@ mod service;
 mod startup;
 mod state;
 mod telemetry;
+mod upstream;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,6 +107,10 @@ pub(crate) struct Node {
 /// # Errors
 /// Returns an error if the node cannot start or fails while running.
 pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), FatalError> {
+    if settings.is_follower() {
+        return follower::run(settings, shutdown).await;
+    }
+    follower::refuse_follower_directory(&settings.data_dir)?;
     if !startup::open_store::wait_for_data_dir(&settings, &shutdown).await {
         return Ok(());
     }
@@ -145,8 +153,8 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         gossip: gossip_address.clone(),
     };
     let metrics = telemetry::metrics::MetricsCollector::new(
-        &settings.data_dir,
-        transport.clone(),
+        Some(&settings.data_dir),
+        Some(transport.clone()),
         certificate_resolver,
     );
     let (tracer, exporter) = telemetry::traces::start_exporter(&settings, &name)?.unzip();
@@ -168,6 +176,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     // The guard lives until this function returns, so the watchdog also covers the final flush.
     let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir);
+    upstream::member::spawn(&node.node_state, &node.settings, draining.clone())?;
     let server = node.spawn_http_server(listener, tls, &draining);
     telemetry::readiness::log_if_removed(meta.as_ref());
     let run_node =
@@ -298,7 +307,8 @@ impl Node {
             acknowledges_before_flush: self.settings.durability == Durability::Interval,
             watches: service::watches::Watches::new(incarnation, watches_max),
             serving: serving_rx,
-            clock: clock.clone(),
+            expiry_clock: Arc::clone(&clock.expiry),
+            is_durable_elsewhere: false,
             monotonic_clock,
             rules: limits.rules,
         });

@@ -6,8 +6,6 @@
 use std::sync::Arc;
 
 use gossip::clock::ExpiryClockReading;
-use gossip::core::TimeSource;
-use gossip::membership::MembershipVersion;
 use gossip::policy::reads::{ReadCoordinator, ReadPlan};
 use gossip::rules::Rules;
 use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Entry, Hlc, Key, context_token};
@@ -16,7 +14,7 @@ use storage::{Flusher, Store, StoreError};
 use tokio::sync::watch;
 
 use super::disk::blocking_limiter::BlockingLimiter;
-use super::runtime::clock::MonotonicClock;
+use super::runtime::clock::{MonotonicClock, SharedExpiryClock};
 use super::service::to_service_error;
 use super::service::watches::Watches;
 
@@ -35,14 +33,16 @@ pub struct Replica {
     pub flusher: Flusher,
     /// True if writes are acknowledged before they are durable (`--durability interval`).
     pub acknowledges_before_flush: bool,
+    /// True on a follower, whose data the members already have on disk.
+    pub is_durable_elsewhere: bool,
     /// The clients that are watching keys for changes.
     pub watches: Arc<Watches>,
     /// Whether the replica may serve watches. It is false if the store has stopped, or while the node rejects
     /// clients because it may lack data. Dropping the sender ends all watches.
     pub serving: watch::Receiver<bool>,
     /// Supplies the time that decides which values have expired. See `now_for_expiry`.
-    pub clock: Arc<dyn TimeSource + Send + Sync>,
-    /// Supplies the monotonic time that `clock` needs.
+    pub expiry_clock: Arc<SharedExpiryClock>,
+    /// Supplies the monotonic time that `expiry_clock` needs.
     pub monotonic_clock: MonotonicClock,
     /// The protocol's safety rules, which tests can disable individually.
     pub rules: Rules,
@@ -69,7 +69,7 @@ impl Replica {
     /// wall clock is far behind the horizon, the wall clock must be wrong, and this method returns a
     /// corrected time.
     pub fn now_for_expiry(&self) -> ExpiryClockReading {
-        self.clock.read_expiry_clock(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
+        self.expiry_clock.read(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
     }
 
     pub fn read_coordinator(&self, time: ExpiryClockReading) -> ReadCoordinator {
@@ -104,13 +104,16 @@ impl Replica {
 
     /// Waits until every write that is currently visible to reads is durable.
     pub async fn wait_all_durable(&self) -> Result<(), StoreError> {
+        if self.is_durable_elsewhere {
+            return Ok(());
+        }
         let written_seq = self.blocking_limiter.run(|| self.store.last_seq()).await;
         self.flusher.wait_durable(written_seq).await
     }
 
     /// Returns a context token that covers all of `entry`.
-    pub fn issue_context_token(&self, key: &Key, entry: &Entry, membership: MembershipVersion) -> String {
-        let context = ClientContext::from_entry(entry, membership.short_hash());
+    pub fn issue_context_token(&self, key: &Key, entry: &Entry, membership_hash: u64) -> String {
+        let context = ClientContext::from_entry(entry, membership_hash);
         context_token::mint(&self.context_token_key, &self.cluster, key, &context)
     }
 }
@@ -122,9 +125,8 @@ mod tests {
     use storage::{GcBounds, MemoryEngine};
 
     use super::*;
-    use crate::driver::runtime::clock::{IncarnationClock, SharedClock};
 
-    fn empty_replica(dir: &std::path::Path) -> Replica {
+    fn empty_replica() -> Replica {
         let (engine, digest_key) = (Arc::new(MemoryEngine::new()), DigestKey([3; 32]));
         let store =
             Arc::new(Store::open(engine, digest_key.clone(), GcBounds::default(), &mut |_| {}).unwrap());
@@ -138,7 +140,8 @@ mod tests {
             acknowledges_before_flush: false,
             watches: Watches::new(WriterId(1), 1),
             serving: watch::channel(true).1,
-            clock: Arc::new(IncarnationClock::new(&SharedClock::open(dir.join("clock")).unwrap())),
+            expiry_clock: Arc::default(),
+            is_durable_elsewhere: false,
             monotonic_clock: MonotonicClock::start(),
             rules: Rules::default(),
         }
@@ -146,12 +149,11 @@ mod tests {
 
     #[tokio::test]
     async fn serves_get_on_non_member_node() {
-        let dir = tempfile::tempdir().unwrap();
-        let (replica, key) = (empty_replica(dir.path()), Key::new("k").unwrap());
+        let (replica, key) = (empty_replica(), Key::new("k").unwrap());
         let dot = Dot { hlc: Hlc::new(10, 0), writer: WriterId(1) };
         let value = NewValue { value: "v".into(), content_type: None, expiry: Expiry::NEVER };
         let entry = put(Entry::default(), None, dot, value, Hlc::ZERO, &WriteLimits::default()).unwrap();
-        let membership = MembershipVersion([7; 16]);
+        let membership = 7;
         let response = replica.build_get_response(&key, &entry, SiblingSelection::Winner, membership);
         let context_token = response.context.as_deref();
 
@@ -160,7 +162,7 @@ mod tests {
         // have been deleted since.
         let read = replica.read_local(&key, context_token, Hlc::ZERO, 1).await.unwrap();
         assert_eq!(read.plan, ReadPlan::CatchUp);
-        assert_eq!(read.client_context, Some(ClientContext::from_entry(&entry, membership.short_hash())));
+        assert_eq!(read.client_context, Some(ClientContext::from_entry(&entry, membership)));
         let read = replica.read_local(&key, context_token, Hlc::new(15, 0), 1).await.unwrap();
         assert_eq!((read.plan, read.entry), (ReadPlan::Local, None));
 

@@ -33,6 +33,7 @@ use super::telemetry::history::History;
 use super::telemetry::latency::LatencyTracker;
 use super::telemetry::metrics::MetricsCollector;
 use super::telemetry::traces::Tracer;
+use super::upstream::fleet::Fleet;
 
 /// This node's state as a cluster member, which request handlers use. Each incarnation (one run of the node
 /// as a member) has its own instance.
@@ -168,6 +169,7 @@ pub struct NodeState {
     pub tracer: Option<Arc<Tracer>>,
     /// Runs drills if the settings allow them. A drill isolates this node from its peers for a limited time.
     pub drills: DrillController,
+    pub fleet: Fleet,
     transport: Transport,
     phase: RwLock<Phase>,
 }
@@ -213,6 +215,7 @@ impl NodeState {
             metrics,
             disk_space,
             watchdog: Arc::default(),
+            fleet: Fleet::default(),
             tracer,
             transport,
             drills,

@@ -104,7 +104,11 @@ pub fn load(
 ) -> Result<LoadedSettings, SettingsError> {
     let (mut raw_values, warnings) = merge_file_and_environment(environment, config_file)?;
     raw_values.extend(flags.to_layer());
-    let settings = parse_settings(&raw_values, table::all())?;
+    let mut settings = parse_settings(&raw_values, table::all())?;
+    // A follower usually shares its machine with an application, so it takes little memory by default.
+    if settings.is_follower() && !raw_values.contains_key("cache_memory") {
+        settings.cache_memory = super::memory::CACHE_BYTES_MIN;
+    }
     validate(&settings, &|key| describe_source(&raw_values, key))?;
     Ok(LoadedSettings { settings, warnings, raw_values })
 }

@@ -44,6 +44,7 @@ pub(crate) struct ImplicitDefault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SettingGroup {
     Node,
+    Followers,
     Security,
     Limits,
     Tuning,
@@ -51,11 +52,13 @@ pub(crate) enum SettingGroup {
 }
 
 impl SettingGroup {
-    pub(crate) const ALL: [Self; 5] = [Self::Node, Self::Security, Self::Limits, Self::Tuning, Self::Testing];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Node, Self::Followers, Self::Security, Self::Limits, Self::Tuning, Self::Testing];
 
     pub(crate) fn title(self) -> &'static str {
         match self {
             Self::Node => "The node",
+            Self::Followers => "Followers",
             Self::Security => "Security",
             Self::Limits => "Limits",
             Self::Tuning => "Tuning",

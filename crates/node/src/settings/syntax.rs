@@ -16,6 +16,7 @@ use super::values::{
     parse_size, parse_switch,
 };
 use super::{DEFAULT_GOSSIP_PORT, Durability, FoundingPolicy, LogFormat, Settings};
+use crate::access_token::AccessToken;
 use crate::secret::Secrets;
 
 /// The parser and formatter for a setting of type `T`.
@@ -61,15 +62,23 @@ pub(super) const DURATION: Syntax<Duration> = Syntax {
     format: |duration| Some(humantime::format_duration(*duration).to_string()),
 };
 
+/// Parses `off`, or a duration from `minimum` to 365 days.
+fn parse_optional_duration(text: &str, minimum: Duration) -> Option<Option<Duration>> {
+    match parse_switch(text) {
+        Some(false) => Some(None),
+        _ => in_range(parse_duration(text), minimum..=Duration::from_secs(365 * 24 * 3600)).map(Some),
+    }
+}
+
+/// The staleness at which a follower stops reporting ready, or `off`.
+pub(super) const STALENESS_LIMIT: Syntax<Option<Duration>> =
+    Syntax { parse: |text, _| parse_optional_duration(text, Duration::from_secs(1)), ..EVICTION_DELAY };
+
 /// The downtime after which a member is evicted, or `off`. The minimum keeps a mistyped unit from evicting
 /// every member that restarts.
 pub(super) const EVICTION_DELAY: Syntax<Option<Duration>> = Syntax {
     value_name: "DURATION",
-    parse: |text, _| match parse_switch(text) {
-        Some(false) => Some(None),
-        _ => in_range(parse_duration(text), Duration::from_secs(10)..=Duration::from_secs(365 * 24 * 3600))
-            .map(Some),
-    },
+    parse: |text, _| parse_optional_duration(text, Duration::from_secs(10)),
     format: |delay| {
         Some(delay.map_or("off".to_owned(), |delay| humantime::format_duration(delay).to_string()))
     },
@@ -148,6 +157,38 @@ fn format_list(items: &[String]) -> Option<String> {
 
 pub(super) const URL: Syntax<Option<String>> =
     Syntax { value_name: "URL", parse: |text, _| base_url(text).ok().map(Some), format: Clone::clone };
+
+/// Parses the URL of a node. The replication protocol limits the length of addresses.
+fn parse_node_url(text: &str) -> Option<String> {
+    base_url(text).ok().filter(|url| url.len() <= follow::frames::URL_BYTES_MAX)
+}
+
+pub(super) const NODE_URL: Syntax<Option<String>> =
+    Syntax { parse: |text, _| parse_node_url(text).map(Some), ..URL };
+
+pub(super) const NODE_URLS: Syntax<Vec<String>> = Syntax {
+    value_name: "URL,...",
+    parse: |text, _| {
+        text.split(',').map(str::trim).filter(|url| !url.is_empty()).map(parse_node_url).collect()
+    },
+    format: |items| format_list(items),
+};
+
+/// The number of followers that a node feeds.
+pub(super) const FOLLOWER_SLOTS: Syntax<Option<usize>> =
+    Syntax { parse: |text, _| in_range(text.parse().ok(), 0..=256).map(Some), ..LIMIT };
+
+pub(super) const ZONE: Syntax<Option<NodeName>> = Syntax {
+    value_name: "NAME",
+    parse: |text, _| NodeName::new(text).map(Some),
+    format: |name| name.as_ref().map(ToString::to_string),
+};
+
+pub(super) const ACCESS_TOKEN: Syntax<Option<AccessToken>> = Syntax {
+    value_name: SECRET_VALUE_NAME,
+    parse: |text, _| AccessToken::parse(text).map(Some),
+    format: |token| token.as_ref().map(|_| "(hidden)".to_owned()),
+};
 
 pub(super) const NODE_NAME: Syntax<NodeName> = Syntax {
     value_name: "NAME",

@@ -29,14 +29,16 @@ use storage::EngineKind;
 use super::memory::{BODY_MEMORY_BYTES_MIN, CACHE_BYTES_MIN, default_body_memory, default_cache_memory};
 use super::setting::{ImplicitDefault, Setting, SettingGroup};
 use super::syntax::{
-    ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, EVICTION_DELAY, FILE,
-    FOUNDING_POLICY, HOST_NAMES, LIMIT, LOG_FORMAT, LOG_LEVEL, NODE_NAME, NUMBER, OPTIONAL_SIZE, RATIO,
-    REPAIR_METHOD, REPAIR_RATE, SCRUB_RATE, SECRETS, SEEDS, SIZE, SWITCH, Syntax, URL,
+    ACCESS_TOKEN, ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, EVICTION_DELAY,
+    FILE, FOLLOWER_SLOTS, FOUNDING_POLICY, HOST_NAMES, LIMIT, LOG_FORMAT, LOG_LEVEL, NODE_NAME, NODE_URL,
+    NODE_URLS, NUMBER, OPTIONAL_SIZE, RATIO, REPAIR_METHOD, REPAIR_RATE, SCRUB_RATE, SECRETS, SEEDS, SIZE,
+    STALENESS_LIMIT, SWITCH, Syntax, URL, ZONE,
 };
 use super::values::{NodeName, PATH_EXPECTED, in_range};
 use super::{
     DEFAULT_GOSSIP_PORT, DEFAULT_HTTP_PORT, Durability, FoundingPolicy, LogFormat, VALUE_BYTES_LIMIT,
 };
+use crate::access_token::AccessToken;
 use crate::secret::Secrets;
 
 const MS: Duration = Duration::from_millis(1);
@@ -223,6 +225,104 @@ define_settings! {
             syntax: RATIO,
             expected: "a number from 0 to 1, like 0.01 for one request in a hundred",
             default: 1_000_000,
+        }
+    }
+
+    Followers {
+        followers_max: Option<usize> {
+            summary: "The number of followers that this member or relay feeds directly",
+            details: "Further followers are redirected to the relays among them. A member accepts no \
+                followers unless this is set. Set it on all members.",
+            syntax: FOLLOWER_SLOTS,
+            expected: "a number from 0 to 256, like 16",
+            default: None,
+            default_help: "16 for a relay, otherwise 0",
+            example: "16",
+        }
+
+        follow: Vec<String> {
+            summary: "Run as a follower, a read-only replica, of the members or relays at these HTTP addresses",
+            details: "The follower finds its place in the tree by starting at one of them, and forwards \
+                writes to them. It opens no gossip port, and ignores the settings that concern only members.",
+            syntax: NODE_URLS,
+            expected: "URLs of nodes, like http://10.0.0.1:7710,http://10.0.0.2:7710",
+            default: Vec::new(),
+            default_help: "the node is a member",
+            example: "http://10.0.0.1:7710,http://10.0.0.2:7710",
+        }
+
+        relay: Option<String> {
+            summary: "Pass data on to other followers, which reach this follower at this URL",
+            syntax: NODE_URL,
+            expected: "the URL at which other followers reach this node, like http://10.0.1.5:7710",
+            default: None,
+            default_help: "the follower is a leaf",
+            example: "http://10.0.1.5:7710",
+        }
+
+        memory: bool {
+            summary: "Keep the follower's replica in memory and write nothing to disk",
+            details: "The follower downloads all data at every start.",
+            syntax: SWITCH,
+            default: false,
+        }
+
+        zone: Option<NodeName> {
+            summary: "The follower's site or region; it prefers relays in the same zone",
+            syntax: ZONE,
+            expected: "a name of 1 to 63 characters (A-Z, a-z, 0-9, '.', '_' and '-')",
+            default: None,
+            default_help: "no zone",
+            example: "eu-west",
+        }
+
+        staleness_max: Option<Duration> {
+            summary: "Report not ready on /readyz while the follower's data is staler than this",
+            details: "The follower still serves requests. Choose at least three times `follow_heartbeat`.",
+            syntax: STALENESS_LIMIT,
+            expected: "a duration from 1s to 365d, or off",
+            default: None,
+        }
+
+        follow_heartbeat: Duration {
+            summary: "How often an idle upstream confirms to this follower that its data is current",
+            details: "A longer interval saves traffic on metered links, but the follower takes longer to \
+                notice a dead upstream and reports a higher staleness.",
+            syntax: DURATION,
+            range: 100 * MS..=MINUTE,
+            expected: "a duration from 100ms to 1m, with its unit",
+            default: Duration::from_secs(2),
+        }
+
+        follow_token_file: Option<PathBuf> {
+            summary: "The file with the access token that the follower presents to its upstream",
+            details: "`mangrove token new NAME --follow` or `--relay` creates one. The file is read again \
+                for every connection.",
+            syntax: FILE,
+            expected: PATH_EXPECTED,
+            default: None,
+            default_help: "no token",
+            example: "/etc/mangrove/follow-token",
+        }
+
+        follow_token: Option<AccessToken> {
+            summary: "The follower's access token itself, instead of a file",
+            details: "It can be set only as `MANGROVE_FOLLOW_TOKEN`, because other users of the machine can \
+                see flags.",
+            syntax: ACCESS_TOKEN,
+            expected: "an access token as `mangrove token new` prints it",
+            default: None,
+            default_help: "no token",
+            example: "",
+        }
+
+        follow_ca: Option<PathBuf> {
+            summary: "The certificate authority that signs the HTTPS certificates of the nodes in follow, in PEM",
+            syntax: FILE,
+            expected: PATH_EXPECTED,
+            default: None,
+            default_help: "the system's certificate authorities",
+            example: "/etc/mangrove/ca.crt",
         }
     }
 
@@ -417,7 +517,7 @@ define_settings! {
                 engines.",
             syntax: ENGINE,
             default: None,
-            default_help: "the engine that created the data directory, `sled` for a new one",
+            default_help: "the engine that created the data directory; for a new one `sled`, or `fjall` on a follower",
             example: "sled",
         }
 
@@ -428,7 +528,7 @@ define_settings! {
             range: CACHE_BYTES_MIN..=1 << 40,
             expected: "a size from 8MiB to 1024GiB, like 64MiB",
             default: default_cache_memory(),
-            default_help: "an eighth of the memory available to the process, 8MiB to 256MiB",
+            default_help: "an eighth of the memory available to the process, 8MiB to 256MiB; 8MiB on a follower",
             example: "256MiB",
         }
 

@@ -1,6 +1,6 @@
 //! Checks the constraints that involve several settings.
 
-use super::{Settings, SettingsError};
+use super::{FoundingPolicy, Settings, SettingsError};
 use crate::secret;
 
 /// Checks that the settings are consistent. `describe_source` returns the flag, variable or file location
@@ -9,14 +9,21 @@ pub(super) fn validate(
     settings: &Settings,
     describe_source: &dyn Fn(&str) -> String,
 ) -> Result<(), SettingsError> {
+    if settings.is_follower() {
+        validate_follower(settings, describe_source)?;
+    } else {
+        reject_follower_settings(settings, describe_source)?;
+    }
     // Each hint is the first of three alternatives in the message below, so it ends with a comma.
     let gossip_hint = "set a cluster secret with --secret-file (mangrove secret new FILE creates one), ";
     let http_hint =
         "require access tokens with --require-token and encrypt with --http-cert and --http-key, ";
     let is_http_protected = settings.require_token && settings.http_cert.is_some();
+    // A follower does not open the gossip port.
+    let is_gossip_protected = settings.has_secret() || settings.is_follower();
     for (key, address, is_protected, risk, hint) in [
         ("http", settings.http, is_http_protected, "anyone could read and write data", http_hint),
-        ("gossip", settings.gossip, settings.has_secret(), "anyone could join the cluster", gossip_hint),
+        ("gossip", settings.gossip, is_gossip_protected, "anyone could join the cluster", gossip_hint),
     ] {
         if !is_protected && !settings.insecure && !address.ip().is_loopback() {
             return Err(SettingsError(format!(
@@ -29,6 +36,9 @@ pub(super) fn validate(
     }
     validate_peer_security(settings, describe_source)?;
     validate_client_security(settings, describe_source)?;
+    if settings.is_follower() {
+        return Ok(());
+    }
     if settings.gossip.ip().is_unspecified() && settings.advertise.is_none() {
         return Err(SettingsError(format!(
             "{} is {}, which other nodes cannot connect to: add --advertise HOST:{} with the host name or \
@@ -48,6 +58,87 @@ pub(super) fn validate(
         )));
     }
     Ok(())
+}
+
+/// Returns the key of the first setting that is set.
+fn first_set<const N: usize>(settings: [(&'static str, bool); N]) -> Option<&'static str> {
+    settings.into_iter().find_map(|(key, is_set)| is_set.then_some(key))
+}
+
+/// Checks the settings of a follower.
+fn validate_follower(
+    settings: &Settings,
+    describe_source: &dyn Fn(&str) -> String,
+) -> Result<(), SettingsError> {
+    let follow = describe_source("follow");
+    let membership = [("join", !settings.join.is_empty()), ("found", settings.found != FoundingPolicy::Off)];
+    let secrets = [("secret", settings.secret.is_some()), ("secret_file", settings.secret_file.is_some())];
+    let message = if let Some(key) = first_set(membership) {
+        format!(
+            "{follow} makes this node a follower, but {} makes it a member: remove one of them",
+            describe_source(key)
+        )
+    } else if let Some(key) = first_set(secrets) {
+        format!(
+            "{follow} makes this node a follower, which must not hold the cluster secret: remove {}, and give it \
+             an access token with --follow-token-file",
+            describe_source(key)
+        )
+    } else if settings.follow_token.is_some() && settings.follow_token_file.is_some() {
+        format!(
+            "{} and {} both set the follower's access token: remove one of them",
+            describe_source("follow_token"),
+            describe_source("follow_token_file")
+        )
+    } else if settings.relay.is_none() && settings.follower_slots() > 0 {
+        format!(
+            "{} is set, but only a relay feeds other followers: add --relay URL with the address at which they \
+             reach this node",
+            describe_source("followers_max")
+        )
+    } else if settings.relay.is_some() && settings.follower_slots() == 0 {
+        format!(
+            "{} is 0, but a relay must feed followers: raise it, or remove {}",
+            describe_source("followers_max"),
+            describe_source("relay")
+        )
+    } else if settings.relay.as_ref().is_some_and(|url| url.starts_with("http://"))
+        && settings.http_cert.is_some()
+    {
+        format!("{} must begin with https://, because this node serves HTTPS", describe_source("relay"))
+    } else if settings.memory && settings.require_data {
+        format!(
+            "{} needs a data directory, but {} uses none: remove one of them",
+            describe_source("require_data"),
+            describe_source("memory")
+        )
+    } else {
+        return Ok(());
+    };
+    Err(SettingsError(message))
+}
+
+/// Rejects the settings that suggest that a member was meant to be a follower. Such a node would otherwise
+/// create a cluster of its own.
+fn reject_follower_settings(
+    settings: &Settings,
+    describe_source: &dyn Fn(&str) -> String,
+) -> Result<(), SettingsError> {
+    let follower_setting = first_set([
+        ("relay", settings.relay.is_some()),
+        ("memory", settings.memory),
+        ("zone", settings.zone.is_some()),
+        ("staleness_max", settings.staleness_max.is_some()),
+        ("follow_token", settings.follow_token.is_some()),
+        ("follow_token_file", settings.follow_token_file.is_some()),
+        ("follow_ca", settings.follow_ca.is_some()),
+    ]);
+    follower_setting.map_or(Ok(()), |key| {
+        Err(SettingsError(format!(
+            "{} applies only to followers: add --follow URL with the address of a member, or remove it",
+            describe_source(key)
+        )))
+    })
 }
 
 /// Checks that the cluster secret has only one source, and that custom certificates are configured
@@ -98,7 +189,7 @@ fn validate_client_security(
                 .to_owned(),
         ));
     }
-    if settings.require_token && !settings.has_secret() {
+    if settings.require_token && !settings.has_secret() && !settings.is_follower() {
         return Err(SettingsError(format!(
             "{} needs a cluster secret, from which the built-in admin token is derived: add --secret-file (mangrove secret new FILE \
              creates one)",

@@ -172,18 +172,28 @@ impl SharedClock {
     }
 }
 
+/// A thread-safe [`ExpiryClock`], which decides when values expire.
+#[derive(Debug, Default)]
+pub struct SharedExpiryClock(Mutex<ExpiryClock>);
+
+impl SharedExpiryClock {
+    pub fn read(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).time_at(horizon, now, rules)
+    }
+}
+
 /// The clock of one incarnation (one run of the node as a member). It combines the process-wide `SharedClock`
 /// with the incarnation's own expiry clock, which decides when values expire.
 #[derive(Debug)]
 pub struct IncarnationClock {
     clock: Arc<SharedClock>,
-    expiry: Mutex<ExpiryClock>,
+    pub expiry: Arc<SharedExpiryClock>,
 }
 
 impl IncarnationClock {
     /// Creates the clock for a new incarnation.
     pub fn new(clock: &Arc<SharedClock>) -> Self {
-        Self { clock: Arc::clone(clock), expiry: Mutex::default() }
+        Self { clock: Arc::clone(clock), expiry: Arc::default() }
     }
 }
 
@@ -215,7 +225,7 @@ impl TimeSource for IncarnationClock {
     /// Returns the current time for expiry checks. The cluster has already removed the values that expired
     /// before `horizon`.
     fn read_expiry_clock(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
-        self.expiry.lock().unwrap_or_else(PoisonError::into_inner).time_at(horizon, now, rules)
+        self.expiry.read(horizon, now, rules)
     }
 }
 

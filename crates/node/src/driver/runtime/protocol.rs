@@ -10,6 +10,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use follow::FleetSummary;
 use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, ServingState, Status};
 use gossip::meta::Meta;
 use gossip::policy::merges::event_waits_for_merges;
@@ -169,6 +170,16 @@ impl ProtocolDriver {
     /// Converts a message from the transport into an event for `Core`, if it needs one.
     fn handle_inbound(&mut self, message: InboundMessage) -> Option<Event> {
         match message {
+            InboundMessage::Frame { peer, frame: Ok(Frame::FleetSummary(bytes)), .. } => {
+                match FleetSummary::decode(&bytes) {
+                    Ok(summary) if self.core.meta().membership.contains(peer) => {
+                        self.node_state.fleet.record_peer_summary(peer, summary);
+                    }
+                    Ok(_) => {}
+                    Err(error) => self.transport.report_bad_frame(peer, &error.to_string()),
+                }
+                None
+            }
             InboundMessage::Frame { peer, incarnation, frame: Ok(frame) } => {
                 if let Some(tracer) = &self.node_state.tracer {
                     self.replica_spans.handle_request(peer, &frame, tracer);

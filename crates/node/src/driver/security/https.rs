@@ -68,6 +68,12 @@ impl CertificateResolver {
         }
     }
 
+    /// Returns the BLAKE3 hash of the current certificate, by which followers recognize a relay.
+    pub fn certificate_hash(&self) -> Option<[u8; 32]> {
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        Some(*blake3::hash(current.cert.first()?).as_bytes())
+    }
+
     /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
     pub fn expires_at(&self) -> Option<u64> {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
@@ -97,7 +103,10 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
     if let Some(reason) = certified_key.cert.first().and_then(certificate::validity_error) {
         tracing::error!("the certificate of http_cert {reason}: clients will reject it");
     }
-    let advertised = settings.advertised_http_address(settings.http, settings.gossip);
+    let advertised = settings
+        .relay
+        .clone()
+        .unwrap_or_else(|| settings.advertised_http_address(settings.http, settings.gossip));
     let address = advertised.trim_start_matches("https://");
     let host = certificate::host_from_address(address).unwrap_or(address).to_owned();
     let resolver = Arc::new(CertificateResolver { current: RwLock::new(Arc::clone(&certified_key)), host });

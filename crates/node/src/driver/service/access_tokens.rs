@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use api::FollowRight;
 use blake3::Hash;
 use gossip::clock::ExpiryClockReading;
 use gossip::coordinator;
@@ -44,6 +45,8 @@ struct StoredAccessToken {
     /// The key prefixes that the token may write.
     write: Vec<String>,
     admin: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    follow: Option<FollowRight>,
 }
 
 impl StoredAccessToken {
@@ -54,6 +57,7 @@ impl StoredAccessToken {
             read: encode_prefixes(&rights.read),
             write: encode_prefixes(&rights.write),
             admin: rights.admin,
+            follow: rights.follow,
         }
     }
 
@@ -67,6 +71,7 @@ impl StoredAccessToken {
             read: decode_prefixes(&stored_token.read)?,
             write: decode_prefixes(&stored_token.write)?,
             admin: stored_token.admin,
+            follow: stored_token.follow,
         };
         Some((Hash::from_hex(&stored_token.hash).ok()?, rights))
     }
@@ -93,9 +98,7 @@ fn unknown_token_error() -> ServiceError {
 /// Verifies an access token and returns its rights. If several tokens share a name as siblings, each of them
 /// is valid.
 pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Identity, ServiceError> {
-    let access_token = AccessToken::parse(text).ok_or_else(|| ServiceError::BadAccessToken {
-        reason: "the access token is malformed or truncated; `mangrove token new` creates one".into(),
-    })?;
+    let access_token = parse(text)?;
     let hash = access_token.hash();
     // The built-in admin token, named `operator`, is not stored. Each node derives it from the cluster
     // secret.
@@ -113,10 +116,21 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
     // Authenticate even if the node is not ready to serve data, because that is when operators most need
     // access. Reads and writes check readiness separately.
     let member = service.node_state.member().ok_or_else(|| service.not_ready_error())?;
-    let Some(key) = storage_key(&access_token.name) else { return Err(unknown_token_error()) };
-    let result = member.replica.blocking_limiter.run(|| member.replica.store.get(&key)).await;
-    let entry = result.map_err(|error| to_service_error(&error))?.ok_or_else(unknown_token_error)?;
-    let visible = coordinator::visible_siblings(&entry, member.replica.now_for_expiry().now_ms);
+    member.replica.blocking_limiter.run(|| look_up(&member.replica, access_token)).await
+}
+
+pub(crate) fn parse(text: &str) -> Result<AccessToken, ServiceError> {
+    AccessToken::parse(text).ok_or_else(|| ServiceError::BadAccessToken {
+        reason: "the access token is malformed or truncated; `mangrove token new` creates one".into(),
+    })
+}
+
+/// Verifies a stored token. This may block on the disk.
+pub(crate) fn look_up(replica: &Replica, access_token: AccessToken) -> Result<Identity, ServiceError> {
+    let (key, hash) = (storage_key(&access_token.name).ok_or_else(unknown_token_error)?, access_token.hash());
+    let entry =
+        replica.store.get(&key).map_err(|error| to_service_error(&error))?.ok_or_else(unknown_token_error)?;
+    let visible = coordinator::visible_siblings(&entry, replica.now_for_expiry().now_ms);
     let mut stored_tokens = visible.iter().filter_map(|sibling| StoredAccessToken::decode(sibling));
     let (_, rights) =
         stored_tokens.find(|(stored_hash, _)| *stored_hash == hash).ok_or_else(unknown_token_error)?;
@@ -164,7 +178,10 @@ pub(crate) async fn create(
         reason: "the access token is missing after it was stored".into(),
     })?;
     tracing::info!(target: "audit", token = %name, "an access token was created");
-    Ok(NewAccessToken { view, token: access_token.encode() })
+    Ok(NewAccessToken {
+        token: api::NewAccessToken { view: view.token, token: access_token.encode() },
+        follow: view.follow,
+    })
 }
 
 pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), ServiceError> {
@@ -233,8 +250,8 @@ fn to_view(
     sibling: &Sibling,
     now_for_expiry: ExpiryClockReading,
 ) -> Option<service::AccessToken> {
-    let (_, Rights { read, write, admin }) = StoredAccessToken::decode(sibling)?;
-    Some(service::AccessToken {
+    let (_, Rights { read, write, admin, follow }) = StoredAccessToken::decode(sibling)?;
+    let token = api::AccessToken {
         name: name.to_owned(),
         read: encode_prefixes(&read),
         write: encode_prefixes(&write),
@@ -242,7 +259,8 @@ fn to_view(
         // `made` is the creation time.
         made: Some(UnixMillis(sibling.dot().hlc.millis())),
         expires: now_for_expiry.to_wall_ms(sibling.expiry()).map(UnixMillis),
-    })
+    };
+    Some(service::AccessToken { token, follow })
 }
 
 // Tests that the stored format does not change.

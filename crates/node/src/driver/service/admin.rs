@@ -3,7 +3,6 @@
 //!
 //! `member` is this node's own state as a cluster member. It is absent until the node has joined a cluster.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use api::{Drills, Imported, Leave, RepairBegun, TreeRange};
@@ -14,7 +13,6 @@ use service::{
     NewAccessToken, ServiceError, TreeComparison, TreePath,
 };
 
-use super::export_import::CONCURRENT_EXPORTS_MAX;
 use super::{NodeService, access_tokens, export_import, tree};
 
 impl AdminService for NodeService {
@@ -35,14 +33,7 @@ impl AdminService for NodeService {
     }
 
     async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        let replica = self.replica_for_read()?;
-        let permit =
-            Arc::clone(&self.export_permits).try_acquire_owned().map_err(|_| ServiceError::NotReady {
-                reason: format!(
-                    "{CONCURRENT_EXPORTS_MAX} exports are already running on this node, which is the limit"
-                ),
-            })?;
-        Ok(export_import::export(replica, prefix, permit))
+        export_import::export(self.replica_for_read()?, prefix, &self.export_permits)
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {

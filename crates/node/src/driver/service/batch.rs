@@ -16,6 +16,7 @@ use super::listing::WRITES_PER_YIELD;
 use super::quorum::Quorum;
 use super::write::{apply_write, to_put_op};
 use super::{NodeService, ServingMember};
+use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
 /// The maximum total size of the values that one batch reads. It equals the size of the largest possible
@@ -87,14 +88,9 @@ async fn run_operations(
 ) -> Result<(BatchProgress, Option<(Quorum, UnsentWrites)>), ServiceError> {
     let BatchRequest { operations, w, timeout, trace } = request;
     let mut progress = BatchProgress::default();
-    if operations.iter().all(|operation| matches!(operation, BatchOperation::Get(_))) {
+    if let Some(keys) = keys_if_read_only(&operations) {
         let member = service.member_for_read()?;
-        for operation in operations {
-            if let BatchOperation::Get(key) = operation {
-                progress.run_get(&member, &key).await;
-                tokio::task::yield_now().await;
-            }
-        }
+        progress.outcomes = read_keys(&member.replica, member.membership_hash(), keys).await;
         return Ok((progress, None));
     }
     let serving_member = service.member_for_write()?;
@@ -104,7 +100,9 @@ async fn run_operations(
     let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
     for (operation, operation_count) in operations.into_iter().zip(1..) {
         match operation {
-            BatchOperation::Get(key) => progress.run_get(member, &key).await,
+            BatchOperation::Get(key) => {
+                progress.run_get(&member.replica, member.membership_hash(), &key).await
+            }
             BatchOperation::Put(request) => {
                 match service
                     .node_state
@@ -125,11 +123,28 @@ async fn run_operations(
     Ok((progress, unsent.filter(|_| !quorum.is_local_only()).map(|unsent| (quorum, unsent))))
 }
 
+/// Returns the keys of a batch that has only gets.
+pub(crate) fn keys_if_read_only(operations: &[BatchOperation]) -> Option<Vec<Key>> {
+    let read_key = |operation: &BatchOperation| match operation {
+        BatchOperation::Get(key) => Some(key.clone()),
+        BatchOperation::Put(_) | BatchOperation::Delete(_) => None,
+    };
+    operations.iter().map(read_key).collect()
+}
+
+pub(crate) async fn read_keys(replica: &Replica, membership_hash: u64, keys: Vec<Key>) -> BatchOutcomes {
+    let mut progress = BatchProgress::default();
+    for key in keys {
+        progress.run_get(replica, membership_hash, &key).await;
+        tokio::task::yield_now().await;
+    }
+    progress.outcomes
+}
+
 impl BatchProgress {
-    async fn run_get(&mut self, member: &ActiveMember, key: &Key) {
-        let outcome = member.replica.read_entry(key).await.and_then(|entry| {
-            let response =
-                member.replica.build_batch_get_response(key, entry.as_ref(), member.membership_version());
+    async fn run_get(&mut self, replica: &Replica, membership_hash: u64, key: &Key) {
+        let outcome = replica.read_entry(key).await.and_then(|entry| {
+            let response = replica.build_batch_get_response(key, entry.as_ref(), membership_hash);
             let bytes = response.winner.as_ref().map_or(0, |winner| winner.value.len());
             if self.response_bytes + bytes > RESPONSE_BYTES_MAX {
                 return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
@@ -167,7 +182,11 @@ impl BatchProgress {
                     (key, updated, BatchOutcome::Delete(response))
                 })
             }
-            BatchOperation::Get(key) => return self.run_get(&serving_member.0, &key).await,
+            BatchOperation::Get(key) => {
+                return self
+                    .run_get(&serving_member.0.replica, serving_member.0.membership_hash(), &key)
+                    .await;
+            }
         };
         let outcome = outcome.map(|(key, updated, outcome)| {
             self.successful_writes.push((self.outcomes.len(), key.clone()));

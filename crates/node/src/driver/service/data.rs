@@ -48,10 +48,9 @@ impl DataService for NodeService {
             // read fetches those writes from peers, even if `r` is 1.
             ReadPlan::CatchUp => member.quorum_read_via_protocol(quorum, key.clone(), client_context).await?,
         };
-        let membership_version = member.membership_version();
-        Ok(entry.map(|entry| {
-            member.replica.build_get_response(&key, &entry, options.siblings, membership_version)
-        }))
+        let membership_hash = member.membership_hash();
+        Ok(entry
+            .map(|entry| member.replica.build_get_response(&key, &entry, options.siblings, membership_hash)))
     }
 
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
@@ -65,7 +64,7 @@ impl DataService for NodeService {
     }
 
     async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
-        listing::count(self, range).await
+        listing::count(|| self.replica_for_read(), range).await
     }
 
     async fn delete_range(&self, range: KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {

@@ -14,7 +14,7 @@ use model::{
 };
 use service::{ExportStream, ImportRequest, ServiceError};
 use storage::{GcBounds, ListingQuery, ListingRow, Seq, Store, StoreError, UpdateError};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 
 use super::to_service_error;
 use super::tree::entry_hash;
@@ -35,7 +35,16 @@ const CHUNK_ROWS: usize = 2_048;
 /// A full export is in token (key hash) order. An export of a prefix is in key order, which avoids reading
 /// other keys. A blocking thread produces the chunks at the client's pace, and exits when the stream is
 /// dropped.
-pub fn export(replica: Arc<Replica>, prefix: Vec<u8>, permit: OwnedSemaphorePermit) -> ExportStream {
+pub fn export(
+    replica: Arc<Replica>,
+    prefix: Vec<u8>,
+    permits: &Arc<Semaphore>,
+) -> Result<ExportStream, ServiceError> {
+    let permit = Arc::clone(permits).try_acquire_owned().map_err(|_| ServiceError::NotReady {
+        reason: format!(
+            "{CONCURRENT_EXPORTS_MAX} exports are already running on this node, which is the limit"
+        ),
+    })?;
     let (chunk_tx, chunk_rx) = mpsc::channel(QUEUED_CHUNKS_MAX);
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
@@ -43,7 +52,8 @@ pub fn export(replica: Arc<Replica>, prefix: Vec<u8>, permit: OwnedSemaphorePerm
             let _ = chunk_tx.blocking_send(Err(to_service_error(&error)));
         }
     });
-    stream::unfold(chunk_rx, |mut chunk_rx| async move { Some((chunk_rx.recv().await?, chunk_rx)) }).boxed()
+    Ok(stream::unfold(chunk_rx, |mut chunk_rx| async move { Some((chunk_rx.recv().await?, chunk_rx)) })
+        .boxed())
 }
 
 struct Exporter<'a> {

@@ -51,14 +51,18 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
     .await
 }
 
-pub(crate) async fn count(service: &NodeService, range: KeyRange) -> Result<u64, ServiceError> {
-    let now = Hlc::new(service.replica_for_read()?.now_for_expiry().now_ms, u16::MAX);
+/// Counts the keys in a range. `replica_for_read` is called for each page, and fails if the node stops serving.
+pub(crate) async fn count(
+    replica_for_read: impl Fn() -> Result<Arc<Replica>, ServiceError>,
+    range: KeyRange,
+) -> Result<u64, ServiceError> {
+    let now = Hlc::new(replica_for_read()?.now_for_expiry().now_ms, u16::MAX);
     let mut query = ListingQuery { now, ..to_listing_query(range) };
     let mut count = 0;
     loop {
         let count_page = |page: ListingPage| (page.rows.len() as u64, page.next);
         let (page_key_count, next) =
-            read_page(service.replica_for_read()?, query.clone(), COUNT_PAGE_KEYS, count_page).await?;
+            read_page(replica_for_read()?, query.clone(), COUNT_PAGE_KEYS, count_page).await?;
         count += page_key_count;
         let Some(next) = next else { return Ok(count) };
         query.start = Some(next.as_bytes().to_vec());

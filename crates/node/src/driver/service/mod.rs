@@ -1,7 +1,7 @@
 //! Implements the traits of the `service` crate. Front ends, such as the HTTP API, use them to read, write
 //! and inspect this node.
 //!
-//! The modules `data`, `admin` and `telemetry` implement one trait each. This file decides whether the node
+//! The modules `data`, `admin`, `followers` and `telemetry` implement one trait each. This file decides whether the node
 //! can serve a request. `ServiceHandle` checks permissions before a request gets here.
 
 pub(super) mod access_tokens;
@@ -10,6 +10,7 @@ pub(super) mod batch;
 mod data;
 pub(super) mod drill;
 pub(super) mod export_import;
+mod followers;
 pub(super) mod leave_evict;
 pub(super) mod listing;
 pub(super) mod quorum;

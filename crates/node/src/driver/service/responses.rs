@@ -6,7 +6,6 @@
 
 use gossip::clock::ExpiryClockReading;
 use gossip::coordinator;
-use gossip::membership::MembershipVersion;
 use gossip::policy::requests::should_issue_context_token;
 use model::{Entry, Key, Sibling, SiblingSelection};
 use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, SiblingData};
@@ -41,7 +40,7 @@ impl Replica {
         key: &Key,
         entry: &Entry,
         selection: SiblingSelection,
-        membership_version: MembershipVersion,
+        membership_hash: u64,
     ) -> GetResponse {
         let time = self.now_for_expiry();
         let outcome = self.read_coordinator(time).select(entry, selection);
@@ -50,7 +49,7 @@ impl Replica {
             sibling_count: outcome.sibling_count,
             context: outcome
                 .issues_context_token
-                .then(|| self.issue_context_token(key, entry, membership_version)),
+                .then(|| self.issue_context_token(key, entry, membership_hash)),
         }
     }
 
@@ -60,10 +59,10 @@ impl Replica {
         &self,
         key: &Key,
         entry: Option<&Entry>,
-        membership_version: MembershipVersion,
+        membership_hash: u64,
     ) -> BatchGetResponse {
         let Some(entry) = entry else { return BatchGetResponse::default() };
-        let response = self.build_get_response(key, entry, SiblingSelection::Winner, membership_version);
+        let response = self.build_get_response(key, entry, SiblingSelection::Winner, membership_hash);
         BatchGetResponse {
             winner: response.siblings.into_iter().next(),
             sibling_count: response.sibling_count,
@@ -73,9 +72,9 @@ impl Replica {
 }
 
 impl ActiveMember {
-    /// Returns the current membership version (a hash of the membership). Each context token includes it.
-    pub(crate) fn membership_version(&self) -> MembershipVersion {
-        self.status.borrow().membership_version
+    /// Returns the hash of the current membership. Each context token includes it.
+    pub(crate) fn membership_hash(&self) -> u64 {
+        self.status.borrow().membership_version.short_hash()
     }
 
     /// Builds the response to a PUT that resulted in `entry`.
@@ -128,6 +127,6 @@ impl ActiveMember {
         known_sibling_count: usize,
     ) -> Option<String> {
         should_issue_context_token(entry, known_sibling_count)
-            .then(|| self.replica.issue_context_token(key, entry, self.membership_version()))
+            .then(|| self.replica.issue_context_token(key, entry, self.membership_hash()))
     }
 }

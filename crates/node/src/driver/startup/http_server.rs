@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http_api::{RouterOptions, ServeOptions};
-use service::AccessPolicy;
+use service::{AccessPolicy, Service, ServiceHandle};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_rustls::rustls::ServerConfig;
@@ -30,37 +30,52 @@ impl Node {
         tls: Option<Arc<ServerConfig>>,
         draining: &CancellationToken,
     ) -> JoinHandle<()> {
-        let (settings, limits) = (&self.settings, connection_limits::from_settings(&self.settings));
+        let settings = &self.settings;
         history::History::spawn_sampler(&self.node_state, draining.clone());
         disk_space::spawn_monitor(&self.node_state, settings, &self.files, draining.clone());
-        systemd::spawn_notifier(&self.node_state, draining.clone());
-        let access_policy =
-            if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
-        let service = NodeService::new_handle(Arc::clone(&self.node_state), access_policy, draining.clone());
-        let router_options = RouterOptions {
-            allowed_hosts: settings.allowed_hosts(),
-            // Whether `/readyz` succeeds while the node cannot reach any other member.
-            ready_when_isolated: settings.ready_isolated,
-            https: tls.is_some(),
-            requests_max: settings.requests_max,
-            body_budget_bytes: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
-            ..RouterOptions::default()
-        };
-        let router = http_api::router(service, router_options);
-        let options = serve_options(settings, &limits);
-        let server = http_api::serve(
-            listener,
-            router,
-            ServeOptions { tls, ..options },
-            draining.clone().cancelled_owned(),
-        );
-        tokio::spawn(async {
-            let aborted_count = server.await;
-            if aborted_count > 0 {
-                tracing::warn!(connections = aborted_count, "aborted connections that did not close in time");
-            }
-        })
+        let node_state = Arc::clone(&self.node_state);
+        systemd::spawn_notifier(move || systemd::member_status(&node_state), draining.clone());
+        let service =
+            NodeService::new_handle(Arc::clone(&self.node_state), access_policy(settings), draining.clone());
+        spawn_server(service, settings, listener, tls, draining)
     }
+}
+
+pub(crate) fn access_policy(settings: &Settings) -> AccessPolicy {
+    if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open }
+}
+
+/// Serves HTTP until `draining` is cancelled. The returned task finishes when the last connection has closed.
+pub(crate) fn spawn_server<S: Service>(
+    service: ServiceHandle<S>,
+    settings: &Settings,
+    listener: TcpListener,
+    tls: Option<Arc<ServerConfig>>,
+    draining: &CancellationToken,
+) -> JoinHandle<()> {
+    let router_options = RouterOptions {
+        allowed_hosts: settings.allowed_hosts(),
+        // Whether `/readyz` succeeds while the node cannot reach any other member.
+        ready_when_isolated: settings.ready_isolated,
+        https: tls.is_some(),
+        requests_max: settings.requests_max,
+        body_budget_bytes: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
+        ..RouterOptions::default()
+    };
+    let router = http_api::router(service, router_options);
+    let options = serve_options(settings, &connection_limits::from_settings(settings));
+    let server = http_api::serve(
+        listener,
+        router,
+        ServeOptions { tls, ..options },
+        draining.clone().cancelled_owned(),
+    );
+    tokio::spawn(async {
+        let aborted_count = server.await;
+        if aborted_count > 0 {
+            tracing::warn!(connections = aborted_count, "aborted connections that did not close in time");
+        }
+    })
 }
 
 fn serve_options(settings: &Settings, limits: &ConnectionLimits) -> ServeOptions {

@@ -4,7 +4,7 @@
 pub(super) mod bootstrap;
 pub(super) mod connection_limits;
 pub(super) mod duplicate_node;
-mod http_server;
+pub(super) mod http_server;
 pub(super) mod open_store;
 pub(super) mod resources;
 pub(super) mod retry;

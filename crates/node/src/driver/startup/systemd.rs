@@ -3,7 +3,6 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -30,18 +29,15 @@ const TIMEOUT_EXTENSIONS_MAX: u32 = 60;
 /// The node reports `READY=1` as soon as its ports are open, without waiting for its peers. If it waited, the
 /// service manager could kill it when the start timeout expires, and peers that are waiting for this node
 /// would never become ready either.
-pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) {
+pub fn spawn_notifier(describe: impl Fn() -> String + Send + 'static, draining: CancellationToken) {
     if std::env::var_os(SOCKET_ENV_VAR).is_none() {
         return;
     }
-    let node_state = Arc::clone(node_state);
     tokio::spawn(async move {
         notify("READY=1");
         let mut last_status = String::new();
         loop {
-            let status = node_state.not_ready_reason().unwrap_or_else(|| {
-                serving_status(node_state.disk_space.check_free_space().is_ok()).to_owned()
-            });
+            let status = describe();
             if status != last_status {
                 notify_status(&status);
                 last_status = status;
@@ -51,7 +47,7 @@ pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) 
             }
         }
         notify("STOPPING=1");
-        drop(node_state);
+        drop(describe);
         // The process normally exits long before this loop ends.
         for _ in 0..TIMEOUT_EXTENSIONS_MAX {
             notify(&format!("EXTEND_TIMEOUT_USEC={TIMEOUT_EXTENSION_US}"));
@@ -63,6 +59,11 @@ pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) 
 /// Sends a one-line description of the node's current state to the service manager.
 pub fn notify_status(status: &str) {
     notify(&format!("STATUS={}", status.replace('\n', " ")));
+}
+
+pub fn member_status(node_state: &NodeState) -> String {
+    let has_free_space = node_state.disk_space.check_free_space().is_ok();
+    node_state.not_ready_reason().unwrap_or_else(|| serving_status(has_free_space).to_owned())
 }
 
 fn serving_status(has_free_space: bool) -> &'static str {

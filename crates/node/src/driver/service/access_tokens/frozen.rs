@@ -12,8 +12,12 @@ fn stored_access_token_format_is_frozen() {
     let text = "mangrove-token-web.CQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQk";
     let access_token = AccessToken::parse(text).unwrap();
     assert_eq!(access_token.encode(), text, "access tokens that clients already have must stay valid");
-    let rights =
-        Rights { read: vec![b"a b/".to_vec(), Vec::new()], write: vec![b"c/".to_vec()], admin: true };
+    let rights = Rights {
+        read: vec![b"a b/".to_vec(), Vec::new()],
+        write: vec![b"c/".to_vec()],
+        admin: true,
+        follow: None,
+    };
     let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights)).unwrap();
     golden.check_round_trip("StoredAccessToken", &(access_token.hash(), rights), &record, |record| {
         let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };

@@ -16,7 +16,10 @@ use walkdir::WalkDir;
 
 use self::process::ProcessStats;
 use super::repair_stall::NO_ERROR_LABEL;
+use super::traces::Tracer;
 use crate::driver::disk::watchdog::OperationTracker;
+use crate::driver::follower::REPLICAS_DIR;
+use crate::driver::replica::Replica;
 use crate::driver::security::https::CertificateResolver;
 use crate::driver::state::NodeState;
 
@@ -25,8 +28,9 @@ const SYSTEM_STATS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sources of the node's disk, transport and certificate metrics.
 pub struct MetricsCollector {
-    data_dir: PathBuf,
-    transport: Transport,
+    /// A follower has no transport, and may have no data directory.
+    data_dir: Option<PathBuf>,
+    transport: Option<Transport>,
     /// The server certificate, if HTTPS is enabled.
     certificate: Option<Arc<CertificateResolver>>,
     flushes: Arc<FlushMetrics>,
@@ -63,9 +67,13 @@ impl FlushMetrics {
 }
 
 impl MetricsCollector {
-    pub fn new(data_dir: &Path, transport: Transport, certificate: Option<Arc<CertificateResolver>>) -> Self {
+    pub fn new(
+        data_dir: Option<&Path>,
+        transport: Option<Transport>,
+        certificate: Option<Arc<CertificateResolver>>,
+    ) -> Self {
         let system_stats_permit = Arc::new(Semaphore::new(1));
-        let data_dir = data_dir.to_owned();
+        let data_dir = data_dir.map(Path::to_owned);
         Self { data_dir, transport, certificate, flushes: Arc::default(), system_stats_permit }
     }
 
@@ -86,7 +94,7 @@ impl MetricsCollector {
     /// `members` for connections between nodes.
     fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
         let https_expiry = self.certificate.as_ref().and_then(|resolver| resolver.expires_at());
-        let peer_tls_expiry = self.transport.keys().and_then(|keys| keys.expires_at());
+        let peer_tls_expiry = self.transport.as_ref().and_then(|transport| transport.keys()?.expires_at());
         [("clients", https_expiry), ("members", peer_tls_expiry)]
             .into_iter()
             .filter_map(|(audience, expires_at)| Some((audience, expires_at?)))
@@ -100,7 +108,7 @@ impl MetricsCollector {
         let data_dir = self.data_dir.clone();
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            (read_disk_stats(&data_dir), process::read_stats())
+            (data_dir.as_deref().and_then(read_disk_stats), process::read_stats())
         });
         match tokio::time::timeout(SYSTEM_STATS_TIMEOUT, task).await {
             Ok(Ok(stats)) => stats,
@@ -109,26 +117,54 @@ impl MetricsCollector {
     }
 }
 
-impl NodeState {
-    /// Writes the current values of the node's metrics to `encoder`.
-    pub(crate) async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
-        let (member, collector) = (self.member(), &self.metrics);
-        let member = member.as_ref();
-        let (disk, process) = collector.read_system_stats().await;
+impl MetricsCollector {
+    /// Writes the metrics that members and followers have in common.
+    pub async fn encode(
+        &self,
+        encoder: &mut MetricsEncoder,
+        replica: Option<&Replica>,
+        tracer: Option<&Tracer>,
+    ) {
+        let (disk, process) = self.read_system_stats().await;
         encoder.write_value(
             &metric::WRITES_STOPPED,
-            member.is_some_and(|member| member.replica.store.stop_reason().is_some()),
+            replica.is_some_and(|replica| replica.store.stop_reason().is_some()),
         );
-        encoder.write_value(&metric::DISK_NEARLY_FULL, self.disk_space.check_free_space().is_err());
-        let watch_stats = member.map(|member| member.replica.watches.stats()).unwrap_or_default();
+        let watch_stats = replica.map(|replica| replica.watches.stats()).unwrap_or_default();
         encoder.write_value(&metric::WATCHES, watch_stats.open);
         encoder.write_value(&metric::WATCHES_MAX, watch_stats.max);
         encoder.write_value(&metric::WATCH_QUEUED_BYTES, watch_stats.queued_bytes);
-        encoder.write_histogram(&metric::FLUSH_DURATION, [([], &collector.flushes.durations)]);
+        encoder.write_histogram(&metric::FLUSH_DURATION, [([], &self.flushes.durations)]);
         encoder.write_value(
             &metric::FLUSH_AGE,
-            collector.flushes.in_progress_duration().unwrap_or_default().as_secs_f64(),
+            self.flushes.in_progress_duration().unwrap_or_default().as_secs_f64(),
         );
+        encoder.write_optional(&metric::DISK_FREE, disk.map(|disk| disk.free));
+        encoder.write_optional(&metric::DISK_SIZE, disk.map(|disk| disk.size));
+        // The label `aside` covers damaged and quarantined data that was moved aside for inspection.
+        let bytes_by_category = |disk: DiskStats| [(["engine"], disk.engine), (["aside"], disk.moved_aside)];
+        encoder.write_series(&metric::DATA_BYTES, disk.into_iter().flat_map(bytes_by_category));
+        if let Some(transport) = &self.transport {
+            encode_transport_metrics(encoder, &transport.counters().snapshot());
+        }
+        let expiries = self.certificate_expiries().into_iter();
+        encoder.write_series(
+            &metric::CERTIFICATE_EXPIRY,
+            expiries.map(|(audience, expires_at)| ([audience], expires_at)),
+        );
+        encoder.write_value(&metric::LOG_DROPPED, crate::logging::dropped_lines());
+        let span_stats = tracer.map(Tracer::stats).unwrap_or_default();
+        encoder.write_series(&metric::SPANS, [(["sent"], span_stats.sent), (["lost"], span_stats.lost)]);
+        if let Some(process) = process {
+            process.encode(encoder);
+        }
+    }
+}
+
+impl NodeState {
+    /// Writes the current values of a member's metrics to `encoder`.
+    pub(crate) async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
+        encoder.write_value(&metric::DISK_NEARLY_FULL, self.disk_space.check_free_space().is_err());
         encoder.write_value(&metric::DISK_HUNG, self.watchdog.hang_reason().is_some());
         // Repair is stalled if it has been too long since this node synced with a majority of the members.
         let stall = self.repair_stall();
@@ -136,25 +172,10 @@ impl NodeState {
             .as_ref()
             .map_or((NO_ERROR_LABEL, Duration::ZERO), |stall| (&stall.error_kind, stall.duration));
         encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
-        encoder.write_optional(&metric::DISK_FREE, disk.map(|disk| disk.free));
-        encoder.write_optional(&metric::DISK_SIZE, disk.map(|disk| disk.size));
-        // The label `aside` covers damaged and quarantined data that was moved aside for inspection.
-        let bytes_by_category = |disk: DiskStats| [(["engine"], disk.engine), (["aside"], disk.moved_aside)];
-        encoder.write_series(&metric::DATA_BYTES, disk.into_iter().flat_map(bytes_by_category));
-        encode_transport_metrics(encoder, &collector.transport.counters().snapshot());
-        encoder.write_series(
-            &metric::CERTIFICATE_EXPIRY,
-            collector
-                .certificate_expiries()
-                .into_iter()
-                .map(|(audience, expires_at)| ([audience], expires_at)),
-        );
-        encoder.write_value(&metric::LOG_DROPPED, crate::logging::dropped_lines());
-        let span_stats = self.tracer.as_ref().map(|tracer| tracer.stats()).unwrap_or_default();
-        encoder.write_series(&metric::SPANS, [(["sent"], span_stats.sent), (["lost"], span_stats.lost)]);
-        if let Some(process) = process {
-            process.encode(encoder);
-        }
+        let member = self.member();
+        self.metrics
+            .encode(encoder, member.as_ref().map(|member| &*member.replica), self.tracer.as_deref())
+            .await;
     }
 }
 
@@ -209,7 +230,7 @@ fn read_disk_stats(data_dir: &Path) -> Option<DiskStats> {
     Some(DiskStats {
         free,
         size,
-        engine: total_file_bytes(&data_dir.join("engine")),
+        engine: ["engine", REPLICAS_DIR].iter().map(|name| total_file_bytes(&data_dir.join(name))).sum(),
         moved_aside: moved_aside.take(SCANNED_FILES_MAX).map(|entry| total_file_bytes(&entry.path())).sum(),
     })
 }

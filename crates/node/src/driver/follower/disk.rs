@@ -1,0 +1,231 @@
+//! A follower's files.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `node` | the node ID, which only status reports show |
+//! | `follower` | the metadata (`FollowerMeta`), which names the store in use |
+//! | `replicas/N/` | a store. There are two only during a reset |
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use follow::{Disk, FollowerMeta, RecoveredReplica};
+use model::{DigestKey, NodeId};
+use storage::small_file::{self, SmallFileError};
+use storage::{EngineKind, EngineOptions, GcBounds, MemoryEngine, Store};
+
+use crate::driver::disk::disk_space;
+use crate::driver::disk::files::NodeFiles;
+use crate::exit::FatalError;
+use crate::settings::Settings;
+
+const META_FILE: &str = "follower";
+pub(in crate::driver) const REPLICAS_DIR: &str = "replicas";
+
+/// Fails if a member is about to use a follower's data directory.
+pub(in crate::driver) fn refuse_follower_directory(path: &Path) -> Result<(), FatalError> {
+    match path.join(REPLICAS_DIR).is_dir() && !is_member_directory(path) {
+        true => Err(FatalError::InvalidSettings(format!(
+            "the data directory {} belongs to a follower, which cannot become a member: add --follow, or choose an \
+             empty --data-dir",
+            path.display()
+        ))),
+        false => Ok(()),
+    }
+}
+
+fn is_member_directory(path: &Path) -> bool {
+    path.join("member").exists() || EngineKind::has_data(&path.join("engine"))
+}
+
+pub(super) struct FollowerDisk {
+    /// `None` if the follower keeps its data in memory.
+    files: Option<NodeFiles>,
+    engine: EngineKind,
+    options: EngineOptions,
+    kept_free: Option<u64>,
+    /// The stores that have a directory, by number.
+    stores: Vec<(u64, Weak<Store>)>,
+    /// The store that the saved metadata names.
+    saved_number: Option<u64>,
+    last_number: u64,
+}
+
+impl FollowerDisk {
+    /// Locks the data directory.
+    pub fn open(settings: &Settings) -> Result<Self, FatalError> {
+        let path = &settings.data_dir;
+        if !settings.memory && is_member_directory(path) {
+            return Err(FatalError::InvalidSettings(format!(
+                "the data directory {} belongs to a member, which cannot become a follower: remove --follow, or \
+                 choose an empty --data-dir",
+                path.display()
+            )));
+        }
+        if settings.require_data && !path.join(META_FILE).exists() {
+            return Err(FatalError::DataDirEmpty { path: path.clone() });
+        }
+        let files = (!settings.memory).then(|| NodeFiles::open(path)).transpose()?;
+        if let Some(files) = &files {
+            small_file::create_dir_durably(&files.dir().file_path(REPLICAS_DIR))
+                .map_err(|error| files.unusable_dir_error(error))?;
+        }
+        Ok(Self {
+            files,
+            engine: settings.engine.unwrap_or(EngineKind::Fjall),
+            options: EngineOptions { cache_bytes: settings.cache_memory, allow_empty_replacement: true },
+            kept_free: settings.disk_kept_free,
+            stores: Vec::new(),
+            saved_number: None,
+            last_number: 0,
+        })
+    }
+
+    pub fn node_id(&self) -> Result<Option<NodeId>, FatalError> {
+        self.files.as_ref().map(|files| files.load_or_create_node_id(None)).transpose()
+    }
+
+    /// Opens the saved replica, and deletes all other stores. A replica that is too damaged to open is deleted
+    /// too, because the upstream has all data.
+    pub fn recover(&mut self) -> Result<Option<RecoveredReplica>, FatalError> {
+        let Some(files) = &self.files else { return Ok(None) };
+        let recovered = match self.open_saved_replica(files) {
+            Ok(recovered) => recovered,
+            Err(RecoveryError::Fatal(error)) => return Err(error),
+            Err(RecoveryError::Damaged(reason)) => {
+                tracing::error!(%reason, "the store is damaged; this follower starts again with an empty one");
+                remove_meta_file(files).map_err(|error| files.unusable_dir_error(error))?;
+                None
+            }
+        };
+        let kept_dir = recovered.as_ref().map(|recovered| store_dir(files, recovered.meta.store_number));
+        let remove_others = || {
+            for entry in fs::read_dir(files.dir().file_path(REPLICAS_DIR))? {
+                let path = entry?.path();
+                if Some(&path) != kept_dir.as_ref() && path.is_dir() {
+                    fs::remove_dir_all(path)?;
+                }
+            }
+            io::Result::Ok(())
+        };
+        remove_others().map_err(|error| files.unusable_dir_error(error))?;
+        if let Some(RecoveredReplica { meta, store, .. }) = &recovered {
+            (self.saved_number, self.last_number) = (Some(meta.store_number), meta.store_number);
+            self.stores.push((meta.store_number, Arc::downgrade(store)));
+        }
+        self.refresh_budgets();
+        Ok(recovered)
+    }
+
+    fn open_saved_replica(&self, files: &NodeFiles) -> Result<Option<RecoveredReplica>, RecoveryError> {
+        let fatal =
+            |reason: &dyn ToString| RecoveryError::Fatal(files.unusable_dir_error(reason.to_string()));
+        let meta = match small_file::load(&files.dir().file_path(META_FILE)) {
+            Ok(None) => return Ok(None),
+            Ok(Some(saved)) if saved.version != FollowerMeta::VERSION => {
+                return Err(fatal(&"it was written by a newer version of Mangrove"));
+            }
+            Ok(Some(saved)) => FollowerMeta::decode(&saved.bytes).map_err(RecoveryError::damaged)?,
+            Err(error @ SmallFileError::Damaged { .. }) => return Err(RecoveryError::damaged(error)),
+            Err(error) => return Err(fatal(&error)),
+        };
+        let dir = store_dir(files, meta.store_number);
+        let kind =
+            EngineKind::detect(&dir).ok_or_else(|| RecoveryError::damaged("its directory is missing"))?;
+        let opened = kind.open(&dir, &self.options).map_err(|error| match error.is_damage() {
+            true => RecoveryError::damaged(error),
+            false => fatal(&error),
+        })?;
+        let store = Store::open(opened.engine, meta.digest_key.clone(), meta.gc_bounds(), &mut |_| {})
+            .map_err(|error| fatal(&error))?;
+        if let Some(failure) = store.open_report().read_failure.as_ref().filter(|failure| !failure.is_damage)
+        {
+            return Err(fatal(&failure.reason));
+        }
+        let has_lost_records = opened.loss_description.is_some() || !store.open_report().is_healthy();
+        Ok(Some(RecoveredReplica { meta, store: Arc::new(store), has_lost_records }))
+    }
+
+    /// Returns the stores that are on disk and open, each with its directory.
+    pub fn open_stores(&self) -> Vec<(PathBuf, Arc<Store>)> {
+        let with_dir = |(number, store): &(u64, Weak<Store>)| {
+            Some((store_dir(self.files.as_ref()?, *number), store.upgrade()?))
+        };
+        self.stores.iter().filter_map(with_dir).collect()
+    }
+
+    /// Measures the free space, and limits how much each store accepts until the next call.
+    pub fn refresh_budgets(&self) {
+        self.open_stores()
+            .iter()
+            .for_each(|(dir, store)| disk_space::init_peer_budget(store, dir, self.kept_free));
+    }
+
+    /// Deletes the stores that have been replaced and have no readers left. A failed attempt is repeated.
+    pub fn remove_unused_stores(&mut self) {
+        let Some(files) = &self.files else { return };
+        self.stores.retain(|(number, store)| {
+            store.strong_count() > 0
+                || self.saved_number == Some(*number)
+                || fs::remove_dir_all(store_dir(files, *number))
+                    .is_err_and(|error| error.kind() != ErrorKind::NotFound)
+        });
+    }
+}
+
+impl Disk for FollowerDisk {
+    fn create_store(&mut self, digest_key: &DigestKey) -> io::Result<(u64, Arc<Store>)> {
+        self.last_number += 1;
+        let open = |engine| {
+            Store::open(engine, digest_key.clone(), GcBounds::default(), &mut |_| {})
+                .map(Arc::new)
+                .map_err(io::Error::other)
+        };
+        let Some(files) = &self.files else {
+            return Ok((self.last_number, open(Arc::new(MemoryEngine::new()))?));
+        };
+        let opened =
+            self.engine.open(&store_dir(files, self.last_number), &self.options).map_err(io::Error::other);
+        let store = opened.and_then(|opened| open(opened.engine));
+        // The directory of a failed attempt is registered too, so that it is deleted.
+        self.stores.push((self.last_number, store.as_ref().map_or_else(|_| Weak::new(), Arc::downgrade)));
+        self.refresh_budgets();
+        Ok((self.last_number, store?))
+    }
+
+    fn save_meta(&mut self, meta: &FollowerMeta) -> io::Result<()> {
+        if let Some(files) = &self.files {
+            small_file::save(&files.dir().file_path(META_FILE), FollowerMeta::VERSION, &meta.encode())
+                .map_err(io::Error::other)?;
+        }
+        self.saved_number = Some(meta.store_number);
+        Ok(())
+    }
+
+    fn remove_meta(&mut self) -> io::Result<()> {
+        self.files.as_ref().map_or(Ok(()), remove_meta_file)?;
+        self.saved_number = None;
+        Ok(())
+    }
+}
+
+enum RecoveryError {
+    Damaged(String),
+    Fatal(FatalError),
+}
+
+impl RecoveryError {
+    fn damaged(reason: impl ToString) -> Self {
+        Self::Damaged(reason.to_string())
+    }
+}
+
+fn store_dir(files: &NodeFiles, number: u64) -> PathBuf {
+    files.dir().file_path(REPLICAS_DIR).join(number.to_string())
+}
+
+fn remove_meta_file(files: &NodeFiles) -> io::Result<()> {
+    small_file::remove(&files.dir().file_path(META_FILE))
+}

@@ -1,0 +1,102 @@
+//! Runs a node as a follower: a read-only replica that is not a cluster member. A follower has no transport, no
+//! hybrid logical clock and no periodic tasks, so an idle one costs almost nothing.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `replication` | the thread that runs the `follow` protocol |
+//! | `dial` | opening connections to upstreams |
+//! | `disk`, `compaction` | the follower's files, and reclaiming their space |
+//! | `state` | the state that requests read |
+//! | `service`, `telemetry` | the requests of clients and operators |
+//! | `forward` | passing writes on to a seed |
+
+mod compaction;
+mod dial;
+mod disk;
+mod forward;
+mod replication;
+mod service;
+mod state;
+mod telemetry;
+
+use std::sync::Arc;
+
+use ::service::ServiceHandle;
+use model::NodeId;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use self::dial::Dialer;
+use self::disk::FollowerDisk;
+pub(super) use self::disk::{REPLICAS_DIR, refuse_follower_directory};
+use self::forward::SeedForwarder;
+use self::replication::Replicator;
+use self::service::FollowerNodeService;
+use self::state::FollowerState;
+use super::startup::http_server::{access_policy, spawn_server};
+use super::startup::retry::Retry;
+use super::startup::systemd;
+use super::telemetry::metrics::MetricsCollector;
+use super::telemetry::traces;
+use super::upstream::admission::Admission;
+use super::upstream::connections::{Connections, Input};
+use crate::exit::FatalError;
+use crate::settings::Settings;
+
+/// Runs a follower until `shutdown` is cancelled.
+pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), FatalError> {
+    let dialer = Dialer::new(&settings)?;
+    let Some((disk, listener)) = shutdown.run_until_cancelled(acquire(&settings)).await.transpose()? else {
+        return Ok(());
+    };
+    let id = disk.node_id()?.unwrap_or_else(|| NodeId(rand::random()));
+    let bound_address = listener.local_addr().unwrap_or(settings.http);
+    let draining = CancellationToken::new();
+    let (tls, certificate) = super::security::https::start(&settings, &draining)
+        .await?
+        .map(|https| (https.config, https.resolver))
+        .unzip();
+    let (tracer, exporter) = traces::start_exporter(&settings, settings.name.as_str())?.unzip();
+    let data_dir = (!settings.memory).then_some(settings.data_dir.as_path());
+    let metrics = MetricsCollector::new(data_dir, None, certificate.clone());
+    let state = Arc::new(FollowerState::new(&settings, id, bound_address, metrics, tracer));
+    tracing::info!(name = %settings.name, %id, http = %bound_address, follow = %settings.follow.join(","), "starting");
+
+    let connections = Connections::new();
+    let inputs = connections.input_sender();
+    let admission = settings
+        .relay
+        .as_ref()
+        .map(|_| Admission::new(inputs.clone(), settings.require_token, settings.follower_slots()));
+    let forwarder = SeedForwarder::new(dialer.seed_client(), Arc::clone(&state));
+    let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
+    let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
+    let server = spawn_server(handle, &settings, listener, tls, &draining);
+    let status_state = Arc::clone(&state);
+    systemd::spawn_notifier(move || status_state.describe(), draining.clone());
+
+    let replicator =
+        Replicator { settings, state, disk, connections, dialer, certificate, draining: draining.clone() };
+    let mut finished = replicator.spawn()?;
+    let early_result = shutdown.run_until_cancelled(&mut finished).await;
+    draining.cancel();
+    let _ = inputs.send(Input::Stop);
+    let _ = server.await;
+    traces::shutdown_exporter(exporter).await;
+    let result = match early_result {
+        Some(result) => result,
+        None => finished.await,
+    };
+    result.unwrap_or_else(|_| Err(FatalError::Failed("the replication thread exited".into())))
+}
+
+/// Locks the data directory and binds the HTTP port. Transient errors are retried as for a member.
+async fn acquire(settings: &Settings) -> Result<(FollowerDisk, TcpListener), FatalError> {
+    let mut retry = Retry::new(settings.start_wait);
+    let disk = retry.run(async || FollowerDisk::open(settings)).await?;
+    let bind = async || {
+        let listener = TcpListener::bind(settings.http).await;
+        listener.map_err(|error| FatalError::from_bind_error("HTTP", settings.http, "--http", &error))
+    };
+    Ok((disk, retry.run(bind).await?))
+}

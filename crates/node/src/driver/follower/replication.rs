@@ -1,0 +1,186 @@
+//! The thread that runs the `follow` protocol and writes to the store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use follow::{Action, Address, Event, Follower, FollowerConfig, FollowerEnv, ServedReplica};
+use gossip::clock::Now;
+use model::ContextTokenKey;
+use storage::Flusher;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::compaction::Compactor;
+use super::dial::Dialer;
+use super::disk::FollowerDisk;
+use super::state::{FollowerState, Published, Serving, monotonic_now};
+use crate::driver::disk::blocking_limiter::BlockingLimiter;
+use crate::driver::disk::watchdog::OperationTracker;
+use crate::driver::replica::Replica;
+use crate::driver::runtime::clock::{MonotonicClock, wall_ms};
+use crate::driver::security::https::CertificateResolver;
+use crate::driver::service::watches::{self, Watches};
+use crate::driver::startup::connection_limits;
+use crate::driver::upstream::admission::TokenAuthorizer;
+use crate::driver::upstream::connections::Connections;
+use crate::exit::FatalError;
+use crate::settings::Settings;
+
+/// How often the free disk space is measured while entries arrive.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) struct Replicator {
+    pub settings: Settings,
+    pub state: Arc<FollowerState>,
+    pub disk: FollowerDisk,
+    pub connections: Connections,
+    pub dialer: Dialer,
+    pub certificate: Option<Arc<CertificateResolver>>,
+    pub draining: CancellationToken,
+}
+
+/// The state of the thread between two steps.
+#[derive(Default)]
+struct LoopState {
+    /// The served replica. Dropping the sender ends its watches.
+    served: Option<(Serving, watch::Sender<bool>)>,
+    compactor: Option<Compactor>,
+    /// The time of the last measurement of the disk, and the number of entries received by then.
+    last_measurement: (Duration, u64),
+}
+
+impl Replicator {
+    /// Starts the thread, and returns a receiver for its result. The thread runs until it receives `Input::Stop`.
+    pub fn spawn(self) -> Result<oneshot::Receiver<Result<(), FatalError>>, FatalError> {
+        let (runtime, (result_tx, result_rx)) = (Handle::current(), oneshot::channel());
+        let run = move || {
+            let _runtime_guard = runtime.enter();
+            let _ = result_tx.send(self.run());
+        };
+        std::thread::Builder::new()
+            .name("replication".into())
+            .spawn(run)
+            .map_err(|error| FatalError::Failed(format!("cannot start the replication thread: {error}")))?;
+        Ok(result_rx)
+    }
+
+    fn run(mut self) -> Result<(), FatalError> {
+        let (config, recovered) = (self.config(), self.disk.recover()?);
+        let authorizer = TokenAuthorizer { replica: None, requires_token: true };
+        let mut env = FollowerEnv { now: now(), disk: &mut self.disk, authorizer: &authorizer };
+        let mut follower = Follower::start(config, recovered, rand::random(), &mut env);
+        let (mut state, mut timeout) = (LoopState::default(), Some(Duration::ZERO));
+        self.publish(&follower, &mut state)?;
+        while let Some(events) = self.connections.next_events(timeout) {
+            self.step(&mut follower, events, &state);
+            self.publish(&follower, &mut state)?;
+            self.maintain_disk(&mut state);
+            timeout = follower.next_deadline().map(|deadline| deadline.saturating_sub(monotonic_now()));
+        }
+        // A failure loses nothing here: the next start verifies the store and catches up.
+        if let Err(failure) = follower.save(&mut self.disk) {
+            tracing::warn!(?failure, "the follower's progress cannot be saved");
+        }
+        for (_, store) in self.disk.open_stores() {
+            store.record_clean_stop().map_err(|error| FatalError::Failed(error.to_string()))?;
+        }
+        Ok(())
+    }
+
+    fn config(&self) -> FollowerConfig {
+        let settings = &self.settings;
+        FollowerConfig {
+            name: settings.name.to_string(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            seeds: settings.follow.iter().map(Address::new).collect(),
+            relay_address: settings.relay.as_ref().map(Address::new),
+            slots: settings.follower_slots(),
+            zone: settings.zone.as_ref().map(ToString::to_string),
+            heartbeat_interval: settings.follow_heartbeat,
+            rules: follow::Rules::default(),
+        }
+    }
+
+    fn step(&mut self, follower: &mut Follower, events: Vec<Event>, state: &LoopState) {
+        follower
+            .set_certificate_hash(self.certificate.as_ref().and_then(|resolver| resolver.certificate_hash()));
+        let serving = state.served.as_ref().map(|(serving, _)| serving);
+        let authorizer = TokenAuthorizer {
+            replica: serving.map(|serving| &*serving.replica),
+            requires_token: self.settings.require_token
+                || serving.is_none_or(|serving| serving.progress.requires_token),
+        };
+        let mut env = FollowerEnv { now: now(), disk: &mut self.disk, authorizer: &authorizer };
+        events.into_iter().for_each(|event| follower.handle(event, &mut env));
+        for action in follower.poll(&mut env) {
+            match action {
+                Action::Dial { id, address } => self.connections.dial(id, self.dialer.dial(address)),
+                Action::Send { connection, chunks } => self.connections.send(connection, chunks),
+                Action::Close { connection } => self.connections.close(connection),
+            }
+        }
+    }
+
+    fn publish(&self, follower: &Follower, state: &mut LoopState) -> Result<(), FatalError> {
+        state.served = match (follower.served(), state.served.take()) {
+            (None, _) => None,
+            (Some(progress), Some((Serving { replica, .. }, is_serving)))
+                if Arc::ptr_eq(&progress.store, &replica.store) =>
+            {
+                Some((Serving { replica, progress }, is_serving))
+            }
+            (Some(progress), _) => Some(self.start_serving(progress)?),
+        };
+        let serving = state.served.as_ref().map(|(serving, _)| serving.clone());
+        self.state.published.send_replace(Published { serving, status: Some(follower.status()) });
+        Ok(())
+    }
+
+    fn start_serving(&self, progress: ServedReplica) -> Result<(Serving, watch::Sender<bool>), FatalError> {
+        let (is_serving, serving) = watch::channel(true);
+        let flusher = Flusher::spawn(Arc::clone(&progress.store))
+            .map_err(|error| FatalError::Failed(format!("cannot start the flusher thread: {error}")))?;
+        let replica = Arc::new(Replica {
+            cluster: progress.lineage.cluster,
+            digest_key: progress.digest_key.clone(),
+            context_token_key: ContextTokenKey::derive(&progress.digest_key),
+            store: Arc::clone(&progress.store),
+            blocking_limiter: BlockingLimiter::for_current_runtime(),
+            flusher,
+            acknowledges_before_flush: false,
+            is_durable_elsewhere: true,
+            watches: Watches::new(progress.run_id, connection_limits::from_settings(&self.settings).watches),
+            serving,
+            expiry_clock: Arc::default(),
+            monotonic_clock: MonotonicClock::start(),
+            rules: gossip::rules::Rules::default(),
+        });
+        self.state.metrics.observe_flushes(&replica.store, OperationTracker::default());
+        watches::spawn_dispatcher(&replica, self.draining.clone());
+        Ok((Serving { replica, progress }, is_serving))
+    }
+
+    fn maintain_disk(&mut self, state: &mut LoopState) {
+        self.disk.remove_unused_stores();
+        let (entries_received, is_disk_full) =
+            self.state.published.borrow().status.as_ref().map_or((0, false), |status| {
+                (status.traffic.entries_received, status.link.as_ref().is_some_and(|link| link.is_disk_full))
+            });
+        let (measured_at, measured_entries) = state.last_measurement;
+        if (entries_received != measured_entries || is_disk_full)
+            && monotonic_now() >= measured_at + MEASURE_INTERVAL
+        {
+            self.disk.refresh_budgets();
+            state.last_measurement = (monotonic_now(), entries_received);
+        }
+        // The newest store is the one that receives entries.
+        let Some((dir, store)) = self.disk.open_stores().pop() else { return };
+        state.compactor.take_if(|compactor| !compactor.is_for(&store));
+        state.compactor.get_or_insert_with(|| Compactor::new(&store, dir)).poll(is_disk_full);
+    }
+}
+
+fn now() -> Now {
+    Now { mono: monotonic_now(), wall_ms: wall_ms() }
+}

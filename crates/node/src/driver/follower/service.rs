@@ -1,0 +1,209 @@
+//! Implements the data, administration and follower operations of a follower. Reads use the local replica.
+//! Everything else fails with `ServiceError::MemberRequired`, and the front end then forwards the reads and
+//! writes of keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{
+    Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, TreeRange,
+};
+use gossip::policy::reads::ReadPlan;
+use model::{ClusterId, HowMany, Key};
+use service::{
+    AccessToken, AccessTokenRequest, AdminService, BatchOutcomes, BatchRequest, ChangeStream, DataService,
+    DeleteRequest, DeleteResponse, EventEncoder, EventStream, EvictionView, ExportStream, FollowerAcceptor,
+    FollowerService, Forwarder, GetResponse, Identity, ImportRequest, Limits, ListPage, ListRequest,
+    NewAccessToken, PutRequest, PutResponse, ReadOptions, ServiceError, TreeComparison, TreePath,
+    WatchRequest,
+};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::forward::SeedForwarder;
+use super::state::{FollowerState, Serving};
+use crate::access_token::OPERATOR_NAME;
+use crate::driver::replica::Replica;
+use crate::driver::runtime::clock::wall_ms;
+use crate::driver::service::{access_tokens, batch, export_import, listing, tree, watches};
+use crate::driver::upstream::admission::Admission;
+use crate::driver::upstream::views::to_millis;
+
+pub(super) struct FollowerNodeService {
+    pub state: Arc<FollowerState>,
+    pub draining: CancellationToken,
+    /// `None` unless the follower is a relay.
+    admission: Option<Admission>,
+    forwarder: Arc<SeedForwarder>,
+    tree_read_permits: Arc<Semaphore>,
+    export_permits: Arc<Semaphore>,
+}
+
+impl FollowerNodeService {
+    pub fn new(
+        state: Arc<FollowerState>,
+        admission: Option<Admission>,
+        forwarder: SeedForwarder,
+        draining: CancellationToken,
+    ) -> Self {
+        Self {
+            state,
+            draining,
+            admission,
+            forwarder: Arc::new(forwarder),
+            tree_read_permits: Arc::new(Semaphore::new(tree::TREE_READS_MAX)),
+            export_permits: Arc::new(Semaphore::new(export_import::CONCURRENT_EXPORTS_MAX)),
+        }
+    }
+
+    fn replica_for_read(&self) -> Result<Arc<Replica>, ServiceError> {
+        Ok(self.state.serving_for_read()?.replica)
+    }
+
+    fn member_required<T>(&self) -> Result<T, ServiceError> {
+        Err(self.state.member_required_error())
+    }
+}
+
+impl DataService for FollowerNodeService {
+    async fn put(&self, _: PutRequest) -> Result<PutResponse, ServiceError> {
+        self.member_required()
+    }
+
+    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
+        if options.r != HowMany::default() {
+            return self.member_required();
+        }
+        let Serving { replica, progress } = self.state.serving_for_read()?;
+        let read = replica.read_local(&key, options.context.as_deref(), progress.watermark, 1).await?;
+        if read.plan != ReadPlan::Local {
+            return self.member_required();
+        }
+        Ok(read.entry.map(|entry| {
+            replica.build_get_response(&key, &entry, options.siblings, progress.membership_hash)
+        }))
+    }
+
+    async fn delete(&self, _: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
+        self.member_required()
+    }
+
+    async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
+        listing::list(self.replica_for_read()?, request).await
+    }
+
+    async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
+        listing::count(|| self.replica_for_read(), range).await
+    }
+
+    async fn delete_range(&self, _: KeyRange, _: u64) -> Result<RangeDeleted, ServiceError> {
+        self.member_required()
+    }
+
+    async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
+        let Some(keys) = batch::keys_if_read_only(&request.operations) else { return self.member_required() };
+        let Serving { replica, progress } = self.state.serving_for_read()?;
+        Ok(batch::read_keys(&replica, progress.membership_hash, keys).await)
+    }
+
+    async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {
+        watches::watch(&self.replica_for_read()?, request, encoder)
+    }
+
+    async fn watch_key(&self, key: Key) -> Result<ChangeStream, ServiceError> {
+        watches::watch_key(&self.replica_for_read()?, &key)
+    }
+
+    fn majority_sync_time_ms(&self) -> Option<u64> {
+        wall_ms().checked_sub(to_millis(self.state.staleness()?))
+    }
+
+    fn limits(&self) -> Limits {
+        Limits { value_bytes_max: self.state.value_bytes_max }
+    }
+}
+
+impl AdminService for FollowerNodeService {
+    async fn authenticate(&self, access_token: &str) -> Result<Identity, ServiceError> {
+        let access_token = access_tokens::parse(access_token)?;
+        if access_token.name == OPERATOR_NAME {
+            let reason = "a follower has no cluster secret and cannot check the operator's token; use a token \
+                          from `mangrove token new`";
+            return Err(ServiceError::BadAccessToken { reason: reason.into() });
+        }
+        // A stale follower still authenticates, because operators need its status.
+        let replica = self.state.serving().ok_or_else(|| self.state.not_ready_error())?.replica;
+        replica.blocking_limiter.run(|| access_tokens::look_up(&replica, access_token)).await
+    }
+
+    async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
+        self.member_required()
+    }
+
+    async fn create_access_token(&self, _: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
+        self.member_required()
+    }
+
+    async fn revoke_access_token(&self, _: String) -> Result<(), ServiceError> {
+        self.member_required()
+    }
+
+    async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
+        export_import::export(self.replica_for_read()?, prefix, &self.export_permits)
+    }
+
+    async fn import(&self, _: ImportRequest) -> Result<Imported, ServiceError> {
+        self.member_required()
+    }
+
+    async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
+        let (id, name) = (self.state.id, self.state.name.clone());
+        tree::read_tree_range(self.replica_for_read()?, id, name, path, &self.tree_read_permits).await
+    }
+
+    async fn compare(&self, _: String, _: TreePath) -> Result<TreeComparison, ServiceError> {
+        self.member_required()
+    }
+
+    async fn start_repair(&self, _: String) -> Result<RepairBegun, ServiceError> {
+        self.member_required()
+    }
+
+    async fn leave_status(&self) -> Result<Leave, ServiceError> {
+        self.member_required()
+    }
+
+    async fn leave(&self, _: bool) -> Result<Leave, ServiceError> {
+        self.member_required()
+    }
+
+    async fn evict(&self, _: String, _: bool) -> Result<EvictionView, ServiceError> {
+        self.member_required()
+    }
+
+    fn isolate(&self, _: Duration) -> Result<Drills, ServiceError> {
+        self.member_required()
+    }
+}
+
+impl FollowerService for FollowerNodeService {
+    async fn admit_follower(&self, access_token: Option<String>) -> Result<FollowerAcceptor, ServiceError> {
+        let admission = self.admission.as_ref().ok_or(ServiceError::FollowersDisabled)?;
+        let not_filled =
+            || ServiceError::NotReady { reason: "this relay has not completed its initial sync".into() };
+        let Serving { replica, progress } = self.state.serving().ok_or_else(not_filled)?;
+        admission.admit(replica, progress.requires_token, access_token).await
+    }
+
+    fn followers_view(&self) -> FollowersView {
+        self.state.followers_view()
+    }
+
+    async fn reset_followers(&self, _: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
+        self.member_required()
+    }
+
+    fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
+        Some(Arc::clone(&self.forwarder) as Arc<dyn Forwarder>)
+    }
+}

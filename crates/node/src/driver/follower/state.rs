@@ -1,0 +1,123 @@
+//! The state that the replication thread publishes and requests read.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use follow::{FollowerStatus, ServedReplica};
+use model::NodeId;
+use service::ServiceError;
+use tokio::sync::watch;
+
+use crate::driver::replica::Replica;
+use crate::driver::telemetry::metrics::MetricsCollector;
+use crate::driver::telemetry::traces::Tracer;
+use crate::settings::Settings;
+
+/// Returns the follower's monotonic time. On Linux, it includes the time for which the machine was suspended,
+/// so that a laptop that wakes up does not report old data as fresh.
+pub(super) fn monotonic_now() -> Duration {
+    #[cfg(target_os = "linux")]
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    #[cfg(not(target_os = "linux"))]
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    Duration::try_from(time).unwrap_or_default()
+}
+
+/// The replica that a follower serves, and how far it has got.
+#[derive(Clone)]
+pub(super) struct Serving {
+    pub replica: Arc<Replica>,
+    pub progress: ServedReplica,
+}
+
+#[derive(Default)]
+pub(super) struct Published {
+    /// `None` until the initial sync has completed.
+    pub serving: Option<Serving>,
+    /// `None` while the store is being opened.
+    pub status: Option<FollowerStatus>,
+}
+
+pub(super) struct FollowerState {
+    pub id: NodeId,
+    pub name: String,
+    pub http: String,
+    pub seeds: Vec<String>,
+    pub staleness_max: Option<Duration>,
+    pub value_bytes_max: usize,
+    pub started_at: Instant,
+    pub metrics: MetricsCollector,
+    pub tracer: Option<Arc<Tracer>>,
+    /// Updated after each step of the replication thread.
+    pub published: watch::Sender<Published>,
+}
+
+impl FollowerState {
+    pub fn new(
+        settings: &Settings,
+        id: NodeId,
+        bound_address: SocketAddr,
+        metrics: MetricsCollector,
+        tracer: Option<Arc<Tracer>>,
+    ) -> Self {
+        Self {
+            id,
+            name: settings.name.to_string(),
+            http: settings
+                .relay
+                .clone()
+                .unwrap_or_else(|| settings.advertised_http_address(bound_address, bound_address)),
+            seeds: settings.follow.clone(),
+            staleness_max: settings.staleness_max,
+            value_bytes_max: usize::try_from(settings.value_bytes_max).unwrap_or(usize::MAX),
+            started_at: Instant::now(),
+            metrics,
+            tracer,
+            published: watch::Sender::default(),
+        }
+    }
+
+    /// Returns the replica, however stale it is.
+    pub fn serving(&self) -> Option<Serving> {
+        self.published.borrow().serving.clone()
+    }
+
+    pub fn status(&self) -> FollowerStatus {
+        self.published.borrow().status.clone().unwrap_or_default()
+    }
+
+    pub fn staleness(&self) -> Option<Duration> {
+        self.published.borrow().serving.as_ref()?.progress.staleness(monotonic_now())
+    }
+
+    pub fn is_too_stale(&self) -> bool {
+        self.staleness_max.is_some_and(|max| self.staleness().is_none_or(|staleness| staleness > max))
+    }
+
+    /// Returns the replica, or an error if the follower does not serve reads now.
+    pub fn serving_for_read(&self) -> Result<Serving, ServiceError> {
+        self.serving().filter(|_| !self.is_too_stale()).ok_or_else(|| self.not_ready_error())
+    }
+
+    pub fn not_ready_error(&self) -> ServiceError {
+        ServiceError::NotReady { reason: self.not_ready_reason().unwrap_or_else(|| "starting".into()) }
+    }
+
+    /// Returns the error for a request that only a member can serve.
+    pub fn member_required_error(&self) -> ServiceError {
+        let member = self.member_url().or_else(|| self.seeds.first().cloned());
+        ServiceError::MemberRequired { member: member.unwrap_or_default() }
+    }
+
+    /// Returns the URL of the member at the top of the follower's branch.
+    pub fn member_url(&self) -> Option<String> {
+        let published = self.published.borrow();
+        let link = published.status.as_ref()?.link.as_ref()?;
+        // A member advertises its address without a scheme unless it uses HTTPS.
+        let with_scheme = |address: &String| {
+            if address.contains("://") { address.clone() } else { format!("http://{address}") }
+        };
+        if link.depth == 1 { Some(link.url.clone()) } else { link.member_url.as_ref().map(with_scheme) }
+    }
+}

@@ -1,0 +1,222 @@
+//! A follower's readiness, warnings, status and metrics.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{Drills, FollowerView, FollowersView, Repairs, UpstreamFailure, WarningType};
+use follow::{Failure, FollowerStatus};
+use model::hex::hex;
+use model::{Hlc, SpanRef, TraceParent};
+use service::{
+    ClusterView, GcView, MetricsEncoder, NodeView, PairView, Readiness, SampleView, TelemetryService,
+    TracedRequest, UnixMillis, Warning, to_sentence,
+};
+
+use super::service::FollowerNodeService;
+use super::state::{FollowerState, monotonic_now};
+use crate::driver::runtime::clock::wall_ms;
+use crate::driver::upstream::views::{self, to_millis};
+
+/// A follower warns once its replica has differed from its upstream's for this long.
+const INEXACT_WARNING_DELAY: Duration = Duration::from_secs(600);
+
+impl FollowerState {
+    /// Explains why the follower does not serve reads, or returns `None` if it does.
+    pub fn not_ready_reason(&self) -> Option<String> {
+        let cause = match (self.serving(), self.staleness()) {
+            (None, _) if self.published.borrow().status.is_none() => {
+                return Some("opening the store.".into());
+            }
+            (None, _) => "this follower has not completed its initial sync".to_owned(),
+            _ if !self.is_too_stale() => return None,
+            (Some(_), None) => {
+                "this follower has not synced since it started, and staleness_max is set".to_owned()
+            }
+            (Some(_), Some(_)) => "this follower's data is staler than staleness_max allows".to_owned(),
+        };
+        Some(match describe_disconnection(&self.status()) {
+            Some(reason) => format!("{cause}: {reason}."),
+            None => format!("{cause}."),
+        })
+    }
+
+    /// Returns one line for the service manager.
+    pub fn describe(&self) -> String {
+        let problem = self.not_ready_reason().or_else(|| describe_disconnection(&self.status()));
+        problem.unwrap_or_else(|| "serves reads as a follower".to_owned())
+    }
+
+    fn warnings(&self) -> Vec<Warning> {
+        let (status, now) = (self.status(), monotonic_now());
+        let warning = |kind: WarningType, since: Option<Duration>, detail: &str| Warning {
+            kind: kind.name().to_owned(),
+            since: since
+                .map(|since| UnixMillis(wall_ms().saturating_sub(to_millis(now.saturating_sub(since))))),
+            detail: to_sentence(detail),
+        };
+        let disconnection = describe_disconnection(&status).map(|reason| {
+            warning(
+                WarningType::NoUpstream,
+                status.disconnected_since,
+                &format!("this follower receives no updates: {reason}"),
+            )
+        });
+        let difference = status.link.as_ref().and_then(|link| {
+            let detail = match link.inexact_since? {
+                _ if link.is_disk_full => "this follower's disk is nearly full, so it stores no new values",
+                since if now >= since + INEXACT_WARNING_DELAY && status.disconnected_since.is_none() => {
+                    "this follower has values that its upstream lacks; if the members have lost them, run `mangrove \
+                     followers reset`"
+                }
+                _ => return None,
+            };
+            Some(warning(WarningType::ReplicaDiffers, link.inexact_since, detail))
+        });
+        disconnection.into_iter().chain(difference).collect()
+    }
+
+    pub fn followers_view(&self) -> FollowersView {
+        let (status, now) = (self.status(), monotonic_now());
+        let to_view = |failure: &Failure| UpstreamFailure {
+            url: failure.url.clone(),
+            reason: failure.kind.name().to_owned(),
+            detail: failure.to_string(),
+        };
+        let follower = FollowerView {
+            seeds: self.seeds.clone(),
+            upstream: status.link.as_ref().map(|link| link.url.clone()),
+            member: self.member_url(),
+            depth: status.link.as_ref().map(|link| link.depth),
+            staleness_ms: self.staleness().map(to_millis),
+            resetting: status.is_resetting,
+            disconnected_ms: status.disconnected_since.map(|since| to_millis(now.saturating_sub(since))),
+            blocked: status.is_blocked(now),
+            failures: status.failures.iter().map(to_view).collect(),
+            entries_received: status.traffic.entries_received,
+            bytes_received: status.traffic.bytes_received,
+            bytes_sent: status.traffic.bytes_sent,
+            connections: status.traffic.links_opened,
+        };
+        let relay = status.relay.unwrap_or_default();
+        FollowersView {
+            node: self.name.clone(),
+            fleet: views::fleet_view(&relay.subtree),
+            slots: views::slots_view(&relay),
+            follower: Some(follower),
+        }
+    }
+
+    /// Builds the view of a follower, which knows no members. This may block on the store's lock.
+    fn cluster_view(&self) -> ClusterView {
+        let (status, replica, reason) =
+            (self.status(), self.serving().map(|serving| serving.replica), self.not_ready_reason());
+        let counts = replica.as_ref().map(|replica| replica.store.counts()).unwrap_or_default();
+        let bounds = status.replica.map(|(_, bounds)| bounds).unwrap_or_default();
+        let to_time = |time: Hlc| (time != Hlc::ZERO).then(|| UnixMillis(time.millis()));
+        ClusterView {
+            cluster: status.replica.map(|(lineage, _)| lineage.cluster),
+            node: NodeView {
+                ready: Some(reason.is_none()),
+                reason,
+                warnings: self.warnings(),
+                id: self.id,
+                name: self.name.clone(),
+                version: env!("CARGO_PKG_VERSION").into(),
+                wire: Some([gossip::wire::WIRE_VERSION; 2]),
+                uptime_ms: to_millis(self.started_at.elapsed()),
+                http: self.http.clone(),
+                gossip: String::new(),
+            },
+            root: replica
+                .as_ref()
+                .map(|replica| hex(&replica.store.root().root_hash(&replica.digest_key.0)))
+                .unwrap_or_default(),
+            converged_at: None,
+            difference_age_ms: None,
+            keys: counts.keys,
+            tombstones: counts.tombstones,
+            tree_bytes: replica.map_or(0, |replica| replica.store.tree_bytes() as u64),
+            forgetting: GcView {
+                watermark: to_time(bounds.watermark),
+                horizon: to_time(bounds.horizon),
+                ..GcView::default()
+            },
+            scrub: None,
+            damage: None,
+            quarantine_bytes: 0,
+            disk_nearly_full: status.link.is_some_and(|link| link.is_disk_full),
+            members: Vec::new(),
+            removed: Vec::new(),
+        }
+    }
+}
+
+/// Explains why the follower receives no updates. Returns `None` if it has an upstream, or has not tried one yet.
+fn describe_disconnection(status: &FollowerStatus) -> Option<String> {
+    if let Some(reason) = &status.store_error {
+        return Some(format!("its store has stopped, and it must be restarted: {reason}"));
+    }
+    let failures: Vec<String> = status.failures.iter().map(ToString::to_string).collect();
+    (status.link.is_none() && !failures.is_empty()).then(|| failures.join("; "))
+}
+
+impl TelemetryService for FollowerNodeService {
+    async fn cluster_view(&self) -> ClusterView {
+        let state = Arc::clone(&self.state);
+        let view = tokio::task::spawn_blocking(move || state.cluster_view()).await;
+        view.unwrap_or_else(|_| self.state.cluster_view())
+    }
+
+    fn member_pairs(&self) -> Vec<PairView> {
+        Vec::new()
+    }
+
+    async fn repairs(&self) -> Repairs {
+        Repairs {
+            node: self.state.name.clone(),
+            node_id: self.state.id,
+            now_ms: wall_ms(),
+            repairs: Vec::new(),
+            checks: 0,
+            outcomes: Default::default(),
+            failures: Default::default(),
+            totals: Default::default(),
+            governor: None,
+        }
+    }
+
+    fn status_history(&self) -> Vec<SampleView> {
+        Vec::new()
+    }
+
+    fn drills(&self) -> Drills {
+        Drills { node: self.state.name.clone(), allowed: false, isolated_until_ms: None, remaining_ms: None }
+    }
+
+    fn readiness(&self) -> Readiness {
+        self.state
+            .not_ready_reason()
+            .map_or_else(|| Readiness::Ready(self.state.warnings()), Readiness::NotReady)
+    }
+
+    async fn write_metrics(&self, encoder: &mut MetricsEncoder) {
+        let is_disk_full = self.state.status().link.is_some_and(|link| link.is_disk_full);
+        encoder.write_value(&http_api::metric::DISK_NEARLY_FULL, is_disk_full);
+        let replica = self.state.serving().map(|serving| serving.replica);
+        self.state.metrics.encode(encoder, replica.as_deref(), self.state.tracer.as_deref()).await;
+    }
+
+    fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
+        self.state.tracer.as_ref()?.start_request_span(parent)
+    }
+
+    fn finish_span(&self, request: TracedRequest) {
+        if let Some(tracer) = &self.state.tracer {
+            tracer.record_request(request);
+        }
+    }
+
+    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
+        self.draining.clone().cancelled_owned()
+    }
+}

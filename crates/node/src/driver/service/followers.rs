@@ -1,0 +1,45 @@
+//! Implements `FollowerService` for a member.
+
+use std::sync::Arc;
+
+use api::{FollowersReset, FollowersView};
+use follow::lineage::{Lineage, reset_key, reset_value};
+use gossip::policy::requests::WriteOp;
+use model::ClusterId;
+use service::{FollowerAcceptor, FollowerService, Forwarder, ServiceError, WriteOptions, rfc3339};
+
+use super::NodeService;
+use crate::driver::upstream::views;
+
+impl FollowerService for NodeService {
+    async fn admit_follower(&self, access_token: Option<String>) -> Result<FollowerAcceptor, ServiceError> {
+        let admission = self.node_state.fleet.admission().ok_or(ServiceError::FollowersDisabled)?;
+        admission.admit(self.replica_for_read()?, false, access_token).await
+    }
+
+    fn followers_view(&self) -> FollowersView {
+        let fleet = &self.node_state.fleet;
+        FollowersView {
+            node: self.node_state.name.clone(),
+            fleet: views::fleet_view(&fleet.summary()),
+            slots: views::slots_view(&fleet.local_status()),
+            follower: None,
+        }
+    }
+
+    async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
+        let (replica, key) = (self.replica_for_read()?, reset_key());
+        // The followers of a replaced cluster may have been offline during the earlier reset.
+        let previous = Lineage::of_member(replica.cluster, replica.read_entry(&key).await?.as_ref());
+        let value = reset_value(replaces.or(previous.replaces));
+        let put = WriteOp::Put { value, content_type: None, ttl: None, add_as_sibling: false };
+        let (_, _, entry) = self.write(&key, None, &WriteOptions::default(), &put).await?;
+        let lineage = Lineage::of_member(replica.cluster, Some(&entry));
+        let generation = rfc3339(lineage.generation.millis()).unwrap_or_default();
+        Ok(FollowersReset { generation, replaces: lineage.replaces })
+    }
+
+    fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
+        None
+    }
+}

@@ -1,0 +1,79 @@
+//! Checks the access tokens of followers.
+
+use std::sync::Arc;
+
+use api::FollowRight;
+use follow::{Authorizer, Grant};
+use service::{AccessError, FollowerAcceptor, ServiceError};
+use tokio::sync::Semaphore;
+
+use super::connections::{Input, InputSender};
+use crate::driver::replica::Replica;
+use crate::driver::service::access_tokens;
+
+/// The number of connections beyond the child slots. They belong to callers that are about to be redirected.
+const EXTRA_CONNECTIONS_MAX: usize = 512;
+
+/// Checks tokens against the local replica. This may block on the disk.
+pub struct TokenAuthorizer<'a> {
+    pub replica: Option<&'a Replica>,
+    pub requires_token: bool,
+}
+
+impl TokenAuthorizer<'_> {
+    fn check(&self, access_token: Option<&str>) -> Result<Grant, ServiceError> {
+        if !self.requires_token {
+            return Ok(Grant { token_name: None, may_relay: true });
+        }
+        let (replica, text) = self.replica.zip(access_token).ok_or(AccessError::Unauthenticated)?;
+        let identity = access_tokens::look_up(replica, access_tokens::parse(text)?)?;
+        let right = identity.rights.follow.ok_or_else(|| AccessError::Forbidden {
+            detail: format!(
+                "The access token '{}' is not allowed to follow. `mangrove token new NAME --follow` creates one \
+                 that is.",
+                identity.name
+            ),
+        })?;
+        Ok(Grant { token_name: Some(identity.name), may_relay: right == FollowRight::Relay })
+    }
+}
+
+impl Authorizer for TokenAuthorizer<'_> {
+    fn requires_token(&self) -> bool {
+        self.requires_token
+    }
+
+    fn authorize(&self, access_token: Option<&str>) -> Option<Grant> {
+        self.check(access_token).ok()
+    }
+}
+
+/// Passes the connections of authorized callers to the thread that runs the protocol.
+pub struct Admission {
+    inputs: InputSender,
+    /// The `require_token` setting.
+    requires_token: bool,
+    permits: Arc<Semaphore>,
+}
+
+impl Admission {
+    pub fn new(inputs: InputSender, requires_token: bool, slots: usize) -> Self {
+        Self { inputs, requires_token, permits: Arc::new(Semaphore::new(slots + EXTRA_CONNECTIONS_MAX)) }
+    }
+
+    pub async fn admit(
+        &self,
+        replica: Arc<Replica>,
+        upstream_requires_token: bool,
+        access_token: Option<String>,
+    ) -> Result<FollowerAcceptor, ServiceError> {
+        let requires_token = self.requires_token || upstream_requires_token;
+        let authorizer = TokenAuthorizer { replica: Some(&replica), requires_token };
+        replica.blocking_limiter.run(|| authorizer.check(access_token.as_deref())).await?;
+        let permit = Arc::clone(&self.permits)
+            .try_acquire_owned()
+            .map_err(|_| ServiceError::NotReady { reason: "too many followers are connecting".into() })?;
+        let inputs = self.inputs.clone();
+        Ok(Box::new(move |stream| drop(inputs.send(Input::Accepted { stream, access_token, permit }))))
+    }
+}

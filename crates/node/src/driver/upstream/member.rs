@@ -1,0 +1,187 @@
+//! The thread that feeds a member's children. It is separate from the protocol thread, so that followers
+//! never delay the replication among members.
+
+use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
+
+use follow::{Action, Event, Rules, Source, Upstream, UpstreamEnv};
+use gossip::core::Status;
+use gossip::liveness::LivenessState;
+use gossip::wire::{self, Frame};
+use storage::Seq;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use transport::OutFrame;
+
+use super::admission::{Admission, TokenAuthorizer};
+use super::connections::{Connections, Input};
+use super::fleet::SUMMARY_INTERVAL;
+use crate::driver::runtime::clock::MonotonicClock;
+use crate::driver::state::{ActiveMember, NodeState};
+use crate::exit::FatalError;
+use crate::settings::Settings;
+
+/// Starts serving followers until `draining` is cancelled, if the settings allow any.
+pub fn spawn(
+    node_state: &Arc<NodeState>,
+    settings: &Settings,
+    draining: CancellationToken,
+) -> Result<(), FatalError> {
+    let slots = settings.follower_slots();
+    if slots == 0 {
+        return Ok(());
+    }
+    let connections = Connections::new();
+    let inputs = connections.input_sender();
+    let upstream = Upstream::new(slots, None, Rules::default(), rand::random());
+    node_state.fleet.set_local_status(upstream.status());
+    node_state.fleet.set_admission(Admission::new(inputs.clone(), settings.require_token, slots));
+    let feeder = Feeder {
+        node_state: Arc::clone(node_state),
+        upstream,
+        connections,
+        requires_token: settings.require_token,
+        clock: MonotonicClock::start(),
+        incarnation: None,
+        next_summary_at: Duration::ZERO,
+    };
+    std::thread::Builder::new()
+        .name("followers".into())
+        .spawn(move || feeder.run())
+        .map_err(|error| FatalError::Failed(format!("cannot start the thread for followers: {error}")))?;
+    tokio::spawn(async move {
+        draining.cancelled().await;
+        let _ = inputs.send(Input::Stop);
+    });
+    Ok(())
+}
+
+struct Feeder {
+    node_state: Arc<NodeState>,
+    upstream: Upstream,
+    connections: Connections,
+    requires_token: bool,
+    clock: MonotonicClock,
+    /// The member whose data is served. It is `None` while there are no connections, so that the thread does not
+    /// keep the store of an earlier incarnation open.
+    incarnation: Option<Incarnation>,
+    next_summary_at: Duration,
+}
+
+struct Incarnation {
+    member: Arc<ActiveMember>,
+    updates: watch::Receiver<Status>,
+    /// A copy of the latest status. Borrowing it during a disk read would block the protocol thread.
+    status: Status,
+    /// Whether the protocol knows that this member has children.
+    has_reported_children: bool,
+}
+
+impl Feeder {
+    fn run(mut self) {
+        let mut timeout = None;
+        while let Some(events) = self.connections.next_events(timeout) {
+            self.refresh_incarnation();
+            self.step(events);
+            let summary_at = self.publish();
+            if !self.upstream.has_connections() && summary_at.is_none() {
+                self.incarnation = None;
+            }
+            let deadline = self.upstream.next_deadline().into_iter().chain(summary_at).min();
+            timeout = deadline.map(|deadline| deadline.saturating_sub(self.clock.now().mono));
+        }
+    }
+
+    fn refresh_incarnation(&mut self) {
+        let member = self.node_state.member();
+        if let (Some(current), Some(member)) = (&mut self.incarnation, &member)
+            && Arc::ptr_eq(&current.member, member)
+        {
+            if current.updates.has_changed().unwrap_or(true) {
+                current.status = current.updates.borrow_and_update().clone();
+            }
+            return;
+        }
+        // A step without a source disconnects the children, whose positions refer to the previous store.
+        self.incarnation = None;
+        self.step(Vec::new());
+        self.incarnation = member.map(|member| {
+            let inputs = self.connections.input_sender();
+            member
+                .replica
+                .store
+                .replication_log()
+                .on_change(Box::new(move || drop(inputs.send(Input::Wake))));
+            let mut updates = member.status.clone();
+            let status = updates.borrow_and_update().clone();
+            Incarnation { member, updates, status, has_reported_children: false }
+        });
+    }
+
+    fn step(&mut self, events: Vec<Event>) {
+        let now = self.clock.now().mono;
+        let replica = self.incarnation.as_ref().map(|incarnation| &*incarnation.member.replica);
+        let source = self.incarnation.as_ref().and_then(|Incarnation { member, status, .. }| {
+            let (replica, member_now) = (&member.replica, member.monotonic_clock.now().mono);
+            Source::of_member(&replica.store, &replica.digest_key, status, member_now, Rules::default())
+        });
+        let authorizer = TokenAuthorizer { replica, requires_token: self.requires_token };
+        let env = UpstreamEnv { now, source: source.as_ref(), authorizer: &authorizer };
+        events.into_iter().for_each(|event| self.upstream.handle(event, env));
+        let actions = self.upstream.poll(env);
+        // After a crash, followers must not have writes that this member has lost.
+        let may_send = actions.is_empty()
+            || replica.filter(|_| source.is_some()).is_none_or(|replica| {
+                let (result_tx, result_rx) = sync_channel(1);
+                replica.flusher.on_durable(
+                    replica.store.last_seq(),
+                    Box::new(move |result| drop(result_tx.send(result))),
+                );
+                matches!(result_rx.recv(), Ok(Ok(())))
+            });
+        for action in actions {
+            match action {
+                Action::Send { connection, chunks } if may_send => self.connections.send(connection, chunks),
+                Action::Send { connection, .. } | Action::Close { connection } => {
+                    self.connections.close(connection)
+                }
+                Action::Dial { .. } => {}
+            }
+        }
+    }
+
+    /// Publishes the status, and sends the summary to the other members if it is due. Returns the time of the
+    /// next summary, if there will be one.
+    fn publish(&mut self) -> Option<Duration> {
+        let (status, now) = (self.upstream.status(), self.clock.now().mono);
+        let (summary, has_children) = (Frame::FleetSummary(status.subtree.encode()), status.children > 0);
+        self.node_state.fleet.set_local_status(status);
+        let incarnation = self.incarnation.as_mut()?;
+        let has_changed = has_children != incarnation.has_reported_children;
+        if has_changed
+            && incarnation.member.events.try_send(gossip::core::Event::HasFollowers(has_children)).is_ok()
+        {
+            incarnation.has_reported_children = has_children;
+        }
+        if has_changed || now >= self.next_summary_at {
+            incarnation.send_to_live_peers(&summary);
+            self.next_summary_at = now + SUMMARY_INTERVAL;
+        }
+        (has_children || incarnation.has_reported_children).then_some(self.next_summary_at)
+    }
+}
+
+impl Incarnation {
+    fn send_to_live_peers(&self, frame: &Frame) {
+        let Ok(bytes) = wire::encode(frame) else { return };
+        let required_capabilities = frame.required_capabilities();
+        let out_frame = OutFrame { bytes, required_seq: Seq(0), required_capabilities, best_effort: true };
+        for peer in &self.status.members {
+            if peer.id != self.status.node && peer.state != LivenessState::Down {
+                // The next summary replaces a lost one.
+                let _ = self.member.transport.try_send(peer.id, out_frame.clone());
+            }
+        }
+    }
+}
