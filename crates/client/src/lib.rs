@@ -33,6 +33,7 @@
 //! | `watch` | Streams of changes |
 //! | `transfer` | Exports and imports |
 //! | `cluster`, `tokens` | Cluster administration and access tokens |
+//! | `followers` | The status and the reset of followers (read-only replicas) |
 //!
 //! The following table explains the less obvious type names:
 //!
@@ -55,6 +56,7 @@ mod batch;
 mod cluster;
 mod endpoint;
 mod error;
+mod followers;
 pub mod http;
 mod kv;
 mod list;
@@ -69,6 +71,10 @@ pub use api::{
     RepairTotals, Repairs, ScrubView, Show, Sibling, TreeEntry, TreePart, TreeRange, WaitingTombstones,
     WaitsWhy,
 };
+pub use api::{
+    FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,
+    StalestFollower, UpstreamFailure, WithFollowRight,
+};
 pub use batch::{Operation, Outcome};
 pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, MemberView, NodeView, PairView, Readiness,
@@ -80,7 +86,7 @@ pub use kv::{
     Written,
 };
 pub use list::{Listing, Page, Row};
-pub use model::{HowMany, Tags};
+pub use model::{ClusterId, HowMany, Tags};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::ImportOptions;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use api::TokensView;
+use api::{FollowRight, TokensView, WithFollowRight};
 use hyper::Method;
+use serde::Deserialize;
 
 use crate::endpoint::url_encode;
 use crate::send::PreparedRequest;
@@ -35,6 +36,16 @@ impl Client {
         Ok(view.tokens)
     }
 
+    /// Returns all valid access tokens, ordered by name, each with its right to follow.
+    pub async fn tokens_with_follow_rights(&self) -> Result<Vec<WithFollowRight<AccessToken>>, Error> {
+        #[derive(Deserialize)]
+        struct Response {
+            tokens: Vec<WithFollowRight<AccessToken>>,
+        }
+        let response: Response = self.send(PreparedRequest::new(Method::GET, "/v1/tokens")).await?.json()?;
+        Ok(response.tokens)
+    }
+
     /// Creates an access token with the given name.
     ///
     /// # Errors
@@ -44,12 +55,24 @@ impl Client {
         name: &str,
         options: &AccessTokenOptions,
     ) -> Result<NewAccessToken, Error> {
-        let AccessTokenOptions { read, write, admin, ttl } = options;
-        let mut body = serde_json::json!({ "name": name, "read": read, "write": write, "admin": admin });
-        if let (Some(ttl), Some(fields)) = (ttl, body.as_object_mut()) {
-            fields.insert("ttl".to_owned(), format!("{}ms", ttl.as_millis()).into());
-        }
-        self.post_json("/v1/tokens", &body).await
+        self.post_json("/v1/tokens", &token_request(name, options).into()).await
+    }
+
+    /// Creates an access token with which a follower replicates all data. Such a token cannot have the
+    /// `write` or `admin` permission.
+    ///
+    /// # Errors
+    /// Returns a [`crate::Problem`] of type `token-exists` if the name is already in use, or with status 400
+    /// if `options` allows writes or the node runs a version without followers.
+    pub async fn make_follow_token(
+        &self,
+        name: &str,
+        right: FollowRight,
+        options: &AccessTokenOptions,
+    ) -> Result<WithFollowRight<NewAccessToken>, Error> {
+        let mut body = token_request(name, options);
+        body.insert("follow".to_owned(), serde_json::json!(right));
+        self.post_json("/v1/tokens", &body.into()).await
     }
 
     /// Revokes an access token. The responding node rejects the token immediately, and the other nodes do so
@@ -62,4 +85,18 @@ impl Client {
             .await
             .map(drop)
     }
+}
+
+/// Returns the fields of a request that creates a token.
+fn token_request(name: &str, options: &AccessTokenOptions) -> serde_json::Map<String, serde_json::Value> {
+    let AccessTokenOptions { read, write, admin, ttl } = options;
+    let mut fields = serde_json::Map::new();
+    fields.insert("name".to_owned(), name.into());
+    fields.insert("read".to_owned(), read.as_slice().into());
+    fields.insert("write".to_owned(), write.as_slice().into());
+    fields.insert("admin".to_owned(), (*admin).into());
+    if let Some(ttl) = ttl {
+        fields.insert("ttl".to_owned(), format!("{}ms", ttl.as_millis()).into());
+    }
+    fields
 }
