@@ -2,16 +2,18 @@
 //!
 //! `mangrove dev`, `mangrove bench` and the benchmarks of other databases all start their nodes through
 //! [`LocalCluster`]. Nodes are identified by their index. A *slot* holds a node's name, paths and addresses,
-//! which stay the same across restarts.
+//! which stay the same across restarts. The members come first, and any followers come after them.
 
 mod child;
+mod follower;
 mod logs;
 mod slot;
 
 use std::ffi::OsString;
 use std::io;
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tempfile::TempDir;
@@ -21,8 +23,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::child::ChildNode;
 pub use self::child::{NodeCommand, NodeExit, describe_exit};
+pub use self::follower::FollowerOptions;
 pub use self::slot::NodeSlot;
-use self::slot::{PORTS, reserve_slots};
+use self::slot::{PORTS, reserve_follower_ports, reserve_slots};
 use crate::error::CliError;
 
 /// The time limit for a node to exit after it is killed.
@@ -52,7 +55,7 @@ impl From<ClusterError> for CliError {
     }
 }
 
-/// A fixed set of node slots and the processes that run in them.
+/// A set of node slots and the processes that run in them.
 ///
 /// Dropping the cluster does not wait for the nodes. Call [`Self::stop_all`] or [`Self::kill_all`] first, so
 /// that no node writes to a directory that is being removed.
@@ -65,7 +68,9 @@ pub struct LocalCluster {
     exit_sender: Sender<NodeExit>,
     exit_receiver: Receiver<NodeExit>,
     /// Listeners that keep other local clusters from taking this cluster's ports.
-    _port_locks: Vec<TcpListener>,
+    port_locks: Vec<TcpListener>,
+    /// The ports that are locked but not yet assigned to a follower.
+    spare_ports: Range<u16>,
     _temp_dir: Option<TempDir>,
 }
 
@@ -80,7 +85,8 @@ impl LocalCluster {
             env_vars_to_remove,
             exit_sender,
             exit_receiver,
-            _port_locks: Vec::new(),
+            port_locks: Vec::new(),
+            spare_ports: 0..0,
             _temp_dir: None,
         }
     }
@@ -92,11 +98,26 @@ impl LocalCluster {
         let names = std::env::vars_os().map(|(name, _)| name);
         let env_vars_to_remove =
             names.filter(|name| name.to_string_lossy().starts_with("MANGROVE_")).collect();
-        Ok(Self {
-            _port_locks: port_locks,
-            _temp_dir: Some(temp_dir),
-            ..Self::new(slots, env_vars_to_remove)
-        })
+        Ok(Self { port_locks, _temp_dir: Some(temp_dir), ..Self::new(slots, env_vars_to_remove) })
+    }
+
+    /// Adds a slot for a follower on a free port, with its files in `dir`, and returns its index. To run the
+    /// follower, pass [`NodeSlot::follower_arguments`] to [`Self::start`].
+    pub fn add_follower(&mut self, name: &str, dir: &Path) -> Result<usize, ClusterError> {
+        if self.spare_ports.is_empty() {
+            let (ports, lock) = reserve_follower_ports()?;
+            self.spare_ports = ports;
+            self.port_locks.push(lock);
+        }
+        let port = self.spare_ports.next().ok_or(ClusterError::NoFreePorts)?;
+        self.slots.push(NodeSlot::follower(name, dir, port));
+        self.children.push(None);
+        Ok(self.slots.len() - 1)
+    }
+
+    /// Returns the URLs of the members, which serve as the seeds of followers.
+    pub fn member_urls(&self) -> Vec<String> {
+        self.slots.iter().filter(|slot| !slot.is_follower).map(NodeSlot::url).collect()
     }
 
     pub fn slots(&self) -> &[NodeSlot] {
@@ -110,6 +131,11 @@ impl LocalCluster {
     /// Returns the process IDs of the running nodes, in index order.
     pub fn pids(&self) -> impl Iterator<Item = u32> {
         self.running().map(|(_, child)| child.pid)
+    }
+
+    /// Returns the process ID of a node, or `None` if it is not running.
+    pub fn pid(&self, index: usize) -> Option<u32> {
+        self.children.get(index)?.as_ref().filter(|child| !child.has_exited).map(|child| child.pid)
     }
 
     pub fn has_running_nodes(&self) -> bool {
@@ -280,8 +306,6 @@ impl LocalCluster {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
 
     const TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -316,6 +340,26 @@ mod tests {
         assert!(!cluster.has_running_nodes());
         let mut cluster = start_scripts(&["exec cat", "exec cat"]);
         assert!(cluster.stop_all(TIME_LIMIT, std::future::pending()).await.is_empty());
+    }
+
+    #[tokio::test]
+    async fn followers_get_own_ports_and_are_not_seeds_of_members() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut cluster = start_scripts(&["exec cat"]);
+        for number in 1..=7 {
+            assert_eq!(cluster.add_follower(&format!("f{number}"), dir.path()).unwrap(), number);
+        }
+        let urls: std::collections::BTreeSet<String> = cluster.slots().iter().map(NodeSlot::url).collect();
+        assert_eq!(urls.len(), 8);
+        assert_eq!(cluster.member_urls(), [cluster.slots()[0].url()]);
+        assert!(!cluster.slots()[0].serve_arguments(cluster.slots()).contains(&"--join".into()));
+        for _ in 0..2 {
+            assert_eq!(cluster.pid(7), None);
+            let arguments = ["-c", "exec cat"].map(OsString::from);
+            cluster.start(7, NodeCommand::mangrove(Path::new("sh"), &arguments)).unwrap();
+            assert!(cluster.pid(7).is_some());
+            cluster.stop(7, TIME_LIMIT).await.unwrap();
+        }
     }
 
     #[tokio::test]

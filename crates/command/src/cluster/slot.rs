@@ -20,8 +20,11 @@ pub struct NodeSlot {
     pub log_path: PathBuf,
     /// The address that clients connect to. Mangrove serves HTTP on it.
     pub client_address: SocketAddr,
-    /// The address that other nodes connect to. Mangrove gossips on it over both TCP and UDP.
+    /// The address that other nodes connect to. Mangrove gossips on it over both TCP and UDP. For a
+    /// follower, it equals the client address.
     pub peer_address: SocketAddr,
+    /// Whether the slot is for a follower instead of a member.
+    pub is_follower: bool,
 }
 
 impl NodeSlot {
@@ -35,7 +38,25 @@ impl NodeSlot {
             name,
             client_address: loopback(client_port),
             peer_address: loopback(client_port.checked_add(1)?),
+            is_follower: false,
         })
+    }
+
+    /// Creates the slot of a follower, with its files in `dir`. A follower needs only one port.
+    pub fn follower(name: &str, dir: &Path, port: u16) -> Self {
+        Self {
+            name: name.to_owned(),
+            data_dir: dir.join(name),
+            log_path: dir.join(format!("{name}.log")),
+            client_address: loopback(port),
+            peer_address: loopback(port),
+            is_follower: true,
+        }
+    }
+
+    /// Returns the URL of the node's HTTP API.
+    pub fn url(&self) -> String {
+        format!("http://{}", self.client_address)
     }
 
     /// Returns a third address, for other products that are benchmarked in this slot and have a separate
@@ -44,16 +65,16 @@ impl NodeSlot {
         loopback(self.peer_address.port().saturating_add(1))
     }
 
-    /// Returns the arguments that run `mangrove serve` in this slot, as one of the nodes in `cluster`.
+    /// Returns the arguments that run `mangrove serve` in this slot, as one of the members in `cluster`.
     ///
-    /// Every node lists all other nodes as seeds, so its command works regardless of which nodes are running.
+    /// Every node lists all other members as seeds, so its command works regardless of which nodes are running.
     /// The first node creates the cluster (`--found`) if no seed responds.
     pub fn serve_arguments(&self, cluster: &[Self]) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = vec!["serve".into(), "--name".into(), self.name.clone().into()];
         arguments.extend(["--data-dir".into(), self.data_dir.clone().into_os_string()]);
         arguments.extend(["--http".into(), self.client_address.to_string().into()]);
         arguments.extend(["--gossip".into(), self.peer_address.to_string().into()]);
-        let peers = cluster.iter().filter(|slot| slot.name != self.name);
+        let peers = cluster.iter().filter(|slot| !slot.is_follower && slot.name != self.name);
         let seeds: Vec<String> = peers.map(|slot| slot.peer_address.to_string()).collect();
         if !seeds.is_empty() {
             arguments.extend(["--join".into(), seeds.join(",").into()]);
@@ -92,6 +113,17 @@ pub(super) fn reserve_slots(
         lock_ports.find_map(try_reserve).ok_or(ClusterError::NoFreePorts)
     };
     (0..count).map(reserve).collect()
+}
+
+/// Reserves a block of four ports for followers. Returns the three usable ports, and the listener that locks
+/// them as in [`reserve_slots`].
+pub(super) fn reserve_follower_ports() -> Result<(Range<u16>, TcpListener), ClusterError> {
+    let try_reserve = |lock_port: u16| {
+        let lock = TcpListener::bind(loopback(lock_port)).ok()?;
+        let ports = lock_port + 1..lock_port + 4;
+        ports.clone().all(|port| TcpListener::bind(loopback(port)).is_ok()).then_some((ports, lock))
+    };
+    PORTS.step_by(4).find_map(try_reserve).ok_or(ClusterError::NoFreePorts)
 }
 
 #[cfg(test)]
