@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
-use client::AccessTokenOptions;
+use client::{AccessTokenOptions, FollowRight, WithFollowRight};
 use command::explain::explain_write_error;
 
 use super::endpoint::EndpointArgs;
@@ -63,6 +63,14 @@ struct NewTokenArgs {
     /// Allow everything, including managing members, repairs, exports and tokens
     #[arg(long, conflicts_with_all = ["read", "write"])]
     admin: bool,
+
+    /// Allow a follower to replicate all data with this token
+    #[arg(long, conflicts_with_all = ["write", "admin", "relay"])]
+    follow: bool,
+
+    /// Like --follow, and also allow other followers to be sent to this one
+    #[arg(long, conflicts_with_all = ["write", "admin"])]
+    relay: bool,
 
     /// Expire the token after this duration, such as 90d
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
@@ -127,33 +135,44 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
 }
 
 async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
-    let NewTokenArgs { name, read, write, admin, ttl, json, endpoints } = arguments;
+    let NewTokenArgs { name, read, write, admin, follow, relay, ttl, json, endpoints } = arguments;
     let options = AccessTokenOptions { read, write, admin, ttl };
-    let created =
-        endpoints.connect()?.client.make_token(&name, &options).await.map_err(explain_write_error)?;
+    let client = endpoints.connect()?.client;
+    let right = if relay { Some(FollowRight::Relay) } else { follow.then_some(FollowRight::Leaf) };
+    let created = match right {
+        Some(right) => client.make_follow_token(&name, right, &options).await,
+        None => client.make_token(&name, &options).await.map(|token| WithFollowRight { token, follow: None }),
+    };
+    let created = created.map_err(explain_write_error)?;
+    // A node that runs an older version may ignore the right instead of rejecting it.
+    if created.follow != right {
+        return Err(CliError::Failed(format!(
+            "the node runs a version without followers, and created {name} without that right: revoke it, and upgrade the node"
+        )));
+    }
     if json {
         return output::print_json(&created);
     }
-    output::print(format!("{}\n", created.token))?;
+    output::print(format!("{}\n", created.token.token))?;
     // `view` holds the token's name and permissions.
     output::print_stderr(&format!(
         "{name} may {}; this is the only time that its token is shown",
-        describe_permissions(&created.view)
+        describe_permissions(&created.token.view, created.follow)
     ));
     Ok(())
 }
 
 async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
-    let access_tokens = arguments.endpoints.connect()?.client.tokens().await?;
+    let access_tokens = arguments.endpoints.connect()?.client.tokens_with_follow_rights().await?;
     if arguments.json {
         return output::print_json(&access_tokens);
     }
-    let row = |access_token: &client::AccessToken| {
+    let row = |WithFollowRight { token: access_token, follow }: &WithFollowRight<client::AccessToken>| {
         let time_or =
             |time: &Option<String>, fallback: &str| time.clone().unwrap_or_else(|| fallback.to_owned());
         let cells = [
             access_token.name.clone(),
-            describe_permissions(access_token),
+            describe_permissions(access_token, *follow),
             // `made` is the creation time.
             time_or(&access_token.made, "?"),
             time_or(&access_token.expires, "never"),
@@ -165,7 +184,7 @@ async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
 }
 
 /// Describes the token's permissions as a phrase that can follow "may".
-fn describe_permissions(access_token: &client::AccessToken) -> String {
+fn describe_permissions(access_token: &client::AccessToken, follow: Option<FollowRight>) -> String {
     if access_token.admin {
         return "do everything".to_owned();
     }
@@ -177,11 +196,18 @@ fn describe_permissions(access_token: &client::AccessToken) -> String {
             granted => Some(format!("{verb} {}", granted.join(", "))),
         }
     };
-    let parts: Vec<String> =
-        [describe_grant("read", &access_token.read), describe_grant("write", &access_token.write)]
-            .into_iter()
-            .flatten()
-            .collect();
+    let follow_grant = follow.map(|right| match right {
+        FollowRight::Leaf => "follow (replicate all data)".to_owned(),
+        FollowRight::Relay => "follow and relay (replicate all data and pass it on)".to_owned(),
+    });
+    let parts: Vec<String> = [
+        follow_grant,
+        describe_grant("read", &access_token.read),
+        describe_grant("write", &access_token.write),
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
     if parts.is_empty() { "see the cluster and its metrics".to_owned() } else { parts.join("; ") }
 }
 
@@ -209,20 +235,27 @@ mod tests {
 
     #[test]
     fn describes_token_permissions() {
-        let describe = |read: &[&str], write: &[&str], admin| {
+        let describe = |read: &[&str], write: &[&str], admin, follow| {
             let to_strings = |prefixes: &[&str]| prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
             let (name, created_at, expires) = ("a".to_owned(), None, None);
-            describe_permissions(&client::AccessToken {
-                name,
-                read: to_strings(read),
-                write: to_strings(write),
-                admin,
-                made: created_at,
-                expires,
-            })
+            describe_permissions(
+                &client::AccessToken {
+                    name,
+                    read: to_strings(read),
+                    write: to_strings(write),
+                    admin,
+                    made: created_at,
+                    expires,
+                },
+                follow,
+            )
         };
-        assert_eq!(describe(&["", "a/"], &["app/", "b/"], false), "read all keys; write app/, b/");
-        assert_eq!(describe(&[], &[], false), "see the cluster and its metrics");
-        assert_eq!(describe(&["a/"], &[], true), "do everything");
+        assert_eq!(describe(&["", "a/"], &["app/", "b/"], false, None), "read all keys; write app/, b/");
+        assert_eq!(describe(&[], &[], false, None), "see the cluster and its metrics");
+        assert_eq!(describe(&["a/"], &[], true, None), "do everything");
+        assert_eq!(
+            describe(&["a/"], &[], false, Some(FollowRight::Leaf)),
+            "follow (replicate all data); read a/"
+        );
     }
 }
