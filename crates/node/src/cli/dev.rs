@@ -1,6 +1,7 @@
 //! `mangrove dev`: runs a local cluster of child processes for trying out Mangrove.
 
 mod directory;
+mod followers;
 mod messages;
 mod plan;
 
@@ -13,8 +14,9 @@ use command::cluster::{LocalCluster, NodeCommand, NodeExit, describe_exit};
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::directory::DevDirectory;
-use self::messages::{exit_message, ready_message, started_message};
-use self::plan::{NodePlan, check_ports, plan_nodes};
+use self::followers::plan_cluster;
+use self::messages::{exit_message, followers_message, ready_message, started_message};
+use self::plan::{NodePlan, NodeRole, check_ports};
 use super::endpoint;
 use super::error::CliError;
 use super::output::{self, Screen};
@@ -29,7 +31,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The child nodes do not inherit these environment variables, because `dev` chooses the corresponding
 /// settings for each node.
-const OVERRIDDEN_VARIABLES: [&str; 11] = [
+const OVERRIDDEN_VARIABLES: [&str; 14] = [
     "MANGROVE_CONFIG",
     "MANGROVE_DATA_DIR",
     "MANGROVE_HTTP",
@@ -42,16 +44,27 @@ const OVERRIDDEN_VARIABLES: [&str; 11] = [
     "MANGROVE_INSECURE",
     "MANGROVE_SECRET",
     "MANGROVE_SECRET_FILE",
+    "MANGROVE_FOLLOW",
+    "MANGROVE_RELAY",
+    "MANGROVE_MEMORY",
 ];
+
+/// The child nodes do not inherit this variable if some are followers, because leaves have no slots.
+const SLOTS_VARIABLE: &str = "MANGROVE_FOLLOWERS_MAX";
 
 /// Run a local cluster to try out Mangrove
 ///
 /// Each node runs as a separate process and allows fault injection with mangrove drill.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Number of nodes
+    /// Number of members
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=32))]
     nodes: u16,
+
+    /// Number of followers, up to 200. One in eight is a relay. Their HTTP ports are consecutive, and follow
+    /// those of the members
+    #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=200))]
+    followers: u16,
 
     /// Directory for the nodes' data and logs
     #[arg(long, value_name = "DIR", default_value = "mangrove-data/dev")]
@@ -70,7 +83,8 @@ pub(crate) struct DevArgs {
     #[arg(long)]
     secret: bool,
 
-    /// Settings to pass to mangrove serve on every node, after --. Example: mangrove dev -- --rumors off
+    /// Settings to pass to mangrove serve on every node, after --. Followers get only the settings that apply
+    /// to them. Example: mangrove dev -- --rumors off
     #[arg(last = true, value_name = "SETTINGS")]
     settings: Vec<OsString>,
 }
@@ -83,8 +97,8 @@ pub(crate) async fn run(arguments: DevArgs) -> Result<(), CliError> {
         .map_err(|error| CliError::Failed(format!("cannot locate the current executable: {error}")))?;
     // Plan the nodes once just to check the arguments and ports before the directory is created. The final
     // plan below needs the directory's absolute path, which is known only afterwards.
-    plan_nodes(arguments.nodes, arguments.http_base, &arguments.dir, &arguments.settings)
-        .and_then(|nodes| check_ports(&nodes))?;
+    let DevArgs { nodes, followers, http_base, .. } = arguments;
+    check_ports(&plan_cluster(nodes, followers, http_base, &arguments.dir, &arguments.settings)?)?;
     let dev_dir = DevDirectory::open(&arguments.dir)?;
     if arguments.fresh {
         dev_dir.clear()?;
@@ -93,7 +107,7 @@ pub(crate) async fn run(arguments: DevArgs) -> Result<(), CliError> {
     if arguments.secret {
         settings.splice(..0, ["--secret-file".into(), dev_dir.ensure_secret()?.into_os_string()]);
     }
-    let plans = plan_nodes(arguments.nodes, arguments.http_base, &dev_dir.path, &settings)?;
+    let plans = plan_cluster(nodes, followers, http_base, &dev_dir.path, &settings)?;
     let mut cluster = DevCluster::start(executable, plans, signals)?;
     print_ignoring_errors(&started_message(
         Screen::stdout(),
@@ -111,22 +125,38 @@ struct DevCluster {
     executable: PathBuf,
     plans: Vec<NodePlan>,
     processes: LocalCluster,
+    /// The number of plans whose nodes have been started.
+    started_count: usize,
     signals: StopSignals,
 }
 
 impl DevCluster {
+    /// Starts the members. `supervise` starts the followers.
     fn start(executable: PathBuf, plans: Vec<NodePlan>, signals: StopSignals) -> Result<Self, CliError> {
         // A slot holds a node's name, paths and addresses.
         let slots = plans.iter().map(|plan| plan.slot.clone()).collect();
-        let mut processes = LocalCluster::new(slots, OVERRIDDEN_VARIABLES.map(OsString::from).to_vec());
-        // On error, dropping the cluster stops the nodes that were already started.
-        for (index, plan) in plans.iter().enumerate() {
-            processes.start(index, NodeCommand::mangrove(&executable, &plan.arguments))?;
+        let mut overridden = OVERRIDDEN_VARIABLES.map(OsString::from).to_vec();
+        if plans.iter().any(|plan| plan.role != NodeRole::Member) {
+            overridden.push(SLOTS_VARIABLE.into());
         }
-        Ok(Self { executable, plans, processes, signals })
+        let processes = LocalCluster::new(slots, overridden);
+        let mut cluster = Self { executable, plans, processes, started_count: 0, signals };
+        // On error, dropping the cluster stops the nodes that were already started.
+        cluster.start_next_role()?;
+        Ok(cluster)
     }
 
-    /// Pairs each plan with its process ID. All nodes must be running.
+    /// Starts all nodes of the next role. Returns false if every node has been started already.
+    fn start_next_role(&mut self) -> Result<bool, CliError> {
+        let Some(role) = self.plans.get(self.started_count).map(|plan| plan.role) else { return Ok(false) };
+        for (index, plan) in self.plans.iter().enumerate().filter(|(_, plan)| plan.role == role) {
+            self.processes.start(index, NodeCommand::mangrove(&self.executable, &plan.arguments))?;
+            self.started_count += 1;
+        }
+        Ok(true)
+    }
+
+    /// Pairs the plan of each started node with its process ID. None of them may have exited.
     fn plans_and_pids(&self) -> Vec<(&NodePlan, u32)> {
         self.plans.iter().zip(self.processes.pids()).collect()
     }
@@ -148,9 +178,9 @@ impl DevCluster {
                     self.report_exit(&exit);
                 }
                 ready = &mut readiness_check, if !all_ready => {
-                    all_ready = ready;
-                    if ready {
-                        print_ignoring_errors(&ready_message(Screen::stdout(), &self.executable, &self.plans_and_pids()));
+                    all_ready = ready && !self.start_next_role()?;
+                    if all_ready {
+                        self.print_ready();
                     } else {
                         readiness_check = Box::pin(poll_readiness(self.addresses()));
                     }
@@ -160,13 +190,30 @@ impl DevCluster {
         }
     }
 
+    fn print_ready(&self) {
+        let (members, followers): (Vec<_>, Vec<_>) =
+            self.plans_and_pids().into_iter().partition(|(plan, _)| plan.role == NodeRole::Member);
+        let Some((first_member, _)) = members.first() else { return };
+        let screen = Screen::stdout();
+        let followers_text = followers_message(screen, &self.executable, first_member, &followers);
+        print_ignoring_errors(&(followers_text + &ready_message(screen, &self.executable, &members)));
+    }
+
+    /// Returns the HTTP addresses of the started nodes.
     fn addresses(&self) -> Vec<String> {
-        self.processes.slots().iter().map(|slot| slot.client_address.to_string()).collect()
+        self.processes
+            .slots()
+            .iter()
+            .take(self.started_count)
+            .map(|slot| slot.client_address.to_string())
+            .collect()
     }
 
     fn print_logs(&mut self) {
         for (index, plan) in self.plans.iter().enumerate() {
-            for line in self.processes.read_log(index) {
+            // The routine lines of many followers would bury everything else. Their log files keep them.
+            let is_shown = |line: &String| plan.role == NodeRole::Member || !line.contains("  INFO ");
+            for line in self.processes.read_log(index).into_iter().filter(is_shown) {
                 print_ignoring_errors(&format!("{} | {line}\n", plan.slot.name));
             }
         }

@@ -5,8 +5,11 @@ use std::process::ExitStatus;
 
 use command::cluster::describe_exit;
 
-use super::plan::NodePlan;
-use crate::cli::output::{Colour, Screen};
+use super::plan::{NodePlan, NodeRole};
+use crate::cli::output::{Colour, Screen, TableCell, pluralize};
+
+/// The minimum terminal width for listing two followers on each line.
+const TWO_COLUMNS_WIDTH_MIN: usize = 92;
 
 /// Returns the message that lists each node's addresses, process ID and restart command.
 pub(super) fn started_message(
@@ -64,14 +67,41 @@ pub(super) fn ready_message(screen: Screen, executable: &Path, nodes: &[(&NodePl
     text
 }
 
+/// Returns the message that lists the followers in two columns, or an empty string if there are none.
+pub(super) fn followers_message(
+    screen: Screen,
+    executable: &Path,
+    member: &NodePlan,
+    followers: &[(&NodePlan, u32)],
+) -> String {
+    let Some((last, _)) = followers.last() else { return String::new() };
+    let cells = |(plan, pid): &(&NodePlan, u32)| {
+        let role = if plan.role == NodeRole::Relay { "relay" } else { "leaf" };
+        [plan.slot.name.clone(), role.to_owned(), plan.slot.url(), pid.to_string()].map(TableCell::plain)
+    };
+    let columns = if screen.width.is_some_and(|width| width < TWO_COLUMNS_WIDTH_MIN) { 1 } else { 2 };
+    let rows = followers.chunks(columns).map(|row| row.iter().flat_map(cells).collect()).collect();
+    let header = ["name", "role", "http", "pid"].repeat(columns.min(followers.len()));
+    format!(
+        "\n{}\n{}. To see how fresh they are:\n\n  {executable} followers --endpoint {member}\n  \
+         {executable} status --endpoint {follower}\n",
+        screen.table(&header, rows),
+        pluralize(followers.len() as u64, "follower is ready", "followers are ready"),
+        executable = executable.display(),
+        member = member.slot.url(),
+        follower = last.slot.url(),
+    )
+}
+
 /// Returns the message for a node that exited or was killed while the cluster was running.
 pub(super) fn exit_message(
     executable: &Path,
     plan: &NodePlan,
     status: &std::io::Result<ExitStatus>,
 ) -> String {
+    let condition = if plan.role == NodeRole::Member { "unless it has left the cluster, " } else { "" };
     format!(
-        "{} has {}; unless it has left the cluster, restart it with:\n    {}\n",
+        "{} has {}; {condition}restart it with:\n    {}\n",
         plan.slot.name,
         describe_exit(status),
         plan.shell_command(executable)
@@ -82,6 +112,23 @@ pub(super) fn exit_message(
 mod tests {
     use super::*;
     use crate::cli::dev::plan::plan_nodes;
+
+    #[test]
+    fn lists_followers_in_two_columns() {
+        let plans = crate::cli::dev::followers::plan_cluster(1, 3, 7710, Path::new("/d"), &[]).unwrap();
+        let followers: Vec<(&NodePlan, u32)> = plans[1..].iter().zip(71..).collect();
+        let text = followers_message(Screen::PLAIN, Path::new("mangrove"), &plans[0], &followers);
+        insta::assert_snapshot!(text.trim(), @r"
+        name  role   http                   pid  name  role  http                   pid
+        f1    relay  http://127.0.0.1:7720  71   f2    leaf  http://127.0.0.1:7721  72
+        f3    leaf   http://127.0.0.1:7722  73
+
+        3 followers are ready. To see how fresh they are:
+
+          mangrove followers --endpoint http://127.0.0.1:7710
+          mangrove status --endpoint http://127.0.0.1:7722
+        ");
+    }
 
     #[test]
     fn renders_startup_messages() {

@@ -10,16 +10,25 @@ use crate::cli::error::CliError;
 use crate::exit::FatalError;
 
 /// The difference between the ports of consecutive nodes.
-const PORT_STEP: u16 = 10;
+pub(super) const PORT_STEP: u16 = 10;
 
 /// The flag that allows drills (deliberately injected faults), such as isolating a node temporarily.
 const ALLOW_DRILLS_FLAG: &str = "--allow-drills";
+
+/// The role of a node. The nodes start in this order, so that each follower finds an upstream at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NodeRole {
+    Member,
+    Relay,
+    Leaf,
+}
 
 /// The configuration of one node and the command line that starts it.
 #[derive(Debug)]
 pub(super) struct NodePlan {
     /// The node's name, paths and addresses.
     pub(super) slot: NodeSlot,
+    pub(super) role: NodeRole,
     /// The command-line arguments, without the program name.
     pub(super) arguments: Vec<OsString>,
 }
@@ -43,7 +52,7 @@ fn shell_quote(word: &OsStr) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Plans `count` nodes with ports starting at `base_port`.
+/// Plans `count` members with ports starting at `base_port`.
 pub(super) fn plan_nodes(
     count: u16,
     base_port: u16,
@@ -69,7 +78,7 @@ pub(super) fn plan_nodes(
             arguments.push(ALLOW_DRILLS_FLAG.into());
         }
         arguments.extend(extra_args.iter().cloned());
-        NodePlan { slot: slot.clone(), arguments }
+        NodePlan { slot: slot.clone(), role: NodeRole::Member, arguments }
     };
     Ok(slots.iter().map(plan_node).collect())
 }
@@ -78,6 +87,9 @@ pub(super) fn plan_nodes(
 pub(super) fn check_ports(nodes: &[NodePlan]) -> Result<(), CliError> {
     for NodePlan { slot, .. } in nodes {
         check_tcp_port("HTTP", slot.client_address)?;
+        if slot.is_follower {
+            continue;
+        }
         check_tcp_port("gossip", slot.peer_address)?;
         UdpSocket::bind(slot.peer_address)
             .map_err(|error| bind_error("gossip", slot.peer_address, &error))?;
