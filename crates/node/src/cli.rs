@@ -11,6 +11,8 @@ mod edit;
 mod endpoint;
 mod evict;
 mod export;
+mod follower_endpoint;
+mod followers;
 // A golden-file test that keeps commands, flags and exit codes from being removed.
 #[cfg(test)]
 mod frozen;
@@ -74,6 +76,7 @@ enum Command {
     Batch(batch::BatchArgs),
     Status(status::StatusArgs),
     Members(members::MembersArgs),
+    Followers(followers::FollowersArgs),
     Leave(leave::LeaveArgs),
     Evict(evict::EvictArgs),
     Repairs(repairs::RepairsArgs),
@@ -168,6 +171,7 @@ async fn execute(command: Command) -> Result<(), CliError> {
         Command::Batch(arguments) => batch::run(arguments).await,
         Command::Status(arguments) => status::run(arguments).await,
         Command::Members(arguments) => members::run(arguments).await,
+        Command::Followers(arguments) => followers::run(arguments).await,
         Command::Leave(arguments) => leave::run(arguments).await,
         Command::Evict(arguments) => evict::run(arguments).await,
         Command::Repairs(arguments) => repairs::run(arguments).await,
@@ -204,6 +208,8 @@ mod tests {
             ["mangrove", "serve", "--found", "--insecure"].as_slice(),
             &["mangrove", "serve", "--found=off", "--rumors", "off", "--join", "a,b:1", "--join=c"],
             &["mangrove", "dev", "--nodes", "5", "--", "--rumors", "off"],
+            &["mangrove", "followers", "--json"],
+            &["mangrove", "followers", "reset", "--yes", "--endpoint", "http://a:1"],
             &["mangrove", "list", "etc/", "--endpoint", "http://a:1,http://b:2"],
         ] {
             CommandLine::try_parse_from(arguments).unwrap();

@@ -14,7 +14,7 @@ use command::progress::StatusLine;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use model::hex::hex;
-use model::{Key, ShownHash};
+use model::{Key, NodeId, ShownHash};
 use serde::Serialize;
 
 use super::endpoint::RemoteClient;
@@ -134,6 +134,12 @@ fn carry_over_timestamps(
         }
     }
     later
+}
+
+/// Returns `name`, followed by the node's ID if one of `others` has the same name. The names of followers need
+/// not be unique, and the report is keyed by name.
+pub(crate) fn unique_name(name: &str, id: NodeId, others: &[ComparedNode]) -> String {
+    if others.iter().any(|other| other.name == name) { format!("{name} ({id})") } else { name.to_owned() }
 }
 
 /// Prefixes `error` with the name of the node that it came from.

@@ -6,13 +6,15 @@ use clap::Args;
 use command::progress::StatusLine;
 
 use super::compare::{self, ComparedNode, ComparisonReport};
-use super::endpoint::{EndpointArgs, RemoteClient};
+use super::endpoint::{EndpointArgs, OnFollower, RemoteClient};
 use super::error::CliError;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Show which keys differ between two nodes. Exits with 1 if any differ, and with 2 if the result is
 /// inconclusive
+///
+/// Either node may be a follower. Give its HTTP address, or its name if it is one of the endpoints.
 #[derive(Debug, Args)]
 pub(crate) struct DiffArgs {
     /// Name, ID or HTTP address of the first node
@@ -45,12 +47,12 @@ pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
         // cluster.
         let root = remote.client.tree("").await.map_err(|error| CliError::from(error).into_inconclusive())?;
         identities.push((root.cluster, root.node_id));
-        nodes.push(ComparedNode { name: root.node, remote });
+        nodes.push(ComparedNode { name: compare::unique_name(&root.node, root.node_id, &nodes), remote });
     }
     if let [(first_cluster, first_id), (second_cluster, second_id)] = identities.as_slice() {
         if first_cluster != second_cluster {
             return Err(CliError::Refused(format!(
-                "{} belongs to cluster {first_cluster} and {} to cluster {second_cluster}: only members of the same cluster can be compared",
+                "{} belongs to cluster {first_cluster} and {} to cluster {second_cluster}: only nodes of the same cluster can be compared",
                 arguments.first, arguments.second
             )));
         }
@@ -74,6 +76,6 @@ async fn connect_to_node(endpoints: &EndpointArgs, target: &str) -> Result<Remot
     if target.contains(':') {
         endpoints.connect()?.connect_to_peer(target, REQUEST_TIMEOUT)
     } else {
-        endpoints.connect_by_name(target).await
+        endpoints.connect_by_name(target, OnFollower::AskMember).await
     }
 }

@@ -8,7 +8,7 @@ use command::explain::explain_write_error;
 use jiff::Timestamp;
 use service::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 
-use super::endpoint::EndpointArgs;
+use super::endpoint::{EndpointArgs, OnFollower};
 use super::error::CliError;
 use super::output::{self, sanitize};
 
@@ -50,7 +50,7 @@ pub(crate) async fn run(arguments: DrillArgs) -> Result<(), CliError> {
         let duration = humantime::format_duration(arguments.duration);
         return Err(CliError::Refused(format!("--for must be between 1s and 10m, not {duration}")));
     }
-    let node = arguments.endpoints.connect_by_name(&arguments.node).await?;
+    let node = arguments.endpoints.connect_by_name(&arguments.node, OnFollower::Refuse).await?;
     let drill_status = node.client.drill_isolate(arguments.duration).await.map_err(explain_write_error)?;
     if arguments.json {
         return output::print_json(&drill_status);

@@ -11,6 +11,7 @@ use client::{Client, ClientOptions, ClusterView, MemberView, RemovedView};
 use command::explain::explain_client_setup;
 
 use super::error::CliError;
+use super::follower_endpoint::is_follower;
 use super::keys::file_error;
 use super::output::sanitize;
 use crate::node_lookup::find_node;
@@ -53,6 +54,15 @@ pub(crate) struct EndpointArgs {
     /// certificates]
     #[arg(long, value_name = "FILE", env = "MANGROVE_CA", hide_env_values = true, value_hint = ValueHint::FilePath)]
     ca: Option<PathBuf>,
+}
+
+/// How to look up a member's name at a follower, which does not know the membership.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum OnFollower {
+    /// Fail with an error that names a member.
+    Refuse,
+    /// Use the membership of a member that the follower names.
+    AskMember,
 }
 
 impl EndpointArgs {
@@ -126,9 +136,26 @@ impl EndpointArgs {
     /// Returns a client for the first endpoint that is ready. The client does not fail over, so use it for a
     /// series of requests that must all go to one node.
     pub(crate) async fn connect_to_first_ready(&self) -> Result<RemoteClient, CliError> {
+        self.connect_to_first(RemoteClient::ensure_ready).await
+    }
+
+    /// Like `connect_to_first_ready`, but skips followers.
+    pub(crate) async fn connect_to_first_ready_member(&self) -> Result<RemoteClient, CliError> {
+        self.connect_to_first(async |remote: &RemoteClient| {
+            remote.ensure_ready().await?;
+            remote.refuse_follower().await
+        })
+        .await
+    }
+
+    /// Returns a client for the first endpoint that passes `check`.
+    async fn connect_to_first(
+        &self,
+        check: impl AsyncFn(&RemoteClient) -> Result<(), CliError>,
+    ) -> Result<RemoteClient, CliError> {
         let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
         for remote in self.connect_each()? {
-            match self.with_failover_timeout(remote.ensure_ready()).await {
+            match self.with_failover_timeout(check(&remote)).await {
                 Ok(()) => return Ok(remote),
                 Err(error) => last_error = error,
             }
@@ -153,19 +180,49 @@ impl EndpointArgs {
         fallback.ok_or(last_error)
     }
 
+    /// Like `connect`, but also returns the responding node's view of the cluster. If that node is a follower
+    /// and another endpoint is a member, uses that member instead.
+    pub(crate) async fn connect_preferring_member(&self) -> Result<(RemoteClient, ClusterView), CliError> {
+        let remote = self.connect()?;
+        let view = remote.client.cluster().await?;
+        if is_follower(&view) { self.connect_to_first_member().await } else { Ok((remote, view)) }
+    }
+
+    /// Like `connect_preferring_member`, but returns an error that names a member instead of a follower.
+    pub(crate) async fn connect_refusing_follower(&self) -> Result<(RemoteClient, ClusterView), CliError> {
+        let (remote, view) = self.connect_preferring_member().await?;
+        if is_follower(&view) {
+            remote.refuse_follower().await?;
+        }
+        Ok((remote, view))
+    }
+
     /// Returns a client for the node with the given name or ID. If that node is not one of the endpoints, its
-    /// address is taken from the membership.
-    pub(crate) async fn connect_by_name(&self, name_or_id: &str) -> Result<RemoteClient, CliError> {
+    /// address is taken from the membership. `on_follower` applies if only followers respond.
+    pub(crate) async fn connect_by_name(
+        &self,
+        name_or_id: &str,
+        on_follower: OnFollower,
+    ) -> Result<RemoteClient, CliError> {
         let mut fallback: Option<(RemoteClient, ClusterView)> = None;
         let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
         for remote in self.connect_each()? {
             match self.with_failover_timeout(remote.client.cluster()).await {
                 Ok(view) if is_responding_node(&view, name_or_id) => return Ok(remote),
-                Ok(view) => fallback = fallback.or(Some((remote, view))),
+                Ok(view) if fallback.as_ref().is_none_or(|(_, earlier)| is_follower(earlier)) => {
+                    fallback = Some((remote, view));
+                }
+                Ok(_) => {}
                 Err(error) => last_error = error,
             }
         }
-        let Some((remote, view)) = fallback else { return Err(last_error) };
+        let Some((mut remote, mut view)) = fallback else { return Err(last_error) };
+        if is_follower(&view) {
+            match on_follower {
+                OnFollower::Refuse => remote.refuse_follower().await?,
+                OnFollower::AskMember => (remote, view) = remote.connect_to_member_above(&view).await?,
+            }
+        }
         let (member, address) = (find_member(&view, name_or_id)?, member_http_address(&view, name_or_id)?);
         let target = remote.connect_to_peer(&address, TARGET_NODE_TIMEOUT)?;
         // Check which node responded. If every machine serves HTTP on 127.0.0.1, the member's advertised

@@ -38,8 +38,8 @@ pub(crate) struct EvictArgs {
 pub(crate) async fn run(arguments: EvictArgs) -> Result<(), CliError> {
     // Use one node for both the prompt and the eviction, because another node may see the member differently.
     let (remote, view) = arguments.endpoints.connect_to_first_member().await?;
-    // A node that has not joined a cluster lists no members and rejects the eviction. Skip the prompt in that
-    // case, and let the node's error explain the problem.
+    // A follower, or a node that has not joined a cluster, lists no members and rejects the eviction. Skip the
+    // prompt in that case, and let the node's error explain the problem.
     if !view.members.is_empty() {
         let prompt = confirmation_prompt(&view, &arguments, Timestamp::now())?;
         // `--yes` skips the prompt, but a forced eviction should still show which data may be lost.

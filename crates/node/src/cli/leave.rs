@@ -9,8 +9,9 @@ use clap::Args;
 use client::{Leave, LeaveState};
 use command::explain::explain_write_error;
 
-use super::endpoint::{EndpointArgs, RemoteClient};
+use super::endpoint::{EndpointArgs, OnFollower, RemoteClient};
 use super::error::CliError;
+use super::follower_endpoint::is_follower;
 use super::output::{self, sanitize};
 
 /// How often the command polls a leaving node.
@@ -45,6 +46,9 @@ pub(crate) struct LeaveArgs {
 pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     let remote = select_node(&arguments).await?;
     let view = remote.client.cluster().await?;
+    if is_follower(&view) {
+        remote.refuse_follower().await?;
+    }
     let name = sanitize(&view.node.name);
     let data_loss_warning = if arguments.force { describe_data_loss(&remote).await } else { String::new() };
     let prompt = format!("{name} will leave the cluster permanently{data_loss_warning}");
@@ -95,7 +99,7 @@ async fn describe_data_loss(remote: &RemoteClient) -> String {
 /// Returns a client for exactly one node. With failover, the request could make the wrong node leave.
 async fn select_node(arguments: &LeaveArgs) -> Result<RemoteClient, CliError> {
     if let Some(name) = &arguments.node {
-        return arguments.endpoints.connect_by_name(name).await;
+        return arguments.endpoints.connect_by_name(name, OnFollower::Refuse).await;
     }
     let mut remotes = arguments.endpoints.connect_each()?;
     match (remotes.pop(), remotes.is_empty()) {

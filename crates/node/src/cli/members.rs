@@ -8,12 +8,14 @@ use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
+use super::follower_endpoint::is_follower;
 use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{MemberRow, collect_member_rows, format_time_and_age};
 
 /// List the members of the cluster, and the nodes that were removed
 ///
-/// Shows the membership as one node sees it. To query another node, use --endpoint.
+/// Shows the membership as one node sees it. To query another node, use --endpoint. For a follower, the
+/// command asks a member that the follower names.
 #[derive(Debug, Args)]
 pub(crate) struct MembersArgs {
     /// Print the result as JSON
@@ -47,8 +49,15 @@ struct MemberReport {
 }
 
 pub(crate) async fn run(arguments: MembersArgs) -> Result<(), CliError> {
-    let remote = arguments.endpoints.connect()?;
-    let view = remote.client.cluster().await?;
+    let (mut remote, mut view) = arguments.endpoints.connect_preferring_member().await?;
+    if is_follower(&view) {
+        let follower_name = sanitize(&view.node.name);
+        (remote, view) = remote.connect_to_member_above(&view).await?;
+        let member_name = sanitize(&view.node.name);
+        output::print_stderr(&format!(
+            "{follower_name} is a follower; this is the view of the member {member_name}"
+        ));
+    }
     let (rows, peer_views) = collect_member_rows(&remote, &view).await;
     if arguments.json {
         let member_report = |member: MemberView| {

@@ -42,7 +42,7 @@ pub(crate) struct RepairArgs {
 }
 
 pub(crate) async fn run(arguments: RepairArgs) -> Result<(), CliError> {
-    let remote = arguments.endpoints.connect()?;
+    let (remote, _) = arguments.endpoints.connect_refusing_follower().await?;
     let initial_repairs = remote.client.repairs().await?;
     let accepted_request = remote.client.repair(&arguments.peer).await.map_err(explain_write_error)?;
     let running_sessions = initial_repairs.repairs.into_iter().filter(|session| session.outcome.is_none());

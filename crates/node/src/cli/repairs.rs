@@ -40,7 +40,7 @@ pub(crate) struct RepairsArgs {
 }
 
 pub(crate) async fn run(arguments: RepairsArgs) -> Result<(), CliError> {
-    let remote = arguments.endpoints.connect()?;
+    let (remote, _) = arguments.endpoints.connect_refusing_follower().await?;
     let screen = Screen::stdout();
     let view = remote.client.repairs().await?;
     match (arguments.watch, arguments.json) {

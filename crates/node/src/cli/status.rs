@@ -2,9 +2,10 @@
 //!
 //! The command fetches the membership from one node, the *queried node*, and then requests each member's own
 //! status directly. For a member that does not respond, it shows what the queried node last learned about
-//! that member.
+//! that member. If the queried node is a follower, the command shows that follower instead.
 
 mod fetch;
+mod follower;
 mod gc_warning;
 mod member_row;
 mod report;
@@ -28,7 +29,8 @@ use super::output::{self, Screen};
 /// Show every member, and whether all members hold the same data
 ///
 /// For each member, shows its liveness, key count and Merkle root, and when it was last verified in sync with
-/// the queried node.
+/// the queried node. One more line summarizes the followers, if there are any. If the queried node is a
+/// follower, shows its upstream, staleness and children instead.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Print the result as JSON. With --watch, print one line of JSON per change

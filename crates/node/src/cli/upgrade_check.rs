@@ -61,8 +61,7 @@ struct MemberVersion {
 }
 
 pub(crate) async fn run(arguments: UpgradeCheckArgs) -> Result<(), CliError> {
-    let remote = arguments.endpoints.connect()?;
-    let view = remote.client.cluster().await?;
+    let (remote, view) = arguments.endpoints.connect_refusing_follower().await?;
     if view.cluster.is_none() {
         let queried_name = sanitize(&view.node.name);
         return Err(CliError::Failed(format!(

@@ -1,4 +1,4 @@
-//! `mangrove verify`: checks that every key is equal on all members.
+//! `mangrove verify`: checks that every key is equal on all members, and on the queried node if it is a follower.
 
 use std::time::Duration;
 
@@ -10,11 +10,14 @@ use futures_util::future::join_all;
 use super::compare::{self, ComparedNode, Comparison, ComparisonReport, SkippedNode};
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
+use super::follower_endpoint::is_follower;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Check that all members hold the same data. Exits with 1 if any key differs, and with 2 if the result is
 /// inconclusive
+///
+/// If the endpoint is a follower, it is compared with all members.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
     /// Report only differences that persist for this long, because new writes need a moment to arrive
@@ -30,8 +33,15 @@ pub(crate) struct VerifyArgs {
 }
 
 pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
-    let (remote, cluster_view) =
+    let (mut remote, mut cluster_view) =
         arguments.endpoints.connect_to_first_member().await.map_err(CliError::into_inconclusive)?;
+    let mut follower = None;
+    if is_follower(&cluster_view) {
+        let (member, member_view) =
+            remote.connect_to_member_above(&cluster_view).await.map_err(CliError::into_inconclusive)?;
+        follower = Some((remote, cluster_view.node));
+        (remote, cluster_view) = (member, member_view);
+    }
     if cluster_view.members.is_empty() {
         return Err(CliError::Refused(
             "the node is not a member of a cluster yet: try again, or use another node".into(),
@@ -48,6 +58,9 @@ pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
                 skipped.push(SkippedNode { name: member.name.clone(), reason });
             }
         }
+    }
+    if let Some((remote, node)) = follower {
+        nodes.push(ComparedNode { name: compare::unique_name(&node.name, node.id, &nodes), remote });
     }
     let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, arguments.json);
     let comparison = match nodes.len() {

@@ -81,7 +81,7 @@ pub(super) async fn run(
             "the export is read twice, first to preview the changes: specify a file, not a pipe".to_owned(),
         ));
     }
-    let remote = endpoints.connect_to_first_ready().await?;
+    let remote = endpoints.connect_to_first_ready_member().await?;
     let job = ImportJob { remote: &remote, file, start_offset: arguments.start_offset, prefix, json };
     let report = if arguments.restore {
         restore(&job, arguments).await?

@@ -4,13 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use client::ClusterView;
+use client::{ClusterView, FleetView, FollowersView};
 use futures_util::StreamExt;
 
+use super::follower::FollowerStatus;
 use super::member_row::MemberRow;
 use super::report::StatusReport;
 use crate::cli::endpoint::RemoteClient;
 use crate::cli::error::CliError;
+use crate::cli::follower_endpoint::is_follower;
 use crate::cli::repairs::{fraction_done, method_name};
 
 /// The timeout for the status request to each member.
@@ -23,13 +25,38 @@ const MEMBER_CONCURRENCY: usize = 16;
 /// roots are sampled at different times, so they can differ in a healthy cluster that is accepting writes.
 pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, CliError> {
     let view = remote.client.cluster().await?;
-    let (mut rows, _) = collect_member_rows(remote, &view).await;
+    if is_follower(&view) {
+        return fetch_follower_report(remote, view).await;
+    }
+    let ((mut rows, _), fleet) = tokio::join!(collect_member_rows(remote, &view), fetch_fleet(remote));
     if rows.iter().any(|row| row.repair_state.is_some()) {
         add_repair_progress(remote, &view, &mut rows).await;
     }
     let cluster = view.cluster.as_ref().map(|cluster| cluster.to_string());
     let converged_at = view.converged_at.clone();
-    Ok(StatusReport { converged_at, ..StatusReport::new(cluster, rows) })
+    Ok(StatusReport { converged_at, fleet, ..StatusReport::new(cluster, rows) })
+}
+
+/// Returns the counts of the cluster's followers. Returns `None` if there are none or the request fails, as it
+/// does on a node that runs an older version.
+async fn fetch_fleet(remote: &RemoteClient) -> Option<FleetView> {
+    let view = tokio::time::timeout(MEMBER_TIMEOUT, remote.client.followers()).await.ok()?.ok()?;
+    // The client may have failed over to a follower, which counts only the followers below it.
+    (view.follower.is_none() && view.fleet.followers > 0).then_some(view.fleet)
+}
+
+async fn fetch_follower_report(remote: &RemoteClient, view: ClusterView) -> Result<StatusReport, CliError> {
+    let FollowersView { node, fleet, slots, follower } = remote.client.followers().await?;
+    let Some(replication) = follower.filter(|_| node == view.node.name) else {
+        let reason = "a different node is responding now; specify a single node in --endpoint";
+        return Err(CliError::Failed(reason.to_owned()));
+    };
+    let cluster = view.cluster.map(|cluster| cluster.to_string());
+    Ok(StatusReport {
+        fleet: (fleet.followers > 0).then_some(fleet),
+        follower: Some(FollowerStatus::new(view, replication, slots)),
+        ..StatusReport::new(cluster, Vec::new())
+    })
 }
 
 /// Returns a row for each member, and the cluster view of each node that responded, keyed by node ID. The

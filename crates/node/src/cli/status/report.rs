@@ -5,13 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use client::Warning;
+use client::{FleetView, Warning};
 use jiff::Timestamp;
 use serde::Serialize;
 
+use super::follower::FollowerStatus;
 use super::gc_warning::gc_warning;
 use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::time::{format_age, format_time_and_age};
+use crate::cli::followers::describe_fleet;
 use crate::cli::output::{Colour, Screen, TableCell, sanitize};
 
 /// The number of characters of a root that the table displays. `--json` has the full root.
@@ -30,7 +32,14 @@ pub(super) struct StatusReport {
     pub(super) all_in_sync: bool,
     /// The time, in RFC 3339 format, up to which every member has every write, according to the queried node.
     pub(super) converged_at: Option<String>,
+    /// The members. The list is empty if the queried node is a follower.
     pub(super) members: Vec<MemberRow>,
+    /// The connected followers of the cluster, or those below the queried follower. Omitted if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) fleet: Option<FleetView>,
+    /// The queried node, if it is a follower.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) follower: Option<FollowerStatus>,
 }
 
 impl StatusReport {
@@ -42,7 +51,7 @@ impl StatusReport {
         let queried_is_member = members.iter().all(|row| !row.is_queried_node || row.is_member());
         let all_in_sync =
             cluster.is_some() && queried_is_member && all_ready && roots.len() == 1 && !roots.contains(&None);
-        Self { cluster, all_in_sync, converged_at: None, members }
+        Self { cluster, all_in_sync, converged_at: None, members, fleet: None, follower: None }
     }
 
     fn current_members(&self) -> impl Iterator<Item = &MemberRow> {
@@ -62,6 +71,9 @@ impl StatusReport {
 
     /// Renders the member table, followed by the summary and any warnings.
     pub(super) fn render(&self, screen: Screen, now: Timestamp) -> String {
+        if let Some(follower) = &self.follower {
+            return follower.render(screen, self.cluster.as_deref(), self.fleet.as_ref(), now);
+        }
         let common_root = self.most_common_root().map(|(root, _)| root);
         // A narrow terminal has space only for the age, which is more useful than the exact time.
         let (sync_header, format_time): (_, fn(&str, Timestamp) -> String) = match screen.width {
@@ -85,6 +97,9 @@ impl StatusReport {
                 None,
                 &format!("all writes up to {} are on every member", format_time_and_age(at, now)),
             );
+        }
+        if let Some(fleet) = &self.fleet {
+            push_line(None, &describe_fleet(fleet));
         }
         for row in self.members.iter().filter(|row| row.ready == Some(false)) {
             let reason = row.not_ready_reason.as_deref().unwrap_or("no reason given");
@@ -123,6 +138,9 @@ impl StatusReport {
 
     /// Summarizes the state of the cluster in one line.
     pub(super) fn summarize(&self) -> (Colour, String) {
+        if let Some(follower) = &self.follower {
+            return follower.summarize();
+        }
         let total = self.current_members().count();
         let unreachable: Vec<String> =
             self.current_members().filter(|row| !row.responded).map(|row| sanitize(&row.name)).collect();
@@ -164,6 +182,15 @@ impl StatusReport {
     }
 }
 
+/// Describes a warning that the node `name` reports about itself.
+pub(super) fn describe_warning(name: &str, warning: &Warning, now: Timestamp) -> String {
+    let since_suffix = warning
+        .since
+        .as_deref()
+        .map_or_else(String::new, |at| format!(" that began {}", format_time_and_age(at, now)));
+    format!("{} has a warning{since_suffix}: {}", sanitize(name), sanitize(&warning.detail))
+}
+
 impl MemberRow {
     /// Returns the table cells of this row. `common_root` is the most common root in the cluster.
     fn cells(&self, common_root: Option<&str>, format_time: &dyn Fn(&str) -> String) -> Vec<TableCell> {
@@ -198,12 +225,7 @@ impl MemberRow {
     }
 
     fn reported_warnings(&self, now: Timestamp) -> impl Iterator<Item = String> {
-        self.warnings.iter().map(move |Warning { since: started_at, detail, .. }| {
-            let since_suffix = started_at
-                .as_deref()
-                .map_or_else(String::new, |at| format!(" that began {}", format_time_and_age(at, now)));
-            format!("{} has a warning{since_suffix}: {}", sanitize(&self.name), sanitize(detail))
-        })
+        self.warnings.iter().map(move |warning| describe_warning(&self.name, warning, now))
     }
 
     fn disk_warning(&self) -> Option<String> {

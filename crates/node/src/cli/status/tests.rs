@@ -184,6 +184,20 @@ all 2 roots are equal: the members hold the same data
 }
 
 #[test]
+fn mentions_followers_only_if_there_are_some() {
+    let mut report = StatusReport::new(Some("c".into()), vec![row("n1", ROOT)]);
+    let json = serde_json::to_value(&report).unwrap();
+    assert!(json.get("fleet").is_none() && json.get("follower").is_none(), "{json}");
+    let without_followers = report.render(Screen::PLAIN, now());
+    report.fleet = Some(client::FleetView { followers: 2, ..client::FleetView::default() });
+    assert_eq!(
+        report.render(Screen::PLAIN, now()),
+        without_followers + "2 followers, 0 % fresher than 5 s\n"
+    );
+    assert_eq!(serde_json::to_value(&report).unwrap()["fleet"]["followers"], 2);
+}
+
+#[test]
 fn fits_80_column_terminal() {
     let screen = Screen { width: Some(80), ..Screen::PLAIN };
     let not_ready = MemberRow {

@@ -61,7 +61,11 @@ async fn redraw_continuously(remote: &RemoteClient, screen: Screen) -> Result<()
 }
 
 async fn render_watch_screen(remote: &RemoteClient, screen: Screen) -> Result<String, CliError> {
-    let mut text = fetch_report(remote).await?.render(screen, Timestamp::now());
+    let report = fetch_report(remote).await?;
+    let mut text = report.render(screen, Timestamp::now());
+    if report.follower.is_some() {
+        return Ok(text);
+    }
     // The "agreement" lists when each pair of members was last verified in sync.
     let pair_sync_times = remote.client.agreement().await?;
     if let Some(table) = render_sync_matrix(screen, &pair_sync_times, Timestamp::now()) {
@@ -111,13 +115,16 @@ pub(super) fn render_sync_matrix(
     Some(screen.table(&header, names.iter().map(row).collect()))
 }
 
-/// Prints a line whenever the one-line summary changes.
+/// Prints a line whenever the one-line summary or the number of followers changes.
 async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(), CliError> {
     let mut previous = String::new();
     loop {
         let current = match fetch_report(remote).await {
             Ok(report) => {
-                let (_colour, summary) = report.summarize();
+                let (_colour, mut summary) = report.summarize();
+                if let Some(fleet) = &report.fleet {
+                    summary += &format!("; {}", output::pluralize(fleet.followers, "follower", "followers"));
+                }
                 if summary != previous && json {
                     output::print(output::json_line(&report)?)?;
                 }

@@ -1,0 +1,120 @@
+//! `mangrove followers`: shows the connected followers, or resets them.
+
+mod report;
+
+use clap::{Args, Subcommand};
+use client::{ClusterId, Error, FleetView};
+use command::explain::{explain_read_error, explain_write_error};
+
+pub(crate) use self::report::{describe_fleet, format_staleness};
+use super::endpoint::EndpointArgs;
+use super::error::CliError;
+use super::output::{self, Screen, format_count};
+
+/// Show the connected followers, or reset them
+///
+/// A member reports on all followers of the cluster, and a relay on the followers below it. The slots and
+/// refusals are those of the queried node.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct FollowersArgs {
+    #[command(subcommand)]
+    command: Option<FollowersCommand>,
+
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    endpoints: EndpointArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum FollowersCommand {
+    Reset(ResetArgs),
+}
+
+/// Make every follower download all data again, and drop the data that the cluster does not have
+///
+/// Use it after the cluster was restored from a backup or created again, or after a relay was compromised.
+/// Verify the cluster's data first. Each follower serves its old copy until the new one is complete, so it
+/// needs space for both.
+#[derive(Debug, Args)]
+struct ResetArgs {
+    /// ID of an earlier cluster whose followers switch to this one. On such a follower, mangrove status shows it
+    #[arg(long, value_name = "ID")]
+    replaces: Option<ClusterId>,
+
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    endpoints: EndpointArgs,
+}
+
+pub(crate) async fn run(arguments: FollowersArgs) -> Result<(), CliError> {
+    if let Some(FollowersCommand::Reset(arguments)) = arguments.command {
+        return reset(arguments).await;
+    }
+    let view = arguments.endpoints.connect()?.client.followers().await.map_err(explain_followers_error)?;
+    if arguments.json {
+        return output::print_json(&view);
+    }
+    output::print(report::render(Screen::stdout(), &view))
+}
+
+async fn reset(arguments: ResetArgs) -> Result<(), CliError> {
+    // The prompt and the reset use one node, so that the user confirms the cluster that is changed.
+    let (remote, view) = arguments.endpoints.connect_to_first_member().await?;
+    remote.refuse_follower().await?;
+    let fleet = remote.client.followers().await.map_err(explain_followers_error)?.fleet;
+    let prompt = confirmation_prompt(&fleet, view.keys, arguments.replaces);
+    output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
+    let reset = remote.client.reset_followers(arguments.replaces).await.map_err(explain_write_error)?;
+    if arguments.json {
+        return output::print_json(&reset);
+    }
+    output::print(format!(
+        "started generation {}; each follower replaces its data when it next connects\n",
+        output::sanitize(&reset.generation)
+    ))
+}
+
+fn confirmation_prompt(fleet: &FleetView, keys: u64, replaces: Option<ClusterId>) -> String {
+    let replaced = replaces.map_or_else(String::new, |id| format!(", and every follower of cluster {id},"));
+    format!(
+        "every follower ({} connected now){replaced} will download this cluster's {} again and drop all other data",
+        format_count(fleet.followers),
+        output::pluralize(keys, "key", "keys")
+    )
+}
+
+fn explain_followers_error(error: Error) -> CliError {
+    match error {
+        Error::Problem(problem) if problem.status == 404 => {
+            CliError::Failed("the node runs a version without followers: upgrade it first".to_owned())
+        }
+        error => explain_read_error(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prompt_states_who_is_affected_and_what_remains() {
+        let fleet = FleetView { followers: 1_200, ..FleetView::default() };
+        assert_eq!(
+            confirmation_prompt(&fleet, 0, None),
+            "every follower (1,200 connected now) will download this cluster's 0 keys again and drop all other data"
+        );
+        let prompt = confirmation_prompt(&fleet, 1, Some(ClusterId([7; 16])));
+        assert!(prompt.contains("and every follower of cluster 0707"), "{prompt}");
+    }
+}
