@@ -33,6 +33,7 @@ mod expiry;
 mod export_import;
 mod faults;
 mod file_damage;
+mod follower_commands;
 mod frozen;
 mod governor;
 mod idle_connections;
