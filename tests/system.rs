@@ -7,6 +7,7 @@
 mod access_control;
 mod api;
 mod bench;
+mod bench_fleet;
 mod bit_flips;
 mod bulk_operations;
 mod chaos;

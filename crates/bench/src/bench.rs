@@ -1,8 +1,9 @@
-//! `mangrove bench`: load and repair benchmarks, run against real node processes over HTTP.
+//! `mangrove bench`: load, repair and fleet benchmarks, run against real node processes over HTTP.
 
 mod connection;
 mod dataset;
 mod fill;
+mod fleet;
 mod load;
 mod measure;
 mod nodes;
@@ -18,7 +19,7 @@ use client::Client;
 use super::error::CliError;
 use super::signals::StopSignals;
 
-/// Benchmark request throughput and the cost of repair
+/// Benchmark request throughput, the cost of repair, and a fleet of followers
 #[derive(Debug, Args)]
 pub struct BenchArgs {
     #[command(subcommand)]
@@ -29,6 +30,7 @@ pub struct BenchArgs {
 enum BenchCommand {
     Repair(Box<repair::RepairArgs>),
     Load(Box<load::LoadArgs>),
+    Fleet(Box<fleet::FleetArgs>),
 }
 
 /// Runs the selected benchmark. A stop signal aborts it and kills any nodes that it started.
@@ -40,6 +42,7 @@ pub async fn run(arguments: BenchArgs) -> Result<(), CliError> {
     match arguments.command {
         BenchCommand::Repair(arguments) => repair::run(*arguments, stop_signal).await,
         BenchCommand::Load(arguments) => load::run(*arguments, stop_signal).await,
+        BenchCommand::Fleet(arguments) => fleet::run(&arguments, stop_signal).await,
     }
 }
 

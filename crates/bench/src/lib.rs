@@ -2,7 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`bench`](mod@bench) | load and repair benchmarks, run against real node processes over HTTP |
+//! | [`bench`](mod@bench) | load, repair and fleet benchmarks, run against real node processes over HTTP |
 //! | [`simulate`] | the command line of the deterministic cluster simulator, which injects faults |
 
 pub mod bench;

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use command::cluster::{LocalCluster, NodeCommand};
+use command::cluster::{FollowerOptions, LocalCluster, NodeCommand};
 use command::usage::{self, CpuSample};
 
 use super::connection::{Connection, Host};
@@ -82,6 +82,51 @@ impl BenchCluster {
         arguments.extend_from_slice(&self.common_flags);
         arguments.extend(flags.iter().map(OsString::from));
         Ok(self.cluster.start(index, NodeCommand::mangrove(&self.binary, &arguments))?)
+    }
+
+    /// Reserves a port for a follower without starting it, and returns its index.
+    pub(crate) fn add_follower(&mut self, name: &str) -> Result<usize, CliError> {
+        Ok(self.cluster.add_follower(name, &self.work_dir)?)
+    }
+
+    /// Starts a follower without waiting for it to become ready.
+    pub(crate) fn start_follower(
+        &mut self,
+        index: usize,
+        options: &FollowerOptions,
+        flags: &[String],
+    ) -> Result<(), CliError> {
+        let mut arguments = self.cluster.slot(index)?.follower_arguments(options);
+        arguments.extend_from_slice(&self.common_flags);
+        arguments.extend(flags.iter().map(OsString::from));
+        Ok(self.cluster.start(index, NodeCommand::mangrove(&self.binary, &arguments))?)
+    }
+
+    /// Returns an error with the reason from the node's log if a node has exited unexpectedly.
+    pub(crate) fn ensure_none_exited(&mut self) -> Result<(), CliError> {
+        Ok(self.cluster.ensure_none_exited()?)
+    }
+
+    /// Returns the last `count` lines that the node has logged since the previous call.
+    pub(crate) fn last_log_lines(&mut self, index: usize, count: usize) -> Vec<String> {
+        let mut last_lines = Vec::new();
+        loop {
+            let lines = self.cluster.read_log(index);
+            if lines.is_empty() {
+                return last_lines;
+            }
+            last_lines.extend(lines);
+            last_lines.drain(..last_lines.len().saturating_sub(count));
+        }
+    }
+
+    /// Returns the process ID of a node, or `None` if it is not running.
+    pub(crate) fn pid(&self, index: usize) -> Option<u32> {
+        self.cluster.pid(index)
+    }
+
+    pub(crate) fn data_dir(&self, index: usize) -> Result<PathBuf, CliError> {
+        Ok(self.cluster.slot(index)?.data_dir.clone())
     }
 
     /// Waits until the node is ready. If any node exits meanwhile, returns an error with the reason from that

@@ -7,7 +7,7 @@
 mod bulk;
 mod cluster;
 mod gc;
-mod report;
+pub(super) mod report;
 mod watch;
 mod watcher_pool;
 

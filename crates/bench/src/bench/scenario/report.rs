@@ -7,7 +7,7 @@ use crate::output::{self, Screen, TableCell};
 
 /// One result of a scenario.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(super) struct ResultRow {
+pub(crate) struct ResultRow {
     /// The name of the metric.
     #[serde(rename = "row")]
     name: &'static str,
@@ -19,32 +19,32 @@ pub(super) struct ResultRow {
 }
 
 impl ResultRow {
-    pub(super) fn new(name: &'static str, value: f64, unit: &'static str) -> Self {
+    pub(crate) fn new(name: &'static str, value: f64, unit: &'static str) -> Self {
         Self { name, value: (value * 100.0).round() / 100.0, unit, note: String::new() }
     }
 
-    pub(super) fn with_note(mut self, note: impl Into<String>) -> Self {
+    pub(crate) fn with_note(mut self, note: impl Into<String>) -> Self {
         self.note = note.into();
         self
     }
 }
 
 /// A callback that receives each result of a scenario.
-pub(super) type RowSink<'a> = &'a mut dyn FnMut(ResultRow) -> Result<(), CliError>;
+pub(crate) type RowSink<'a> = &'a mut dyn FnMut(ResultRow) -> Result<(), CliError>;
 
 /// Prints results, either immediately as JSON lines or as one table at the end.
-pub(super) struct Reporter {
+pub(crate) struct Reporter {
     title: &'static str,
-    pub(super) json: bool,
-    pub(super) rows: Vec<ResultRow>,
+    json: bool,
+    rows: Vec<ResultRow>,
 }
 
 impl Reporter {
-    pub(super) fn new(title: &'static str, json: bool) -> Self {
+    pub(crate) fn new(title: &'static str, json: bool) -> Self {
         Self { title, json, rows: Vec::new() }
     }
 
-    pub(super) fn add(&mut self, row: ResultRow) -> Result<(), CliError> {
+    pub(crate) fn add(&mut self, row: ResultRow) -> Result<(), CliError> {
         if self.json {
             output::print(output::json_line(&row)?)?;
         }
@@ -52,8 +52,11 @@ impl Reporter {
         Ok(())
     }
 
-    pub(super) fn finish(self) -> Result<(), CliError> {
-        if self.json { Ok(()) } else { output::print(format_table(Screen::stdout(), self.title, &self.rows)) }
+    pub(crate) fn finish(self) -> Result<(), CliError> {
+        if self.json || self.rows.is_empty() {
+            return Ok(());
+        }
+        output::print(format_table(Screen::stdout(), self.title, &self.rows))
     }
 }
 

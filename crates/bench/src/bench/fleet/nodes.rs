@@ -1,0 +1,216 @@
+//! Starts the members and followers of a measurement, and waits for them to reach a state.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Client, ClusterView, Liveness};
+use command::cluster::FollowerOptions;
+use command::progress::{Progress, StatusLine};
+use tokio::time::{Instant, sleep};
+
+use super::args::{DATASET, FleetArgs};
+use crate::bench::connection::Host;
+use crate::bench::fill::{WriteSpec, put_keys};
+use crate::bench::nodes::BenchCluster;
+use crate::error::CliError;
+use crate::output::sanitize;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The number of log lines in an error message.
+const LOG_LINES: usize = 5;
+
+/// The reason why a node is not yet in the expected state.
+#[derive(Debug)]
+pub(super) struct Pending(String);
+
+impl From<client::Error> for Pending {
+    fn from(error: client::Error) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// Returns `reason` as an error unless `condition` holds.
+pub(super) fn require(condition: bool, reason: impl FnOnce() -> String) -> Result<(), Pending> {
+    if condition { Ok(()) } else { Err(Pending(reason())) }
+}
+
+/// Local members and followers, which are identified by their index in `nodes`.
+#[derive(Debug)]
+pub(super) struct Fleet {
+    pub(super) nodes: BenchCluster,
+    pub(super) members: Range<usize>,
+    pub(super) followers: Range<usize>,
+    pub(super) wait_timeout: Duration,
+    member_flags: Vec<String>,
+    relay_flags: Vec<String>,
+}
+
+impl Fleet {
+    /// Reserves ports and creates the work directory. Does not start the nodes.
+    pub(super) fn new(
+        member_count: usize,
+        follower_count: usize,
+        arguments: &FleetArgs,
+    ) -> Result<Self, CliError> {
+        let mut nodes = BenchCluster::new(member_count, arguments.dir.as_deref())?;
+        for number in 1..=follower_count {
+            nodes.add_follower(&format!("f{number}"))?;
+        }
+        let relay_flags = vec!["--followers-max".to_owned(), arguments.slots.to_string()];
+        let mut member_flags = vec!["--durability".to_owned(), arguments.durability.as_str().to_owned()];
+        if follower_count > 0 {
+            member_flags.extend_from_slice(&relay_flags);
+        }
+        Ok(Self {
+            nodes,
+            members: 0..member_count,
+            followers: member_count..member_count + follower_count,
+            wait_timeout: Duration::from_secs(arguments.wait_seconds),
+            member_flags,
+            relay_flags,
+        })
+    }
+
+    pub(super) fn client(&self, index: usize) -> Result<Client, CliError> {
+        self.nodes.host(index)?.control_client()
+    }
+
+    pub(super) fn member_hosts(&self) -> Result<Vec<Arc<Host>>, CliError> {
+        self.members.clone().map(|index| self.nodes.host(index)).collect()
+    }
+
+    pub(super) fn start_member(&mut self, index: usize) -> Result<(), CliError> {
+        self.nodes.start(index, &self.member_flags)
+    }
+
+    /// Starts a follower that has the nodes in `seeds` as its seeds.
+    pub(super) fn start_follower(
+        &mut self,
+        index: usize,
+        seeds: Range<usize>,
+        relay: bool,
+    ) -> Result<(), CliError> {
+        let seeds =
+            seeds.map(|seed| Ok(self.nodes.host(seed)?.url.clone())).collect::<Result<_, CliError>>()?;
+        let flags = if relay { self.relay_flags.as_slice() } else { &[] };
+        self.nodes.start_follower(index, &FollowerOptions { seeds, relay, memory: false }, flags)
+    }
+
+    /// Starts all members at once, and waits until each of them reports all as alive.
+    pub(super) async fn start_members(&mut self) -> Result<(), CliError> {
+        for index in self.members.clone() {
+            self.start_member(index)?;
+        }
+        let count = self.members.len();
+        self.wait_for("the members to see each other alive", self.members.clone(), async |node| {
+            let members = node.cluster().await?.members;
+            let alive = members.iter().filter(|member| member.liveness == Liveness::Alive).count();
+            require(alive == count, || format!("it sees {alive} of {count} members alive"))
+        })
+        .await
+    }
+
+    /// Starts the members and writes `--keys` keys. Returns the first member's state once all have the keys.
+    pub(super) async fn start_members_with_keys(
+        &mut self,
+        arguments: &FleetArgs,
+    ) -> Result<ClusterView, CliError> {
+        self.start_members().await?;
+        self.wait_members_identical().await?;
+        let nth_write = |key_number| WriteSpec { node_index: 0, key_number, value_version: 0 };
+        let progress = Progress::new("writing keys", arguments.keys);
+        let hosts = [self.nodes.host(0)?];
+        put_keys(&hosts, DATASET, arguments.keys, &nth_write, arguments.clients.into(), &progress).await?;
+        drop(progress);
+        self.wait_members_identical().await
+    }
+
+    /// Waits until all members are ready and have the same root, and returns the state of the first one.
+    pub(super) async fn wait_members_identical(&mut self) -> Result<ClusterView, CliError> {
+        let first = self.client(0)?;
+        self.wait_for("the members to become identical", self.members.clone(), async |node| {
+            require_identical(&node.cluster().await?, &first.cluster().await?)
+        })
+        .await?;
+        Ok(first.cluster().await?)
+    }
+
+    /// Waits until all followers are ready and have the same root as `member`.
+    pub(super) async fn wait_followers_identical(&mut self, member: &ClusterView) -> Result<(), CliError> {
+        self.wait_for("the followers to become identical", self.followers.clone(), async |node| {
+            require_identical(&node.cluster().await?, member)
+        })
+        .await
+    }
+
+    /// Waits until `check` succeeds for all of the given nodes in a row. Only one node is polled at a time, so
+    /// the load from polling does not grow with the fleet. Returns an error on timeout, or if any node exits.
+    pub(super) async fn wait_for(
+        &mut self,
+        goal: &str,
+        indexes: Range<usize>,
+        check: impl AsyncFn(&Client) -> Result<(), Pending>,
+    ) -> Result<(), CliError> {
+        let nodes =
+            indexes.map(|index| Ok((index, self.client(index)?))).collect::<Result<Vec<_>, CliError>>()?;
+        let (started_at, mut passed_in_a_row) = (Instant::now(), 0);
+        let mut status_line = StatusLine::new(0, false);
+        for (index, node) in nodes.iter().cycle() {
+            while let Err(Pending(reason)) = check(node).await {
+                passed_in_a_row = 0;
+                self.nodes.ensure_none_exited()?;
+                if started_at.elapsed() >= self.wait_timeout {
+                    let problem = format!("waited {:?} for {goal}", self.wait_timeout);
+                    return Err(self.node_error(*index, &problem, &reason).await);
+                }
+                let name = self.nodes.name(*index)?;
+                status_line.update(0, || format!("waiting for {goal}; {name}: {}", sanitize(&reason)));
+                sleep(POLL_INTERVAL).await;
+            }
+            passed_in_a_row += 1;
+            if passed_in_a_row == nodes.len() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Builds an error about one node, with its failures to find an upstream and its last log lines.
+    pub(super) async fn node_error(&mut self, index: usize, problem: &str, reason: &str) -> CliError {
+        if let Err(exit) = self.nodes.ensure_none_exited() {
+            return exit;
+        }
+        let name = self.nodes.name(index).unwrap_or_default();
+        let mut lines = vec![format!("{problem}; {name}: {reason}")];
+        if let Ok(node) = self.client(index)
+            && let Ok(view) = node.followers().await
+            && let Some(follower) = view.follower
+        {
+            lines.push(format!("upstream: {}", follower.upstream.as_deref().unwrap_or("none")));
+            lines.extend(
+                follower.failures.iter().map(|failure| format!("{}: {}", failure.url, failure.detail)),
+            );
+        }
+        let log_lines = self.nodes.last_log_lines(index, LOG_LINES);
+        if log_lines.is_empty() {
+            lines.push(format!("{name} has logged no warnings"));
+        }
+        lines.extend(log_lines.iter().map(|line| format!("log: {line}")));
+        CliError::Failed(lines.iter().map(|line| sanitize(line)).collect::<Vec<_>>().join("\n  "))
+    }
+}
+
+/// Requires that a node is ready and has the same root as `reference`.
+pub(super) fn require_identical(view: &ClusterView, reference: &ClusterView) -> Result<(), Pending> {
+    require(view.node.ready != Some(false), || {
+        format!("it is not ready: {}", view.node.reason.as_deref().unwrap_or("no reason given"))
+    })?;
+    require(view.root == reference.root, || {
+        format!(
+            "its root differs, with {} keys and {} tombstones; {} has {} and {}",
+            view.keys, view.tombstones, reference.node.name, reference.keys, reference.tombstones
+        )
+    })
+}
