@@ -16,7 +16,14 @@
 # The benchmark writes keys under bench/, which it does not delete, and isolates n3 several times. Nodes allow that only
 # with this variable. To run another benchmark, append its arguments:
 # `repair --cluster http://n1:7710,http://n2:7710,http://n3:7710 --keys 1000000 ...`.
-
+#
+# With any number of followers (docs/followers.md), each on a free port of this machine:
+#
+#     docker compose -f deploy/compose.yaml --profile followers up --build --scale follower=20
+#     docker compose -f deploy/compose.yaml exec n1 mangrove followers
+#     docker compose -f deploy/compose.yaml port --index=1 follower 7710
+#     docker compose -f deploy/compose.yaml --profile followers down
+#
 # With Prometheus and its alerts on http://127.0.0.1:9090, and Grafana on http://127.0.0.1:3000/d/mangrove:
 #
 #     docker compose -f deploy/compose.yaml --profile observe up --build
@@ -67,6 +74,8 @@ x-settings: &settings
   MANGROVE_INSECURE: "true"
   # Allows clients to isolate a node temporarily (mangrove drill, mangrove bench repair --cluster).
   MANGROVE_ALLOW_DRILLS: ${MANGROVE_ALLOW_DRILLS:-off}
+  # The number of followers that each node feeds directly. Further followers are redirected to those.
+  MANGROVE_FOLLOWERS_MAX: ${MANGROVE_FOLLOWERS_MAX:-16}
 
 services:
   # Generates the cluster secret at the first start, in a volume that the nodes mount read-only, and then exits.
@@ -124,6 +133,25 @@ services:
     volumes:
       - n3:/data
       - secret:/secret:ro
+
+  # Runs only with the profile `followers`. Each container is named after its ID, and stores its replica in the image's
+  # anonymous volume. A follower does not get the cluster secret.
+  follower:
+    <<: *node
+    profiles:
+      - followers
+    depends_on:
+      - n1
+      - n2
+      - n3
+    # Every follower is also a relay, so the number of slots grows with the fleet. The shell supplies the container's host name.
+    entrypoint: ["/usr/bin/tini", "--", "/bin/sh", "-c", "exec mangrove serve --relay http://$$HOSTNAME:7710"]
+    environment:
+      MANGROVE_FOLLOW: http://n1:7710,http://n2:7710,http://n3:7710
+      # As on the members, HTTP is unauthenticated, and published only on 127.0.0.1.
+      MANGROVE_INSECURE: "true"
+    ports:
+      - "127.0.0.1::7710"
 
   # Runs only if you select this service or its profile.
   bench:

@@ -1,4 +1,4 @@
-//! Tests the shipped compose file with startup, partitions, kills, restarts and membership changes.
+//! Tests the shipped compose file with startup, partitions, kills, restarts, membership changes and followers.
 //!
 //! The tests need Docker with the Compose plugin or docker-compose, so they are ignored by default. Run them
 //! with:
@@ -11,6 +11,7 @@ use crate::support::{Api, WAIT_TIMEOUT, wait_until};
 use cluster::{ComposeCluster, NODES};
 use jiff::Timestamp;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use wait::{wait_equal_roots, wait_in_sync, wait_watermark};
 
@@ -163,6 +164,27 @@ fn killed_node_restarts_with_its_volume_and_converges() {
         let expected = if number < 50 { None } else { Some("old") };
         assert_everywhere(&nodes, &format!("old/{number}"), expected);
     }
+}
+
+#[test]
+#[ignore = "needs Docker; .ci/run runs them explicitly"]
+fn scaled_followers_replicate_through_relays() {
+    let cluster = ComposeCluster::up("followers");
+    let member = cluster.api("n1");
+    member.put("early", "from a member");
+    let followers = cluster.start_followers(5);
+    followers[4].put("late", "from a follower");
+    wait_equal_roots(&[&NODES.map(|node| cluster.api(node))[..], &followers[..]].concat());
+    assert_everywhere(&followers, "early", Some("from a member"));
+    assert_everywhere(&followers, "late", Some("from a follower"));
+
+    let name_of = |follower: &Api| follower.fetch("/v1/followers").unwrap().json()["node"].to_string();
+    assert_eq!(followers.iter().map(name_of).collect::<BTreeSet<_>>().len(), 5, "the names must differ");
+    wait_until("five followers, some of them below a relay", WAIT_TIMEOUT, || {
+        let view = member.fetch("/v1/followers")?.json();
+        let (count, depth) = (view["fleet"]["followers"].as_u64(), view["fleet"]["depth_max"].as_u64());
+        if count == Some(5) && depth > Some(1) { Ok(()) } else { Err(view.to_string()) }
+    });
 }
 
 /// Follows the procedures of docs/members.md on a small data set, with an upgrade and an import in between.

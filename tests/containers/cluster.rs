@@ -108,6 +108,18 @@ impl ComposeCluster {
         ExtraContainer { container }
     }
 
+    /// Starts this many followers, waits until they are healthy, and returns clients for their published ports.
+    pub fn start_followers(&self, count: usize) -> Vec<Api> {
+        let scale = format!("follower={count}");
+        self.compose(&["--profile", "followers", "up", "-d", "--no-deps", "--scale", &scale, "follower"]);
+        let containers = self.compose(&["--profile", "followers", "ps", "-a", "-q", "follower"]);
+        let connect = |container: &str| {
+            wait_container_healthy("a follower", container, Duration::from_secs(90));
+            Api { address: docker(&["port", container, "7710/tcp"]).parse().unwrap() }
+        };
+        containers.lines().map(connect).collect()
+    }
+
     /// Removes a node's container and its volume.
     pub fn destroy(&self, node: &str) {
         self.compose(&["rm", "-f", "-s", node]);
@@ -135,11 +147,7 @@ impl ComposeCluster {
     }
 
     pub fn wait_healthy(&self, node: &str, timeout: Duration) {
-        let container = self.container(node);
-        wait_until(format!("{node} is healthy"), timeout, || {
-            let health = docker(&["inspect", "-f", "{{.State.Status}} {{.State.Health.Status}}", &container]);
-            if health == "running healthy" { Ok(()) } else { Err(health) }
-        });
+        wait_container_healthy(node, &self.container(node), timeout);
     }
 
     fn network(&self) -> String {
@@ -165,14 +173,15 @@ impl ComposeCluster {
         for (name, port) in ["N1_PORT", "N2_PORT", "N3_PORT"].into_iter().zip(self.ports) {
             command.env(name, port.to_string());
         }
-        run(command.args(arguments))
+        // With one slot per member, a few followers are enough to need relays.
+        run(command.env("MANGROVE_FOLLOWERS_MAX", "1").args(arguments))
     }
 }
 
 impl Drop for ComposeCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for node in NODES {
+            for node in NODES.into_iter().chain(["follower"]) {
                 let log = self.log(node);
                 let lines: Vec<&str> = log.lines().collect();
                 eprintln!(
@@ -181,10 +190,19 @@ impl Drop for ComposeCluster {
                 );
             }
         }
-        if let Err(error) = self.try_compose(&["down", "--volumes", "--timeout", "10"]) {
+        // The Compose plugin removes only the containers of the profiles that it is given.
+        let down = ["--profile", "followers", "down", "--volumes", "--timeout", "10"];
+        if let Err(error) = self.try_compose(&down) {
             eprintln!("the cluster could not be taken down: {error}");
         }
     }
+}
+
+fn wait_container_healthy(name: &str, container: &str, timeout: Duration) {
+    wait_until(format!("{name} is healthy"), timeout, || {
+        let health = docker(&["inspect", "-f", "{{.State.Status}} {{.State.Health.Status}}", container]);
+        if health == "running healthy" { Ok(()) } else { Err(health) }
+    });
 }
 
 fn node_index(node: &str) -> usize {
