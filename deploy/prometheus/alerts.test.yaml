@@ -449,6 +449,122 @@ tests:
               description: Tombstones use space on every node until that member has received them or is removed.
               runbook: docs/runbook.md#mangrovedeleteswait
 
+  - name: a few followers of a large fleet are starting, and later a whole branch is stale
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x70
+      - series: mangrove_fleet_followers{job="mangrove", instance="n1"}
+        values: 1000x70
+      - series: mangrove_fleet_followers_fresher_than{job="mangrove", instance="n1", seconds="5"}
+        values: 900x70
+      - series: mangrove_fleet_followers_fresher_than{job="mangrove", instance="n1", seconds="60"}
+        values: 995x30 940x39
+      - series: mangrove_fleet_followers{job="mangrove-b", instance="b1"}
+        values: 0x70
+      - series: mangrove_fleet_followers_fresher_than{job="mangrove-b", instance="b1", seconds="60"}
+        values: 0x70
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveFleetStale", alertstate="firing", severity="ticket", job="mangrove"}
+            value: 1
+
+  - name: occasional refusals are normal, but one follower that keeps retrying is not
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x70
+      - series: mangrove_follower_refusals_total{job="mangrove", instance="n1", reason="not-better"}
+        values: 0+60x70
+      - series: mangrove_follower_refusals_total{job="mangrove", instance="n1", reason="watermark"}
+        values: 0+1x70
+      - series: mangrove_follower_refusals_total{job="mangrove", instance="n1", reason="token"}
+        values: 0x30 6+6x39
+      - series: mangrove_follower_refusals_total{job="mangrove", instance="n1", reason="full"}
+        values: 0x9 500x20 506+6x39
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 25m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveFollowersRefused", alertstate="firing", severity="ticket", job="mangrove", reason="token"}
+            value: 1
+          - labels: ALERTS{alertname="MangroveFollowerSlotsFull", alertstate="firing", severity="ticket", job="mangrove"}
+            value: 1
+
+  - name: one follower is blocked for changing reasons, one is stale, one is empty and one is offline
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x70
+      - series: mangrove_upstream_blocked{job="followers", instance="f1", reason="unreachable"}
+        values: 0x9 1x3 0x56
+      - series: mangrove_upstream_blocked{job="followers", instance="f1", reason="token"}
+        values: 0x13 1x56
+      - series: mangrove_staleness_seconds{job="followers", instance="f1"}
+        values: 2x8 60+60x61
+      - series: mangrove_upstream_blocked{job="followers", instance="f2", reason="token"}
+        values: 0x70
+      - series: mangrove_staleness_seconds{job="followers", instance="f2"}
+        values: 2x19 60+60x50
+      - series: mangrove_is_follower{job="followers", instance="f3"}
+        values: 1x70
+      - series: mangrove_serving{job="followers", instance="f3"}
+        values: 0x7 1x62
+      - series: up{job="followers", instance="f4"}
+        values: 0x70
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 7m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 16m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveFollowerBlocked", alertstate="firing", severity="ticket", job="followers", instance="f1"}
+            value: 1
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 40m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveFollowerBlocked", alertstate="firing", severity="ticket", job="followers", instance="f1"}
+            value: 1
+          - labels: ALERTS{alertname="MangroveFollowerStale", alertstate="firing", severity="ticket", job="followers", instance="f2"}
+            value: 1
+
+  - name: followers in the members' job neither cause a partition nor hide a divergence
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x70
+      - series: mangrove_serving{job="mangrove", instance="n2"}
+        values: 1x70
+      - series: mangrove_members{job="mangrove", instance="n1", state="alive"}
+        values: 2x70
+      - series: mangrove_members{job="mangrove", instance="n1", state="down"}
+        values: 1x70
+      - series: mangrove_difference_age_seconds{job="mangrove", instance="n1"}
+        values: 0+60x70
+      - series: mangrove_is_follower{job="mangrove", instance="n1"}
+        values: 0x70
+      - series: mangrove_is_follower{job="mangrove", instance="f1"}
+        values: 1x70
+      - series: mangrove_serving{job="mangrove", instance="f1"}
+        values: 1x70
+      - series: mangrove_behind{job="mangrove", instance="f1"}
+        values: 1x70
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveReplicasDiffer", alertstate="firing", severity="page", job="mangrove", instance="n1"}
+            value: 1
+
   # Tests the query of the dashboard panel "Nodes not serving", with the job name in place of `$job`.
   - name: nodes that are not serving are counted, even if no node can be scraped
     interval: 1m

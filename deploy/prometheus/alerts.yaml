@@ -4,6 +4,8 @@
 # Severity "page" means that clients are affected, or will be within hours. "ticket" means that it can wait until the morning.
 # The rules group nodes by the `job` label. Use one job per cluster, with a name that begins with `mangrove`, such as
 # `mangrove`, `mangrove-eu` or `mangrove-test`.
+# The members report on all followers, so you need not scrape those. If you do, use a job with another name, such as `followers`.
+# A failed scrape does not reveal a node's role, so an offline follower would otherwise count as a member that is down.
 groups:
   - name: mangrove
     rules:
@@ -11,7 +13,7 @@ groups:
       - alert: MangroveNobodyServes
         # If a whole cluster is down, its failed scrapes are the only remaining signal.
         expr: |
-          max by (job) (mangrove_serving) == 0
+          max by (job) (mangrove_serving unless on (job, instance) mangrove_is_follower == 1) == 0
           or max by (job) (up{job=~"mangrove.*"}) == 0
           or (absent(mangrove_serving) unless on () up{job=~"mangrove.*"} == 0)
         for: 1m
@@ -37,7 +39,7 @@ groups:
           max by (job) (mangrove_members{state="down"} and on (job, instance) mangrove_serving == 1) > 0
           and
           max by (job) (mangrove_members{state="down"} and on (job, instance) mangrove_serving == 1)
-            + count by (job) (mangrove_serving == 1)
+            + count by (job) (mangrove_serving == 1 unless on (job, instance) mangrove_is_follower == 1)
             > max by (job) (sum by (job, instance) (mangrove_members{state!="removed"}))
         for: 2m
         labels:
@@ -94,7 +96,7 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.instance }} is running but not serving clients."
-          description: It has not joined yet, is behind, is leaving or was removed. Its /readyz gives the reason.
+          description: It has not joined yet, is behind, is leaving or was removed, or is a follower that is empty or too stale. Its /readyz gives the reason.
           runbook: docs/runbook.md#mangrovenotserving
 
       - alert: MangroveRestarts
@@ -108,7 +110,9 @@ groups:
 
       # --- Replication ---
       - alert: MangroveReplicasDiffer
-        expr: mangrove_difference_age_seconds > 300 unless on (job) mangrove_behind == 1
+        expr: |
+          mangrove_difference_age_seconds > 300
+          unless on (job) (mangrove_behind == 1 unless on (job, instance) mangrove_is_follower == 1)
         for: 5m
         labels:
           severity: page
@@ -135,6 +139,67 @@ groups:
           summary: "Repair sessions of {{ $labels.instance }} are failing."
           description: "{{ $value | humanize }} repair sessions failed in half an hour."
           runbook: docs/runbook.md#mangroverepairfails
+
+      # --- Followers ---
+      - alert: MangroveFleetStale
+        # Every member reports the whole fleet. In a large fleet, a few followers are always starting.
+        expr: |
+          max by (job) (
+            (mangrove_fleet_followers - on (job, instance) mangrove_fleet_followers_fresher_than{seconds="60"})
+              / (mangrove_fleet_followers > 0)
+          ) > 0.01
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the connected followers are more than a minute stale."
+          description: Their clients may read old values. Disconnected followers are not counted.
+          runbook: docs/runbook.md#mangrovefleetstale
+
+      - alert: MangroveFollowersRefused
+        # A refused follower retries at least every 10 s, so a single one exceeds the threshold.
+        expr: |
+          sum by (job, reason)
+            (rate(mangrove_follower_refusals_total{reason=~"token|cluster|generation|watermark"}[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Followers are refused because of their {{ $labels.reason }}."
+          description: They keep serving the data that they have, but receive no writes until an operator intervenes.
+          runbook: docs/runbook.md#mangrovefollowersrefused
+
+      - alert: MangroveFollowerSlotsFull
+        # It is normal for all slots of a member to be in use. It refuses a follower only if no relay has a slot either.
+        expr: sum by (job) (rate(mangrove_follower_refusals_total{reason="full"}[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: Followers find no free slot.
+          description: They receive no writes until you add relays or slots.
+          runbook: docs/runbook.md#mangrovefollowerslotsfull
+
+      - alert: MangroveFollowerBlocked
+        # A change of the `reason` label would reset `for`, so the rule drops that label.
+        expr: max by (job, instance) (mangrove_upstream_blocked) == 1
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The follower {{ $labels.instance }} finds no upstream."
+          description: It keeps serving the data that it has, but receives no writes. Its /readyz gives the reason.
+          runbook: docs/runbook.md#mangrovefollowerblocked
+
+      - alert: MangroveFollowerStale
+        expr: mangrove_staleness_seconds > 300 unless on (job, instance) mangrove_upstream_blocked == 1
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The data of the follower {{ $labels.instance }} may be {{ $value | humanizeDuration }} old."
+          description: It has an upstream, but cannot confirm that it has the recent writes.
+          runbook: docs/runbook.md#mangrovefollowerstale
 
       # --- Requests ---
       - alert: MangroveRequestsFail
