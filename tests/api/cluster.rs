@@ -62,6 +62,28 @@ pub fn drills(cluster: &mut Cluster) {
     }
 }
 
+pub fn followers(cluster: &mut Cluster) {
+    let api = cluster.api(0);
+    let view = get_json(api, "/v1/followers");
+    assert!(view["node"] == "n1" && view["follower"].is_null(), "{view:#}");
+    assert!(view["fleet"]["followers"] == 0 && view["slots"]["max"] == 0, "{view:#}");
+    let reset = |body: &str, status| request(api, Method::POST, "/v1/followers/reset", &[JSON], body, status);
+    let old_cluster = "0123456789abcdef0123456789abcdef";
+    let response = reset(&json!({"replaces": old_cluster}).to_string(), 200).json();
+    assert!(response["generation"].is_string() && response["replaces"] == old_cluster, "{response:#}");
+    assert_eq!(reset(r#"{"replaces": "n1"}"#, 400).problem_type().as_deref(), Some("bad-field"));
+}
+
+/// These nodes have no slots, so they reject the upgrade.
+pub fn follow(cluster: &mut Cluster) {
+    let problem_type = |headers: &[(&str, &str)], status| {
+        request(cluster.api(0), Method::GET, "/v1/follow", headers, "", status).problem_type()
+    };
+    let upgrade = [("connection", "upgrade"), ("upgrade", "mangrove-follow/1")];
+    assert_eq!(problem_type(&upgrade, 403).as_deref(), Some("followers-disabled"));
+    assert_eq!(problem_type(&[], 426).as_deref(), Some("upgrade-required"));
+}
+
 pub fn tree(cluster: &mut Cluster) {
     request(cluster.api(0), Method::PUT, "/v1/kv/tree/a?w=all", &[], "v", 201);
     cluster.wait_equal_roots();
