@@ -52,7 +52,7 @@ pub fn convert(
         return Err(to_error(io::Error::new(io::ErrorKind::Unsupported, link_or_mount)));
     }
     // Opening an unreadable source must fail. Otherwise the source would be replaced by an empty engine.
-    let options = EngineOptions { allow_empty_replacement: false, cache_bytes: options.cache_bytes };
+    let options = EngineOptions { allow_empty_replacement: false, ..options.clone() };
     let source = source_kind.open(dir, &options)?.engine;
     let staging = prepare_staging_dir(dir).map_err(to_error)?;
     let result = (|| {

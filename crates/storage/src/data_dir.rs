@@ -426,7 +426,7 @@ mod tests {
             assert!(dir.path_change_reason().unwrap().contains("leads to another directory"));
 
             crate::small_file::save(&dir.file_path("member"), 1, b"m").unwrap();
-            let options = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: true };
+            let options = EngineOptions { cache_bytes: 8 << 20, ..EngineOptions::default() };
             let engine = kind.open(&dir.engine_path(), &options).unwrap().engine;
             // This is enough for fjall to write a table.
             for number in 0..10_u8 {

@@ -27,11 +27,26 @@ pub struct EngineOptions {
     /// Whether a completely unreadable directory may be replaced by an empty one. This should be false if no
     /// other node has a copy of the data.
     pub allow_empty_replacement: bool,
+    pub profile: EngineProfile,
+}
+
+/// The kind of node for which fjall is configured. sled ignores it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineProfile {
+    /// Merges run in parallel, and writes are buffered until the next flush.
+    Member,
+    /// One thread does all background work. A follower does not wait for flushes, so each batch is passed to the
+    /// OS before it becomes visible. A crash of the process then never takes back a value that a client has read.
+    Follower,
 }
 
 impl Default for EngineOptions {
     fn default() -> EngineOptions {
-        EngineOptions { cache_bytes: 256 << 20, allow_empty_replacement: true }
+        EngineOptions {
+            cache_bytes: 256 << 20,
+            allow_empty_replacement: true,
+            profile: EngineProfile::Member,
+        }
     }
 }
 

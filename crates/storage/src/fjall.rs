@@ -52,7 +52,7 @@ use crate::chunks::{
     EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueId, VALUE_BYTES_MAX, decode_inline_or_prefix,
     decode_value, encode_header, encode_inline,
 };
-use crate::disk_engine::{EngineOptions, OpenError, describe_rollback};
+use crate::disk_engine::{EngineOptions, EngineProfile, OpenError, describe_rollback};
 use crate::engine::{
     Batch, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, PanicGuard, Space, ValuePart,
     Visitor, WriteOp, catch_panic, damaged_error, is_empty_range,
@@ -74,6 +74,8 @@ struct OpenDatabase {
     flush_state: Mutex<FlushState>,
     /// Held while a batch is committed to the trees.
     apply_lock: Mutex<()>,
+    /// How far a batch is persisted before it becomes visible.
+    commit_durability: Option<PersistMode>,
     write_failure_flag: WriteFailureFlag,
     /// Whether the database may contain a large value. While this is false, writes skip the lookup in the
     /// `large_values` tree.
@@ -253,7 +255,7 @@ impl OpenDatabase {
             bytes += self.add_to_batch(&mut db_batch, write)?;
         }
         let apply_lock = self.apply_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        db_batch.commit()?;
+        db_batch.durability(self.commit_durability).commit()?;
         drop(apply_lock);
         for write in batch.writes() {
             match write {
@@ -337,6 +339,7 @@ impl OpenDatabase {
             db,
             flush_state: Mutex::new(flush_state),
             apply_lock: Mutex::new(()),
+            commit_durability: (options.profile == EngineProfile::Follower).then_some(PersistMode::Buffer),
             write_failure_flag,
             has_large_values: AtomicBool::new(has_large_values),
             scan_starts: Default::default(),

@@ -69,7 +69,7 @@ pub use convert::{ConversionProgress, convert};
 pub use data_dir::{DataDir, DataDirError};
 pub use data_dir::{find_missing_data_marker, write_location_markers};
 pub use disk_engine::EngineKind;
-pub use disk_engine::{EngineOptions, OpenedEngine};
+pub use disk_engine::{EngineOptions, EngineProfile, OpenedEngine};
 pub use engine::{
     Batch, DiskUsage, Engine, EngineError, INLINE_PREFIX_BYTES, KeyVisitor, MaintenanceContext, Space,
     ValuePart, Visitor, WriteOp,

@@ -21,7 +21,11 @@ on_each_engine! {
 
 const KEY_COUNT: u64 = 300;
 /// The cache is small enough to make the engines write their tables and snapshot files.
-const OPTIONS: EngineOptions = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: true };
+const OPTIONS: EngineOptions = EngineOptions {
+    cache_bytes: 8 << 20,
+    allow_empty_replacement: true,
+    profile: storage::EngineProfile::Member,
+};
 
 /// Creates a store that contains deletes and large values. It is opened several times so that sled writes a
 /// snapshot file.

@@ -9,7 +9,11 @@ use storage::{Batch, EngineKind, EngineOptions, Space, read_all, remove_loss_mar
 
 use crate::common::*;
 
-const OPTIONS: EngineOptions = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: false };
+const OPTIONS: EngineOptions = EngineOptions {
+    cache_bytes: 8 << 20,
+    allow_empty_replacement: false,
+    profile: storage::EngineProfile::Member,
+};
 /// The bytes that end every batch in a journal.
 const TRAILER: &[u8] = b"FJL\x03";
 /// A batch begins with a tag (1 byte), the number of items (4), and the sequence number (8, little endian).

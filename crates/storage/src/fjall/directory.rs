@@ -16,7 +16,7 @@ use super::gate::MergeGate;
 use super::pacer::{Journal, journal_numbers, journal_path, memtable_size_limit};
 use super::{FLUSH_COUNT_KEY, Trees, write_flush_count};
 use crate::crash_cleanup;
-use crate::disk_engine::EngineOptions;
+use crate::disk_engine::{EngineOptions, EngineProfile};
 use crate::engine::catch_panic;
 use crate::marker::{FlushMarker, WriteFailureFlag};
 use crate::recovery::path_with_suffix;
@@ -226,12 +226,18 @@ pub(super) fn open(
     threads: WorkerThreads,
 ) -> fjall::Result<(Database, Trees)> {
     let cache_bytes = options.cache_bytes.max(8 << 20);
+    let worker_threads = match (threads, options.profile) {
+        (WorkerThreads::Disabled, _) => 0,
+        // A worker that is alone also runs merges, so it does not busy-loop.
+        (WorkerThreads::Enabled, EngineProfile::Follower) => 1,
+        (WorkerThreads::Enabled, EngineProfile::Member) => WORKER_THREADS,
+    };
     let db = Database::builder(dir)
         .cache_size(cache_bytes - memtable_size_limit(cache_bytes))
         .max_cached_files(Some(OPEN_TABLES_MAX))
         .max_journaling_size(JOURNAL_BYTES_MAX)
         .manual_journal_persist(true)
-        .worker_threads_unchecked(if threads == WorkerThreads::Enabled { WORKER_THREADS } else { 0 })
+        .worker_threads_unchecked(worker_threads)
         .with_compaction_filter_factories(gate.filter_factories())
         .open()?;
     if !TREE_NAMES.into_iter().all(|name| db.keyspace_exists(name)) {

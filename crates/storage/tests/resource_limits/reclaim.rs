@@ -140,7 +140,8 @@ fn fjall_recovers_from_damage_in_overwritten_value() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("engine");
     // As on a single node, the engine must not be replaced with an empty one.
-    let options = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: false };
+    let options =
+        EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: false, ..EngineOptions::default() };
     let reopen = || -> Arc<dyn Engine> { EngineKind::Fjall.open(&dir, &options).unwrap().engine };
     let engine = reopen();
     // The marker is in the middle of the value, because the value's header contains a copy of its first

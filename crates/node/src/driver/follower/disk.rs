@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use follow::{Disk, FollowerMeta, RecoveredReplica};
 use model::{DigestKey, NodeId};
 use storage::small_file::{self, SmallFileError};
-use storage::{EngineKind, EngineOptions, GcBounds, MemoryEngine, Store};
+use storage::{EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, Store};
 
 use crate::driver::disk::disk_space;
 use crate::driver::disk::files::NodeFiles;
@@ -75,7 +75,11 @@ impl FollowerDisk {
         Ok(Self {
             files,
             engine: settings.engine.unwrap_or(EngineKind::Fjall),
-            options: EngineOptions { cache_bytes: settings.cache_memory, allow_empty_replacement: true },
+            options: EngineOptions {
+                cache_bytes: settings.cache_memory,
+                allow_empty_replacement: true,
+                profile: EngineProfile::Follower,
+            },
             kept_free: settings.disk_kept_free,
             stores: Vec::new(),
             saved_number: None,

@@ -183,6 +183,7 @@ impl StoreOpener {
     /// can refill it.
     fn engine_options(&self) -> EngineOptions {
         EngineOptions {
+            profile: storage::EngineProfile::Member,
             cache_bytes: self.cache_bytes,
             allow_empty_replacement: self.meta.has_other_members(),
         }
