@@ -35,6 +35,7 @@ mod export_import;
 mod faults;
 mod file_damage;
 mod follower_commands;
+mod followers;
 mod frozen;
 mod governor;
 mod idle_connections;

@@ -76,6 +76,24 @@ impl Cluster {
         self.nodes.last_mut().unwrap()
     }
 
+    /// Adds a follower of the nodes at the indexes `seeds` without starting it. Returns its index.
+    pub fn add_follower(&mut self, name: &str, seeds: &[usize], flags: &[&str]) -> usize {
+        let http = self.ports.next_address();
+        let mut node = Node::new(self.temp_dir(), name, http, http, flags);
+        let urls: Vec<String> = seeds.iter().map(|seed| self.nodes[*seed].url()).collect();
+        node.flags.extend(["--follow".to_owned(), urls.join(",")]);
+        self.nodes.push(node);
+        self.nodes.len() - 1
+    }
+
+    /// Adds a follower that is a relay, as [`Cluster::add_follower`] does.
+    pub fn add_relay(&mut self, name: &str, seeds: &[usize], flags: &[&str]) -> usize {
+        let index = self.add_follower(name, seeds, flags);
+        let relay = &mut self.nodes[index];
+        relay.flags.extend(["--relay".to_owned(), relay.url()]);
+        index
+    }
+
     pub fn api(&self, index: usize) -> Api {
         self.nodes[index].api()
     }

@@ -51,6 +51,12 @@ impl Node {
         Api { address: self.http }
     }
 
+    /// Returns the URL of the node's HTTP port.
+    pub fn url(&self) -> String {
+        let is_https = self.flags.iter().any(|flag| flag == "--http-cert");
+        format!("{}://{}", if is_https { "https" } else { "http" }, self.http)
+    }
+
     /// Returns the command that starts the node.
     pub fn command(&self) -> Command {
         let mut command = mangrove();

@@ -14,10 +14,10 @@ const BLOCK_COUNT: u16 = 500;
 
 static NEXT_BLOCK: AtomicU16 = AtomicU16::new(0);
 
-/// A block of ports that stays reserved until it is dropped.
+/// A block of ports that stays reserved until it is dropped. It grows when it is used up.
 #[derive(Debug)]
 pub struct PortBlock {
-    _lock: TcpListener,
+    locks: Vec<TcpListener>,
     next: u16,
     end: u16,
 }
@@ -30,7 +30,7 @@ impl PortBlock {
             let block = u16::try_from((start + offset) % u32::from(BLOCK_COUNT)).unwrap();
             let first = FIRST_PORT + block * BLOCK_SIZE;
             if let Ok(lock) = TcpListener::bind(loopback(first)) {
-                return Self { _lock: lock, next: first + 1, end: first + BLOCK_SIZE };
+                return Self { locks: vec![lock], next: first + 1, end: first + BLOCK_SIZE };
             }
         }
         panic!("all port blocks above {FIRST_PORT} are reserved");
@@ -38,14 +38,18 @@ impl PortBlock {
 
     /// Returns the next address that is free for both TCP and UDP.
     pub fn next_address(&mut self) -> SocketAddr {
-        while self.next < self.end {
+        loop {
+            if self.next == self.end {
+                let block = Self::reserve();
+                (self.next, self.end) = (block.next, block.end);
+                self.locks.extend(block.locks);
+            }
             let address = loopback(self.next);
             self.next += 1;
             if is_free(address) {
                 return address;
             }
         }
-        panic!("the block of ports up to {} is used up", self.end);
     }
 
     /// Returns a base port for `mangrove dev` with three nodes. The nodes are ten ports apart and use two

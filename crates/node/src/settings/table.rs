@@ -277,8 +277,8 @@ define_settings! {
         }
 
         staleness_max: Option<Duration> {
-            summary: "Report not ready on /readyz while the follower's data is staler than this",
-            details: "The follower still serves requests. Choose at least three times `follow_heartbeat`.",
+            summary: "Respond to reads and /readyz with 503 while the follower's data is staler than this",
+            details: "Choose at least three times `follow_heartbeat`.",
             syntax: STALENESS_LIMIT,
             expected: "a duration from 1s to 365d, or off",
             default: None,

@@ -1,0 +1,178 @@
+//! Tests of followers on real processes.
+
+mod bad_input;
+mod fleet;
+mod security;
+
+use hyper::Method;
+use serde_json::Value;
+
+use crate::support::{Api, Cluster, Node, WAIT_TIMEOUT, WatchClient, run_cli, wait_until};
+
+const MEMBER_FLAGS: &[&str] = &["--repair-interval", "200ms", "--followers-max", "4"];
+const FAST_HEARTBEAT: &[&str] = &["--follow-heartbeat", "300ms"];
+
+/// Starts one member (index 0) and one follower of it (index 1).
+fn start_pair(follower_flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::start(1, MEMBER_FLAGS);
+    cluster.add_follower("f1", &[0], &[FAST_HEARTBEAT, follower_flags].concat());
+    cluster.nodes[1].start_and_wait();
+    cluster
+}
+
+/// Waits until the node's `/v1/followers` satisfies `condition`, and returns it.
+#[track_caller]
+fn wait_followers_view(node: Api, description: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    wait_until(format!("{} reports {description}", node.address), WAIT_TIMEOUT, || {
+        let response = node.fetch("/v1/followers")?;
+        if response.status == 200 && condition(&response.json()) {
+            Ok(response.json())
+        } else {
+            Err(response.text())
+        }
+    })
+}
+
+/// Waits until the node's `/readyz` has this status and contains `text`.
+#[track_caller]
+fn wait_readiness(node: &Node, status: u16, text: &str) {
+    wait_until(format!("/readyz of {} is {status} with {text:?}", node.name), WAIT_TIMEOUT, || {
+        let response = node.api().fetch("/readyz")?;
+        let is_expected = response.status == status && response.text().contains(text);
+        if is_expected { Ok(()) } else { Err(format!("{} {}", response.status, response.text())) }
+    });
+}
+
+/// Waits until the member has garbage-collected all of its tombstones.
+#[track_caller]
+fn wait_deletes_forgotten(member: &Node) {
+    member.wait_view("no tombstones", |view| view.tombstones == 0);
+}
+
+#[test]
+fn follower_serves_reads_listings_and_exports_without_any_member() {
+    let mut cluster = start_pair(&[]);
+    let (member, follower) = (cluster.api(0), cluster.api(1));
+    member.put("flags/a", "1");
+    member.put("flags/b", vec![7; 900_000]);
+    cluster.wait_equal_roots();
+    wait_followers_view(follower, "its staleness", |view| view["follower"]["staleness_ms"].is_u64());
+    assert!(follower.get("flags/a").header("mangrove-as-of").is_some());
+    assert_eq!(follower.get("flags/a").header("etag"), member.get("flags/a").header("etag"));
+
+    cluster.nodes[0].stop();
+    cluster.nodes[1].stop();
+    cluster.nodes[1].start_and_wait();
+    assert_eq!(follower.get_text("flags/a").as_deref(), Some("1"));
+    assert_eq!(follower.get_value("flags/b"), Some(vec![7; 900_000]));
+    assert_eq!(follower.list_keys("flags/"), ["flags/a", "flags/b"]);
+    assert!(follower.fetch("/v1/export").unwrap().is_success());
+    assert!(follower.fetch("/metrics").unwrap().text().contains("mangrove_upstream_connected 0"));
+    assert_eq!(follower.get("flags/a").header("mangrove-as-of"), None, "the staleness is unknown");
+    assert_eq!(follower.try_put("flags/c", "1").unwrap().status, 503);
+}
+
+#[test]
+fn clients_of_a_follower_read_their_own_writes() {
+    let cluster = start_pair(&["--memory"]);
+    let (member, follower) = (cluster.api(0), cluster.api(1));
+    for number in 0..20 {
+        let written = follower.put("k", number.to_string());
+        let context = [("mangrove-context", written.header("mangrove-context").unwrap())];
+        assert_eq!(follower.send(Method::GET, "/v1/kv/k", &context, "").unwrap().text(), number.to_string());
+    }
+    assert_eq!(member.siblings("k").values.len(), 1);
+    assert_eq!(follower.fetch("/v1/kv/k?r=quorum").unwrap().text(), "19");
+    let conflict = follower.send(Method::PUT, "/v1/kv/k", &[("if-none-match", "*")], "x").unwrap();
+    assert_eq!(conflict.status, 412);
+    follower.delete("k");
+    cluster.wait_everywhere("k", None);
+    assert!(!cluster.nodes[1].data_dir.exists(), "--memory writes nothing to disk");
+}
+
+#[test]
+fn watch_at_a_follower_reports_a_delete_that_the_members_have_forgotten() {
+    let cluster = start_pair(&[]);
+    let (member, follower) = (cluster.api(0), cluster.api(1));
+    let mut watch = WatchClient::open(follower, "prefix=w/", None);
+    member.put("w/a", "1");
+    watch.read_until("put w/a");
+    cluster.nodes[1].pause();
+    wait_followers_view(member, "no child", |view| view["slots"]["used"] == 0);
+    member.delete("w/a");
+    wait_deletes_forgotten(&cluster.nodes[0]);
+    cluster.nodes[1].resume();
+    watch.read_until("delete w/a");
+    assert_eq!(follower.get_text("w/a"), None);
+}
+
+#[test]
+fn killed_follower_keeps_every_value_that_it_has_served() {
+    let mut cluster = start_pair(&[]);
+    for number in 0..3 {
+        let value = number.to_string();
+        cluster.api(0).put("k", value.clone());
+        cluster.wait_everywhere("k", Some(&value));
+        cluster.nodes[1].kill9();
+        cluster.nodes[0].pause();
+        cluster.nodes[1].start_and_wait();
+        assert_eq!(cluster.api(1).get_text("k"), Some(value));
+        cluster.nodes[0].resume();
+    }
+}
+
+#[test]
+fn expired_values_disappear_at_a_disconnected_follower() {
+    let mut cluster = start_pair(&[]);
+    cluster.api(0).put("kept", "1");
+    cluster.api(0).put("session?ttl=3s", "1");
+    cluster.wait_equal_roots();
+    cluster.nodes[0].kill9();
+    cluster.wait_everywhere("session", None);
+    assert_eq!(cluster.api(1).list_keys(""), ["kept"]);
+}
+
+#[test]
+fn staleness_max_refuses_reads_until_the_follower_is_fresh_again() {
+    let mut cluster = start_pair(&["--staleness-max", "3s"]);
+    cluster.api(0).put("k", "1");
+    cluster.wait_everywhere("k", Some("1"));
+    cluster.nodes[0].stop();
+    wait_readiness(&cluster.nodes[1], 503, "stale");
+    assert_eq!(cluster.api(1).get("k").status, 503);
+    cluster.nodes[0].start_and_wait();
+    cluster.wait_everywhere("k", Some("1"));
+}
+
+#[test]
+fn follower_keeps_its_data_until_a_new_cluster_replaces_the_old_one() {
+    let mut cluster = start_pair(&[]);
+    cluster.api(0).put("old", "1");
+    cluster.wait_equal_roots();
+    let old_cluster = cluster.nodes[1].view().cluster.unwrap();
+    cluster.nodes[0].stop();
+    cluster.nodes[0].wipe();
+    cluster.nodes[0].start_and_wait();
+    cluster.api(0).put("new", "1");
+    wait_readiness(&cluster.nodes[1], 200, "another cluster");
+    cluster.nodes[1].wait_log("another cluster", 1);
+    assert_eq!(cluster.api(1).list_keys(""), ["old"]);
+
+    run_cli(cluster.api(0), &["followers", "reset", "--yes", "--replaces", &old_cluster]).expect_code(0);
+    cluster.wait_equal_roots();
+    assert_eq!(cluster.api(1).list_keys(""), ["new"]);
+    cluster.nodes[1].kill9();
+    cluster.nodes[1].start_and_wait();
+    assert_eq!(cluster.api(1).list_keys(""), ["new"]);
+}
+
+#[test]
+fn follower_with_a_damaged_directory_syncs_again() {
+    let mut cluster = start_pair(&[]);
+    cluster.api(0).put("k", "1");
+    cluster.wait_equal_roots();
+    cluster.nodes[1].stop();
+    std::fs::write(cluster.nodes[1].data_dir.join("follower"), "damaged").unwrap();
+    cluster.nodes[1].start_and_wait();
+    cluster.assert_everywhere("k", Some("1"));
+}
