@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, run, wait_until};
+use crate::support::{Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, wait_until};
 use http_api::METRICS;
 use serde::Deserialize;
 use serde_json::Value;
@@ -23,6 +23,8 @@ const OPTIONAL_METRICS: [&str; 5] = [
     "mangrove_repair_remaining_seconds",
     "mangrove_watermark_lag_seconds",
 ];
+/// The prefixes of the metrics that only a follower serves.
+const FOLLOWER_METRIC_PREFIXES: [&str; 2] = ["mangrove_staleness_", "mangrove_upstream_"];
 /// The labels that Prometheus adds to scraped series, and the bucket label of histograms.
 const SCRAPE_LABELS: [&str; 3] = ["instance", "job", "le"];
 
@@ -91,19 +93,60 @@ fn assert_known_series(source: &str, expression: &str) -> BTreeSet<String> {
     labels
 }
 
+fn is_follower_metric(name: &str) -> bool {
+    FOLLOWER_METRIC_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Starts a cluster with one follower of its first member.
+fn start_with_follower(member_count: usize) -> (Cluster, Node) {
+    let mut cluster = Cluster::start(member_count, &[FAST_REPAIR, &["--followers-max", "1"]].concat());
+    let http = cluster.ports.next_address();
+    let mut follower = Node::new(cluster.temp_dir(), "f1", http, http, &[]);
+    let mut command = mangrove();
+    command.args(["serve", "--name", "f1", "--memory", "--http", &http.to_string()]);
+    command.args(["--follow", &format!("http://{}", cluster.api(0).address)]);
+    follower.start_with(command);
+    follower.wait_ready();
+    (cluster, follower)
+}
+
+/// The alerts rely on these values, and on the absence of the members' metrics.
 #[test]
-fn node_serves_all_declared_metrics() {
-    let cluster = Cluster::start(2, FAST_REPAIR);
+fn follower_serves_its_metrics() {
+    let (_cluster, follower) = start_with_follower(1);
+    let declared = METRICS.iter().flat_map(|group| group.metrics).map(|metric| metric.name);
+    let values = [
+        "mangrove_is_follower 1",
+        "mangrove_serving 1",
+        "mangrove_upstream_connected 1",
+        r#"mangrove_upstream_blocked{reason="token"} 0"#,
+    ];
+    let expected: Vec<&str> = declared.filter(|name| is_follower_metric(name)).chain(values).collect();
+    let is_served = |text: &str, prefix: &str| text.lines().any(|line| line.starts_with(prefix));
+    let metrics = wait_until("the follower serves all its metrics", WAIT_TIMEOUT, || {
+        let text = follower.api().fetch("/metrics")?.text();
+        let missing: Vec<_> = expected.iter().filter(|prefix| !is_served(&text, prefix)).collect();
+        if missing.is_empty() { Ok(text) } else { Err(format!("missing {missing:?} in {text}")) }
+    });
+    for prefix in ["mangrove_behind", "mangrove_members", "mangrove_fleet_", "mangrove_oldest_unverified"] {
+        assert!(!is_served(&metrics, prefix), "{prefix} in {metrics}");
+    }
+}
+
+#[test]
+fn member_serves_all_declared_metrics() {
+    let (cluster, _follower) = start_with_follower(2);
     let api = cluster.api(0);
     api.put("a", "1");
     cluster.wait_equal_roots();
     let declared: BTreeSet<&str> =
         METRICS.iter().flat_map(|group| group.metrics).map(|metric| metric.name).collect();
+    let is_required = |name: &&&str| !OPTIONAL_METRICS.contains(name) && !is_follower_metric(name);
     let metrics = wait_until("the nodes have converged and all metrics are present", WAIT_TIMEOUT, || {
         let text = api.fetch("/metrics").unwrap().text();
         let is_served = |name: &&&str| text.lines().any(|line| line.starts_with(**name));
         let missing: Vec<&&str> =
-            declared.iter().filter(|name| !is_served(name) && !OPTIONAL_METRICS.contains(name)).collect();
+            declared.iter().filter(|name| !is_served(name) && is_required(name)).collect();
         let is_converged = text.contains("\nmangrove_converged 1\n");
         if is_converged && missing.is_empty() {
             Ok(text.clone())
@@ -119,6 +162,10 @@ fn node_serves_all_declared_metrics() {
         line.unwrap_or_else(|| panic!("no {series} in {metrics}")).parse().unwrap()
     };
     assert_eq!(value("mangrove_difference_age_seconds"), 0.0);
+    assert_eq!((value("mangrove_is_follower"), value("mangrove_fleet_followers")), (0.0, 1.0));
+    // The alerts select these label values.
+    assert!(value(r#"mangrove_fleet_followers_fresher_than{seconds="60"}"#) <= 1.0);
+    assert_eq!(value(r#"mangrove_follower_refusals_total{reason="full"}"#), 0.0);
     assert_eq!(value(r#"mangrove_member_up{member="n2"}"#), 1.0);
     assert_eq!(value(r#"mangrove_http_requests_total{call="put",status="2xx"}"#), 1.0);
     assert!(value("mangrove_flush_duration_seconds_count") >= 1.0);
