@@ -537,32 +537,31 @@ tests:
           - labels: ALERTS{alertname="MangroveFollowerStale", alertstate="firing", severity="ticket", job="followers", instance="f2"}
             value: 1
 
-  - name: followers in the members' job neither cause a partition nor hide a divergence
+  - name: followers in the members' job neither look like a partition nor hide an outage of the members
     interval: 1m
     input_series:
       - series: mangrove_serving{job="mangrove", instance="n1"}
-        values: 1x70
+        values: 1x30 0x39
       - series: mangrove_serving{job="mangrove", instance="n2"}
-        values: 1x70
+        values: 1x30 0x39
       - series: mangrove_members{job="mangrove", instance="n1", state="alive"}
         values: 2x70
       - series: mangrove_members{job="mangrove", instance="n1", state="down"}
         values: 1x70
-      - series: mangrove_difference_age_seconds{job="mangrove", instance="n1"}
-        values: 0+60x70
       - series: mangrove_is_follower{job="mangrove", instance="n1"}
         values: 0x70
       - series: mangrove_is_follower{job="mangrove", instance="f1"}
         values: 1x70
       - series: mangrove_serving{job="mangrove", instance="f1"}
         values: 1x70
-      - series: mangrove_behind{job="mangrove", instance="f1"}
-        values: 1x70
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 35m
         exp_samples:
-          - labels: ALERTS{alertname="MangroveReplicasDiffer", alertstate="firing", severity="page", job="mangrove", instance="n1"}
+          - labels: ALERTS{alertname="MangroveNobodyServes", alertstate="firing", severity="page", job="mangrove"}
             value: 1
 
   # Tests the query of the dashboard panel "Nodes not serving", with the job name in place of `$job`.

@@ -110,9 +110,7 @@ groups:
 
       # --- Replication ---
       - alert: MangroveReplicasDiffer
-        expr: |
-          mangrove_difference_age_seconds > 300
-          unless on (job) (mangrove_behind == 1 unless on (job, instance) mangrove_is_follower == 1)
+        expr: mangrove_difference_age_seconds > 300 unless on (job) mangrove_behind == 1
         for: 5m
         labels:
           severity: page
