@@ -10,6 +10,7 @@
 //! Requests are counted in arrays of atomics, without locks or map lookups. This costs about 1% of the
 //! router's instructions for a GET (`examples/requests.rs`).
 
+mod followers;
 pub mod table;
 
 use std::sync::Arc;
@@ -44,7 +45,13 @@ pub(crate) async fn all_metrics<S: Service>(
 ) -> Result<Response, Problem> {
     let (cluster, repairs) = (app.service.cluster_view(&access).await?, app.service.repairs(&access).await?);
     let mut encoder = MetricsEncoder::default();
-    encode_state(&mut encoder, &cluster, &repairs);
+    let followers = app.service.followers_view(&access)?;
+    encode_node(&mut encoder, &cluster);
+    // A follower would report zeros for these metrics, which would look like a cluster without members.
+    if followers.follower.is_none() {
+        encode_member_state(&mut encoder, &cluster, &repairs);
+    }
+    followers::encode_followers(&mut encoder, &followers);
     app.metrics.encode(&mut encoder);
     let (in_flight, requests_max) = app.permit_usage();
     encoder.write_value(&REQUESTS_IN_FLIGHT, in_flight);
@@ -189,10 +196,10 @@ const MEMBERS_WITH_SERIES_MAX: usize = 50;
 /// that another session will continue the repair, and `busy` that the peer had no capacity.
 const OUTCOME_LABELS: [&str; 5] = ["identical", "more", "busy", "aborted", "failed"];
 
-/// Writes the metrics that are derived from the status views, which operators also see.
-fn encode_state(encoder: &mut MetricsEncoder, cluster: &ClusterView, repairs: &Repairs) {
+/// Writes the metrics that only members report. They are derived from the status views, which operators also
+/// see.
+fn encode_member_state(encoder: &mut MetricsEncoder, cluster: &ClusterView, repairs: &Repairs) {
     encode_convergence(encoder, cluster, repairs.now_ms);
-    encode_node(encoder, cluster);
     encode_members(encoder, cluster, repairs.now_ms);
     encode_damage(encoder, cluster);
     encode_sessions(encoder, repairs);
@@ -253,9 +260,6 @@ fn encode_node(encoder: &mut MetricsEncoder, cluster: &ClusterView) {
     let has_warning =
         |kind: WarningType| cluster.node.warnings.iter().any(|warning| warning.kind == kind.name());
     encoder.write_series(&WARNING, WarningType::ALL.map(|kind| ([kind.name()], has_warning(kind))));
-    // A node that may lack data is *behind*, and answers 503 until it has caught up. The JSON status reports
-    // this state in `forgetting`, its section on tombstone garbage collection.
-    encoder.write_value(&BEHIND, cluster.forgetting.behind.is_some());
     encoder.write_series(&BUILD_INFO, [([&cluster.node.version], 1_u64)]);
     encoder.write_value(&KEYS, cluster.keys);
     encoder.write_value(&TOMBSTONES, cluster.tombstones);
@@ -263,6 +267,9 @@ fn encode_node(encoder: &mut MetricsEncoder, cluster: &ClusterView) {
 }
 
 fn encode_members(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
+    // A member that may lack data is *behind*, and answers 503 until it has caught up. The JSON status
+    // reports this state in `forgetting`, its section on tombstone garbage collection.
+    encoder.write_value(&BEHIND, cluster.forgetting.behind.is_some());
     encoder.write_series(&MEMBERS, member_counts_by_state(cluster));
     let members = members_with_series(cluster, now_ms);
     encoder.write_series(&MEMBER_UP, members.iter().map(|member| ([&member.name], is_reachable(member))));
@@ -469,7 +476,7 @@ mod tests {
     /// Returns the exported lines without the `# HELP` and `# TYPE` comments.
     fn sample_lines(cluster: &ClusterView) -> Vec<String> {
         let mut encoder = MetricsEncoder::default();
-        encode_state(&mut encoder, cluster, &repairs_view(None));
+        encode_member_state(&mut encoder, cluster, &repairs_view(None));
         encoder.into_text().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
     }
 

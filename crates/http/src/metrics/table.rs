@@ -7,6 +7,8 @@
 //!
 //! - A *session* is one anti-entropy exchange with a peer, which compares their data and repairs the
 //!   differences.
+//! - A *follower* is a read-only replica that is not a member. It replicates from an *upstream*, which is a
+//!   member or a *relay* (a follower that accepts followers). The *fleet* is all followers of a cluster.
 //! - The *scrub* is a background task that checks stored records for damage.
 //! - The *sketch* is an invertible Bloom lookup table that sessions use to find the keys that differ.
 //! - The *watermark* is the time up to which every member has every write, so older tombstones can be
@@ -69,9 +71,10 @@ table! {
              contact with another member), no-datagrams (heartbeats arrive over TCP but not UDP), \
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \
-             cluster). /readyz and mangrove status give details.";
+             cluster), no-upstream (a follower has no upstream), replica-differs (a follower's data has \
+             long differed from its upstream's). /readyz and mangrove status give details.";
         BEHIND Gauge "mangrove_behind" []
-            "1 while the node may lack data and waits for a repair session before it serves clients.";
+            "1 while a member may lack data and waits for a repair session before it serves clients.";
         WRITES_STOPPED Gauge "mangrove_writes_stopped" []
             "1 if the store has stopped writing because the disk is full or failing.";
         MEMBERS Gauge "mangrove_members" ["state"]
@@ -205,6 +208,56 @@ table! {
         HEARTBEATS_RECEIVED Counter "mangrove_heartbeats_received_total" [] "Heartbeat datagrams received.";
         HEARTBEATS_DROPPED Counter "mangrove_heartbeats_dropped_total" []
             "Heartbeat datagrams that could not be sent.";
+    }
+    "Are the followers up to date?" {
+        FLEET_FOLLOWERS Gauge "mangrove_fleet_followers" []
+            "Connected followers of the cluster, including relays. Only members report the mangrove_fleet \
+             metrics. Each member reports all followers, so aggregate with max.";
+        FLEET_RELAYS Gauge "mangrove_fleet_relays" [] "Connected followers that accept other followers.";
+        FLEET_DEPTH_MAX Gauge "mangrove_fleet_depth_max" []
+            "The greatest number of hops between a member and a follower.";
+        FLEET_FRESHER_THAN Gauge "mangrove_fleet_followers_fresher_than" ["seconds"]
+            "Connected followers whose staleness is at most this many seconds. The series +Inf counts all of \
+             them, including those whose staleness is unknown.";
+        FLEET_BY_VERSION Gauge "mangrove_fleet_followers_by_version" ["version"]
+            "Connected followers that run each of the eight most common versions.";
+        FLEET_STALENESS_MAX Gauge "mangrove_fleet_staleness_max_seconds" []
+            "The staleness of the stalest connected follower. Absent if there is no follower, or if that \
+             follower has not synced since it started.";
+        FOLLOWER_SLOTS Gauge "mangrove_follower_slots" []
+            "The number of followers that may replicate directly from this node (followers_max).";
+        FOLLOWER_SLOTS_USED Gauge "mangrove_follower_slots_used" []
+            "Followers that replicate directly from this node.";
+        FOLLOWER_BYTES_SENT Counter "mangrove_follower_sent_bytes_total" [] "Bytes sent to followers.";
+        FOLLOWER_ENTRIES_SENT Counter "mangrove_follower_sent_entries_total" [] "Entries sent to followers.";
+        FOLLOWER_REDIRECTS Counter "mangrove_follower_redirects_total" []
+            "Followers that this node sent to a relay.";
+        FOLLOWER_REFUSALS Counter "mangrove_follower_refusals_total" ["reason"]
+            "Followers that this node rejected or disconnected, by reason: not-ready, full, token, cluster, \
+             generation, watermark, cycle, not-better, too-slow or protocol.";
+    }
+    "Is this follower replicating?" {
+        IS_FOLLOWER Gauge "mangrove_is_follower" []
+            "1 on a follower, and 0 on a member. Only followers report the other metrics of this group. They \
+             omit the metrics of convergence, membership, repair, damaged records and garbage collection.";
+        UPSTREAM_CONNECTED Gauge "mangrove_upstream_connected" []
+            "1 while the follower has a working upstream, which is the member or relay that it replicates \
+             from.";
+        UPSTREAM_DEPTH Gauge "mangrove_upstream_depth" []
+            "The number of hops between a member and this follower. Absent while it has no upstream.";
+        STALENESS Gauge "mangrove_staleness_seconds" []
+            "The follower has every write that a majority of the members had this long ago. Absent until it \
+             has synced since it started.";
+        UPSTREAM_BLOCKED Gauge "mangrove_upstream_blocked" ["reason"]
+            "1 for each reason of a recent failure, once the follower has found no acceptable upstream for a \
+             minute. The reasons are those of mangrove_follower_refusals_total, and unreachable, \
+             unsupported, disabled and disk.";
+        UPSTREAM_BYTES_RECEIVED Counter "mangrove_upstream_received_bytes_total" []
+            "Bytes received from upstreams.";
+        UPSTREAM_ENTRIES_RECEIVED Counter "mangrove_upstream_received_entries_total" []
+            "Entries received from upstreams.";
+        UPSTREAM_CONNECTIONS Counter "mangrove_upstream_connections_total" []
+            "Connections that an upstream has accepted from this follower.";
     }
     "Is the process healthy?" {
         CPU_SECONDS Counter "process_cpu_seconds_total" [] "CPU time used by the process.";

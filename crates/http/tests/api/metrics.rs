@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http_api::METRICS;
 use service::{Metric, MetricKind, ServiceError};
-use test_support::fake::InjectedFailure;
+use test_support::fake::{InjectedFailure, sample_fleet_view};
 use test_support::router::TestApi;
 
 fn all_metrics() -> impl Iterator<Item = &'static Metric> {
@@ -37,9 +37,12 @@ fn parse_series(line: &str) -> (&str, Vec<&str>) {
 
 #[tokio::test]
 async fn served_metrics_match_metric_table() {
-    let text = scrape(&TestApi::new()).await;
+    let (member, follower) = (TestApi::new(), TestApi::new());
+    member.fake.state.lock().unwrap().followers = sample_fleet_view();
+    follower.fake.become_follower(member.router.clone());
+    let (text, follower_text) = (scrape(&member).await, scrape(&follower).await);
     let mut served = BTreeSet::new();
-    for line in text.lines().filter(|line| !line.starts_with('#')) {
+    for line in text.lines().chain(follower_text.lines()).filter(|line| !line.starts_with('#')) {
         let (name, mut labels) = parse_series(line);
         let metric = all_metrics()
             .find(|metric| match metric.kind {
@@ -72,7 +75,10 @@ fn names_and_help_follow_prometheus_conventions() {
     for Metric { name, kind, help, .. } in all_metrics() {
         assert_eq!(name.ends_with("_total"), *kind == MetricKind::Counter, "{name}");
         assert!(help.ends_with('.') && !help.contains(['\n', '\\']), "{name}: {help}");
-        assert!(!["_ms", "_millis", "_us", "_kb", "_mb"].iter().any(|unit| name.contains(unit)), "{name}");
+        assert!(
+            !name.split('_').any(|word| ["ms", "millis", "milliseconds", "us", "kb", "mb"].contains(&word)),
+            "{name}"
+        );
     }
 }
 
@@ -171,4 +177,80 @@ async fn counts_requests_abandoned_by_client() {
             r#"mangrove_http_request_duration_seconds_count{call="get"} 1"#,
         ],
     );
+}
+
+#[track_caller]
+fn assert_has_no_series(text: &str, prefixes: &[&str]) {
+    for prefix in prefixes {
+        assert!(!text.lines().any(|line| line.starts_with(prefix)), "{prefix}\n{text}");
+    }
+}
+
+#[tokio::test]
+async fn member_reports_the_fleet() {
+    let api = TestApi::new();
+    api.fake.state.lock().unwrap().followers = sample_fleet_view();
+    let text = scrape(&api).await;
+    assert_has_series(
+        &text,
+        &[
+            "mangrove_is_follower 0",
+            "mangrove_fleet_followers 200",
+            "mangrove_fleet_relays 20",
+            "mangrove_fleet_depth_max 3",
+            r#"mangrove_fleet_followers_fresher_than{seconds="0.5"} 0"#,
+            r#"mangrove_fleet_followers_fresher_than{seconds="5"} 190"#,
+            r#"mangrove_fleet_followers_fresher_than{seconds="60"} 199"#,
+            r#"mangrove_fleet_followers_fresher_than{seconds="+Inf"} 200"#,
+            r#"mangrove_fleet_followers_by_version{version="<b>\"x"} 1"#,
+            "mangrove_fleet_staleness_max_seconds 90",
+            "mangrove_follower_slots 16",
+            "mangrove_follower_slots_used 12",
+            "mangrove_follower_sent_bytes_total 450000",
+            "mangrove_follower_sent_entries_total 3000",
+            "mangrove_follower_redirects_total 40",
+            r#"mangrove_follower_refusals_total{reason="token"} 2"#,
+            r#"mangrove_follower_refusals_total{reason="generation"} 0"#,
+        ],
+    );
+    assert_has_no_series(&text, &["mangrove_upstream_", "mangrove_staleness_"]);
+}
+
+#[tokio::test]
+async fn follower_reports_its_upstream_and_omits_the_metrics_of_members() {
+    let api = TestApi::new();
+    api.fake.become_follower(TestApi::new().router);
+    let text = scrape(&api).await;
+    assert_has_series(
+        &text,
+        &[
+            "mangrove_is_follower 1",
+            "mangrove_serving 1",
+            "mangrove_keys 0",
+            "mangrove_upstream_connected 1",
+            "mangrove_upstream_depth 2",
+            "mangrove_staleness_seconds 2.5",
+            r#"mangrove_upstream_blocked{reason="watermark"} 0"#,
+            "mangrove_upstream_received_bytes_total 9000",
+            "mangrove_upstream_received_entries_total 70",
+            "mangrove_upstream_connections_total 2",
+        ],
+    );
+    let member_only = ["fleet_", "member", "converged", "difference_", "repair_", "forgets_", "watermark_"];
+    for name in member_only {
+        assert_has_no_series(&text, &[&format!("mangrove_{name}")]);
+    }
+    if let Some(follower) = &mut api.fake.state.lock().unwrap().followers.follower {
+        (follower.blocked, follower.disconnected_ms, follower.depth) = (true, Some(61_000), None);
+    }
+    let text = scrape(&api).await;
+    assert_has_series(
+        &text,
+        &[
+            "mangrove_upstream_connected 0",
+            r#"mangrove_upstream_blocked{reason="watermark"} 1"#,
+            r#"mangrove_upstream_blocked{reason="token"} 0"#,
+        ],
+    );
+    assert_has_no_series(&text, &["mangrove_upstream_depth"]);
 }
