@@ -5,6 +5,7 @@
 //! | this file | routing, the page layout, static assets and security headers |
 //! | `overview` | the home page, including its sections on repairs and garbage collection |
 //! | `summary`, `members`, `charts` | the home page's status summary, member tables and charts |
+//! | `followers` | the home page's sections on followers, and on a follower's upstream |
 //! | `differences` | the comparison of this node with another member |
 //! | `keys` | the key browser and editor |
 //! | `sign_in` | the sign-in form, for nodes that require access tokens |
@@ -21,6 +22,7 @@ mod charts;
 mod differences;
 #[cfg(test)]
 pub(crate) mod fixtures;
+mod followers;
 mod format;
 mod keys;
 mod members;
@@ -75,7 +77,7 @@ pub(crate) async fn dashboard<S: Service>(
             let main = render_overview(&data, &member_filter);
             return Ok(html_response(
                 StatusCode::OK,
-                render_layout(&data.cluster.node, access, Tab::Overview, "Overview", &main),
+                render_layout(app, &data.cluster.node, access, Tab::Overview, "Overview", &main),
             ));
         }
         "live" => return stream_overview(app, parts, access),
@@ -94,7 +96,7 @@ pub(crate) async fn dashboard<S: Service>(
     };
     Ok(html_response(
         status,
-        render_layout(&app.service.cluster_view(access).await?.node, access, tab, &title, &main),
+        render_layout(app, &app.service.cluster_view(access).await?.node, access, tab, &title, &main),
     ))
 }
 
@@ -116,6 +118,7 @@ async fn load_overview_data<S: Service>(
         repairs: service.repairs(access).await?,
         // For each pair of members, the time at which they were last verified to be in sync.
         pairs: service.member_pairs(access)?,
+        followers: service.followers_view(access)?,
         history: service.status_history(access)?,
         // A *drill* is a simulated partition: an operator isolates this node for a limited time.
         isolated_until_ms: service.drills(access)?.isolated_until_ms,
@@ -162,6 +165,11 @@ type PageResult = Result<(String, Markup), Problem>;
 
 async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     access.check_admin()?;
+    if app.service.is_follower() {
+        let detail =
+            "This node is a follower, and only members can be compared. Open the dashboard of a member.";
+        return Err(Problem::new(ProblemKind::MemberRequired, detail));
+    }
     let mut query = Query::parse(parts.uri.query(), &["peer", "range"])?;
     let peer = take_member_name(&mut query, "peer")?;
     let range = tree::parse_path(&String::from_utf8_lossy(&query.take("range").unwrap_or_default()))?;
@@ -253,8 +261,16 @@ fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
 }
 
 /// Renders a complete page with `main` as its main content. Only the overview updates itself.
-fn render_layout(node: &NodeView, access: &Access, tab: Tab, title: &str, main: &Markup) -> Markup {
+fn render_layout<S: Service>(
+    app: &App<S>,
+    node: &NodeView,
+    access: &Access,
+    tab: Tab,
+    title: &str,
+    main: &Markup,
+) -> Markup {
     let is_live = tab == Tab::Overview;
+    let tabs = TABS.into_iter().filter(|(item, ..)| *item != Tab::Differences || !app.service.is_follower());
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -264,7 +280,7 @@ fn render_layout(node: &NodeView, access: &Access, tab: Tab, title: &str, main: 
                 header {
                     p.name { "Mangrove on " (node.name) }
                     nav aria-label="pages" {
-                        @for (item, path, name) in TABS { a href=(path) aria-current=[(item == tab).then_some("page")] { (name) } }
+                        @for (item, path, name) in tabs { a href=(path) aria-current=[(item == tab).then_some("page")] { (name) } }
                     }
                     // The script shows a warning here if the live updates stop.
                     p #stale role="status" {}

@@ -4,11 +4,12 @@
 //! Three CSS classes color the page: `same` (green, in sync), `differs` (amber, not in sync) and `away` (red,
 //! unavailable or failed).
 
-use api::{Brake, RepairMethod, RepairOutcome, RepairSession, Repairs, WaitsWhy};
+use api::{Brake, FollowersView, RepairMethod, RepairOutcome, RepairSession, Repairs, WaitsWhy};
 use maud::{Markup, html};
 use service::{ClusterView, GcBlockerView, PairView, SampleView};
 
 use super::charts::{render_rates, render_timeline};
+use super::followers::{render_fleet, render_upstream, summarize_follower};
 use super::format::{duration, format_bytes, format_count, pluralize, time_ago, utc_time};
 use super::members::{render_members, render_sync_matrix};
 use super::summary::{describe_running_repair, summarize_status};
@@ -24,6 +25,7 @@ pub(super) struct OverviewData {
     /// When each pair of members was last verified in sync.
     pub pairs: Vec<PairView>,
     pub repairs: Repairs,
+    pub followers: FollowersView,
     pub history: Vec<SampleView>,
     /// If an operator has isolated this node on purpose (a *drill*), the time at which the isolation ends, in
     /// Unix milliseconds.
@@ -33,6 +35,18 @@ pub(super) struct OverviewData {
 /// Renders the main content of the overview, which is also the payload of each live update.
 pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Markup {
     let (view, now_ms) = (&data.cluster, data.repairs.now_ms);
+    if let Some(follower) = &data.followers.follower {
+        let summary = summarize_follower(&view.node, follower);
+        return html! {
+            section #verdict class=(summary.severity.css_class()) {
+                h1 { (summary.title) }
+                @for sentence in &summary.detail { p { (sentence) } }
+            }
+            (render_upstream(follower))
+            (render_node(view, now_ms))
+            (render_fleet(&data.followers))
+        };
+    }
     let summary = summarize_status(view, &data.repairs);
     html! {
         section #verdict class=(summary.severity.css_class()) {
@@ -47,6 +61,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
             (render_members(view, now_ms, member_filter))
             (render_sync_matrix(view, &data.pairs, now_ms))
         }
+        (render_fleet(&data.followers))
         (render_repairs(&data.repairs))
         (render_rates(&data.history))
         (render_gc(view, now_ms))
@@ -257,6 +272,7 @@ mod tests {
                 cluster: cluster_view(members, 90_000, true),
                 pairs,
                 repairs: repairs_view(Some(running_session())),
+                followers: FollowersView::default(),
                 history,
                 isolated_until_ms: None,
             };

@@ -1,5 +1,6 @@
 //! Tests the dashboard's pages, including their content security policy and the escaping of keys and values.
 
+use test_support::fake::sample_fleet_view;
 use test_support::router::TestApi;
 
 const XSS_PAYLOAD: &str = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>";
@@ -130,4 +131,48 @@ async fn renders_errors_as_html_pages() {
     let keys_page = api.get("/dashboard/keys").await;
     assert_eq!(keys_page.status, 503);
     assert!(keys_page.text().contains("has not joined a cluster yet"), "{}", keys_page.text());
+}
+
+#[tokio::test]
+async fn overview_shows_the_fleet_and_escapes_what_followers_report() {
+    let api = TestApi::new();
+    assert!(!api.get("/").await.text().contains("id=\"fleet\""));
+    api.fake.state.lock().unwrap().followers.slots.max = 16;
+    assert!(api.get("/").await.text().contains("No follower is connected."));
+    api.fake.state.lock().unwrap().followers = sample_fleet_view();
+    let page = api.get("/").await.text();
+    for expected in [
+        "id=\"members\"",
+        ">200<",
+        "up to 0.5 s",
+        ">190<",
+        "12 of 16",
+        "token: 2",
+        "&lt;script&gt;",
+        "&lt;b&gt;&quot;x",
+    ] {
+        assert!(page.contains(expected), "{expected}: {page}");
+    }
+    assert!(!page.contains("<script>") && !page.contains("<b>") && !page.contains(" style="), "{page}");
+}
+
+#[tokio::test]
+async fn follower_shows_its_upstream_instead_of_the_members() {
+    let api = TestApi::new();
+    api.fake.become_follower(TestApi::new().router);
+    let page = api.get("/").await.text();
+    for expected in
+        ["a is following the cluster.", "http://relay.example:7710", "2 hops", "2.5 s", "&lt;old&gt;"]
+    {
+        assert!(page.contains(expected), "{expected}: {page}");
+    }
+    for unexpected in
+        ["id=\"members\"", "id=\"repairs\"", "id=\"deletes\"", "id=\"fleet\"", "/dashboard/differences"]
+    {
+        assert!(!page.contains(unexpected), "{unexpected}: {page}");
+    }
+    let differences = api.get("/dashboard/differences").await;
+    assert_eq!(differences.status, 409);
+    assert!(differences.text().contains("Open the dashboard of a member."));
+    assert_eq!(api.get("/dashboard/key?key=a").await.status, 200);
 }
