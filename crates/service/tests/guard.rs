@@ -6,16 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use api::{KeyRange, Show};
+use api::{FollowRight, KeyRange, Show};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use model::{ClusterId, Entry, ExportEntry, ExportHeader, Key};
 use service::{
     Access, AccessError, AccessPolicy, AccessTokenRequest, BatchOperation, BatchRequest, DeleteRequest,
-    EventEncoder, ImportRequest, ListRequest, MetricsEncoder, PutRequest, REDACTED_DETAIL, ReadOptions,
-    Readiness, Rights, ServiceError, ServiceHandle, TreePath, ValidationError, WatchRequest, WriteOptions,
+    EventEncoder, ImportRequest, ListRequest, MetricsEncoder, PutRequest, REDACTED_DETAIL, REDACTED_URL,
+    ReadOptions, Readiness, Rights, ServiceError, ServiceHandle, TreePath, ValidationError, WatchRequest,
+    WriteOptions,
 };
-use test_support::fake::FakeService;
+use test_support::fake::{FakeService, sample_follower_view};
 
 type Handle = ServiceHandle<FakeService>;
 
@@ -37,12 +38,13 @@ const ADMIN_OPERATIONS: &[&str] = &[
     "leave",
     "evict",
     "isolate",
+    "reset_followers",
 ];
 const STATUS_READS: &[&str] =
-    &["cluster_view", "member_pairs", "repairs", "history", "drills", "write_metrics"];
+    &["cluster_view", "member_pairs", "repairs", "history", "drills", "write_metrics", "followers_view"];
 
-/// The fake accepts three tokens: `root` is an admin, `none` has no rights, and `web` may read `app/` and
-/// write `app/web/`.
+/// The fake accepts four tokens: `root` is an admin, `none` has no rights, `edge` may follow, and `web` may
+/// read `app/` and write `app/web/`.
 fn setup() -> (Arc<FakeService>, Handle) {
     let fake = Arc::new(FakeService::default());
     (Arc::clone(&fake), ServiceHandle::new(fake, AccessPolicy::RequireAccessToken))
@@ -113,6 +115,8 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "leave" => handle.leave(access, true).await.map(drop),
         "evict" => handle.evict(access, "b".into(), true).await.map(drop),
         "isolate" => handle.isolate(access, Duration::from_secs(1)).map(drop),
+        "reset_followers" => handle.reset_followers(access, None).await.map(drop),
+        "followers_view" => Ok(handle.followers_view(access).map(drop)?),
         "cluster_view" => Ok(handle.cluster_view(access).await.map(drop)?),
         "member_pairs" => Ok(handle.member_pairs(access).map(drop)?),
         "repairs" => Ok(handle.repairs(access).await.map(drop)?),
@@ -309,4 +313,45 @@ async fn watch_ends_when_its_access_token_is_revoked() {
         tokio::time::sleep(Duration::from_secs(6)).await;
         assert_eq!(events.next().await.is_none(), is_revoked);
     }
+}
+
+#[tokio::test]
+async fn token_with_the_right_to_follow_cannot_write() {
+    let (fake, handle) = setup();
+    let root = handle.authenticate("root").await.unwrap();
+    for follow in [Some(FollowRight::Leaf), Some(FollowRight::Relay)] {
+        for (rights, is_valid) in [
+            (Rights { follow, read: vec![Vec::new()], ..Rights::default() }, true),
+            (Rights { follow, write: vec![b"app/".to_vec()], ..Rights::default() }, false),
+            (Rights { follow, admin: true, ..Rights::default() }, false),
+        ] {
+            let calls_before = fake.call_count.load(SeqCst);
+            let request = AccessTokenRequest { name: "new".into(), rights, ttl: None };
+            let result = handle.create_access_token(&root, request).await.map(|token| token.follow);
+            let invalid = ServiceError::InvalidRequest(ValidationError::FollowWithWriteRights);
+            assert_eq!(result, if is_valid { Ok(follow) } else { Err(invalid) });
+            assert_eq!(fake.call_count.load(SeqCst) > calls_before, is_valid);
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_admins_see_the_urls_and_failure_details_of_a_follower() {
+    let (fake, handle) = setup();
+    fake.state.lock().unwrap().followers = sample_follower_view();
+    let (root, web) = (handle.authenticate("root").await.unwrap(), handle.authenticate("web").await.unwrap());
+    assert_eq!(handle.followers_view(&root), Ok(sample_follower_view()));
+    let follower = handle.followers_view(&web).unwrap().follower.unwrap();
+    assert!(!format!("{follower:?}").contains(".example"), "{follower:?}");
+    assert_eq!((follower.upstream.as_deref(), follower.depth), (Some(REDACTED_URL), Some(2)));
+    let failure = follower.failures.first().unwrap();
+    assert_eq!((failure.reason.as_str(), failure.detail.as_str()), ("watermark", REDACTED_DETAIL));
+}
+
+#[tokio::test]
+async fn follower_does_not_learn_why_the_node_is_not_ready() {
+    let (fake, handle) = setup();
+    fake.not_ready.store(true, SeqCst);
+    let error = handle.admit_follower(Some("edge")).await.err();
+    assert_eq!(error, Some(ServiceError::NotReady { reason: REDACTED_DETAIL.into() }));
 }

@@ -5,6 +5,8 @@
 mod access;
 mod batch;
 mod dashboard;
+mod followers;
+mod forwarding;
 mod fuzzed;
 mod keys;
 mod listing;
