@@ -119,7 +119,8 @@ pub(crate) mod spec {
     use crate::openapi::builder::*;
     use api::{NewAccessToken, TokensView};
     use service::ACCESS_TOKEN_PREFIXES_MAX;
-    use utoipa::openapi::schema::ArrayBuilder;
+    use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder};
+    use utoipa::openapi::{RefOr, Schema};
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         vec![
@@ -127,6 +128,22 @@ pub(crate) mod spec {
             Endpoint("/v1/tokens", Post, create()),
             Endpoint("/v1/tokens/{name}", Delete, revoke()),
         ]
+    }
+
+    /// Adds the field of [`api::WithFollowRight`] to the schema of a token.
+    pub(crate) fn add_follow_field(schemas: &mut Schemas) {
+        let description = "The token's right to replicate all data: `leaf` allows following, and `relay` also \
+                           allows other followers to be sent to the holder. Omitted if it has neither.";
+        for (_, schema) in schemas.iter_mut().filter(|(name, _)| name == "TokenView") {
+            let RefOr::T(Schema::Object(token)) = schema else { panic!("a token must be an object") };
+            token
+                .properties
+                .insert("follow".to_owned(), follow_schema().description(Some(description)).into());
+        }
+    }
+
+    fn follow_schema() -> ObjectBuilder {
+        params::string().enum_values(Some(["leaf", "relay"]))
     }
 
     fn list() -> OperationSpec {
@@ -137,14 +154,15 @@ pub(crate) mod spec {
         )
         .tag(tag::ACCESS_TOKENS)
         .json_response::<TokensView>("The tokens.")
-        .problems(&[STATUS_PROBLEMS, &[NotReady, WritesStopped]])
+        .problems(&[STATUS_PROBLEMS, &[MemberRequired, NotReady, WritesStopped]])
     }
 
     fn create() -> OperationSpec {
         let description = "Creates a token for `Authorization: Bearer` that is valid on every node of the \
                            cluster. Any token may read the cluster status and metrics. `read` lists the key \
                            prefixes that the token may read, and `write` lists those that it may write or \
-                           delete. Only nodes that require tokens enforce these rights.";
+                           delete. `follow` allows replicating all data as a follower, and cannot be combined \
+                           with `write` or `admin`. Only nodes that require tokens enforce these rights.";
         let prefixes = || {
             ArrayBuilder::new()
                 .items(params::percent_encoded_key_schema())
@@ -156,6 +174,7 @@ pub(crate) mod spec {
             .property("read", prefixes())
             .property("write", prefixes())
             .property("admin", params::boolean())
+            .property("follow", follow_schema())
             .property("ttl", params::duration_schema());
         OperationSpec::new("makeToken", "Create an access token", description)
             .tag(tag::ACCESS_TOKENS)
@@ -172,7 +191,7 @@ pub(crate) mod spec {
             .problems(&[
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
-                &[BadTtl, AccessTokenExists, NotReady, WritesStopped, DiskNearlyFull],
+                &[BadTtl, AccessTokenExists, MemberRequired, NotReady, WritesStopped, DiskNearlyFull],
             ])
     }
 
@@ -183,7 +202,7 @@ pub(crate) mod spec {
             .tag(tag::ACCESS_TOKENS)
             .parameters([params::access_token_name_in_path()])
             .response(StatusCode::NO_CONTENT, "The token was revoked.", &[], [])
-            .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, NotReady, WritesStopped]])
+            .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, MemberRequired, NotReady, WritesStopped]])
     }
 }
 

@@ -518,7 +518,8 @@ pub(crate) mod spec {
     fn batch() -> OperationSpec {
         let description = "Runs puts, gets and deletes in order, and waits for the disk only once. Each \
                            result has the status that a standalone request would have had. A batch is not a \
-                           transaction: a failed operation does not affect the others.";
+                           transaction: a failed operation does not affect the others. A follower forwards \
+                           the whole batch to a member if it contains a write.";
         let body_description = format!(
             "Up to {BATCH_OPERATIONS_MAX} operations and {BATCH_BYTES_MAX} bytes, as one JSON document or \
              one operation per line."
@@ -532,12 +533,13 @@ pub(crate) mod spec {
             .response(
                 StatusCode::OK,
                 "One result per operation.",
-                &[],
+                &[FOLLOWER_AS_OF],
                 [json::<ResultsView>(), ndjson::<ResultView, ResultView>()],
             )
             .problems(&[
                 COMMON_PROBLEMS,
                 WRITE_BODY_PROBLEMS,
+                FORWARDING_PROBLEMS,
                 &[BadJson, UnknownField, BadField, BadTtl, ResponseTooLarge, ClusterTooSmall, TooFewMembers],
             ])
     }

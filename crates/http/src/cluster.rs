@@ -220,7 +220,7 @@ pub(crate) mod spec {
         OperationSpec::new("leaving", "Get this node's progress in leaving the cluster", "")
             .tag(tag::CLUSTER)
             .json_response::<Leave>("The node's progress, and the members that it is waiting for.")
-            .problems(&[STATUS_PROBLEMS, &[NotAMember, NotReady]])
+            .problems(&[STATUS_PROBLEMS, &[MemberRequired, NotAMember, NotReady]])
     }
 
     fn leave() -> OperationSpec {
@@ -236,7 +236,15 @@ pub(crate) mod spec {
             .problems(&[
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
-                &[NotAMember, LastMember, AllMembersLeaving, NotReady, WritesStopped, Timeout],
+                &[
+                    MemberRequired,
+                    NotAMember,
+                    LastMember,
+                    AllMembersLeaving,
+                    NotReady,
+                    WritesStopped,
+                    Timeout,
+                ],
             ])
     }
 
@@ -258,6 +266,7 @@ pub(crate) mod spec {
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
                 &[
+                    MemberRequired,
                     NoSuchMember,
                     NotAMember,
                     LastMember,
@@ -290,7 +299,7 @@ pub(crate) mod spec {
         .problems(&[
             STATUS_PROBLEMS,
             JSON_BODY_PROBLEMS,
-            &[NoSuchMember, NotAPeer, MemberDown, NotReady, WritesStopped],
+            &[MemberRequired, NoSuchMember, NotAPeer, MemberDown, NotReady, WritesStopped],
         ])
     }
 
@@ -309,6 +318,6 @@ pub(crate) mod spec {
             .tag(tag::CLUSTER)
             .request_body("The duration, from 1 s to 10 min.", [json_with_schema(body)])
             .response(StatusCode::ACCEPTED, "The drill has started.", &[], [json::<Drills>()])
-            .problems(&[STATUS_PROBLEMS, JSON_BODY_PROBLEMS, &[DrillsNotAllowed]])
+            .problems(&[STATUS_PROBLEMS, JSON_BODY_PROBLEMS, &[MemberRequired, DrillsNotAllowed]])
     }
 }

@@ -94,3 +94,63 @@ pub(crate) async fn reset<S: Service>(
     })?;
     json_response(&app.service.reset_followers(&access, replaces).await?)
 }
+
+#[cfg(test)]
+pub(crate) mod spec {
+    use api::{FollowersReset, FollowersView};
+
+    use crate::openapi::builder::*;
+
+    pub(crate) fn operations() -> Vec<Endpoint> {
+        vec![
+            Endpoint("/v1/follow", Get, follow()),
+            Endpoint("/v1/followers", Get, followers()),
+            Endpoint("/v1/followers/reset", Post, reset()),
+        ]
+    }
+
+    fn follow() -> OperationSpec {
+        let description = "Upgrades the connection to the replication protocol of followers. Only `mangrove \
+                           serve --follow` uses this request. If the node requires tokens, the \
+                           `Authorization` header must have a token with the `follow` right.";
+        OperationSpec::new("follow", "Connect as a follower", description)
+            .tag(tag::FOLLOWERS)
+            .parameters(params::upgrade_headers())
+            .response(
+                StatusCode::SWITCHING_PROTOCOLS,
+                "The connection now carries the replication protocol.",
+                &[("Upgrade", "The name and version of the protocol.")],
+                [],
+            )
+            .problems(&[STATUS_PROBLEMS, &[UpgradeRequired, FollowersDisabled, NotReady]])
+    }
+
+    fn followers() -> OperationSpec {
+        let description = "A member counts all connected followers of the cluster. A follower counts those \
+                           below it, and describes its upstream. Only admins see URLs and the details of \
+                           failures.";
+        OperationSpec::new("followers", "Get the state of the followers", description)
+            .tag(tag::FOLLOWERS)
+            .json_response::<FollowersView>("The followers, as seen by this node.")
+            .problems(&[STATUS_PROBLEMS])
+    }
+
+    fn reset() -> OperationSpec {
+        let description = "Starts a new generation. Every follower then copies all data again, and serves its \
+                           old data until the copy is complete. Use this after restoring the cluster from a \
+                           backup.";
+        let cluster_id = params::string().pattern(Some("^[0-9a-fA-F]{32}$"));
+        OperationSpec::new("resetFollowers", "Make all followers replace their data", description)
+            .tag(tag::FOLLOWERS)
+            .request_body(
+                "With `replaces`, the followers of the cluster with that ID may switch to this cluster.",
+                [json_with_schema(strict_object().property("replaces", cluster_id))],
+            )
+            .json_response::<FollowersReset>("The new generation.")
+            .problems(&[
+                STATUS_PROBLEMS,
+                JSON_BODY_PROBLEMS,
+                &[MemberRequired, NotReady, WritesStopped, DiskNearlyFull],
+            ])
+    }
+}

@@ -455,7 +455,14 @@ pub(crate) mod spec {
             )
             .response(StatusCode::CREATED, "Stored. The key had no value before.", &headers, [])
             .response(StatusCode::NO_CONTENT, "Stored. The key already had at least one value.", &headers, [])
-            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS, PUT_PROBLEMS])
+            .problems(&[
+                COMMON_PROBLEMS,
+                KEY_PROBLEMS,
+                FORWARDING_PROBLEMS,
+                QUORUM_PROBLEMS,
+                WRITE_PROBLEMS,
+                PUT_PROBLEMS,
+            ])
     }
 
     fn read_operation(id: &str, summary: &str, description: &str) -> OperationSpec {
@@ -473,7 +480,7 @@ pub(crate) mod spec {
                 params::if_match_for_read(),
             ])
             .response(StatusCode::NOT_MODIFIED, "The client already has the latest version.", &headers, [])
-            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, READ_PROBLEMS])
+            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, FORWARDING_PROBLEMS, QUORUM_PROBLEMS, READ_PROBLEMS])
     }
 
     fn get() -> OperationSpec {
@@ -516,7 +523,7 @@ pub(crate) mod spec {
             .parameters(params::write_conditions())
             .parameters([params::context_token_header("The context token of the siblings to delete.")])
             .response(StatusCode::NO_CONTENT, "Deleted, or the key had no value.", &[SIBLINGS, CONTEXT], [])
-            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS])
+            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, FORWARDING_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS])
     }
 }
 

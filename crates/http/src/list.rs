@@ -424,7 +424,7 @@ pub(crate) mod spec {
             .response(
                 StatusCode::OK,
                 "A page, a count, or a stream of rows.",
-                &[],
+                &[FOLLOWER_AS_OF],
                 [json::<ListView>(), ndjson::<RowView, LastLine>()],
             )
             .problems(&[COMMON_PROBLEMS, &[BadLimit]])
@@ -439,7 +439,11 @@ pub(crate) mod spec {
             .parameters(params::range_params())
             .parameters(params::range_delete_params())
             .json_response::<DeletedView>("The number of keys that were deleted, or would be in a dry run.")
-            .problems(&[COMMON_PROBLEMS, &[BadLimit, BadHeader, KeyMissing, WritesStopped]])
+            .problems(&[
+                COMMON_PROBLEMS,
+                FORWARDING_PROBLEMS,
+                &[BadLimit, BadHeader, KeyMissing, WritesStopped],
+            ])
     }
 }
 

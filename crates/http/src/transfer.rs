@@ -141,7 +141,7 @@ pub(crate) mod spec {
         OperationSpec::new("export", "Export entries", description)
             .tag(tag::BULK)
             .parameters([params::prefix_param()])
-            .response(StatusCode::OK, "The entries.", &[], [bytes(EXPORT_MEDIA_TYPE)])
+            .response(StatusCode::OK, "The entries.", &[FOLLOWER_AS_OF], [bytes(EXPORT_MEDIA_TYPE)])
             .problems(&[COMMON_PROBLEMS])
     }
 
@@ -154,6 +154,6 @@ pub(crate) mod spec {
             .parameters(params::import_params())
             .request_body(&body_description, [bytes(EXPORT_MEDIA_TYPE)])
             .json_response::<Imported>("The outcome for each value.")
-            .problems(&[COMMON_PROBLEMS, WRITE_BODY_PROBLEMS, &[BadExport, Timeout]])
+            .problems(&[COMMON_PROBLEMS, WRITE_BODY_PROBLEMS, &[BadExport, MemberRequired, Timeout]])
     }
 }

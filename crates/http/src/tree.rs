@@ -61,7 +61,7 @@ pub(crate) mod spec {
                            compare members: equal hashes mean equal data.";
         OperationSpec::new(id, summary, description)
             .tag(tag::CLUSTER)
-            .json_response::<api::TreeRange>("The range.")
+            .response(StatusCode::OK, "The range.", &[FOLLOWER_AS_OF], [json::<api::TreeRange>()])
             .problems(&[STATUS_PROBLEMS, &[BadTreePath, NotReady, WritesStopped]])
     }
 }

@@ -267,7 +267,7 @@ pub(crate) mod spec {
             .tag(tag::BULK)
             .parameters([params::prefix_param()])
             .parameters(params::watch_params())
-            .response(StatusCode::OK, "Events, as they happen.", &[], [event_stream_body()])
+            .response(StatusCode::OK, "Events, as they happen.", &[FOLLOWER_AS_OF], [event_stream_body()])
             .problems(&[COMMON_PROBLEMS, &[BadHeader]])
     }
 

@@ -22,6 +22,7 @@ pub(crate) mod tag {
     pub(crate) const KEYS: &str = "keys";
     pub(crate) const BULK: &str = "many keys";
     pub(crate) const CLUSTER: &str = "cluster";
+    pub(crate) const FOLLOWERS: &str = "followers";
     pub(crate) const ACCESS_TOKENS: &str = "access tokens";
     pub(crate) const TOOLS: &str = "tools";
 }
@@ -39,6 +40,16 @@ pub(crate) const WRITE_BODY_PROBLEMS: &[ProblemKind] =
 /// The problems that a request with a small JSON body can return.
 pub(crate) const JSON_BODY_PROBLEMS: &[ProblemKind] =
     &[BadBody, BadJson, UnknownField, BadField, BodyTooLarge, UnsupportedMediaType, RequestTimeout];
+
+/// The problems that a follower can return for a request that it forwards to a member.
+pub(crate) const FORWARDING_PROBLEMS: &[ProblemKind] = &[BadHeader, TooManyHops, Timeout];
+
+/// `Mangrove-As-Of` in the responses that have it only on a follower.
+pub(crate) const FOLLOWER_AS_OF: HeaderSpec = (
+    "Mangrove-As-Of",
+    "On a follower, the response reflects every write that a majority of members had at this time. Absent \
+     if no such time is known.",
+);
 
 /// Returns an object schema that forbids additional properties.
 pub(crate) fn strict_object() -> ObjectBuilder {

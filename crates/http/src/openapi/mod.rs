@@ -117,7 +117,8 @@ mod tests {
     const SECURITY_SCHEME: &str = "token";
 
     const API_DESCRIPTION: &str = "A replicated key-value store. Every node has all data and accepts reads \
-        and writes.\n\nKeys may contain any byte and are percent-encoded, except that slashes need no \
+        and writes. A follower is a read-only replica, which forwards writes to a member.\n\n\
+        Keys may contain any byte and are percent-encoded, except that slashes need no \
         encoding. Every single-key request also has the form `/v1/kv?key=`, for keys such as `..` that a \
         URL library would normalize. In JSON, keys are percent-encoded, and values are base64 unless \
         requested as text. Generated clients percent-encode paths and parameters themselves, so decode a \
@@ -133,6 +134,7 @@ mod tests {
             crate::watch::spec::operations(),
             crate::transfer::spec::operations(),
             crate::cluster::spec::operations(),
+            crate::followers::spec::operations(),
             crate::tree::spec::operations(),
             crate::access_tokens::spec::operations(),
             crate::dashboard::spec::operations(),
@@ -147,6 +149,7 @@ mod tests {
             schemas.extend(referenced_schemas);
             paths = paths.path(path, utoipa::openapi::PathItem::new(method, operation));
         }
+        crate::access_tokens::spec::add_follow_field(&mut schemas);
         schemas.iter_mut().for_each(|(_, schema)| remove_unknown_variant(schema));
         schemas.iter_mut().for_each(|(_, schema)| flatten_all_of(schema));
         let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer);
@@ -157,7 +160,7 @@ mod tests {
         info.description =
             Some(format!("{API_DESCRIPTION}{}", builder::format_problem_list(&ROUTING_PROBLEMS)));
         // Swagger UI displays the tags in this order.
-        let tags = [tag::KEYS, tag::BULK, tag::CLUSTER, tag::ACCESS_TOKENS, tag::TOOLS];
+        let tags = [tag::KEYS, tag::BULK, tag::CLUSTER, tag::FOLLOWERS, tag::ACCESS_TOKENS, tag::TOOLS];
         OpenApiBuilder::new()
             .info(info)
             .tags(Some(tags.map(|name| TagBuilder::new().name(name).build())))

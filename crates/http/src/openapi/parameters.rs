@@ -9,7 +9,7 @@ use utoipa::openapi::{RefOr, Required, Schema, SchemaFormat};
 use crate::LIST_LIMIT_MAX;
 use crate::options::REPLICA_COUNT_MAX;
 use model::KEY_BYTES_MAX;
-use service::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX};
+use service::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, FOLLOW_PROTOCOL};
 
 /// Returns the schema of a duration such as `30s`. The format name is specific to Mangrove.
 pub(crate) fn duration_schema() -> ObjectBuilder {
@@ -100,6 +100,18 @@ pub(crate) fn member_filter() -> Parameter {
 pub(crate) fn context_token_header(description: &str) -> Parameter {
     let schema = string().format(Some(SchemaFormat::Custom("context-token".to_owned())));
     header("Mangrove-Context", schema, description)
+}
+
+/// Describes the headers with which a follower upgrades its connection.
+pub(crate) fn upgrade_headers() -> [Parameter; 2] {
+    let required_header = |name, value: &str, description| {
+        let schema = string().enum_values(Some([value]));
+        parameter(ParameterIn::Header, name, schema, description).required(Required::True).build()
+    };
+    [
+        required_header("Connection", "upgrade", "Asks for a change of protocol."),
+        required_header("Upgrade", FOLLOW_PROTOCOL, "The name and version of the protocol."),
+    ]
 }
 
 pub(crate) fn content_type_header() -> Parameter {

@@ -16,11 +16,12 @@ fn api_with_auth() -> TestApi {
     TestApi::with_access_tokens(RouterOptions::default())
 }
 
-/// Returns a method and a request target for every operation in the OpenAPI document, except HEAD.
+/// Returns a method and a request target for every operation in the OpenAPI document, except HEAD and
+/// `/v1/follow`. That route needs a socket, so the module `followers` tests its authorization.
 async fn documented_operations(api: &TestApi) -> Vec<(String, String)> {
     let spec = api.get("/openapi.json").await.json();
     let mut operations = Vec::new();
-    for (path, item) in spec["paths"].as_object().unwrap() {
+    for (path, item) in spec["paths"].as_object().unwrap().iter().filter(|(path, _)| *path != "/v1/follow") {
         let path = path.replace("{key}", "other").replace("{path}", "0").replace("{name}", "web");
         for method in item.as_object().unwrap().keys().filter(|method| *method != "head") {
             let needs_key_param = path == "/v1/kv" && method != "get";
@@ -60,7 +61,7 @@ async fn unauthenticated_client_reaches_only_public_routes() {
 #[tokio::test]
 async fn access_token_without_rights_sees_only_cluster_status() {
     let api = api_with_auth();
-    let status_paths = ["/", "/metrics", "/v1/cluster", "/v1/cluster/agreement"];
+    let status_paths = ["/", "/metrics", "/v1/cluster", "/v1/cluster/agreement", "/v1/followers"];
     let read_only_paths = ["/v1/repairs", "/v1/drills"];
     for (method, path) in documented_operations(&api).await {
         if ["/healthz", "/readyz", "/openapi.json", "/docs"].contains(&path.as_str()) {
