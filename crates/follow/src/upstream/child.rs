@@ -188,6 +188,8 @@ impl Child {
         let stalled_since = match self.rules.is_enabled(Rule::BoundChildResources) {
             true => self
                 .session()
+                // A runnable session waits for repair throttling or for the window, not for an answer.
+                .filter(|session| !session.is_runnable())
                 .map_or(Duration::MAX, |session| session.last_progress_at)
                 .min(self.outbox.last_progress_at),
             false => self.last_heard_at,
