@@ -48,6 +48,7 @@ pub(super) struct Child {
     pub outbox: Outbox,
     rules: Rules,
     access_token: Option<String>,
+    token_checked_at: Duration,
     reader: FrameReader,
     interval: Duration,
     heartbeat_received_at: Duration,
@@ -89,6 +90,7 @@ impl Child {
             outbox: Outbox::new(window_bytes, bounds, now),
             rules,
             access_token: caller.access_token,
+            token_checked_at: now,
             reader: caller.reader,
             interval: Duration::from_millis(hello.heartbeat_interval_ms.into()),
             heartbeat_received_at: now,
@@ -117,6 +119,10 @@ impl Child {
         now: Duration,
     ) -> Result<(), Refusal> {
         self.last_heard_at = now;
+        // A child with a revoked token could otherwise keep its link by sending only acknowledgements.
+        if now >= self.token_checked_at + self.interval * 2 {
+            self.recheck_token(authorizer, now)?;
+        }
         self.reader.push(bytes);
         while let Some(frame) =
             self.reader.next_child_frame(MESSAGE_BYTES_MAX).map_err(|_| Refusal::Protocol)?
@@ -139,9 +145,7 @@ impl Child {
             ChildFrame::Hello(_) => return Err(Refusal::Protocol),
             ChildFrame::Ack { bytes } => return Ok(self.acknowledge(bytes, now)),
             ChildFrame::Heartbeat(heartbeat) => {
-                if self.rules.is_enabled(Rule::RecheckTokens) {
-                    authorizer.authorize(self.access_token.as_deref()).ok_or(Refusal::Token)?;
-                }
+                self.recheck_token(authorizer, now)?;
                 self.acknowledge(heartbeat.acked_bytes, now);
                 (self.heartbeat, self.heartbeat_received_at) = (*heartbeat, now);
             }
@@ -158,6 +162,14 @@ impl Child {
             }
         }
         Ok(false)
+    }
+
+    fn recheck_token(&mut self, authorizer: &dyn Authorizer, now: Duration) -> Result<(), Refusal> {
+        if self.rules.is_enabled(Rule::RecheckTokens) {
+            authorizer.authorize(self.access_token.as_deref()).ok_or(Refusal::Token)?;
+        }
+        self.token_checked_at = now;
+        Ok(())
     }
 
     fn acknowledge(&mut self, bytes: u64, now: Duration) -> bool {
