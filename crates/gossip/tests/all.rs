@@ -7,6 +7,7 @@ mod backup_restore;
 mod convergence;
 mod cost;
 mod digest_reads;
+mod freshness;
 mod joining;
 mod leaving;
 mod misbehaving_peer;
