@@ -275,6 +275,7 @@ fn frame_encoding_is_stable() {
             Frame::RangeRequest(RangeRequest { request_id: 8, prefix: TokenPrefix::new(12, 0xabc).unwrap() }),
         RangeResponse "Frame::RangeResponse" =
             Frame::RangeResponse { request_id: 8, summary: Some(Box::new(summary)) },
+        FleetSummary "Frame::FleetSummary" = Frame::FleetSummary(Bytes::from_static(b"summary")),
         // `request_frames` and `session_frames` add more examples of the following variants.
         Session "Frame::Session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
         PromiseResponse "Frame::PromiseResponse" = Frame::PromiseResponse(PromiseResponse {
