@@ -38,7 +38,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("benches", &["gossip", "merkle", "model", "storage"]),
-    ("test-support", &["api", "gossip", "http", "merkle", "model", "service"]),
+    ("test-support", &["api", "follow", "gossip", "http", "merkle", "model", "service", "storage"]),
 ];
 
 /// The crates that perform no I/O. `clippy-no-io.toml` restricts their use of the standard library.

@@ -7,8 +7,9 @@
 //! | `frozen_lines` | | golden-file tests of public names, such as flags and metrics |
 //! | `authority` | `authority` | a certificate authority for TLS tests |
 //! | `fake`, `router` | `http` | an in-memory service, and the HTTP router on top of it |
+//! | `followers` | `follow` | a member and a follower on in-memory stores |
 //! | `small_disk` | `small-disk` | a small file system for tests that fill a disk |
-//! | `fuzz` | `gossip`, `http`, `merkle` | the entry points of the fuzz targets |
+//! | `fuzz` | `follow`, `gossip`, `http`, `merkle` | the entry points of the fuzz targets |
 //!
 //! Some helpers use the types of the crate under test. They work in that crate's integration tests, but not
 //! in its unit tests. Cargo compiles a second copy of the crate for the unit tests, and the types of the two
@@ -25,6 +26,8 @@
 pub mod authority;
 #[cfg(feature = "http")]
 pub mod fake;
+#[cfg(feature = "follow")]
+pub mod followers;
 pub mod frozen_lines;
 pub mod fuzz;
 pub mod golden;

@@ -8,5 +8,7 @@
 pub mod decoders;
 #[cfg(feature = "merkle")]
 pub mod diff;
+#[cfg(feature = "follow")]
+pub mod follower_link;
 #[cfg(feature = "http")]
 pub mod http;
