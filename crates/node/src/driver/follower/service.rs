@@ -196,7 +196,7 @@ impl FollowerService for FollowerNodeService {
     }
 
     fn followers_view(&self) -> FollowersView {
-        self.state.followers_view()
+        self.state.followers_view(self.admission.as_ref())
     }
 
     async fn reset_followers(&self, _: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {

@@ -15,6 +15,7 @@ use service::{
 use super::service::FollowerNodeService;
 use super::state::{FollowerState, monotonic_now};
 use crate::driver::runtime::clock::wall_ms;
+use crate::driver::upstream::admission::Admission;
 use crate::driver::upstream::views::{self, to_millis};
 
 /// A follower warns once its replica has differed from its upstream's for this long.
@@ -75,7 +76,7 @@ impl FollowerState {
         disconnection.into_iter().chain(difference).collect()
     }
 
-    pub fn followers_view(&self) -> FollowersView {
+    pub fn followers_view(&self, admission: Option<&Admission>) -> FollowersView {
         let (status, now) = (self.status(), monotonic_now());
         let to_view = |failure: &Failure| UpstreamFailure {
             url: failure.url.clone(),
@@ -101,7 +102,7 @@ impl FollowerState {
         FollowersView {
             node: self.name.clone(),
             fleet: views::fleet_view(&relay.subtree),
-            slots: views::slots_view(&relay),
+            slots: views::slots_view(&relay, admission),
             follower: Some(follower),
         }
     }

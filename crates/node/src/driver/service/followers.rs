@@ -22,7 +22,7 @@ impl FollowerService for NodeService {
         FollowersView {
             node: self.node_state.name.clone(),
             fleet: views::fleet_view(&fleet.summary()),
-            slots: views::slots_view(&fleet.local_status()),
+            slots: views::slots_view(&fleet.local_status(), fleet.admission()),
             follower: None,
         }
     }

@@ -1,6 +1,7 @@
 //! Checks the access tokens of followers.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use api::FollowRight;
 use follow::{Authorizer, Grant};
@@ -54,11 +55,22 @@ pub struct Admission {
     /// The `require_token` setting.
     requires_token: bool,
     permits: Arc<Semaphore>,
+    rejected_tokens: AtomicU64,
 }
 
 impl Admission {
     pub fn new(inputs: InputSender, requires_token: bool, slots: usize) -> Self {
-        Self { inputs, requires_token, permits: Arc::new(Semaphore::new(slots + EXTRA_CONNECTIONS_MAX)) }
+        Self {
+            inputs,
+            requires_token,
+            permits: Arc::new(Semaphore::new(slots + EXTRA_CONNECTIONS_MAX)),
+            rejected_tokens: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the number of callers whose token was rejected. They never reach the protocol.
+    pub fn rejected_tokens(&self) -> u64 {
+        self.rejected_tokens.load(Ordering::Relaxed)
     }
 
     pub async fn admit(
@@ -69,7 +81,10 @@ impl Admission {
     ) -> Result<FollowerAcceptor, ServiceError> {
         let requires_token = self.requires_token || upstream_requires_token;
         let authorizer = TokenAuthorizer { replica: Some(&replica), requires_token };
-        replica.blocking_limiter.run(|| authorizer.check(access_token.as_deref())).await?;
+        let checked = replica.blocking_limiter.run(|| authorizer.check(access_token.as_deref())).await;
+        checked.inspect_err(|_| {
+            self.rejected_tokens.fetch_add(1, Ordering::Relaxed);
+        })?;
         let permit = Arc::clone(&self.permits)
             .try_acquire_owned()
             .map_err(|_| ServiceError::NotReady { reason: "too many followers are connecting".into() })?;

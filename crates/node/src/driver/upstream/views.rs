@@ -5,6 +5,8 @@ use std::time::Duration;
 use api::{FleetView, SlotsView, StalenessBucket, StalestFollower};
 use follow::{FleetSummary, Refusal, STALENESS_BOUNDS, Stalest, UpstreamStatus};
 
+use super::admission::Admission;
+
 pub fn to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -30,10 +32,11 @@ pub fn fleet_view(summary: &FleetSummary) -> FleetView {
     }
 }
 
-pub fn slots_view(status: &UpstreamStatus) -> SlotsView {
+pub fn slots_view(status: &UpstreamStatus, admission: Option<&Admission>) -> SlotsView {
+    let mut refusals = status.refusals.clone();
+    *refusals.entry(Refusal::Token).or_default() += admission.map_or(0, Admission::rejected_tokens);
     // Every reason is listed from the start, so that an alert sees the first refusal as an increase.
-    let count =
-        |refusal: Refusal| (refusal.name().to_owned(), status.refusals.get(&refusal).copied().unwrap_or(0));
+    let count = |refusal: Refusal| (refusal.name().to_owned(), refusals.get(&refusal).copied().unwrap_or(0));
     SlotsView {
         max: status.slots as u64,
         used: status.children as u64,
