@@ -7,6 +7,7 @@
 mod access_control;
 mod api;
 mod bench;
+mod bench_fleet;
 mod bit_flips;
 mod bulk_operations;
 mod chaos;
@@ -33,6 +34,8 @@ mod expiry;
 mod export_import;
 mod faults;
 mod file_damage;
+mod follower_commands;
+mod followers;
 mod frozen;
 mod governor;
 mod idle_connections;

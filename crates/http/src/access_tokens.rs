@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
-use api::TokensView;
+use api::FollowRight;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 use model::prefix_from_percent;
-use service::{AccessTokenRequest, Rights, Service, check_access_token_name, check_prefix_count};
+use serde::Serialize;
+use service::{
+    AccessToken, AccessTokenRequest, Rights, Service, check_access_token_name, check_prefix_count,
+};
 
 use crate::app::{App, json_response};
 use crate::body::{JsonBody, JsonFields, bad_field};
@@ -17,13 +20,22 @@ use crate::options::parse_duration;
 use crate::problem::{Problem, bad_ttl};
 use crate::target::NoQuery;
 
+/// The fields of a request to create an access token.
+const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "ttl"];
+
+/// [`api::TokensView`], with each token's right to follow.
+#[derive(Serialize)]
+struct TokenList {
+    tokens: Vec<AccessToken>,
+}
+
 /// Lists the valid access tokens.
 pub(crate) async fn list<S: Service>(
     _: MayManageAccessTokens,
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&TokensView { tokens: app.service.list_access_tokens(&access).await? })
+    json_response(&TokenList { tokens: app.service.list_access_tokens(&access).await? })
 }
 
 /// Creates an access token.
@@ -33,7 +45,7 @@ pub(crate) async fn create<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
-    let fields = JsonFields::parse(&body, &["name", "read", "write", "admin", "ttl"])?;
+    let fields = JsonFields::parse(&body, FIELDS)?;
     let mut response =
         json_response(&app.service.create_access_token(&access, parse_request(fields)?).await?)?;
     *response.status_mut() = StatusCode::CREATED;
@@ -76,10 +88,22 @@ fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> 
         read: parse_prefixes(&mut fields, "read")?,
         write: parse_prefixes(&mut fields, "write")?,
         admin: fields.take_bool("admin")?,
+        follow: parse_follow_right(&mut fields)?,
     };
     let ttl = fields.take_optional_string("ttl")?.map(|text| parse_duration(&text)).transpose();
     let ttl = ttl.map_err(|error| bad_ttl(&error.to_string()))?;
     Ok(AccessTokenRequest { name, rights, ttl })
+}
+
+fn parse_follow_right(fields: &mut JsonFields) -> Result<Option<FollowRight>, Problem> {
+    match fields.take_optional_string("follow")?.as_deref() {
+        None => Ok(None),
+        Some("leaf") => Ok(Some(FollowRight::Leaf)),
+        Some("relay") => Ok(Some(FollowRight::Relay)),
+        Some(_) => {
+            Err(bad_field("'follow' must be \"leaf\" or \"relay\". Send one of them, or omit it.".to_owned()))
+        }
+    }
 }
 
 fn parse_prefixes(fields: &mut JsonFields, name: &'static str) -> Result<Vec<Vec<u8>>, Problem> {
@@ -95,7 +119,8 @@ pub(crate) mod spec {
     use crate::openapi::builder::*;
     use api::{NewAccessToken, TokensView};
     use service::ACCESS_TOKEN_PREFIXES_MAX;
-    use utoipa::openapi::schema::ArrayBuilder;
+    use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder};
+    use utoipa::openapi::{RefOr, Schema};
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         vec![
@@ -103,6 +128,22 @@ pub(crate) mod spec {
             Endpoint("/v1/tokens", Post, create()),
             Endpoint("/v1/tokens/{name}", Delete, revoke()),
         ]
+    }
+
+    /// Adds the field of [`api::WithFollowRight`] to the schema of a token.
+    pub(crate) fn add_follow_field(schemas: &mut Schemas) {
+        let description = "The token's right to replicate all data: `leaf` allows following, and `relay` also \
+                           allows other followers to be sent to the holder. Omitted if it has neither.";
+        for (_, schema) in schemas.iter_mut().filter(|(name, _)| name == "TokenView") {
+            let RefOr::T(Schema::Object(token)) = schema else { panic!("a token must be an object") };
+            token
+                .properties
+                .insert("follow".to_owned(), follow_schema().description(Some(description)).into());
+        }
+    }
+
+    fn follow_schema() -> ObjectBuilder {
+        params::string().enum_values(Some(["leaf", "relay"]))
     }
 
     fn list() -> OperationSpec {
@@ -113,14 +154,15 @@ pub(crate) mod spec {
         )
         .tag(tag::ACCESS_TOKENS)
         .json_response::<TokensView>("The tokens.")
-        .problems(&[STATUS_PROBLEMS, &[NotReady, WritesStopped]])
+        .problems(&[STATUS_PROBLEMS, &[MemberRequired, NotReady, WritesStopped]])
     }
 
     fn create() -> OperationSpec {
         let description = "Creates a token for `Authorization: Bearer` that is valid on every node of the \
                            cluster. Any token may read the cluster status and metrics. `read` lists the key \
                            prefixes that the token may read, and `write` lists those that it may write or \
-                           delete. Only nodes that require tokens enforce these rights.";
+                           delete. `follow` allows replicating all data as a follower, and cannot be combined \
+                           with `write` or `admin`. Only nodes that require tokens enforce these rights.";
         let prefixes = || {
             ArrayBuilder::new()
                 .items(params::percent_encoded_key_schema())
@@ -132,6 +174,7 @@ pub(crate) mod spec {
             .property("read", prefixes())
             .property("write", prefixes())
             .property("admin", params::boolean())
+            .property("follow", follow_schema())
             .property("ttl", params::duration_schema());
         OperationSpec::new("makeToken", "Create an access token", description)
             .tag(tag::ACCESS_TOKENS)
@@ -148,7 +191,7 @@ pub(crate) mod spec {
             .problems(&[
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
-                &[BadTtl, AccessTokenExists, NotReady, WritesStopped, DiskNearlyFull],
+                &[BadTtl, AccessTokenExists, MemberRequired, NotReady, WritesStopped, DiskNearlyFull],
             ])
     }
 
@@ -159,7 +202,7 @@ pub(crate) mod spec {
             .tag(tag::ACCESS_TOKENS)
             .parameters([params::access_token_name_in_path()])
             .response(StatusCode::NO_CONTENT, "The token was revoked.", &[], [])
-            .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, NotReady, WritesStopped]])
+            .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, MemberRequired, NotReady, WritesStopped]])
     }
 }
 
@@ -167,20 +210,21 @@ pub(crate) mod spec {
 mod tests {
     use std::time::Duration;
 
-    use service::{AccessToken, NewAccessToken, UnixMillis};
+    use api::{AccessToken, NewAccessToken};
+    use service::UnixMillis;
 
     use super::*;
     use crate::problem::ProblemKind;
 
     fn parse(body: &str) -> Result<AccessTokenRequest, Problem> {
-        parse_request(JsonFields::parse(body.as_bytes(), &["name", "read", "write", "admin", "ttl"]).unwrap())
+        parse_request(JsonFields::parse(body.as_bytes(), FIELDS).unwrap())
     }
 
     #[test]
     fn parses_and_validates_access_token_request() {
         let request = parse(r#"{"name":"web","read":["","a%2F"],"write":["app/"],"ttl":"90d"}"#).unwrap();
         let rights =
-            Rights { read: vec![vec![], b"a/".to_vec()], write: vec![b"app/".to_vec()], admin: false };
+            Rights { read: vec![vec![], b"a/".to_vec()], write: vec![b"app/".to_vec()], ..Rights::default() };
         let ttl = Some(Duration::from_secs(90 * 24 * 3600));
         assert_eq!(request, AccessTokenRequest { name: "web".into(), rights, ttl });
         for (body, kind) in [
@@ -190,6 +234,8 @@ mod tests {
             (r#"{"name":"..","admin":true}"#, ProblemKind::BadField),
             (r#"{"name":"a","read":"app/"}"#, ProblemKind::BadField),
             (r#"{"name":"a","read":["%"]}"#, ProblemKind::BadField),
+            (r#"{"name":"a","follow":"member"}"#, ProblemKind::BadField),
+            (r#"{"name":"a","follow":true}"#, ProblemKind::BadField),
             (r#"{"name":"a","admin":true,"ttl":"soon"}"#, ProblemKind::BadTtl),
         ] {
             assert_eq!(parse(body).unwrap_err().kind, kind, "{body}");

@@ -37,7 +37,7 @@ pub(crate) async fn export<S: Service>(
     let mut query = Query::parse(parts.uri.query(), &["prefix"])?;
     let prefix = check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
     // A HEAD response keeps this empty body, which must not declare `Content-Length: 0`.
-    let mut response = Response::new(empty_body_without_length());
+    let mut response = app.follower_as_of().add_to(Response::new(empty_body_without_length()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(EXPORT_MEDIA_TYPE));
     response.extensions_mut().insert(TolerateSlowReader);
     let entries = app.service.export(&access, prefix).await?;
@@ -141,7 +141,7 @@ pub(crate) mod spec {
         OperationSpec::new("export", "Export entries", description)
             .tag(tag::BULK)
             .parameters([params::prefix_param()])
-            .response(StatusCode::OK, "The entries.", &[], [bytes(EXPORT_MEDIA_TYPE)])
+            .response(StatusCode::OK, "The entries.", &[FOLLOWER_AS_OF], [bytes(EXPORT_MEDIA_TYPE)])
             .problems(&[COMMON_PROBLEMS])
     }
 
@@ -154,6 +154,6 @@ pub(crate) mod spec {
             .parameters(params::import_params())
             .request_body(&body_description, [bytes(EXPORT_MEDIA_TYPE)])
             .json_response::<Imported>("The outcome for each value.")
-            .problems(&[COMMON_PROBLEMS, WRITE_BODY_PROBLEMS, &[BadExport, Timeout]])
+            .problems(&[COMMON_PROBLEMS, WRITE_BODY_PROBLEMS, &[BadExport, MemberRequired, Timeout]])
     }
 }
