@@ -113,3 +113,20 @@ fn callers_prefer_relays_of_their_zone_and_never_get_those_of_another() {
         assert_eq!(fleet.upstream_url(leaf), expected, "a caller in {zone:?}");
     }
 }
+
+#[test]
+fn relay_is_not_offered_while_its_disk_is_full() {
+    let mut fleet = Fleet::new(1);
+    let relay = fleet.start_relay(1, None);
+    fleet.store(relay).set_peer_budget(0);
+    fill(fleet.store(MEMBER), keys(0..2), 1, "v");
+    fleet.advance_watermark(5);
+    fleet.run_for(secs(1));
+    let leaf = fleet.start_leaf();
+    fleet.run_for(follow::BLOCKED_AFTER);
+    assert!(fleet.status(leaf).is_blocked(fleet.now));
+
+    fleet.store(relay).set_peer_budget(u64::MAX);
+    fleet.run_for(secs(45));
+    fleet.assert_replicated(leaf);
+}

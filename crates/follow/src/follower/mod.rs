@@ -458,7 +458,10 @@ impl Follower {
 
     /// Returns the relay's vacancy, which is empty until the relay can accept children.
     fn vacancy(&self) -> Vacancy {
-        let is_ready = self.staged.is_none() && self.replica.as_ref().is_some_and(Replica::is_filled);
+        // A relay with a full disk falls behind, and then cannot start the session that a caller needs.
+        let is_ready = self.staged.is_none()
+            && self.replica.as_ref().is_some_and(Replica::is_filled)
+            && !self.link.as_ref().is_some_and(|link| link.has_omissions);
         self.relay.as_ref().filter(|_| is_ready).map(Upstream::vacancy).unwrap_or_default()
     }
 
