@@ -7,7 +7,7 @@ use api::{FleetView, FollowerView, FollowersView, SlotsView};
 use maud::{Markup, html};
 use service::{NodeView, to_sentence};
 
-use super::format::{duration, format_bytes, format_count, pluralize};
+use super::format::{duration, duration_rounded_up, format_bytes, format_count, pluralize};
 use super::summary::{Severity, StatusSummary};
 
 /// The staleness above which a connected follower is reported as lagging. At this staleness, the follower
@@ -43,12 +43,11 @@ pub(super) fn summarize_follower(node: &NodeView, follower: &FollowerView) -> St
     StatusSummary { severity, title: format!("{} {state}.", node.name), detail }
 }
 
-/// Like `duration`, but with tenths of a second for the short times that are normal for staleness. These are
-/// rounded up, because staleness is an upper bound.
+/// Like `duration`, but rounded up, because staleness is an upper bound. Short times have tenths of a second.
 fn format_staleness(millis: u64) -> String {
     match millis.div_ceil(100) {
         tenths @ ..100 if !tenths.is_multiple_of(10) => format!("{}.{} s", tenths / 10, tenths % 10),
-        tenths => duration(tenths.saturating_mul(100)),
+        _ => duration_rounded_up(millis),
     }
 }
 

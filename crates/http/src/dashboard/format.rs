@@ -20,6 +20,12 @@ pub(super) fn duration(millis: u64) -> String {
     }
 }
 
+/// Like `duration`, but rounds up to a whole number of the unit.
+pub(super) fn duration_rounded_up(millis: u64) -> String {
+    let unit_ms = [DAY_MS, HOUR_MS, MINUTE_MS].into_iter().find(|unit| millis >= *unit).unwrap_or(SECOND_MS);
+    duration(millis.div_ceil(unit_ms).saturating_mul(unit_ms))
+}
+
 /// Formats a time as `18:03:12 UTC`. The date is included if the time differs from `now_ms` by a day or more.
 pub(super) fn utc_time(at_ms: u64, now_ms: u64) -> String {
     let text = rfc3339(at_ms).unwrap_or_default();
@@ -95,6 +101,8 @@ mod tests {
     fn formats_durations_times_and_name_lists() {
         let durations = [0, 9_999, 60_000, 3_599_999, 7_200_000, 86_400_000, 200_000_000].map(duration);
         assert_eq!(durations, ["0 s", "9 s", "1 min", "59 min", "2 h", "1 day", "2 days"]);
+        let rounded_up = [0, 10_001, 59_001, 60_000, 90_000, 86_400_001].map(duration_rounded_up);
+        assert_eq!(rounded_up, ["0 s", "11 s", "1 min", "1 min", "2 min", "2 days"]);
         assert_eq!(utc_time(1_700_000_000_000, 1_700_000_009_000), "22:13:20 UTC");
         assert_eq!(utc_time(1_700_000_000_000, 1_800_000_000_000), "2023-11-14 22:13:20 UTC");
         assert_eq!(join_names(&["a", "b", "c"]), "a, b and c");

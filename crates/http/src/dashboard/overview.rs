@@ -147,7 +147,11 @@ fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
                 }
             }
             @if view.disk_nearly_full {
-                p.note.away { "The disk is nearly full. This node rejects new values, and accepts only deletes and repairs." }
+                p.note.away {
+                    "The disk is nearly full."
+                    // A follower has no list of members, and forwards writes whatever its free space is.
+                    @if !view.members.is_empty() { " This node rejects new values, and accepts only deletes and repairs." }
+                }
             }
             // `damage` describes records that the disk has lost, and `healed` means that they were recovered.
             @if let Some(damage) = &view.damage {
