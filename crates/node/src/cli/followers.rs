@@ -6,15 +6,15 @@ use clap::{Args, Subcommand};
 use client::{ClusterId, Error, FleetView};
 use command::explain::{explain_read_error, explain_write_error};
 
-pub(crate) use self::report::{describe_fleet, format_staleness};
+pub(crate) use self::report::{describe_failure, describe_fleet, format_staleness};
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::output::{self, Screen, format_count};
 
 /// Show the connected followers, or reset them
 ///
-/// A member reports on all followers of the cluster, and a relay on the followers below it. The slots and
-/// refusals are those of the queried node.
+/// A member reports on all followers of the cluster, and a follower on its upstream and the followers below it.
+/// The slots and refusals are those of the queried node.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct FollowersArgs {

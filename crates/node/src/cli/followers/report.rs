@@ -1,6 +1,6 @@
 //! Renders the counts of followers. Names and versions come from the followers, so they are sanitized.
 
-use client::{FleetView, FollowersView, SlotsView};
+use client::{FleetView, FollowerView, FollowersView, SlotsView};
 
 use crate::cli::output::{Screen, TableCell, format_bytes, format_count, sanitize};
 use crate::cli::repairs::format_duration_ms;
@@ -55,8 +55,10 @@ pub(crate) fn format_staleness(staleness_ms: Option<u64>) -> String {
 /// Renders the output of `mangrove followers`.
 pub(super) fn render(screen: Screen, view: &FollowersView) -> String {
     let (name, fleet) = (sanitize(&view.node), &view.fleet);
-    let mut text = match view.follower {
-        Some(_) => format!("below the follower {name}: {}\n", describe_fleet(fleet)),
+    let mut text = match &view.follower {
+        Some(follower) => {
+            format!("{}\nbelow it: {}\n", render_upstream(&name, follower), describe_fleet(fleet))
+        }
         None => describe_fleet(fleet) + "\n",
     };
     if fleet.followers > 0 {
@@ -70,6 +72,21 @@ pub(super) fn render(screen: Screen, view: &FollowersView) -> String {
         );
     }
     text + "\n" + &render_slots(&name, &view.slots)
+}
+
+/// Describes a follower's upstream and staleness, and the reasons why it has no upstream.
+fn render_upstream(name: &str, follower: &FollowerView) -> String {
+    let staleness = format_staleness(follower.staleness_ms);
+    if let Some(upstream) = &follower.upstream {
+        return format!("{name} follows {}; staleness: {staleness}\n", sanitize(upstream));
+    }
+    let reasons: String = follower.failures.iter().map(|failure| describe_failure(failure) + "\n").collect();
+    format!("{name} has no upstream; staleness: {staleness}\n{reasons}")
+}
+
+/// Describes why a follower cannot use an upstream.
+pub(crate) fn describe_failure(failure: &client::UpstreamFailure) -> String {
+    sanitize(&format!("{} ({}): {}", failure.url, failure.reason, failure.detail))
 }
 
 fn count_cells(label: &str, count: u64, total: u64) -> Vec<TableCell> {
@@ -180,6 +197,22 @@ mod tests {
         n1 uses 15 of its 16 slots; comparisons in progress: 0
         since it started: entries sent: 0 (0 B), redirects: 40, refusals: full 3
         ");
+    }
+
+    #[test]
+    fn shows_upstream_of_follower_or_why_it_has_none() {
+        let failure = client::UpstreamFailure {
+            url: "http://a:1".into(),
+            reason: "full".into(),
+            detail: "no slot".into(),
+        };
+        let mut follower = FollowerView { failures: vec![failure], ..FollowerView::default() };
+        assert_eq!(
+            render_upstream("f1", &follower),
+            "f1 has no upstream; staleness: unknown\nhttp://a:1 (full): no slot\n"
+        );
+        (follower.upstream, follower.staleness_ms) = (Some("http://b:1".into()), Some(300));
+        assert_eq!(render_upstream("f1", &follower), "f1 follows http://b:1; staleness: 300 ms\n");
     }
 
     #[test]

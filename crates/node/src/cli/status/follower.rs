@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::report::describe_warning;
-use crate::cli::followers::{describe_fleet, format_staleness};
+use crate::cli::followers::{describe_failure, describe_fleet, format_staleness};
 use crate::cli::output::{Colour, Screen, format_count, sanitize};
 
 /// The `follower` field of `status --json`. The serialized field names are a stable interface.
@@ -83,7 +83,7 @@ impl FollowerStatus {
         push_line(colour, &summary);
         if self.replication.upstream.is_none() {
             for failure in &self.replication.failures {
-                push_line(Colour::Red, &format!("{} ({}): {}", failure.url, failure.reason, failure.detail));
+                push_line(Colour::Red, &describe_failure(failure));
             }
         }
         if let Some(reason) = &self.not_ready_reason {
