@@ -215,6 +215,7 @@ impl EngineKind {
 
     /// Opens an engine directory like [`SledEngine::open`] or [`FjallEngine::open`], and puts a write buffer
     /// in front of the engine. Writes stay in memory until a flush or the buffer's thread applies them.
+    /// fjall gets no buffer with [`EngineProfile::Follower`].
     ///
     /// # Errors
     /// Returns the errors of those functions. Returns [`EngineError::WrongEngine`], and leaves the directory
@@ -232,6 +233,10 @@ impl EngineKind {
         }
         match self {
             EngineKind::Sled => open::<SledEngine>(dir, options).and_then(wrap_in_buffer),
+            EngineKind::Fjall if options.profile == EngineProfile::Follower => {
+                let OpenedEngine { engine, loss_description, created } = open::<FjallEngine>(dir, options)?;
+                Ok(OpenedEngine { engine: Arc::new(engine), loss_description, created })
+            }
             EngineKind::Fjall => open::<FjallEngine>(dir, options).and_then(wrap_in_buffer),
         }
     }
