@@ -59,6 +59,11 @@ impl FrameReader {
 
     /// Returns the next frame from an upstream, or `None` if it is incomplete.
     pub fn next_upstream_frame(&mut self, bytes_max: usize) -> Result<Option<UpstreamFrame>, FrameError> {
+        // Only a frame of entries may be large.
+        let bytes_max = match self.buffer.get(LENGTH_BYTES) {
+            None | Some(&ENTRIES_TAG) => bytes_max,
+            Some(_) => bytes_max.min(MESSAGE_BYTES_MAX + 1),
+        };
         let Some(body) = self.next_body(bytes_max)? else { return Ok(None) };
         match body.split_first() {
             Some((&ENTRIES_TAG, _)) => decode_entries(body.slice(1..)).map(Some),

@@ -17,8 +17,10 @@ use crate::rules::{Rule, Rules};
 
 /// The follower acknowledges data each time it has processed this many bytes.
 const ACK_BYTES: u64 = 256 << 10;
-/// The pause before another session, after values were left out because the disk is nearly full.
-const DISK_FULL_PAUSE: Duration = Duration::from_secs(30);
+/// The pause before another session, after values were left out because the disk is nearly full. Each such
+/// session downloads the values again, so the pause doubles up to the maximum.
+const DISK_FULL_PAUSE_MIN: Duration = Duration::from_secs(30);
+const DISK_FULL_PAUSE_MAX: Duration = Duration::from_secs(240);
 
 /// The data that a follower has received since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,6 +83,7 @@ pub(super) struct Link {
     reader: FrameReader,
     round: Option<Round>,
     verify_interval: Duration,
+    disk_full_pause: Duration,
     /// The last time at which a session or equal roots verified the replica.
     verified_at: Duration,
     /// Whether the upstream knows that the follower needs a session.
@@ -114,6 +117,7 @@ impl Link {
             reader,
             round: None,
             verify_interval,
+            disk_full_pause: DISK_FULL_PAUSE_MIN,
             verified_at: now,
             awaits_session: true,
         }
@@ -226,6 +230,10 @@ impl Link {
             self.inexact_since = self.inexact_since.filter(|_| !round.is_exact);
         }
         if is_session {
+            self.disk_full_pause = match round.has_omissions && self.has_completed_round {
+                true => DISK_FULL_PAUSE_MAX.min(self.disk_full_pause * 2),
+                false => DISK_FULL_PAUSE_MIN,
+            };
             (self.has_completed_round, self.awaits_session) = (true, false);
             cx.counters.sessions_completed += 1;
         }
@@ -252,7 +260,7 @@ impl Link {
     /// Returns the time at which the follower asks for a session, unless it has already done so.
     fn session_due_at(&self, replica: &Replica) -> Option<Duration> {
         let pause = match (self.has_omissions, self.inexact_since.is_some() && replica.meta.is_behind()) {
-            (true, _) => DISK_FULL_PAUSE,
+            (true, _) => self.disk_full_pause,
             (false, true) => Duration::ZERO,
             (false, false) => self.verify_interval,
         };

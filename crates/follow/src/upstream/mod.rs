@@ -363,14 +363,21 @@ impl Upstream {
             })
             .collect();
         waiting.sort_unstable();
+        // Once an initial sync cannot start, no later one can. Skipping them keeps this loop linear.
+        let mut can_start_initial_sync = true;
         for (_, id, is_filled) in waiting {
+            if !is_filled && !can_start_initial_sync {
+                continue;
+            }
             let running = || self.children.values().filter(|child| child.session().is_some());
             let has_capacity = running().count() < SESSIONS_MAX
                 && (is_filled || running().filter(|child| !child.is_filled).count() < INITIAL_SYNCS_MAX);
-            if (has_capacity || self.preempt_session(is_filled, now))
-                && let Some(child) = self.children.get_mut(&id)
-            {
-                child.start_session(source, now);
+            if has_capacity || self.preempt_session(is_filled, now) {
+                self.children.get_mut(&id).into_iter().for_each(|child| child.start_session(source, now));
+            } else if is_filled {
+                break;
+            } else {
+                can_start_initial_sync = false;
             }
         }
     }
