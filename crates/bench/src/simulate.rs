@@ -5,9 +5,12 @@
 //! - **Shrinking** removes faults and requests from a failing plan for as long as it still fails.
 //! - A **hazard**, such as H31, is a known failure mode (`docs/internals/hazards.md`). A **rule** is the
 //!   safeguard that prevents one hazard, and has the same number. A **scenario** is a scripted run that tests
-//!   one rule.
+//!   one rule. The rules of followers are F1 to F22.
 
+mod chart;
 mod experiments;
+mod fleet;
+mod hazard;
 mod report;
 mod search;
 mod story;
@@ -19,9 +22,10 @@ use std::time::Duration;
 use clap::Args;
 use sim::plan::{Plan, PlanOptions};
 use sim::run;
-use sim::{Rule, Rules, scenarios};
 
 use self::experiments::ExperimentArgs;
+use self::experiments::parse::{NodeCounts, parse_node_counts};
+use self::hazard::{Hazard, HazardScenario, rules_without};
 use self::report::{FailureReport, format_failed_scenarios, scenario_report, search_report, seed_report};
 use self::search::search;
 use self::story::{StoryKind, print_story};
@@ -31,7 +35,13 @@ use crate::output;
 /// The maximum number of simulation runs spent on shrinking a failing plan.
 const SHRINK_RUNS_MAX: usize = 400;
 
-/// The default seed for `--nodes` and `--story`.
+/// The seeds that are searched by default.
+const DEFAULT_SEEDS: Range<u64> = 0..1_000;
+
+/// The maximum number of followers in a run with faults. The checks read every follower after each change.
+const CHECKED_FOLLOWERS_MAX: u16 = 100;
+
+/// The default seed for `--nodes`, `--followers` and `--story`.
 const DEFAULT_SEED: u64 = 1;
 
 /// Simulate clusters with injected faults and check invariants
@@ -39,34 +49,43 @@ const DEFAULT_SEED: u64 = 1;
 /// The invariants include that no write is lost and no deleted value reappears.
 ///
 /// Without --seed or --scenario, the command searches a range of seeds. A failing run is shrunk and printed
-/// with the command that replays it. --nodes measures how writes spread in large clusters, and --story
-/// explains the process step by step.
+/// with the command that replays it. --nodes measures how writes spread in large clusters, --followers
+/// measures a fleet of followers, and --story explains the process step by step.
 #[derive(Debug, Args)]
 pub struct SimulateArgs {
-    /// Range of seeds to search, including A and excluding B
-    #[arg(long, value_name = "A..B", value_parser = parse_seed_range, default_value = "0..1000")]
-    seeds: Range<u64>,
+    /// Range of seeds to search, including A and excluding B [default: 0..1000]
+    #[arg(long, value_name = "A..B", value_parser = parse_seed_range)]
+    seeds: Option<Range<u64>>,
 
     /// Run a single seed and report the result. Also sets the seed for --scenario, --nodes and --story
     #[arg(long, value_name = "N", conflicts_with = "seeds")]
     seed: Option<u64>,
 
-    /// Run the scenario for one hazard (a known failure mode), such as H31, or "all" to run every scenario
+    /// Run the scenario for one hazard (a known failure mode), such as H31 or F4, or "all" to run every scenario
     #[arg(long, value_name = "HAZARD", conflicts_with = "seeds")]
     scenario: Option<String>,
 
     /// Print a round-by-round walkthrough of how a write spreads
     #[arg(long, value_name = "SCENE", value_enum, conflicts_with_all = ["seeds", "scenario", "nodes", "json", "writes", "loss", "partition",
           "fanout", "simulated", "rumors_only", "spread_only", "node_hours", "epidemics", "plot", "rules_off", "jobs",
-          "time", "keep_deletes", "plain_clients", "words"])]
+          "time", "keep_deletes", "plain_clients", "words", "followers"])]
     story: Option<StoryKind>,
 
     #[command(flatten)]
     experiments: ExperimentArgs,
 
+    /// Measure fleets of up to N followers, or of the sizes in a list as for --nodes. With --seeds or --seed,
+    /// add N followers and their faults to each random run instead
+    #[arg(long, value_name = "N", group = "sizes", value_parser = parse_node_counts, conflicts_with = "scenario")]
+    followers: Option<NodeCounts>,
+
+    /// Seed for the measurement of --followers
+    #[arg(long, value_name = "N", requires = "followers", conflicts_with_all = ["seeds", "seed", "nodes"])]
+    fleet_seed: Option<u64>,
+
     /// Disable the rule that prevents this hazard. The invariant checks should then find a violation
-    #[arg(long = "rule-off", value_name = "HAZARD", value_parser = |text: &str| text.parse::<Rule>())]
-    rules_off: Vec<Rule>,
+    #[arg(long = "rule-off", value_name = "HAZARD", value_parser = |text: &str| text.parse::<Hazard>())]
+    rules_off: Vec<Hazard>,
 
     /// Number of seeds to run in parallel, at most 1,024. Defaults to the number of processors
     #[arg(long, value_name = "N")]
@@ -106,13 +125,34 @@ fn parse_seed_range(text: &str) -> Result<Range<u64>, String> {
 }
 
 impl SimulateArgs {
-    fn rules(&self) -> Rules {
-        self.rules_off.iter().fold(Rules::default(), |rules, rule| rules.without(*rule))
+    /// Returns the number of followers in each random run, or `None` if `--followers` is too large or a list.
+    fn checked_followers(&self) -> Option<u16> {
+        match &self.followers {
+            None => Some(0),
+            Some(NodeCounts::UpTo(count)) => {
+                u16::try_from(*count).ok().filter(|count| *count <= CHECKED_FOLLOWERS_MAX)
+            }
+            Some(NodeCounts::List(_)) => None,
+        }
+    }
+
+    /// Returns whether a flag was given that applies only to runs with faults.
+    fn has_search_flags(&self) -> bool {
+        self.seeds.is_some()
+            || self.seed.is_some()
+            || self.time_limit.is_some()
+            || self.jobs.is_some()
+            || !self.rules_off.is_empty()
+            || self.keep_deletes
+            || self.plain_clients
     }
 
     fn plan_options(&self) -> PlanOptions {
+        let (rules, follower_rules) = rules_without(&self.rules_off);
         PlanOptions {
-            rules: self.rules(),
+            rules,
+            follower_rules,
+            followers: self.checked_followers().unwrap_or(0),
             gc_enabled: !self.keep_deletes,
             use_request_options: !self.plain_clients,
         }
@@ -123,7 +163,9 @@ impl SimulateArgs {
         let rule_flags: String = self.rules_off.iter().map(|rule| format!(" --rule-off {rule}")).collect();
         let keep_deletes_flag = if self.keep_deletes { " --keep-deletes" } else { "" };
         let plain_clients_flag = if self.plain_clients { " --plain-clients" } else { "" };
-        format!("{rule_flags}{keep_deletes_flag}{plain_clients_flag}")
+        let followers = self.checked_followers().filter(|count| *count > 0);
+        let followers_flag = followers.map(|count| format!(" --followers {count}")).unwrap_or_default();
+        format!("{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}")
     }
 }
 
@@ -136,6 +178,28 @@ pub fn run(arguments: &SimulateArgs) -> Result<(), CliError> {
         let (seed, gc_enabled) = (arguments.seed.unwrap_or(DEFAULT_SEED), !arguments.keep_deletes);
         return experiments::run(&arguments.experiments, seed, gc_enabled, arguments.json);
     }
+    let plot = arguments.experiments.plot.as_deref();
+    if let Some(sizes) = arguments.followers.as_ref().filter(|_| !arguments.has_search_flags()) {
+        return fleet::run(
+            &sizes.sizes(),
+            arguments.fleet_seed.unwrap_or(DEFAULT_SEED),
+            plot,
+            arguments.json,
+        );
+    }
+    if arguments.checked_followers().is_none() || plot.is_some() || arguments.fleet_seed.is_some() {
+        return Err(CliError::Refused(format!(
+            "runs with faults take one number of at most {CHECKED_FOLLOWERS_MAX} followers, and draw no chart; to \
+             measure a fleet, combine --followers only with --fleet-seed, --plot and --json"
+        )));
+    }
+    let disables_follower_rule =
+        arguments.rules_off.iter().any(|hazard| matches!(hazard, Hazard::Follower(_)));
+    if disables_follower_rule && arguments.followers.is_none() && arguments.scenario.is_none() {
+        return Err(CliError::Refused(
+            "a rule of followers has an effect only with --followers or --scenario".into(),
+        ));
+    }
     match (&arguments.scenario, arguments.seed) {
         (Some(name), _) => run_scenarios(arguments, name),
         (None, Some(seed)) => run_seed(arguments, seed),
@@ -144,20 +208,18 @@ pub fn run(arguments: &SimulateArgs) -> Result<(), CliError> {
 }
 
 fn run_scenarios(arguments: &SimulateArgs, hazard: &str) -> Result<(), CliError> {
-    let selected = if hazard == "all" {
-        scenarios::all()
-    } else {
-        let rule = hazard.parse::<Rule>().ok();
-        let scenario = rule.and_then(scenarios::for_rule).ok_or_else(|| unknown_scenario_error(hazard))?;
-        vec![scenario]
-    };
+    let is_selected = |scenario: &HazardScenario| hazard == "all" || hazard.parse() == Ok(scenario.hazard());
+    let selected: Vec<_> = HazardScenario::all().filter(is_selected).collect();
+    if selected.is_empty() {
+        return Err(unknown_scenario_error(hazard));
+    }
     let seed = arguments.seed.unwrap_or(0);
     let mut failed_rules = Vec::new();
     for scenario in selected {
-        let outcome = scenario.run(seed, arguments.rules(), arguments.print_event_log);
-        let is_rule_off = arguments.rules_off.contains(&scenario.rule);
+        let outcome = scenario.run(seed, &arguments.rules_off, arguments.print_event_log);
+        let is_rule_off = arguments.rules_off.contains(&scenario.hazard());
         output::print(scenario_report(&scenario, &outcome, is_rule_off, arguments.json)?)?;
-        failed_rules.extend(outcome.violation.map(|_| scenario.rule));
+        failed_rules.extend(outcome.violation.map(|_| scenario.hazard()));
     }
     if failed_rules.is_empty() {
         return Ok(());
@@ -173,7 +235,7 @@ fn run_scenarios(arguments: &SimulateArgs, hazard: &str) -> Result<(), CliError>
 }
 
 fn unknown_scenario_error(name: &str) -> CliError {
-    let names: Vec<String> = scenarios::all().iter().map(|scenario| scenario.rule.to_string()).collect();
+    let names: Vec<String> = HazardScenario::all().map(|scenario| scenario.hazard().to_string()).collect();
     CliError::Refused(format!("unknown scenario {name:?}; expected one of {}, or all", names.join(", ")))
 }
 
@@ -191,7 +253,8 @@ fn run_seed_range(arguments: &SimulateArgs) -> Result<(), CliError> {
     let jobs = arguments.jobs.or_else(|| std::thread::available_parallelism().ok());
     let jobs = jobs.map_or(1, NonZeroUsize::get);
     let time_limit = arguments.time_limit.unwrap_or(Duration::MAX);
-    let result = search(arguments.seeds.clone(), jobs, time_limit, arguments.plan_options());
+    let result =
+        search(arguments.seeds.clone().unwrap_or(DEFAULT_SEEDS), jobs, time_limit, arguments.plan_options());
     output::print(search_report(&result, arguments.json)?)?;
     match result.failed_seed {
         Some(seed) => Err(shrink_and_report_failure(arguments, seed)),

@@ -9,10 +9,10 @@
 //! | Failure detection | The false positive rate, and the time to detect a crash |
 
 mod chart;
-mod parse;
+pub(super) mod parse;
 mod report;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -38,14 +38,14 @@ const DETECTION_CLUSTER_SIZES: [usize; 3] = [3, 10, 30];
 /// The number of members that crash in each failure detection run.
 const CRASHES_PER_RUN: u32 = 50;
 /// The resolution of the progress bars.
-const PROGRESS_STEPS: u64 = 1_000;
+pub(super) const PROGRESS_STEPS: u64 = 1_000;
 
 /// Options for experiments on large clusters.
 #[derive(Debug, Args)]
 pub(super) struct ExperimentArgs {
     /// Cluster sizes for the experiments. A single number selects increasing sizes up to that number. A list
     /// such as "10,100" selects exactly those sizes. For one exact size, add a trailing comma: "100,"
-    #[arg(long, value_name = "N", value_parser = parse_node_counts, conflicts_with_all = ["seeds", "scenario", "rules_off"])]
+    #[arg(long, value_name = "N", group = "sizes", value_parser = parse_node_counts, conflicts_with_all = ["seeds", "scenario", "rules_off"])]
     nodes: Option<NodeCounts>,
 
     /// Number of writes, each to a different key on a random node
@@ -92,8 +92,8 @@ pub(super) struct ExperimentArgs {
     epidemics: u32,
 
     /// Write an SVG chart of the results to this file
-    #[arg(long, value_name = "FILE", requires = "nodes")]
-    plot: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", requires = "sizes", conflicts_with = "seeds")]
+    pub(super) plot: Option<PathBuf>,
 }
 
 /// The results for one cluster size.
@@ -131,11 +131,7 @@ pub(super) fn run(
     json: bool,
 ) -> Result<(), CliError> {
     let sizes = validate_cluster_sizes(arguments)?;
-    // Check the path first, because the experiments can take hours.
-    if let Some(path) = &arguments.plot {
-        let reject = |reason| CliError::Refused(format!("--plot is {}: {reason}", path.display()));
-        output::check_writable(path).map_err(reject)?;
-    }
+    arguments.plot.as_deref().map_or(Ok(()), check_plot_path)?;
     let mut results = ExperimentResults {
         loss_permille: arguments.loss_permille,
         writes: arguments.writes,
@@ -157,7 +153,7 @@ pub(super) fn run(
             .collect();
     }
     if let Some(path) = &arguments.plot {
-        std::fs::write(path, render_svg(&results)).map_err(|error| chart_write_error(path, &error))?;
+        write_plot(path, &render_svg(&results))?;
     }
     if json {
         return output::print_json(&to_json(&results));
@@ -165,8 +161,15 @@ pub(super) fn run(
     output::print(format_report(Screen::stdout(), &results))
 }
 
-fn chart_write_error(path: &std::path::Path, error: &std::io::Error) -> CliError {
-    CliError::Refused(format!("{} cannot be written: {error}", path.display()))
+/// Checks that the chart can be written. Call this first, because the experiments can take hours.
+pub(super) fn check_plot_path(path: &Path) -> Result<(), CliError> {
+    let reject = |reason| CliError::Refused(format!("--plot is {}: {reason}", path.display()));
+    output::check_writable(path).map_err(reject)
+}
+
+pub(super) fn write_plot(path: &Path, svg: &str) -> Result<(), CliError> {
+    std::fs::write(path, svg)
+        .map_err(|error| CliError::Refused(format!("{} cannot be written: {error}", path.display())))
 }
 
 fn validate_cluster_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
@@ -225,7 +228,7 @@ fn run_spread_experiments(
     Ok(ClusterSizeResult { nodes, rumor_report, full_node_report: Some(report) })
 }
 
-fn to_progress_steps(fraction: f64) -> u64 {
+pub(super) fn to_progress_steps(fraction: f64) -> u64 {
     (fraction.clamp(0.0, 1.0) * PROGRESS_STEPS as f64) as u64
 }
 

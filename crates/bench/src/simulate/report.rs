@@ -7,12 +7,12 @@ use std::fmt::{self, Write};
 
 use model::hex::hex;
 use serde_json::{Value, json};
+use sim::RunStats;
 use sim::checks::Violation;
 use sim::plan::Plan;
 use sim::run::RunOutcome;
-use sim::scenarios::Scenario;
-use sim::{Rule, RunStats};
 
+use super::hazard::{Hazard, HazardScenario};
 use super::search::SearchResult;
 use crate::error::CliError;
 use crate::output::json_line;
@@ -129,16 +129,18 @@ pub(super) fn seed_report(seed: u64, outcome: &RunOutcome, as_json: bool) -> Res
 }
 
 pub(super) fn scenario_report(
-    scenario: &Scenario,
+    scenario: &HazardScenario,
     outcome: &RunOutcome,
     is_rule_disabled: bool,
     as_json: bool,
 ) -> Result<String, CliError> {
     let violation = outcome.violation.as_ref().map(ToString::to_string);
+    let (rule, scenario_description) = (scenario.hazard(), scenario.description());
+    let rule_description = rule.rule_description();
     if as_json {
         // The JSON field `story` holds the scenario's description.
         return json_line(&json!({
-            "hazard": scenario.rule.id(), "rule": scenario.rule.description(), "story": scenario.description,
+            "hazard": rule.to_string(), "rule": rule_description, "story": scenario_description,
             "violation": violation, "trace": hex(&outcome.trace_hash), "count": stats_json(outcome.stats),
         }));
     }
@@ -147,8 +149,6 @@ pub(super) fn scenario_report(
         let _ = writeln!(text, "{line}");
     }
     let verdict = violation.unwrap_or_else(|| "no violation".to_owned());
-    let (rule, rule_description, scenario_description) =
-        (scenario.rule, scenario.rule.description(), scenario.description);
     let rule_label = if is_rule_disabled { "rule (disabled)" } else { "rule" };
     let _ = writeln!(
         text,
@@ -160,7 +160,7 @@ pub(super) fn scenario_report(
 
 /// Formats the number of failed scenarios, followed by a replay command for each.
 pub(super) fn format_failed_scenarios(
-    failed_rules: &[Rule],
+    failed_rules: &[Hazard],
     heading_suffix: &str,
     seed: u64,
     replay_flags: &str,

@@ -11,9 +11,9 @@ const LOSS_PERCENT_MAX: f64 = 50.0;
 /// The upper bound for `--simulated` and for the duration of a partition.
 const DURATION_MAX: Duration = Duration::from_secs(3_600);
 
-/// The value of `--nodes`.
+/// The value of `--nodes` or `--followers`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum NodeCounts {
+pub(in crate::simulate) enum NodeCounts {
     /// Increasing cluster sizes, up to and including the given size.
     UpTo(usize),
     /// Exactly these sizes.
@@ -22,7 +22,7 @@ pub(super) enum NodeCounts {
 
 impl NodeCounts {
     /// Returns the cluster sizes to simulate.
-    pub(super) fn sizes(&self) -> Vec<usize> {
+    pub(in crate::simulate) fn sizes(&self) -> Vec<usize> {
         match self {
             Self::UpTo(limit) => {
                 let smaller_sizes = INTERMEDIATE_SIZES.iter().copied().filter(|size| size < limit);
@@ -33,7 +33,7 @@ impl NodeCounts {
     }
 }
 
-pub(super) fn parse_node_counts(text: &str) -> Result<NodeCounts, String> {
+pub(in crate::simulate) fn parse_node_counts(text: &str) -> Result<NodeCounts, String> {
     let parse_count = |text: &str| match text.trim().parse::<usize>() {
         Ok(0) => Err("a cluster needs at least one node".to_owned()),
         Ok(number) => Ok(number),
