@@ -37,6 +37,11 @@ impl RemoteClient {
         let follower = self.client.followers().await?.follower.unwrap_or_default();
         let mut reason = "it knows no member".to_owned();
         for address in member_candidates(&follower).take(CANDIDATES_MAX) {
+            // A redacted address is not a URL.
+            if address.starts_with('(') {
+                reason = "it shows their addresses only to a token that was created with --admin".to_owned();
+                break;
+            }
             match self.connect_to_member_at(address, view).await {
                 Ok(member) => return Ok(member),
                 Err(error) => reason = error.message().unwrap_or_default(),

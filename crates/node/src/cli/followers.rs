@@ -80,7 +80,7 @@ async fn reset(arguments: ResetArgs) -> Result<(), CliError> {
         return output::print_json(&reset);
     }
     output::print(format!(
-        "started generation {}; each follower replaces its data when it next connects\n",
+        "started generation {}; connected followers replace their data now, and the others when they reconnect\n",
         output::sanitize(&reset.generation)
     ))
 }

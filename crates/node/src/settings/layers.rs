@@ -102,7 +102,7 @@ pub fn load(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     config_file: Option<&Path>,
 ) -> Result<LoadedSettings, SettingsError> {
-    let (mut raw_values, warnings) = merge_file_and_environment(environment, config_file)?;
+    let (mut raw_values, mut warnings) = merge_file_and_environment(environment, config_file)?;
     raw_values.extend(flags.to_layer());
     let mut settings = parse_settings(&raw_values, table::all())?;
     // A follower usually shares its machine with an application, so it takes little memory by default.
@@ -110,6 +110,13 @@ pub fn load(
         settings.cache_memory = super::memory::CACHE_BYTES_MIN;
     }
     validate(&settings, &|key| describe_source(&raw_values, key))?;
+    if settings.staleness_max.is_some_and(|max| max < 3 * settings.follow_heartbeat) {
+        warnings.push(
+            "staleness_max is less than three times follow_heartbeat, so this follower may refuse reads although \
+             it is healthy"
+                .to_owned(),
+        );
+    }
     Ok(LoadedSettings { settings, warnings, raw_values })
 }
 

@@ -101,7 +101,9 @@ pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
 }
 
 fn unreachable_error(error: &dyn std::error::Error) -> DialError {
-    DialError::Unreachable(root_cause(error))
+    let cause = root_cause(error);
+    let advice = if cause.contains("UnknownIssuer") { "; pass the issuing CA with --follow-ca" } else { "" };
+    DialError::Unreachable(cause + advice)
 }
 
 async fn to_dial_error(mut response: Response) -> DialError {
@@ -128,7 +130,12 @@ async fn to_dial_error(mut response: Response) -> DialError {
         .is_some_and(|problem| problem.kind.trim_start_matches(PROBLEM_TYPE_PREFIX) == "followers-disabled");
     match status {
         _ if is_disabled => DialError::Disabled,
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => DialError::Unauthorized(detail),
+        // The rest of a 401 is advice for clients, which does not apply to a follower.
+        StatusCode::UNAUTHORIZED => DialError::Unauthorized(format!(
+            "{}. Create a token with `mangrove token new NAME --follow`, and put it in --follow-token-file",
+            detail.split(". ").next().unwrap_or_default()
+        )),
+        StatusCode::FORBIDDEN => DialError::Unauthorized(detail),
         StatusCode::NOT_FOUND => DialError::Unsupported(format!("it answered {status}")),
         StatusCode::SERVICE_UNAVAILABLE => DialError::NotReady(detail),
         StatusCode::UPGRADE_REQUIRED => DialError::Unsupported(detail),
