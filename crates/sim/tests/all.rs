@@ -2,6 +2,7 @@
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod experiments;
+mod followers;
 mod large_cluster;
 mod long_outage;
 mod regressions;

@@ -139,6 +139,8 @@ fn revoked_token(world: &mut World) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
+    use follow::{FailureKind, Refusal};
+
     use super::*;
     use crate::fault::Fault;
 
@@ -159,5 +161,27 @@ mod tests {
         world.wait_until_serving(&[h(1)])?;
         world.put_acked(h(1), KEY, "first", None)?;
         world.wait_until("the leaf has the write", |world| world.values_at_leaf() == Some(1))
+    }
+
+    /// A known limitation: a generation is a timestamp, so no reset exceeds one that came from a fast clock.
+    #[test]
+    fn follower_must_be_wiped_if_a_reset_from_a_fast_clock_is_lost() -> Result<(), Violation> {
+        let mut config = SimConfig::default();
+        super::super::without_gc(&mut config);
+        let world = &mut World::new(&config);
+        world.start_cluster(1)?;
+        world.inject(&Fault::BackUp { host: h(1) });
+        world.inject(&Fault::ClockJump { host: h(1), delta_ms: 3_600_000 });
+        world.reset_followers(h(1), None);
+        world.add_leaf()?;
+        world.inject(&Fault::Restore { host: h(1), downtime: secs(1) });
+        world.inject(&Fault::ClockJump { host: h(1), delta_ms: -3_600_000 });
+        world.wait_until_serving(&[h(1)])?;
+        world.reset_followers(h(1), None);
+        world.run_for(secs(30))?;
+        let failure = world.follower(LEAF).and_then(|leaf| leaf.status().failures.pop());
+        assert_eq!(failure.map(|failure| failure.kind), Some(FailureKind::Refused(Refusal::Generation)));
+        world.inject_at(LEAF, FollowerFault::Wipe(secs(1)));
+        world.wait_until_equal(LEAF)
     }
 }
