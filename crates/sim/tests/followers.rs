@@ -6,6 +6,12 @@ use sim::plan::{Plan, PlanOptions};
 use sim::run::{run, run_untraced};
 use sim::scenarios;
 
+/// The seeds that have failed with five followers.
+const REGRESSION_SEEDS: &[u64] = &[
+    // The members were restored from backups during a follower's initial sync, which then never completed.
+    4_858, 5_282,
+];
+
 fn plan(seed: u64) -> Plan {
     Plan::random(seed, PlanOptions { followers: 5, ..PlanOptions::default() })
 }
@@ -55,6 +61,13 @@ fn every_rule_has_a_scenario_that_fails_only_without_it() {
 fn seed_range_has_no_violations() {
     for seed in 0..20 {
         assert_eq!(run_untraced(&plan(seed)).0, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn seeds_that_once_failed_have_no_violations() {
+    for seed in REGRESSION_SEEDS {
+        assert_eq!(run_untraced(&plan(*seed)).0, None, "seed {seed}");
     }
 }
 

@@ -87,6 +87,8 @@ pub struct Follower {
     /// The time of the last heartbeat, and the relay's vacancy in it.
     last_heartbeat: (Duration, Vacancy),
     disconnected_since: Option<Duration>,
+    /// The time at which the last link ended, or at which the follower started.
+    link_ended_at: Duration,
     store_error: Option<String>,
     traffic: TrafficCounters,
     relay: Option<Upstream>,
@@ -116,6 +118,7 @@ impl Follower {
             link: None,
             last_heartbeat: (env.now.mono, Vacancy::default()),
             disconnected_since: Some(env.now.mono),
+            link_ended_at: env.now.mono,
             store_error: None,
             traffic: TrafficCounters::default(),
             relay,
@@ -172,6 +175,7 @@ impl Follower {
     pub fn poll(&mut self, env: &mut FollowerEnv<'_>) -> Vec<Action> {
         let now = env.now.mono;
         self.check_stores(env);
+        self.abandon_blocked_sync(env);
         let has_garbage = self.collect_garbage(env);
         if let Err(failure) = self.poll_link(now) {
             self.end_link(failure.into(), now);
@@ -415,6 +419,7 @@ impl Follower {
     fn end_link(&mut self, end: LinkEnd, now: Duration) {
         let Some(link) = self.close_link() else { return };
         self.disconnected_since.get_or_insert(now);
+        self.link_ended_at = now;
         self.search.stop(&mut self.actions);
         // A link that keeps failing soon after it opens must not cause a busy loop.
         let was_healthy = now >= link.opened_at + self.config.heartbeat_interval;
@@ -533,6 +538,25 @@ impl Follower {
             self.discard_replica(&reason, env);
         } else {
             self.halt(reason, env.now.mono);
+        }
+    }
+
+    /// Discards an unfinished initial sync that no upstream can continue, because the cluster has gone back to
+    /// lower GC bounds. No client has read its data, so this needs no reset.
+    fn abandon_blocked_sync(&mut self, env: &mut FollowerEnv<'_>) {
+        let is_too_old = |failure: &Failure| failure.kind == FailureKind::Refused(Refusal::Watermark);
+        let is_blocked = self.link.is_none()
+            && env.now.mono >= self.link_ended_at + BLOCKED_AFTER
+            && self.search.failures.iter().any(is_too_old);
+        if !is_blocked || self.target().is_none_or(Replica::is_filled) {
+            return;
+        }
+        tracing::warn!("no upstream can continue the initial sync; starting it again");
+        if self.staged.take().is_none() {
+            self.replica = None;
+            if let Err(error) = env.disk.remove_meta() {
+                self.halt(error.to_string(), env.now.mono);
+            }
         }
     }
 
