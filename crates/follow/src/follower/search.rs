@@ -16,6 +16,8 @@ use crate::rules::{Rule, Rules};
 /// If a dial takes longer than this, the next candidate is tried in parallel. A dead node then costs little
 /// time, and a slow link can still succeed.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// The same for an attempt that has connected, because the node may die before it answers.
+const CONNECTED_HEDGE_DELAY: Duration = Duration::from_secs(4);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const REDIRECTS_MAX: u8 = 8;
 /// How often one search asks a node again because the relay that it offered was unusable.
@@ -292,6 +294,11 @@ fn is_being_dialed(attempts: &BTreeMap<u64, Attempt>, candidate: &Candidate) -> 
 
 impl Attempt {
     fn deadline(&self) -> Duration {
-        self.started_at + if self.is_connected || self.is_hedged { ATTEMPT_TIMEOUT } else { HEDGE_DELAY }
+        self.started_at
+            + match (self.is_hedged, self.is_connected) {
+                (true, _) => ATTEMPT_TIMEOUT,
+                (false, true) => CONNECTED_HEDGE_DELAY,
+                (false, false) => HEDGE_DELAY,
+            }
     }
 }
