@@ -103,7 +103,16 @@ fn sample_file_lists_every_setting_at_its_default() {
         Some(setting) if !setting.starts_with(' ') && !setting.is_empty() => setting,
         _ => line,
     });
-    let uncommented = lines.collect::<Vec<_>>().join("\n");
+    // The examples for a follower contradict those for a member, so each set is loaded separately.
+    let is_for_followers = |line: &&str| {
+        let setting = line.split_once(" = ").and_then(|(key, _)| setting::Setting::find(key));
+        setting.is_some_and(|setting| setting.group == setting::SettingGroup::Followers)
+    };
+    let (follower_lines, member_lines): (Vec<_>, Vec<_>) = lines.partition(is_for_followers);
+    let follower = load_toml(&follower_lines.join("\n")).unwrap();
+    assert_eq!((follower.follow.len(), follower.follower_slots()), (2, 16));
+    assert_eq!(follower.follow_heartbeat, Settings::default().follow_heartbeat);
+    let uncommented = member_lines.join("\n");
     let mut settings = load_toml(&uncommented).unwrap_or_else(|error| panic!("{error}\n{uncommented}"));
     // These settings have no literal default, so the file shows an example value.
     assert_eq!((settings.name.as_str(), settings.join.len()), ("n1", 2));
