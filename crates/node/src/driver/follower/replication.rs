@@ -14,11 +14,11 @@ use tokio_util::sync::CancellationToken;
 use super::compaction::Compactor;
 use super::dial::Dialer;
 use super::disk::FollowerDisk;
-use super::state::{FollowerState, Published, Serving, monotonic_now};
+use super::state::{FollowerState, Published, Serving};
 use crate::driver::disk::blocking_limiter::BlockingLimiter;
 use crate::driver::disk::watchdog::OperationTracker;
 use crate::driver::replica::Replica;
-use crate::driver::runtime::clock::{MonotonicClock, wall_ms};
+use crate::driver::runtime::clock::{MonotonicClock, time_since_boot, wall_ms};
 use crate::driver::security::https::CertificateResolver;
 use crate::driver::service::watches::{self, Watches};
 use crate::driver::startup::connection_limits;
@@ -76,7 +76,7 @@ impl Replicator {
             self.step(&mut follower, events, &state);
             self.publish(&follower, &mut state)?;
             self.maintain_disk(&mut state);
-            timeout = follower.next_deadline().map(|deadline| deadline.saturating_sub(monotonic_now()));
+            timeout = follower.next_deadline().map(|deadline| deadline.saturating_sub(time_since_boot()));
         }
         // A failure loses nothing here: the next start verifies the store and catches up.
         if let Err(failure) = follower.save(&mut self.disk) {
@@ -169,10 +169,10 @@ impl Replicator {
             });
         let (measured_at, measured_entries) = state.last_measurement;
         if (entries_received != measured_entries || is_disk_full)
-            && monotonic_now() >= measured_at + MEASURE_INTERVAL
+            && time_since_boot() >= measured_at + MEASURE_INTERVAL
         {
             self.disk.refresh_budgets();
-            state.last_measurement = (monotonic_now(), entries_received);
+            state.last_measurement = (time_since_boot(), entries_received);
         }
         // The newest store is the one that receives entries.
         let Some((dir, store)) = self.disk.open_stores().pop() else { return };
@@ -182,5 +182,5 @@ impl Replicator {
 }
 
 fn now() -> Now {
-    Now { mono: monotonic_now(), wall_ms: wall_ms() }
+    Now { mono: time_since_boot(), wall_ms: wall_ms() }
 }

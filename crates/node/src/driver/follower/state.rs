@@ -10,19 +10,10 @@ use service::ServiceError;
 use tokio::sync::watch;
 
 use crate::driver::replica::Replica;
+use crate::driver::runtime::clock::time_since_boot;
 use crate::driver::telemetry::metrics::MetricsCollector;
 use crate::driver::telemetry::traces::Tracer;
 use crate::settings::Settings;
-
-/// Returns the follower's monotonic time. On Linux, it includes the time for which the machine was suspended,
-/// so that a laptop that wakes up does not report old data as fresh.
-pub(super) fn monotonic_now() -> Duration {
-    #[cfg(target_os = "linux")]
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    #[cfg(not(target_os = "linux"))]
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-    Duration::try_from(time).unwrap_or_default()
-}
 
 /// The replica that a follower serves, and how far it has got.
 #[derive(Clone)]
@@ -88,7 +79,7 @@ impl FollowerState {
     }
 
     pub fn staleness(&self) -> Option<Duration> {
-        self.published.borrow().serving.as_ref()?.progress.staleness(monotonic_now())
+        self.published.borrow().serving.as_ref()?.progress.staleness(time_since_boot())
     }
 
     pub fn is_too_stale(&self) -> bool {

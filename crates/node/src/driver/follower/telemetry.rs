@@ -13,8 +13,8 @@ use service::{
 };
 
 use super::service::FollowerNodeService;
-use super::state::{FollowerState, monotonic_now};
-use crate::driver::runtime::clock::wall_ms;
+use super::state::FollowerState;
+use crate::driver::runtime::clock::{time_since_boot, wall_ms};
 use crate::driver::upstream::admission::Admission;
 use crate::driver::upstream::views::{self, to_millis};
 
@@ -48,7 +48,7 @@ impl FollowerState {
     }
 
     fn warnings(&self) -> Vec<Warning> {
-        let (status, now) = (self.status(), monotonic_now());
+        let (status, now) = (self.status(), time_since_boot());
         let warning = |kind: WarningType, since: Option<Duration>, detail: &str| Warning {
             kind: kind.name().to_owned(),
             since: since
@@ -77,7 +77,7 @@ impl FollowerState {
     }
 
     pub fn followers_view(&self, admission: Option<&Admission>) -> FollowersView {
-        let (status, now) = (self.status(), monotonic_now());
+        let (status, now) = (self.status(), time_since_boot());
         let to_view = |failure: &Failure| UpstreamFailure {
             url: failure.url.clone(),
             reason: failure.kind.name().to_owned(),

@@ -269,6 +269,16 @@ fn run_renewal_loop(clock: &Weak<SharedClock>) {
     }
 }
 
+/// Returns a monotonic time. On Linux, it includes the time for which the machine was suspended,
+/// so that a laptop that wakes up does not report old data as fresh.
+pub fn time_since_boot() -> Duration {
+    #[cfg(target_os = "linux")]
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    #[cfg(not(target_os = "linux"))]
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    Duration::try_from(time).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
