@@ -4,6 +4,10 @@ mod bad_input;
 mod fleet;
 mod security;
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
 use hyper::Method;
 use serde_json::Value;
 
@@ -157,6 +161,7 @@ fn follower_keeps_its_data_until_a_new_cluster_replaces_the_old_one() {
     wait_readiness(&cluster.nodes[1], 200, "another cluster");
     cluster.nodes[1].wait_log("another cluster", 1);
     assert_eq!(cluster.api(1).list_keys(""), ["old"]);
+    assert_eq!(cluster.api(1).try_put("misdirected", "1").unwrap().status, 503);
 
     run_cli(cluster.api(0), &["followers", "reset", "--yes", "--replaces", &old_cluster]).expect_code(0);
     cluster.wait_equal_roots();
@@ -175,4 +180,46 @@ fn follower_with_a_damaged_directory_syncs_again() {
     std::fs::write(cluster.nodes[1].data_dir.join("follower"), "damaged").unwrap();
     cluster.nodes[1].start_and_wait();
     cluster.assert_everywhere("k", Some("1"));
+}
+
+#[test]
+fn follower_leaves_a_seed_that_hangs_and_keeps_serving_reads() {
+    let mut cluster = Cluster::start(1, MEMBER_FLAGS);
+    cluster.api(0).put("k", "1");
+    let relay = cluster.add_relay("r1", &[0], &[]);
+    let leaf = cluster.add_follower("f1", &[0, relay], &["--requests-max", "4"]);
+    cluster.nodes[relay].start_and_wait();
+    cluster.nodes[leaf].start_and_wait();
+    let follower = cluster.api(leaf);
+    let start_put = || {
+        let mut stream = TcpStream::connect(follower.address).unwrap();
+        stream.write_all(b"PUT /v1/kv/w HTTP/1.0\r\nContent-Length: 1\r\n\r\n1").unwrap();
+        stream.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+        stream
+    };
+    let read_status = |stream: &mut TcpStream| {
+        let mut start = [0; 12];
+        stream.read_exact(&mut start).map_err(|error| error.to_string())?;
+        Ok::<_, String>(String::from_utf8_lossy(&start[9..]).into_owned())
+    };
+
+    // While no seed responds, pending writes leave permits for reads.
+    cluster.nodes[0].pause();
+    cluster.nodes[relay].pause();
+    let mut pending = Vec::new();
+    wait_until("the follower rejects further writes", WAIT_TIMEOUT, || {
+        let mut stream = start_put();
+        let status = read_status(&mut stream);
+        pending.push(stream);
+        status
+    });
+    assert_eq!(follower.get_text("k").as_deref(), Some("1"));
+    drop(pending);
+
+    // Impatient clients never see their requests fail, and still reach the seed that works.
+    cluster.nodes[0].resume();
+    wait_until("a write succeeds", WAIT_TIMEOUT, || {
+        read_status(&mut start_put())
+            .and_then(|status| if status.starts_with('2') { Ok(()) } else { Err(status) })
+    });
 }

@@ -21,7 +21,7 @@ use crate::access::extract_access_token;
 use crate::app::App;
 use crate::body::empty_body_without_length;
 use crate::middleware::AdmittedRequest;
-use crate::options::{CONTEXT, HOPS, TRACE_PARENT, list_header_items, single_header};
+use crate::options::{CLUSTER, CONTEXT, HOPS, TRACE_PARENT, list_header_items, single_header};
 use crate::problem::{Problem, ProblemKind};
 use crate::target::without_param;
 
@@ -117,6 +117,7 @@ impl<'a, S: Service> Forwarding<'a, S> {
     fn request_headers(&self) -> Result<Vec<(String, Bytes)>, Problem> {
         let hops = next_hop_count(&self.parts.headers)?;
         let mut headers = vec![(HOPS.to_string(), Bytes::from(hops.to_string()))];
+        headers.extend(self.app.service.cluster_id().map(|id| (CLUSTER.to_string(), id.to_string().into())));
         for name in REQUEST_HEADERS {
             let values = self.parts.headers.get_all(&name).iter();
             headers.extend(values.map(|value| (name.to_string(), Bytes::copy_from_slice(value.as_bytes()))));
@@ -147,6 +148,17 @@ impl<'a, S: Service> Forwarding<'a, S> {
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
         Ok(response)
     }
+}
+
+/// Rejects a request that a follower of another cluster has forwarded. A seed that has lost its disk and founded
+/// a new cluster would otherwise acknowledge writes that the follower never sees.
+pub(crate) fn check_cluster<S: Service>(app: &App<S>, headers: &HeaderMap) -> Result<(), Problem> {
+    let Some(expected) = headers.get(CLUSTER) else { return Ok(()) };
+    if app.service.cluster_id().is_some_and(|id| *expected == id.to_string()) {
+        return Ok(());
+    }
+    let reason = "this node does not serve the cluster of the follower that forwarded the request".to_owned();
+    Err(ServiceError::NotReady { reason }.into())
 }
 
 /// Returns the value of `Mangrove-Hops` for the forwarded request.

@@ -50,6 +50,9 @@ pub trait FollowerService {
     /// Returns the forwarder if this node is a follower. A front end uses it for the reads and writes of keys
     /// that fail with [`ServiceError::MemberRequired`].
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>>;
+
+    /// Returns the cluster whose data this node serves, or `None` if it serves none yet.
+    fn cluster_id(&self) -> Option<ClusterId>;
 }
 
 /// Sends a follower's requests to one of its seeds. The seed checks the client's permissions.

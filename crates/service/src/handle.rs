@@ -316,6 +316,10 @@ impl<S: Service> ServiceHandle<S> {
         self.service.forwarder()
     }
 
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.service.cluster_id()
+    }
+
     pub fn is_follower(&self) -> bool {
         self.forwarder().is_some()
     }

@@ -115,6 +115,10 @@ impl FollowerService for FakeService {
         Ok(FollowersReset { generation: rfc3339(BASE_TIME_MS).unwrap(), replaces })
     }
 
+    fn cluster_id(&self) -> Option<ClusterId> {
+        None
+    }
+
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
         self.forwarder.get().map(|forwarder| Arc::clone(forwarder) as _)
     }

@@ -3,11 +3,10 @@
 //! A follower does not queue writes while it is disconnected. A queued write would arrive below the watermark,
 //! and repeating it could overwrite values that its client has never seen.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use api::Show;
+use api::{PROBLEM_TYPE_PREFIX, Problem, Show};
 use bytes::Bytes;
 use client::http::{Http, HttpError};
 use futures_util::FutureExt;
@@ -15,6 +14,7 @@ use futures_util::future::BoxFuture;
 use gossip::policy::reads::ReadPlan;
 use hyper::Request;
 use service::{ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, ListRequest, ServiceError};
+use tokio::sync::Semaphore;
 
 use super::dial::root_cause;
 use super::state::{FollowerState, Serving};
@@ -24,36 +24,76 @@ use crate::driver::service::listing;
 const RESPONSE_TIMEOUT: Duration = service::TIMEOUT_MAX.saturating_add(Duration::from_secs(5));
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// New requests go to the next seed once the current one has left a request unanswered for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// The number of seeds that one request tries to connect to.
 const ATTEMPTS_MAX: usize = 3;
 
 pub(super) struct SeedForwarder {
     client: Http,
     state: Arc<FollowerState>,
-    /// The index of the seed in use. The follower keeps to one seed until it fails, because two members that
-    /// receive successive writes to a key could keep both values as siblings.
-    current_seed: AtomicUsize,
+    choice: Mutex<SeedChoice>,
+    /// Limits the pending requests, so that a seed that hangs does not take the permits of local reads.
+    permits: Semaphore,
+}
+
+/// The seed in use. The follower keeps to one seed until it fails, because two members that receive successive
+/// writes to a key could keep both values as siblings.
+struct SeedChoice {
+    index: usize,
+    seed_count: usize,
+    /// The time of the first request since the seed last responded.
+    waiting_since: Option<Instant>,
+}
+
+impl SeedChoice {
+    /// Returns the seed for a new request. Clients may give up before a request fails, so silence also counts as
+    /// a failure.
+    fn start_request(&mut self, now: Instant) -> usize {
+        if self.waiting_since.is_some_and(|since| now >= since + SILENCE_MAX) {
+            self.record_result(self.index, false);
+        }
+        self.waiting_since.get_or_insert(now);
+        self.index
+    }
+
+    fn record_result(&mut self, index: usize, is_healthy: bool) {
+        if index == self.index {
+            self.index = if is_healthy { index } else { (index + 1) % self.seed_count };
+            self.waiting_since = None;
+        }
+    }
 }
 
 impl SeedForwarder {
-    pub fn new(client: Http, state: Arc<FollowerState>) -> Self {
-        let current_seed = AtomicUsize::new(rand::random_range(0..state.seeds.len().max(1)));
-        Self { client, state, current_seed }
+    pub fn new(client: Http, state: Arc<FollowerState>, requests_max: usize) -> Self {
+        let seed_count = state.seeds.len().max(1);
+        let choice = SeedChoice { index: rand::random_range(0..seed_count), seed_count, waiting_since: None };
+        Self { client, state, choice: Mutex::new(choice), permits: Semaphore::new((requests_max / 2).max(1)) }
+    }
+
+    fn choice(&self) -> MutexGuard<'_, SeedChoice> {
+        self.choice.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn forward_to_seed(&self, request: ForwardedRequest) -> Result<ForwardedResponse, ServiceError> {
+        let _permit = self.permits.try_acquire().map_err(|_| ServiceError::NotReady {
+            reason: "too many forwarded requests are waiting for a seed".into(),
+        })?;
         let (seeds, mut failures) = (&self.state.seeds, Vec::new());
-        let first = self.current_seed.load(Ordering::Relaxed);
+        let first = self.choice().start_request(Instant::now());
         for (index, seed) in seeds.iter().enumerate().cycle().skip(first).take(seeds.len().min(ATTEMPTS_MAX))
         {
             let result = self.send(seed, &request).await;
-            // Whatever failed, the next request goes to the next seed.
-            if result.as_ref().map_or(true, |response| response.status == 503) {
-                let next = (index + 1) % seeds.len();
-                let _ = self.current_seed.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
-            }
+            let is_healthy =
+                result.as_ref().is_ok_and(|response| response.status < 500 && response.status != 421);
+            self.choice().record_result(index, is_healthy);
             match result {
-                Ok(response) => return Ok(response),
+                Ok(response) => match not_ready_detail(&response) {
+                    // A node that is not ready has stored nothing, so the request can go to the next seed.
+                    Some(detail) => failures.push(format!("{seed}: {}", detail.trim_end_matches('.'))),
+                    None => return Ok(response),
+                },
                 Err(SendError::Unsent(cause)) => failures.push(format!("{seed}: {cause}")),
                 Err(SendError::OutcomeUnknown(cause)) => {
                     let reason = format!(
@@ -121,6 +161,13 @@ impl Forwarder for SeedForwarder {
     }
 }
 
+/// Returns the detail of the response if it is the problem `not-ready`.
+fn not_ready_detail(response: &ForwardedResponse) -> Option<String> {
+    let body = Some(&response.body).filter(|_| response.status == 503)?;
+    let problem: Problem = serde_json::from_slice(body).ok()?;
+    (problem.kind.trim_start_matches(PROBLEM_TYPE_PREFIX) == "not-ready").then_some(problem.detail)
+}
+
 enum SendError {
     Unsent(String),
     OutcomeUnknown(String),
@@ -160,4 +207,27 @@ async fn is_reached(
             page.rows.is_empty() && page.next_page_key.is_none()
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_a_seed_until_it_fails_or_stays_silent() {
+        let (mut choice, start) =
+            (SeedChoice { index: 0, seed_count: 2, waiting_since: None }, Instant::now());
+        assert_eq!(choice.start_request(start), 0);
+        choice.record_result(0, true);
+        assert_eq!(choice.start_request(start + SILENCE_MAX), 0);
+        assert_eq!(choice.start_request(start + 2 * SILENCE_MAX), 1);
+        choice.record_result(0, false);
+        assert_eq!(
+            choice.start_request(start + 2 * SILENCE_MAX),
+            1,
+            "a late failure of the old seed changes nothing"
+        );
+        choice.record_result(1, false);
+        assert_eq!(choice.start_request(start + 2 * SILENCE_MAX), 0);
+    }
 }

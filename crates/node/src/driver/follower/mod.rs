@@ -64,11 +64,8 @@ pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Resu
 
     let connections = Connections::new();
     let inputs = connections.input_sender();
-    let admission = settings
-        .relay
-        .as_ref()
-        .map(|_| Admission::new(inputs.clone(), settings.require_token, settings.follower_slots()));
-    let forwarder = SeedForwarder::new(dialer.seed_client(), Arc::clone(&state));
+    let admission = settings.relay.as_ref().map(|_| Admission::new(inputs.clone(), &settings));
+    let forwarder = SeedForwarder::new(dialer.seed_client(), Arc::clone(&state), settings.requests_max);
     let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
     let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
     let server = spawn_server(handle, &settings, listener, tls, &draining);

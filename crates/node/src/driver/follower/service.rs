@@ -189,9 +189,8 @@ impl AdminService for FollowerNodeService {
 impl FollowerService for FollowerNodeService {
     async fn admit_follower(&self, access_token: Option<String>) -> Result<FollowerAcceptor, ServiceError> {
         let admission = self.admission.as_ref().ok_or(ServiceError::FollowersDisabled)?;
-        let not_filled =
-            || ServiceError::NotReady { reason: "this relay has not completed its initial sync".into() };
-        let Serving { replica, progress } = self.state.serving().ok_or_else(not_filled)?;
+        // A relay that is too stale may not know that a token has been revoked.
+        let Serving { replica, progress } = self.state.serving_for_read()?;
         admission.admit(replica, progress.requires_token, access_token).await
     }
 
@@ -201,6 +200,10 @@ impl FollowerService for FollowerNodeService {
 
     async fn reset_followers(&self, _: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
         self.member_required()
+    }
+
+    fn cluster_id(&self) -> Option<ClusterId> {
+        self.state.serving().map(|serving| serving.replica.cluster)
     }
 
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {

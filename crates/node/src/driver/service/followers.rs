@@ -39,6 +39,10 @@ impl FollowerService for NodeService {
         Ok(FollowersReset { generation, replaces: lineage.replaces })
     }
 
+    fn cluster_id(&self) -> Option<ClusterId> {
+        self.node_state.member().map(|member| member.replica.cluster)
+    }
+
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
         None
     }

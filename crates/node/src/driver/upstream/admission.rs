@@ -11,6 +11,8 @@ use tokio::sync::Semaphore;
 use super::connections::{Input, InputSender};
 use crate::driver::replica::Replica;
 use crate::driver::service::access_tokens;
+use crate::driver::startup::connection_limits;
+use crate::settings::Settings;
 
 /// The number of connections beyond the child slots. They belong to callers that are about to be redirected.
 const EXTRA_CONNECTIONS_MAX: usize = 512;
@@ -59,11 +61,13 @@ pub struct Admission {
 }
 
 impl Admission {
-    pub fn new(inputs: InputSender, requires_token: bool, slots: usize) -> Self {
+    pub fn new(inputs: InputSender, settings: &Settings) -> Self {
+        // These connections no longer count as clients, so they get their own share of the file descriptors.
+        let extra = EXTRA_CONNECTIONS_MAX.min(connection_limits::from_settings(settings).connections / 4);
         Self {
             inputs,
-            requires_token,
-            permits: Arc::new(Semaphore::new(slots + EXTRA_CONNECTIONS_MAX)),
+            requires_token: settings.require_token,
+            permits: Arc::new(Semaphore::new(settings.follower_slots() + extra)),
             rejected_tokens: AtomicU64::new(0),
         }
     }

@@ -17,7 +17,7 @@ use transport::OutFrame;
 use super::admission::{Admission, TokenAuthorizer};
 use super::connections::{Connections, Input};
 use super::fleet::SUMMARY_INTERVAL;
-use crate::driver::runtime::clock::MonotonicClock;
+use crate::driver::runtime::clock::{MonotonicClock, time_since_boot};
 use crate::driver::state::{ActiveMember, NodeState};
 use crate::exit::FatalError;
 use crate::settings::Settings;
@@ -36,13 +36,14 @@ pub fn spawn(
     let inputs = connections.input_sender();
     let upstream = Upstream::new(slots, None, Rules::default(), rand::random());
     node_state.fleet.set_local_status(upstream.status());
-    node_state.fleet.set_admission(Admission::new(inputs.clone(), settings.require_token, slots));
+    node_state.fleet.set_admission(Admission::new(inputs.clone(), settings));
     let feeder = Feeder {
         node_state: Arc::clone(node_state),
         upstream,
         connections,
         requires_token: settings.require_token,
         clock: MonotonicClock::start(),
+        suspension: SuspensionDetector::new(time_since_boot()),
         incarnation: None,
         next_summary_at: Duration::ZERO,
     };
@@ -63,6 +64,7 @@ struct Feeder {
     connections: Connections,
     requires_token: bool,
     clock: MonotonicClock,
+    suspension: SuspensionDetector,
     /// The member whose data is served. It is `None` while there are no connections, so that the thread does not
     /// keep the store of an earlier incarnation open.
     incarnation: Option<Incarnation>,
@@ -121,10 +123,17 @@ impl Feeder {
 
     fn step(&mut self, events: Vec<Event>) {
         let now = self.clock.now().mono;
+        let awake_for = self.suspension.time_since_resume(now, time_since_boot());
         let replica = self.incarnation.as_ref().map(|incarnation| &*incarnation.member.replica);
         let source = self.incarnation.as_ref().and_then(|Incarnation { member, status, .. }| {
             let (replica, member_now) = (&member.replica, member.monotonic_clock.now().mono);
-            Source::of_member(&replica.store, &replica.digest_key, status, member_now, Rules::default())
+            Source::of_member(&replica.store, &replica.digest_key, status, member_now, Rules::default()).map(
+                |source| Source {
+                    // A staleness that spans a suspension omits its length, and is therefore no upper bound.
+                    staleness: source.staleness.filter(|staleness| *staleness <= awake_for),
+                    ..source
+                },
+            )
         });
         let authorizer = TokenAuthorizer { replica, requires_token: self.requires_token };
         let env = UpstreamEnv { now, source: source.as_ref(), authorizer: &authorizer };
@@ -183,5 +192,45 @@ impl Incarnation {
                 let _ = self.member.transport.try_send(peer.id, out_frame.clone());
             }
         }
+    }
+}
+
+/// Notices that the machine was suspended. A member's monotonic clock stops during that time.
+struct SuspensionDetector {
+    /// The time since boot minus the monotonic time. It grows with each suspension.
+    offset: Duration,
+    resumed_at: Option<Duration>,
+}
+
+impl SuspensionDetector {
+    /// A smaller growth of the offset may be a delay between the readings of the two clocks.
+    const TOLERANCE: Duration = Duration::from_millis(500);
+
+    /// Creates a detector at the monotonic time zero.
+    fn new(since_boot: Duration) -> Self {
+        Self { offset: since_boot, resumed_at: None }
+    }
+
+    /// Returns the time since the last suspension was noticed, or the maximum if there was none.
+    fn time_since_resume(&mut self, now: Duration, since_boot: Duration) -> Duration {
+        let offset = since_boot.saturating_sub(now);
+        if offset > self.offset + Self::TOLERANCE {
+            (self.offset, self.resumed_at) = (offset, Some(now));
+        }
+        self.resumed_at.map_or(Duration::MAX, |resumed_at| now.saturating_sub(resumed_at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn measures_the_time_since_a_suspension() {
+        let seconds = Duration::from_secs;
+        let mut detector = SuspensionDetector::new(seconds(100));
+        assert_eq!(detector.time_since_resume(seconds(5), seconds(105)), Duration::MAX);
+        assert_eq!(detector.time_since_resume(seconds(6), seconds(3_706)), Duration::ZERO);
+        assert_eq!(detector.time_since_resume(seconds(9), seconds(3_709)), seconds(3));
     }
 }
