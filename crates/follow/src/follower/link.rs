@@ -17,10 +17,8 @@ use crate::rules::{Rule, Rules};
 
 /// The follower acknowledges data each time it has processed this many bytes.
 const ACK_BYTES: u64 = 256 << 10;
-/// The pause before another session, after values were left out because the disk is nearly full. Each such
-/// session downloads the values again, so the pause doubles up to the maximum.
-const DISK_FULL_PAUSE_MIN: Duration = Duration::from_secs(30);
-const DISK_FULL_PAUSE_MAX: Duration = Duration::from_secs(240);
+/// The pause before another session, after values were left out because the disk is nearly full.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(30);
 
 /// The data that a follower has received since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,7 +81,6 @@ pub(super) struct Link {
     reader: FrameReader,
     round: Option<Round>,
     verify_interval: Duration,
-    disk_full_pause: Duration,
     /// The last time at which a session or equal roots verified the replica.
     verified_at: Duration,
     /// Whether the upstream knows that the follower needs a session.
@@ -117,7 +114,6 @@ impl Link {
             reader,
             round: None,
             verify_interval,
-            disk_full_pause: DISK_FULL_PAUSE_MIN,
             verified_at: now,
             awaits_session: true,
         }
@@ -208,6 +204,9 @@ impl Link {
         let applied = cx.replica.apply(entries, round.start.bounds.watermark, cx.disk)?;
         round.is_exact &= applied.is_exact;
         round.has_omissions |= applied.has_omissions;
+        if applied.has_omissions && !self.has_omissions {
+            tracing::warn!("the disk is nearly full; this follower leaves out new values");
+        }
         self.has_omissions |= applied.has_omissions;
         if !applied.is_exact {
             self.inexact_since.get_or_insert(cx.now);
@@ -230,10 +229,6 @@ impl Link {
             self.inexact_since = self.inexact_since.filter(|_| !round.is_exact);
         }
         if is_session {
-            self.disk_full_pause = match round.has_omissions && self.has_completed_round {
-                true => DISK_FULL_PAUSE_MAX.min(self.disk_full_pause * 2),
-                false => DISK_FULL_PAUSE_MIN,
-            };
             (self.has_completed_round, self.awaits_session) = (true, false);
             cx.counters.sessions_completed += 1;
         }
@@ -260,7 +255,7 @@ impl Link {
     /// Returns the time at which the follower asks for a session, unless it has already done so.
     fn session_due_at(&self, replica: &Replica) -> Option<Duration> {
         let pause = match (self.has_omissions, self.inexact_since.is_some() && replica.meta.is_behind()) {
-            (true, _) => self.disk_full_pause,
+            (true, _) => DISK_FULL_PAUSE,
             (false, true) => Duration::ZERO,
             (false, false) => self.verify_interval,
         };

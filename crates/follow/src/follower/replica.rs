@@ -28,6 +28,9 @@ pub trait Disk {
     fn save_meta(&mut self, meta: &FollowerMeta) -> io::Result<()>;
 
     fn remove_meta(&mut self) -> io::Result<()>;
+
+    /// Measures the free space, and limits how much each store accepts until the next call.
+    fn refresh_budgets(&self) {}
 }
 
 /// The persistent state of a follower, apart from its entries.
@@ -236,7 +239,16 @@ impl Replica {
     ) -> Result<Applied, FailureKind> {
         self.save(disk)?;
         let received_count = entries.len();
-        entries.retain(|(key, entry)| self.store.admit_from_peer(key, entry));
+        // A burst can use up the store's budget although the disk has space, so it is measured again once.
+        let mut has_measured = false;
+        entries.retain(|(key, entry)| {
+            let is_admitted = self.store.admit_from_peer(key, entry);
+            if is_admitted || std::mem::replace(&mut has_measured, true) {
+                return is_admitted;
+            }
+            disk.refresh_budgets();
+            self.store.admit_from_peer(key, entry)
+        });
         let has_omissions = entries.len() < received_count;
         let reconciler = Reconciler { watermark, horizon: self.meta.bounds.horizon, rules: self.rules };
         let mut is_exact = !has_omissions;

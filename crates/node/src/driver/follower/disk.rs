@@ -160,13 +160,6 @@ impl FollowerDisk {
         self.stores.iter().filter_map(with_dir).collect()
     }
 
-    /// Measures the free space, and limits how much each store accepts until the next call.
-    pub fn refresh_budgets(&self) {
-        self.open_stores()
-            .iter()
-            .for_each(|(dir, store)| disk_space::init_peer_budget(store, dir, self.kept_free));
-    }
-
     /// Deletes the stores that have been replaced and have no readers left. A failed attempt is repeated.
     pub fn remove_unused_stores(&mut self) {
         let Some(files) = &self.files else { return };
@@ -180,6 +173,12 @@ impl FollowerDisk {
 }
 
 impl Disk for FollowerDisk {
+    fn refresh_budgets(&self) {
+        self.open_stores()
+            .iter()
+            .for_each(|(dir, store)| disk_space::init_peer_budget(store, dir, self.kept_free));
+    }
+
     fn create_store(&mut self, digest_key: &DigestKey) -> io::Result<(u64, Arc<Store>)> {
         self.last_number += 1;
         let open = |engine| {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use follow::{Action, Address, Event, Follower, FollowerConfig, FollowerEnv, ServedReplica};
+use follow::{Action, Address, Disk, Event, Follower, FollowerConfig, FollowerEnv, ServedReplica};
 use gossip::clock::Now;
 use model::ContextTokenKey;
 use storage::Flusher;

@@ -28,6 +28,9 @@ impl FollowerState {
             (None, _) if self.published.borrow().status.is_none() => {
                 return Some("opening the store.".into());
             }
+            (None, _) if self.status().link.is_some_and(|link| link.is_disk_full) => {
+                "this follower cannot complete its initial sync, because its disk is nearly full".to_owned()
+            }
             (None, _) => "this follower has not completed its initial sync".to_owned(),
             _ if !self.is_too_stale() => return None,
             (Some(_), None) => {
