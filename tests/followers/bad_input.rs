@@ -61,6 +61,14 @@ fn data_directory_of_the_other_role_is_refused_and_unchanged() {
     }
 }
 
+#[test]
+fn follower_refuses_another_engine_than_its_directory_has() {
+    let mut cluster = start_pair(&[]);
+    cluster.nodes[1].stop();
+    let output = run(cluster.nodes[1].command().arg("--engine=sled"), WAIT_TIMEOUT);
+    assert_fails(output, 2, "was created with fjall");
+}
+
 /// Waits until the follower gives `reason` in its log, in `status` and in `/readyz`, and checks that it serves.
 #[track_caller]
 fn assert_serves_and_reports(cluster: &Cluster, reason: &str) {

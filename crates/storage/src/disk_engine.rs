@@ -30,12 +30,14 @@ pub struct EngineOptions {
     pub profile: EngineProfile,
 }
 
-/// The kind of node for which fjall is configured. sled ignores it.
+/// The kind of node for which an engine is configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EngineProfile {
-    /// Merges run in parallel, and writes are buffered until the next flush.
+    /// A damaged directory is recovered. fjall's merges run in parallel, and writes are buffered until the next flush.
     Member,
-    /// One thread does all background work. A follower does not wait for flushes, so each batch is passed to the
+    /// A damaged directory is an error.
+    ///
+    /// In fjall, one thread does all background work. A follower does not wait for flushes, so each batch is passed to the
     /// OS before it becomes visible. A crash of the process then never takes back a value that a client has read.
     Follower,
 }
@@ -123,7 +125,8 @@ pub(crate) fn open<E: DiskEngine>(
     }
     let created = !dir.exists();
     let opened = match open_retrying_while_locked::<E>(dir, options) {
-        Err(OpenError::Damaged(reason)) => {
+        // A follower discards a damaged store, so a recovered copy would only take space.
+        Err(OpenError::Damaged(reason)) if options.profile == EngineProfile::Member => {
             let try_recover = true;
             replace_engine_dir::<E>(dir, options, &reason, try_recover)?;
             open_retrying_while_locked(dir, options)

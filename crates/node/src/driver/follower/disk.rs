@@ -17,7 +17,7 @@ use storage::small_file::{self, SmallFileError};
 use storage::{EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, Store};
 
 use crate::driver::disk::disk_space;
-use crate::driver::disk::files::NodeFiles;
+use crate::driver::disk::files::{NODE_FILE, NodeFiles};
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
@@ -43,7 +43,8 @@ fn is_member_directory(path: &Path) -> bool {
 pub(super) struct FollowerDisk {
     /// `None` if the follower keeps its data in memory.
     files: Option<NodeFiles>,
-    engine: EngineKind,
+    /// The engine that the settings request, or else the engine of the saved replica.
+    engine: Option<EngineKind>,
     options: EngineOptions,
     kept_free: Option<u64>,
     /// The stores that have a directory, by number.
@@ -74,7 +75,7 @@ impl FollowerDisk {
         }
         Ok(Self {
             files,
-            engine: settings.engine.unwrap_or(EngineKind::Fjall),
+            engine: settings.engine,
             options: EngineOptions {
                 cache_bytes: settings.cache_memory,
                 allow_empty_replacement: true,
@@ -87,8 +88,15 @@ impl FollowerDisk {
         })
     }
 
+    /// Returns the saved node ID. Only status reports use it, so a damaged file is replaced.
     pub fn node_id(&self) -> Result<Option<NodeId>, FatalError> {
-        self.files.as_ref().map(|files| files.load_or_create_node_id(None)).transpose()
+        let load = |files: &NodeFiles| {
+            files.load_or_create_node_id(None).or_else(|error| {
+                small_file::remove(&files.dir().file_path(NODE_FILE)).map_err(|_| error)?;
+                files.load_or_create_node_id(None)
+            })
+        };
+        self.files.as_ref().map(load).transpose()
     }
 
     /// Opens the saved replica, and deletes all other stores. A replica that is too damaged to open is deleted
@@ -105,6 +113,7 @@ impl FollowerDisk {
             }
         };
         let kept_dir = recovered.as_ref().map(|recovered| store_dir(files, recovered.meta.store_number));
+        self.engine = self.engine.or(kept_dir.as_deref().and_then(EngineKind::detect));
         let remove_others = || {
             for entry in fs::read_dir(files.dir().file_path(REPLICAS_DIR))? {
                 let path = entry?.path();
@@ -138,6 +147,13 @@ impl FollowerDisk {
         let dir = store_dir(files, meta.store_number);
         let kind =
             EngineKind::detect(&dir).ok_or_else(|| RecoveryError::damaged("its directory is missing"))?;
+        if let Some(requested) = self.engine.filter(|requested| *requested != kind) {
+            return Err(RecoveryError::Fatal(FatalError::InvalidSettings(format!(
+                "the data directory was created with {}, not {}: remove --engine, or choose an empty --data-dir",
+                kind.name(),
+                requested.name()
+            ))));
+        }
         let opened = kind.open(&dir, &self.options).map_err(|error| match error.is_damage() {
             true => RecoveryError::damaged(error),
             false => fatal(&error),
@@ -189,8 +205,11 @@ impl Disk for FollowerDisk {
         let Some(files) = &self.files else {
             return Ok((self.last_number, open(Arc::new(MemoryEngine::new()))?));
         };
-        let opened =
-            self.engine.open(&store_dir(files, self.last_number), &self.options).map_err(io::Error::other);
+        let opened = self
+            .engine
+            .unwrap_or(EngineKind::Fjall)
+            .open(&store_dir(files, self.last_number), &self.options)
+            .map_err(io::Error::other);
         let store = opened.and_then(|opened| open(opened.engine));
         // The directory of a failed attempt is registered too, so that it is deleted.
         self.stores.push((self.last_number, store.as_ref().map_or_else(|_| Weak::new(), Arc::downgrade)));
