@@ -225,3 +225,18 @@ fn follower_leaves_a_seed_that_hangs_and_keeps_serving_reads() {
             .and_then(|status| if status.starts_with('2') { Ok(()) } else { Err(status) })
     });
 }
+
+#[test]
+fn relay_that_is_its_own_seed_forwards_writes_to_the_member() {
+    let mut cluster = Cluster::start(1, MEMBER_FLAGS);
+    let relay = cluster.add_relay("r1", &[0], &["--memory"]);
+    let (member_url, node) = (cluster.nodes[0].url(), &mut cluster.nodes[relay]);
+    let seeds = format!("{0},{member_url},{0}", node.url());
+    *node.flags.iter_mut().find(|flag| **flag == member_url).unwrap() = seeds;
+    // Each start picks a random seed.
+    for _ in 0..4 {
+        node.start_and_wait();
+        node.api().put("k", "1");
+        node.stop();
+    }
+}

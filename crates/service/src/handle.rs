@@ -87,7 +87,12 @@ impl<S: Service> ServiceHandle<S> {
     /// admin, and could otherwise create a token that is valid on the other members.
     pub fn check_can_manage_access_tokens(&self, access: &Access) -> Result<(), AccessError> {
         access.check_admin()?;
-        if self.requires_access_token() { Ok(()) } else { Err(AccessError::AccessTokensDisabled) }
+        // A follower refers every such request to a member.
+        if self.requires_access_token() || self.service.forwarder().is_some() {
+            Ok(())
+        } else {
+            Err(AccessError::AccessTokensDisabled)
+        }
     }
 }
 

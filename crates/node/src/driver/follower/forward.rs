@@ -89,8 +89,8 @@ impl SeedForwarder {
                 result.as_ref().is_ok_and(|response| response.status < 500 && response.status != 421);
             self.choice().record_result(index, is_healthy);
             match result {
-                Ok(response) => match not_ready_detail(&response) {
-                    // A node that is not ready has stored nothing, so the request can go to the next seed.
+                Ok(response) => match refusal_detail(&response) {
+                    // The seed has stored nothing, so the request can go to the next seed.
                     Some(detail) => failures.push(format!("{seed}: {}", detail.trim_end_matches('.'))),
                     None => return Ok(response),
                 },
@@ -161,11 +161,12 @@ impl Forwarder for SeedForwarder {
     }
 }
 
-/// Returns the detail of the response if it is the problem `not-ready`.
-fn not_ready_detail(response: &ForwardedResponse) -> Option<String> {
-    let body = Some(&response.body).filter(|_| response.status == 503)?;
+/// Returns the detail of the response if the seed is not ready, or has forwarded the request in a loop.
+fn refusal_detail(response: &ForwardedResponse) -> Option<String> {
+    let body = Some(&response.body).filter(|_| matches!(response.status, 503 | 508))?;
     let problem: Problem = serde_json::from_slice(body).ok()?;
-    (problem.kind.trim_start_matches(PROBLEM_TYPE_PREFIX) == "not-ready").then_some(problem.detail)
+    matches!(problem.kind.trim_start_matches(PROBLEM_TYPE_PREFIX), "not-ready" | "too-many-hops")
+        .then_some(problem.detail)
 }
 
 enum SendError {
