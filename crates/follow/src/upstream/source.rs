@@ -31,6 +31,13 @@ pub struct Source {
 }
 
 impl Source {
+    /// Accounts for a suspension of the machine that ended `awake_for` ago. A staleness that spans it omits its
+    /// length, and is therefore no upper bound.
+    #[must_use]
+    pub fn resumed(self, awake_for: Duration) -> Self {
+        Self { staleness: self.staleness.filter(|staleness| *staleness <= awake_for), ..self }
+    }
+
     /// Returns the state of a member, or `None` if the member cannot serve followers now. `now` is the member's
     /// monotonic time.
     pub fn of_member(

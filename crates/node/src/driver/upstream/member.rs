@@ -127,13 +127,8 @@ impl Feeder {
         let replica = self.incarnation.as_ref().map(|incarnation| &*incarnation.member.replica);
         let source = self.incarnation.as_ref().and_then(|Incarnation { member, status, .. }| {
             let (replica, member_now) = (&member.replica, member.monotonic_clock.now().mono);
-            Source::of_member(&replica.store, &replica.digest_key, status, member_now, Rules::default()).map(
-                |source| Source {
-                    // A staleness that spans a suspension omits its length, and is therefore no upper bound.
-                    staleness: source.staleness.filter(|staleness| *staleness <= awake_for),
-                    ..source
-                },
-            )
+            Source::of_member(&replica.store, &replica.digest_key, status, member_now, Rules::default())
+                .map(|source| source.resumed(awake_for))
         });
         let authorizer = TokenAuthorizer { replica, requires_token: self.requires_token };
         let env = UpstreamEnv { now, source: source.as_ref(), authorizer: &authorizer };
