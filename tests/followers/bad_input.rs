@@ -65,8 +65,8 @@ fn data_directory_of_the_other_role_is_refused_and_unchanged() {
 fn follower_refuses_another_engine_than_its_directory_has() {
     let mut cluster = start_pair(&[]);
     cluster.nodes[1].stop();
-    let output = run(cluster.nodes[1].command().arg("--engine=sled"), WAIT_TIMEOUT);
-    assert_fails(output, 2, "was created with fjall");
+    let output = run(cluster.nodes[1].command().arg("--engine=sled"), WAIT_TIMEOUT).expect_code(2);
+    assert!(output.stderr.contains("was created with fjall"), "{}", output.stderr);
 }
 
 /// Waits until the follower gives `reason` in its log, in `status` and in `/readyz`, and checks that it serves.
