@@ -39,7 +39,10 @@ use crate::summary::FleetSummary;
 
 /// The minimum time between two feed rounds with changes. An isolated write is sent immediately, and the
 /// writes of a busy node are batched.
-const FEED_INTERVAL: Duration = Duration::from_millis(20);
+const FEED_INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// Each round costs a system call for each child, so the pause grows with the number of changes in a round.
+const FEED_INTERVAL_PER_CHANGE: Duration = Duration::from_millis(3);
+const FEED_INTERVAL_MAX: Duration = Duration::from_millis(150);
 const SESSIONS_MAX: usize = 4;
 /// Initial syncs leave one session free, so that they do not hold up a child that has only reconnected.
 const INITIAL_SYNCS_MAX: usize = SESSIONS_MAX - 1;
@@ -111,6 +114,8 @@ pub struct Upstream {
     announced: Option<(Lineage, Path)>,
     /// The end of the replication log when feed rounds last started.
     fed_up_to: Seq,
+    /// The time at which feed rounds with changes last started, and the earliest time for the next ones.
+    fed_at: Duration,
     next_feed_at: Duration,
     /// Repair throttling pauses all sessions until this time.
     sessions_paused_until: Duration,
@@ -129,6 +134,7 @@ impl Upstream {
             children: BTreeMap::new(),
             announced: None,
             fed_up_to: Seq(0),
+            fed_at: Duration::ZERO,
             next_feed_at: Duration::ZERO,
             sessions_paused_until: Duration::ZERO,
             deadline: None,
@@ -398,8 +404,11 @@ impl Upstream {
         let mut feed = FeedReader::new(source, self.rules);
         if now >= self.next_feed_at {
             self.children.values_mut().for_each(|child| child.start_feed_round(source, feed.end, now));
-            if std::mem::replace(&mut self.fed_up_to, feed.end) != feed.end {
-                self.next_feed_at = now + FEED_INTERVAL;
+            let changes = feed.end.0.abs_diff(std::mem::replace(&mut self.fed_up_to, feed.end).0);
+            if changes > 0 {
+                let interval = FEED_INTERVAL_PER_CHANGE * u32::try_from(changes).unwrap_or(u32::MAX);
+                (self.fed_at, self.next_feed_at) =
+                    (now, now + interval.clamp(FEED_INTERVAL_MIN, FEED_INTERVAL_MAX));
             }
         }
         self.for_each_child(|child| child.continue_feed_round(&mut feed, now));
@@ -407,7 +416,7 @@ impl Upstream {
 
     fn send_queued_frames(&mut self, source: &Source, now: Duration) {
         // During the pause between two feed rounds, a keepalive would postpone the round that is due.
-        let may_send_keepalives = now >= self.next_feed_at || self.next_feed_at == now + FEED_INTERVAL;
+        let may_send_keepalives = now >= self.next_feed_at || now == self.fed_at;
         for (id, child) in &mut self.children {
             if may_send_keepalives {
                 child.send_keepalive_if_due(source, now);
