@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{KeyRange, PROBLEM_TYPE_PREFIX, RangeDeleted, ResultView};
+use api::{KeyRange, RangeDeleted, ResultView};
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
@@ -200,8 +200,7 @@ fn problem_kind(response: &ForwardedResponse) -> Option<ProblemKind> {
         return None;
     }
     let problem: api::Problem = serde_json::from_slice(&response.body).ok()?;
-    let slug = problem.kind.strip_prefix(PROBLEM_TYPE_PREFIX)?;
-    ProblemKind::ALL.iter().copied().find(|kind| kind.slug() == slug)
+    ProblemKind::ALL.iter().copied().find(|kind| kind.slug() == problem.slug())
 }
 
 /// Drops the hop-by-hop headers, which include those that `Connection` lists.

@@ -37,8 +37,7 @@ impl RemoteClient {
         let follower = self.client.followers().await?.follower.unwrap_or_default();
         let mut reason = "it knows no member".to_owned();
         for address in member_candidates(&follower).take(CANDIDATES_MAX) {
-            // A redacted address is not a URL.
-            if address.starts_with('(') {
+            if address == service::REDACTED_URL {
                 reason = "it shows their addresses only to a token that was created with --admin".to_owned();
                 break;
             }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use api::{PROBLEM_TYPE_PREFIX, Problem};
+use api::Problem;
 use bytes::Bytes;
 use client::http::{Http, Response};
 use follow::{Address, DialError};
@@ -126,8 +126,7 @@ async fn to_dial_error(mut response: Response) -> DialError {
         },
     );
     let detail = detail.trim_end_matches('.').to_owned();
-    let is_disabled = problem
-        .is_some_and(|problem| problem.kind.trim_start_matches(PROBLEM_TYPE_PREFIX) == "followers-disabled");
+    let is_disabled = problem.is_some_and(|problem| problem.slug() == "followers-disabled");
     match status {
         _ if is_disabled => DialError::Disabled,
         // The rest of a 401 is advice for clients, which does not apply to a follower.

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use api::{PROBLEM_TYPE_PREFIX, Problem, Show};
+use api::{Problem, Show};
 use bytes::Bytes;
 use client::http::{Http, HttpError};
 use futures_util::FutureExt;
@@ -165,8 +165,7 @@ impl Forwarder for SeedForwarder {
 fn refusal_detail(response: &ForwardedResponse) -> Option<String> {
     let body = Some(&response.body).filter(|_| matches!(response.status, 503 | 508))?;
     let problem: Problem = serde_json::from_slice(body).ok()?;
-    matches!(problem.kind.trim_start_matches(PROBLEM_TYPE_PREFIX), "not-ready" | "too-many-hops")
-        .then_some(problem.detail)
+    matches!(problem.slug(), "not-ready" | "too-many-hops").then_some(problem.detail)
 }
 
 enum SendError {
