@@ -3,36 +3,7 @@
 
 use std::fmt;
 
-macro_rules! rules {
-    ($($(#[$doc:meta])* $name:ident($id:ident) = $description:literal,)*) => {
-        /// A safety rule. Each variant's documentation describes the failure that the rule prevents.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Rule {
-            $($(#[$doc])* $name,)*
-        }
-
-        impl Rule {
-            /// All rules, in the order of their IDs.
-            pub const ALL: &[Self] = &[$(Self::$name,)*];
-
-            /// Returns the rule's ID, such as `F1`.
-            pub fn id(self) -> &'static str {
-                match self {
-                    $(Self::$name => stringify!($id),)*
-                }
-            }
-
-            /// Returns a one-line statement of the rule.
-            pub fn description(self) -> &'static str {
-                match self {
-                    $(Self::$name => $description,)*
-                }
-            }
-        }
-    };
-}
-
-rules! {
+gossip::define_rules! {
     /// A stale relay would otherwise resurrect a value whose tombstone the follower has removed.
     RejectOlderRounds(F1) = "a follower accepts no round with a lower watermark or horizon than its own",
     /// Children would otherwise take the keys that the node lacks for deletes.

@@ -33,7 +33,9 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-macro_rules! rules {
+/// Defines the enum `Rule` from a list of names, hazard IDs and descriptions.
+#[macro_export]
+macro_rules! define_rules {
     ($($(#[$doc:meta])* $name:ident($id:ident) = $description:literal,)*) => {
         /// A safety rule. Each variant's documentation describes the hazard that the rule prevents.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +64,7 @@ macro_rules! rules {
     };
 }
 
-rules! {
+define_rules! {
     /// If a delete created no dot, its tombstone would have the timestamp of the deleted value, which may
     /// already be below the watermark. The tombstone would be collected before a partitioned member sees it,
     /// and that member would resurrect the value.
