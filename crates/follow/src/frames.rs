@@ -395,6 +395,6 @@ impl Control {
 }
 
 /// Converts a duration to whole milliseconds, rounding down.
-pub(crate) fn to_millis(duration: Duration) -> u64 {
+pub fn to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

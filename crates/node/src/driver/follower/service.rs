@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::{
     Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, TreeRange,
 };
+use follow::frames::to_millis;
 use gossip::policy::reads::ReadPlan;
 use model::{ClusterId, HowMany, Key};
 use service::{
@@ -27,7 +28,6 @@ use crate::driver::replica::Replica;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::service::{access_tokens, batch, export_import, listing, tree, watches};
 use crate::driver::upstream::admission::Admission;
-use crate::driver::upstream::views::to_millis;
 
 pub(super) struct FollowerNodeService {
     pub state: Arc<FollowerState>,

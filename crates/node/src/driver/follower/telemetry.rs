@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{Drills, FollowerView, FollowersView, Repairs, UpstreamFailure, WarningType};
+use follow::frames::to_millis;
 use follow::{Failure, FollowerStatus};
 use model::hex::hex;
 use model::{Hlc, SpanRef, TraceParent};
@@ -16,7 +17,7 @@ use super::service::FollowerNodeService;
 use super::state::FollowerState;
 use crate::driver::runtime::clock::{time_since_boot, wall_ms};
 use crate::driver::upstream::admission::Admission;
-use crate::driver::upstream::views::{self, to_millis};
+use crate::driver::upstream::views;
 
 /// A follower warns once its replica has differed from its upstream's for this long.
 const INEXACT_WARNING_DELAY: Duration = Duration::from_secs(600);

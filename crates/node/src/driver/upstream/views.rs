@@ -1,15 +1,10 @@
 //! Converts the protocol's counts of followers to their JSON views.
 
-use std::time::Duration;
-
 use api::{FleetView, SlotsView, StalenessBucket, StalestFollower};
+use follow::frames::to_millis;
 use follow::{FleetSummary, Refusal, STALENESS_BOUNDS, Stalest, UpstreamStatus};
 
 use super::admission::Admission;
-
-pub fn to_millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
 
 pub fn fleet_view(summary: &FleetSummary) -> FleetView {
     let bounds = STALENESS_BOUNDS.into_iter().map(|bound| Some(to_millis(bound))).chain([None]);
