@@ -10,6 +10,8 @@ use sim::scenarios;
 const REGRESSION_SEEDS: &[u64] = &[
     // The members were restored from backups during a follower's initial sync, which then never completed.
     4_858, 5_282,
+    // The members lost a value, and then the record of an evicted node, which was the last copy, was corrupted.
+    101_430,
 ];
 
 fn plan(seed: u64) -> Plan {

@@ -25,7 +25,7 @@ use storage::{Engine, GcBounds, Space};
 use crate::client::OpRequest;
 use crate::disk::{list_storage_keys, parse_storage_key, storage_key};
 use crate::host::{Host, HostId};
-use crate::ledger::LedgerWrite;
+use crate::ledger::{Ledger, LedgerWrite};
 use crate::world::World;
 
 // The `acknowledged` check: every acknowledged write, or a write that replaced it, is on some disk, unless
@@ -74,6 +74,19 @@ fn any_disk_covers(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot
 fn any_disk_has_value(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot) -> bool {
     let entries = disks.get(&(cluster, key.clone()));
     entries.is_some_and(|entries_for_key| entries_for_key.iter().any(|entry| entry.sibling(dot).is_some()))
+}
+
+impl Ledger {
+    /// Returns whether a removed node may have the last copy of a value: a fault destroyed another copy, and no
+    /// write that replaced the value has survived. The members' watermark then advances past the write, so their
+    /// contexts cover its dot.
+    fn may_survive_only_outside_cluster(&self, dot: Dot) -> bool {
+        self.writes.get(&dot).is_some_and(|write| {
+            write.lost_a_copy
+                && write.value_hash.is_some()
+                && !self.is_replaced(write, &|_, successor| !successor.is_loss_expected)
+        })
+    }
 }
 
 impl World {
@@ -178,9 +191,9 @@ impl World {
         let Some((cluster, node)) = sim_host.stored_meta().map(|meta| (meta.cluster, meta.node)) else {
             return;
         };
-        // If this node has been removed from the cluster and coordinated the write, another disk counts as a
-        // copy only if it has the value itself. Covering the dot is not enough: a context implicitly covers
-        // every dot up to some timestamp, including writes whose value only the removed node has.
+        // A removed node may have the only value of a write that it coordinated, or that the members have
+        // lost. Another disk then counts as a copy only if it has the value itself. Covering the dot is not
+        // enough, because a context implicitly covers every dot up to some timestamp.
         let is_removed = self.ledger.removed_nodes.contains(&node);
         let mut context = Context::default();
         let entries =
@@ -192,12 +205,15 @@ impl World {
         }
         let dots: Vec<Dot> = self.ledger.writes_for_key(cluster, key).map(|(dot, _)| dot).collect();
         for dot in dots {
+            let has_value = entries.get(key).is_some_and(|entry| entry.sibling(dot).is_some());
+            let may_be_last_copy = has_value && self.ledger.may_survive_only_outside_cluster(dot);
             // The record also contained the writes that this host accepted but had not flushed.
             let was_in_record =
                 |write: &LedgerWrite| context.covers(dot) || (write.host == host && !write.acknowledged);
             if let Some(write) = self.ledger.writes.get_mut(&dot).filter(|write| was_in_record(write)) {
+                let needs_value = is_removed && (write.node == node || may_be_last_copy);
                 write.lost_a_copy = true;
-                let is_on_other_disk = match is_removed && write.node == node {
+                let is_on_other_disk = match needs_value {
                     true => any_disk_has_value(&other_disks, cluster, key, dot),
                     false => any_disk_covers(&other_disks, cluster, key, dot),
                 };
@@ -300,14 +316,11 @@ impl World {
                 .get(&dot)
                 .and_then(entries_on_other_disks)
                 .is_some_and(any_has_applied_write);
+            let may_be_last_copy = self.ledger.may_survive_only_outside_cluster(dot);
             let Some(write) = self.ledger.writes.get_mut(&dot) else { continue };
-            // A removed node may have the last copy of a value that the members lost in an earlier fault. The
-            // members have since advanced their watermark past the write, so their contexts cover its dot.
-            // `survives` is then true, although no member has the value.
+            // If only this removed node has the value, `survives` can be true although no member has it.
             let was_last_copy = is_removed
-                && write.lost_a_copy
-                && write.value_hash.is_some()
-                && write.replaced_by.is_empty()
+                && may_be_last_copy
                 && !any_disk_has_value(&other_disks, write.cluster, &write.key, dot);
             write.lost_a_copy = true;
             write.is_loss_expected |= !survives || was_last_copy;
