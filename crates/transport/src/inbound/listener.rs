@@ -46,6 +46,9 @@ pub(crate) async fn run(listener: TcpListener, shared: Arc<Shared>) {
             }
             None => refuse_over_limit(&shared, stream, remote),
         }
+        // Let the handshakes run. Otherwise a backlog of connections from one address would exceed that address's
+        // limit before any of them was served.
+        tokio::task::yield_now().await;
     }
 }
 
