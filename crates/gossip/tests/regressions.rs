@@ -128,3 +128,27 @@ fn session_progress_causes_no_busy_loop_in_large_cluster() {
     let copies = (1..=66).filter(|n| cluster.get(id(*n), &key("k")).is_some()).count();
     assert!(copies > 1, "no session has repaired the key");
 }
+
+/// Quorums are computed from the status, so its rate limit must not delay a membership change.
+#[test]
+fn status_of_large_cluster_reports_a_membership_change_immediately() {
+    let mut cluster = TestCluster::new(66, 1, sessions_only());
+    cluster.run_for(Duration::from_secs(1));
+    for number in [100, 101] {
+        let mut membership = cluster.nodes[&id(1)].core.meta().membership.clone();
+        let request = gossip::bootstrap::JoinRequest {
+            node: id(number),
+            name: format!("n{number}"),
+            gossip: format!("n{number}:7711"),
+            http: format!("n{number}:7710"),
+            wire_versions: cluster.config.wire_versions,
+            can_found: false,
+            cluster: None,
+        };
+        let added_at = cluster.nodes[&id(1)].core.meta().stability.reconfigured_at.next().unwrap();
+        gossip::bootstrap::admit(&mut membership, id(2), added_at, &request).unwrap();
+        let member_count = membership.len();
+        cluster.handle_event(id(1), Event::SeedMembership { membership: Box::new(membership) });
+        assert_eq!(cluster.nodes[&id(1)].status.as_ref().unwrap().members.len(), member_count);
+    }
+}

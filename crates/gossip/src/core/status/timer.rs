@@ -6,15 +6,25 @@ use std::time::Duration;
 use super::ServingState;
 use crate::core::local::LocalNode;
 use crate::core::peers::Peers;
+use crate::membership::MembershipVersion;
 
 /// The interval between status updates while a repair session makes progress.
 const PROGRESS_STATUS_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum interval between status updates in a large cluster. A change of the serving state (whether the
-/// node serves clients) is reported immediately.
+/// The minimum interval between status updates in a large cluster. A change of `RequestState` is reported
+/// immediately.
 const LARGE_CLUSTER_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this number of members, `LARGE_CLUSTER_STATUS_INTERVAL` grows in proportion to the cluster size.
 /// Status updates then take a constant share of a node's time.
 const STATUS_INTERVAL_BASE_MEMBERS: u32 = 256;
+
+/// The parts of the status on which the correctness of client requests depends. A quorum that is computed from an
+/// outdated membership, or that counts a node with missing data, could miss an acknowledged write.
+#[derive(Debug, PartialEq)]
+struct RequestState {
+    serving: ServingState,
+    has_complete_data: bool,
+    membership_version: MembershipVersion,
+}
 
 /// Decides when the status is rebuilt.
 #[derive(Debug)]
@@ -22,13 +32,12 @@ pub(in crate::core) struct StatusTimer {
     /// Whether a session has made progress since the last status update.
     has_session_progress: bool,
     last_status_at: Duration,
-    /// The serving state in the last status update.
-    last_serving_state: Option<ServingState>,
+    last_request_state: Option<RequestState>,
 }
 
 impl StatusTimer {
     pub(in crate::core) fn new(now: Duration) -> Self {
-        Self { has_session_progress: false, last_status_at: now, last_serving_state: None }
+        Self { has_session_progress: false, last_status_at: now, last_request_state: None }
     }
 
     pub(in crate::core) fn record_session_progress(&mut self) {
@@ -37,16 +46,20 @@ impl StatusTimer {
 
     /// Returns whether a status update is due, and if so restarts the timer.
     pub(in crate::core) fn poll(&mut self, now: Duration, node: &mut LocalNode, peers: &Peers) -> bool {
-        let serving = node.serving_state();
+        let request_state = RequestState {
+            serving: node.serving_state(),
+            has_complete_data: node.has_complete_data(),
+            membership_version: node.membership_version,
+        };
         let bypasses_rate_limit =
-            self.last_serving_state.as_ref() != Some(&serving) || !peers.is_large_cluster();
+            self.last_request_state.as_ref() != Some(&request_state) || !peers.is_large_cluster();
         let is_due = if node.status_dirty {
             bypasses_rate_limit || now >= self.last_status_at + large_cluster_status_interval(peers)
         } else {
             self.progress_deadline(peers).is_some_and(|deadline| now >= deadline)
         };
         if is_due {
-            self.last_serving_state = Some(serving);
+            self.last_request_state = Some(request_state);
             node.status_dirty = false;
             (self.has_session_progress, self.last_status_at) = (false, now);
         }
