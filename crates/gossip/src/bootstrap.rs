@@ -11,6 +11,9 @@
 //!
 //! Both `on` and `together` set `can_found`. Only `together` sets `require_all_seeds`.
 //!
+//! A node that may found a cluster contacts all seeds in each round. Any other node needs only one member, so
+//! it takes a long list of seeds in turns (`SeedRotation`).
+//!
 //! A node that has data is already a member and skips bootstrapping.
 //!
 //! `on` and `together` differ if the founder loses its disk and restarts while the other members are down.
@@ -41,6 +44,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::clock::Now;
 use crate::membership::Membership;
+use crate::policy::seeds::SeedRotation;
 
 pub use self::admission::{JoinDecision, admit, decide_join, should_dissolve};
 pub use self::messages::{
@@ -51,6 +55,8 @@ pub use self::messages::{
 pub const ROUND_BACKOFF_MIN: Duration = Duration::from_millis(200);
 /// The maximum delay between two rounds, before a jitter of up to 25% is applied.
 pub const ROUND_BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The maximum delay if a round covers only part of the seeds, and one of them has responded.
+const ROTATION_BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// The minimum time that a node waits for unreachable seeds before founding a cluster.
 pub const FOUNDING_GRACE: Duration = Duration::from_secs(3);
 /// The minimum number of complete rounds before founding a cluster.
@@ -148,7 +154,8 @@ enum SeedState {
 pub struct BootstrapReport {
     /// The number of completed rounds.
     pub rounds: u64,
-    /// Each seed's address and the outcome of the last attempt.
+    /// Each seed's address and the outcome of the last attempt. After the first round, seeds that are still waiting
+    /// for their turn are omitted.
     pub seeds: Vec<(String, String)>,
     /// The rival founder to which this node is deferring, if any.
     pub preferred_founder: Option<NodeId>,
@@ -161,6 +168,9 @@ pub struct Bootstrap {
     rng: StdRng,
     started_at: Duration,
     seeds: Vec<(String, SeedState)>,
+    rotation: SeedRotation,
+    /// Whether a seed after the first has responded in the current round.
+    has_response: bool,
     /// The attempts of this round that have no result yet, each mapped to an index into `seeds`.
     in_flight: BTreeMap<u64, usize>,
     last_attempt_id: u64,
@@ -179,6 +189,8 @@ impl Bootstrap {
     pub fn new(now: Now, settings: BootstrapSettings, rng_seed: u64) -> Self {
         let seeds = settings.seeds.iter().map(|seed| (seed.clone(), SeedState::NotContacted)).collect();
         Self {
+            rotation: SeedRotation::new(settings.request.node),
+            has_response: false,
             settings,
             rng: StdRng::seed_from_u64(rng_seed),
             started_at: now.mono,
@@ -224,15 +236,16 @@ impl Bootstrap {
         }
         self.round_in_progress = true;
         self.deadline = now.mono.saturating_add(ROUND_TIMEOUT);
-        let first_attempt = self.last_attempt_id + 1;
-        self.last_attempt_id += self.seeds.len() as u64;
-        let dials: Vec<_> = (first_attempt..).zip(self.seeds.iter().enumerate()).collect();
-        self.in_flight = dials.iter().map(|(attempt, (index, _))| (*attempt, *index)).collect();
-        let dial = |(attempt, (_, (seed, _))): (u64, (usize, &(String, _)))| BootstrapStep::Dial {
-            attempt,
-            seed: seed.clone(),
+        let indexes = match self.settings.request.can_found {
+            true => (0..self.seeds.len()).collect(),
+            false => self.rotation.next_round(self.seeds.len()),
         };
-        dials.into_iter().map(dial).collect()
+        self.in_flight = (self.last_attempt_id + 1..).zip(indexes).collect();
+        self.last_attempt_id += self.in_flight.len() as u64;
+        let dial = |(attempt, index): (&u64, &usize)| {
+            Some(BootstrapStep::Dial { attempt: *attempt, seed: self.seeds.get(*index)?.0.clone() })
+        };
+        self.in_flight.iter().filter_map(dial).collect()
     }
 
     /// Handles the result of an attempt. A response that admits this node is accepted even if its round has
@@ -266,6 +279,8 @@ impl Bootstrap {
             }
         };
         let Some(index) = self.in_flight.remove(&attempt) else { return Vec::new() };
+        // The first seed is in every round, so its response says nothing about the others.
+        self.has_response |= index > 0 && !matches!(state, SeedState::Unreachable(_) | SeedState::LocalNode);
         if let Some((_, seed_state)) = self.seeds.get_mut(index) {
             *seed_state = state;
         }
@@ -285,9 +300,17 @@ impl Bootstrap {
 
     /// Explains why the node is not ready, for use in 503 responses.
     pub fn report(&self, now: Now) -> BootstrapReport {
+        let is_reported = |(_, state): &&(String, SeedState)| {
+            self.completed_rounds == 0 || *state != SeedState::NotContacted
+        };
         BootstrapReport {
             rounds: self.completed_rounds,
-            seeds: self.seeds.iter().map(|(seed, state)| (seed.clone(), state.to_string())).collect(),
+            seeds: self
+                .seeds
+                .iter()
+                .filter(is_reported)
+                .map(|(seed, state)| (seed.clone(), state.to_string()))
+                .collect(),
             preferred_founder: self.settings.request.can_found.then(|| self.preferred_founder(now)).flatten(),
         }
     }
@@ -343,11 +366,18 @@ impl Bootstrap {
 
     fn schedule_next_round(&mut self, now: Now) {
         self.round_in_progress = false;
+        let has_response = std::mem::take(&mut self.has_response);
+        self.rotation.finish_round(has_response);
         let doublings = u32::try_from(self.completed_rounds.saturating_sub(1).min(16)).unwrap_or(16);
         // If another node is also bootstrapping, a cluster will probably be founded soon, so this node
         // retries quickly.
         let is_peer_bootstrapping = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
-        let delay_max = if is_peer_bootstrapping { ROUND_BACKOFF_MIN } else { ROUND_BACKOFF_MAX };
+        let is_rotating = !self.settings.request.can_found && self.rotation.omits_seeds(self.seeds.len());
+        let delay_max = match (is_peer_bootstrapping, is_rotating && has_response) {
+            (true, _) => ROUND_BACKOFF_MIN,
+            (false, true) => ROTATION_BACKOFF_MAX,
+            (false, false) => ROUND_BACKOFF_MAX,
+        };
         let delay = ROUND_BACKOFF_MIN.saturating_mul(1 << doublings).min(delay_max);
         let jitter_percent = self.rng.random_range(75..=125_u32);
         self.deadline = now.mono.saturating_add(delay * jitter_percent / 100);

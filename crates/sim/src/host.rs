@@ -13,6 +13,7 @@ use gossip::clock::Now;
 use gossip::core::{Core, ReplyId, Status};
 use gossip::meta::Meta;
 use gossip::policy::outgoing::{Backoff, SendQueue};
+use gossip::policy::seeds::SeedRotation;
 use gossip::policy::written_keys::WrittenKeys;
 use model::{ClusterId, Context, ContextTokenKey, DigestKey, Dot, Entry, Key, NodeId, WriterId};
 use rand::rngs::StdRng;
@@ -139,7 +140,9 @@ pub(crate) struct Member {
     /// Whether this is the first incarnation after a process restart that found member metadata on disk. Only
     /// in that incarnation does the node exit if its seeds belong to another cluster.
     pub(crate) is_process_restart: bool,
-    /// The seeds' responses in the current polling round.
+    pub(crate) seed_rotation: SeedRotation,
+    /// The number of seeds in the current polling round, and their responses so far.
+    pub(crate) polled_seed_count: usize,
     pub(crate) seed_results: Vec<(String, SeedResult)>,
     pub(crate) observed_store: ObservedState,
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 use gossip::core::{Core, CoreConfig, Env, Event};
 use gossip::meta::Meta;
 use gossip::policy::identity::{self, PreviousWriters};
+use gossip::policy::seeds::SeedRotation;
 use gossip::policy::startup::{first_timestamp, open_store, persist_data_loss};
 use gossip::policy::written_keys::WrittenKeys;
 use model::{ContextTokenKey, NodeId, WriterId};
@@ -119,6 +120,8 @@ impl World {
             pending_join_requests: Default::default(),
             last_reply_id: 0,
             is_process_restart,
+            seed_rotation: SeedRotation::new(node),
+            polled_seed_count: 0,
             seed_results: Vec::new(),
             observed_store: ObservedState::default(),
         };

@@ -268,10 +268,14 @@ impl World {
         let request = self.build_join_request(id, Some(cluster)).filter(|_| should_poll && !seeds.is_empty());
         let Some(request) = request else { return self.schedule_seed_poll(id) };
         let request = Bytes::from(request.encode());
-        for seed in seeds {
+        let Some(member) = self.hosts.get_mut(&id).and_then(|host| host.member_mut()) else { return };
+        let Some(status) = &member.status else { return };
+        let indexes = member.seed_rotation.next_poll(seeds.len(), status, started_with_data);
+        member.polled_seed_count = indexes.len();
+        for seed in indexes.into_iter().filter_map(|index| seeds.get(index)) {
             self.send_seed_request(
                 id,
-                &seed,
+                seed,
                 request.clone(),
                 SeedRequestPurpose::SeedPoll { seed: seed.clone(), started_with_data },
             );
@@ -283,17 +287,17 @@ impl World {
         self.event_queue.push(at, SimEvent::SeedPoll { host: id, epoch, is_first_poll: false });
     }
 
-    /// Records one seed's response or failure. Once every seed has a result, decides what the member does
-    /// next.
+    /// Records one seed's response or failure. Once every polled seed has a result, decides what the member
+    /// does next.
     fn handle_seed_result(&mut self, id: HostId, seed: String, result: SeedResult, started_with_data: bool) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let seed_count = host.settings.seeds.len();
         let Some(member) = host.member_mut() else { return };
         member.seed_results.push((seed, result));
-        if member.seed_results.len() < seed_count {
+        if member.seed_results.len() < member.polled_seed_count {
             return;
         }
         let round = SeedRound::new(member.node, member.cluster, std::mem::take(&mut member.seed_results));
+        member.seed_rotation.finish_round(round.has_member_response());
         let Some(status) = &member.status else { return };
         let local_summary = ClusterSummary::from_store(member.cluster, status.members.len(), &member.store);
         match round.decide(local_summary, &status.members, started_with_data) {

@@ -359,3 +359,45 @@ fn join_messages_round_trip_and_reject_corruption() {
     assert!(JoinResponse::decode(&[&bytes[..], &[0]].concat()).is_err());
     assert!(JoinRequest::decode(&vec![1; 1 << 20]).is_err());
 }
+
+/// Returns the state machine of a node with the 60 seeds "0" to "59".
+fn with_many_seeds(node: u64, can_found: bool) -> Bootstrap {
+    let seeds = (0..60).map(|number| number.to_string()).collect();
+    Bootstrap::new(at(0), BootstrapSettings { seeds, ..settings(node, &[], can_found) }, 1)
+}
+
+fn not_ready_result() -> SeedResult {
+    SeedResult::Response(JoinResponse::Rejected(JoinRejection::NotReady))
+}
+
+#[test]
+fn takes_a_long_list_of_seeds_in_turns_and_always_includes_the_first() {
+    let (mut bootstrap, dialed) = (with_many_seeds(17, false), std::cell::RefCell::new(Vec::new()));
+    run(&mut bootstrap, 15_000, |seed| {
+        dialed.borrow_mut().push(seed.to_owned());
+        not_ready_result()
+    });
+    let dialed = dialed.into_inner();
+    assert_eq!(dialed.len() as u64, 3 * bootstrap.report(at(15_000)).rounds);
+    assert!(dialed.chunks(3).all(|round| round[0] == "0"), "{dialed:?}");
+    assert_eq!(dialed.iter().collect::<std::collections::BTreeSet<_>>().len(), 60);
+}
+
+#[test]
+fn reaches_the_only_live_seed_of_a_long_list_within_seconds() {
+    for live_seed in 0..60 {
+        let mut bootstrap = with_many_seeds(17, false);
+        let live_seed = live_seed.to_string();
+        run(&mut bootstrap, 7_000, |seed| {
+            if seed == live_seed || seed == "0" { not_ready_result() } else { unreachable_result() }
+        });
+        let report = bootstrap.report(at(7_000));
+        assert!(report.seeds.iter().any(|(seed, _)| *seed == live_seed), "{report}");
+    }
+}
+
+/// Any of the seeds could be a member, and overlooking it would create a second cluster.
+#[test]
+fn possible_founder_contacts_every_seed_of_a_long_list() {
+    assert_eq!(with_many_seeds(17, true).poll(at(0)).len(), 60);
+}

@@ -110,7 +110,8 @@ define_settings! {
             summary: "Seeds: the gossip addresses of members to join; the node tries them until one responds",
             details: "Names are resolved again at each attempt. The node itself may be in the list. The \
                 default port is 7711. In the TOML file, write a list or one string with commas. A node \
-                without this setting and without data creates its own cluster.",
+                without this setting and without data creates its own cluster. With more than eight seeds, \
+                each attempt tries the first and a few others, so list the node with `found` first.",
             syntax: SEEDS,
             expected: "host names or IP addresses, each with a port, like 10.0.0.1:7711,10.0.0.2:7711",
             default: Vec::new(),

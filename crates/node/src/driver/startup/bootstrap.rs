@@ -17,7 +17,7 @@ use gossip::core::Event;
 use gossip::meta::Meta;
 use gossip::policy::identity;
 use gossip::policy::seeds::{
-    SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
+    SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRotation, SeedRound, should_poll_seeds,
 };
 use model::{ClusterId, DigestKey};
 use service::Warning;
@@ -163,9 +163,9 @@ impl Node {
         JoinRequest { cluster: Some(cluster), ..self.join_request.clone() }.encode().into()
     }
 
-    async fn query_seeds(&self, cluster: ClusterId) -> Vec<(String, SeedResult)> {
+    async fn query_seeds(&self, indexes: Vec<usize>, cluster: ClusterId) -> Vec<(String, SeedResult)> {
         let mut attempts = JoinSet::new();
-        for seed in &self.settings.join {
+        for seed in indexes.into_iter().filter_map(|index| self.settings.join.get(index)) {
             let (transport, seed, request) =
                 (self.transport.clone(), seed.clone(), self.encode_join_request(cluster));
             attempts.spawn(async move {
@@ -226,6 +226,7 @@ pub(crate) async fn wait_until_must_dissolve(
     is_restart: bool,
 ) -> Result<(), FatalError> {
     let mut just_restarted = is_restart;
+    let (mut rotation, seed_count) = (SeedRotation::new(node.join_request.node), node.settings.join.len());
     // The member count is unknown until the protocol thread publishes its first status.
     if member.status.clone().wait_for(|status| !status.members.is_empty()).await.is_err() {
         return std::future::pending().await;
@@ -233,15 +234,15 @@ pub(crate) async fn wait_until_must_dissolve(
     loop {
         // While a seed belongs to another cluster, keep polling, so that the warning clears once that seed is
         // corrected.
-        if just_restarted
-            || member.foreign_seeds.warning().is_some()
-            || should_poll_seeds(&member.status.borrow())
-        {
+        let needs_all_seeds = just_restarted || member.foreign_seeds.warning().is_some();
+        if needs_all_seeds || should_poll_seeds(&member.status.borrow()) {
+            let indexes = rotation.next_poll(seed_count, &member.status.borrow(), needs_all_seeds);
             let round = SeedRound::new(
                 node.join_request.node,
                 member.replica.cluster,
-                node.query_seeds(member.replica.cluster).await,
+                node.query_seeds(indexes, member.replica.cluster).await,
             );
+            rotation.finish_round(round.has_member_response());
             if handle_seed_round(node, member, round, just_restarted).await? {
                 return Ok(());
             }
