@@ -745,6 +745,12 @@ impl Liveness {
         self.connections.by_peer.contains_key(&node)
     }
 
+    /// Returns whether datagrams appear to be blocked: a member is connected, but no member's heartbeats arrive.
+    pub fn relies_on_connections(&self) -> bool {
+        self.down_count == self.members.len()
+            && self.members.keys().any(|node| self.connection_only_since(*node).is_some())
+    }
+
     /// Returns the time of the last state change if the member counts as alive only because it is connected,
     /// while its heartbeats are missing. Otherwise returns `None`.
     pub fn connection_only_since(&self, node: NodeId) -> Option<Duration> {

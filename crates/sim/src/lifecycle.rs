@@ -326,3 +326,60 @@ impl World {
         self.net.listen(id, &address);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use gossip::core::ServingState;
+    use gossip::liveness::LivenessState;
+
+    use super::*;
+    use crate::fault::Fault;
+    use crate::world::seed_name;
+    use crate::{HostSettings, SimConfig};
+
+    /// Starts `count` nodes that list each other as seeds. Returns the number of simulation steps until all of them
+    /// are ready and see each other alive, and panics if that takes 10 s.
+    fn steps_to_start_together(count: u16, fault: Option<Fault>) -> u64 {
+        let mut world = World::new(&SimConfig::default());
+        world.disable_trace_hash();
+        for number in 1..=count {
+            let seeds =
+                (1..=count).filter(|seed| *seed != number).map(|seed| seed_name(HostId(seed))).collect();
+            let settings = HostSettings {
+                name: format!("n{number}"),
+                seeds,
+                can_create_cluster_despite_seeds: number == 1,
+            };
+            world.add_host(HostId(number), settings);
+            world.event_queue.push(Duration::ZERO, SimEvent::Start { host: HostId(number) });
+        }
+        fault.iter().for_each(|fault| world.inject(fault));
+        let has_started = |host: &Host| {
+            host.member().and_then(|member| member.status.as_ref()).is_some_and(|status| {
+                let alive = status.members.iter().filter(|member| member.state == LivenessState::Alive);
+                status.serving == ServingState::Ready && alive.count() == usize::from(count)
+            })
+        };
+        while !world.hosts.values().all(has_started) {
+            assert!(world.now() < Duration::from_secs(10), "{count} members have not started");
+            world.run_for(Duration::from_millis(100)).unwrap();
+        }
+        world.stats().steps
+    }
+
+    /// Quadratic work would multiply the steps by four.
+    #[test]
+    fn starting_twice_as_many_members_is_not_quadratic() {
+        let (smaller, larger) = (steps_to_start_together(24, None), steps_to_start_together(48, None));
+        assert!(larger < 3 * smaller, "24 members take {smaller} steps, and 48 take {larger}");
+    }
+
+    /// Without datagrams, a member counts as alive only while it is connected, so sampling does not suffice.
+    #[test]
+    fn many_members_see_each_other_without_datagrams() {
+        let hosts = (1..=40).map(HostId).collect();
+        let fault =
+            Fault::DropDatagrams { hosts, outgoing: true, incoming: true, duration: Duration::from_secs(60) };
+        steps_to_start_together(40, Some(fault));
+    }
+}

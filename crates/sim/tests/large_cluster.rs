@@ -21,7 +21,7 @@ fn host(number: u16) -> (HostId, HostSettings, Duration) {
 
 /// Writes and deletes keys at many members while one member is temporarily down. After that member returns,
 /// the watermark must pass all of the deletes at every member.
-fn plan() -> Plan {
+fn plan(members: u16) -> Plan {
     let (mut ops, secs) = (Vec::new(), Duration::from_secs);
     for key in 0..12 {
         let op = |kind, host: u16| Op {
@@ -31,11 +31,11 @@ fn plan() -> Plan {
             context_token_index: None,
             options: None,
         };
-        ops.push((secs(20), op(OpKind::Put(1), 1 + key * 5)));
-        ops.push((secs(26), op(OpKind::Delete, 60 - key * 5)));
+        ops.push((secs(20), op(OpKind::Put(1), 1 + key * 5 % (members - 1))));
+        ops.push((secs(26), op(OpKind::Delete, 1 + (59 - key * 5) % (members - 1))));
     }
     let crash = Fault::Crash {
-        host: HostId(66),
+        host: HostId(members),
         surviving: SurvivingWrites::Nothing,
         power_loss: true,
         downtime: secs(12),
@@ -45,7 +45,7 @@ fn plan() -> Plan {
     (config.core.gc_enabled, config.core.purge_grace) = (true, secs(4));
     Plan {
         config,
-        hosts: (1..=MEMBERS).map(host).collect(),
+        hosts: (1..=members).map(host).collect(),
         ops,
         faults: vec![(secs(22), crash)],
         end: secs(45),
@@ -56,9 +56,16 @@ fn plan() -> Plan {
 #[test]
 #[ignore = "takes half a minute in a release build: cargo test --release -p mangrove-sim --test all large_cluster:: -- --ignored"]
 fn collects_tombstones_with_more_than_64_members() {
-    let outcome = run(&plan(), false);
+    let outcome = run(&plan(MEMBERS), false);
     assert_eq!(outcome.violation, None);
     assert_eq!(outcome.stats.acknowledged_writes, 24);
     assert!(outcome.stats.checks > 1_000, "{:?}", outcome.stats);
     println!("{:?}", outcome.stats);
+}
+
+/// With more than 16 peers, a node connects to only a sample of them.
+#[test]
+fn collects_tombstones_with_20_members() {
+    let outcome = run(&plan(20), false);
+    assert_eq!((outcome.violation, outcome.stats.acknowledged_writes), (None, 24));
 }

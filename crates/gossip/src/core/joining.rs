@@ -196,8 +196,8 @@ impl Joins {
     /// Returns whether `member` appears to have exited and the requester now has its address.
     ///
     /// A process that exits closes its connections, whereas a paused process keeps them open. A missing
-    /// connection therefore suggests an exit. This does not hold in a large cluster, where most pairs of
-    /// members have no connection.
+    /// connection therefore suggests an exit. This does not hold if nodes connect only to a sample of their
+    /// peers.
     fn has_taken_over_address(
         &self,
         request: &JoinRequest,
@@ -208,7 +208,7 @@ impl Joins {
     ) -> bool {
         let has_same_address = |contact: &ContactRecord| contact.gossip == request.gossip;
         let is_duplicate = self.is_duplicate(request.node, env.now.mono);
-        let can_detect_takeover = member != node.meta.node && !peers.is_large_cluster() && !is_duplicate;
+        let can_detect_takeover = member != node.meta.node && !peers.uses_sampling(node) && !is_duplicate;
         can_detect_takeover
             && !peers.liveness().is_connected(member)
             && node.meta.membership.contact(member).is_some_and(has_same_address)

@@ -118,6 +118,8 @@ impl LocalNode {
 
     pub(super) fn persist(&mut self) {
         self.mark_saved();
+        // Nothing depends on an earlier state if no action was queued after it, so one write suffices.
+        self.actions.pop_if(|action| matches!(action, Action::Persist(_)));
         self.emit(Action::Persist(Box::new(self.meta.clone())));
         self.status_dirty = true;
     }

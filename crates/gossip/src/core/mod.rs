@@ -137,8 +137,8 @@ pub struct CoreConfig {
     /// both current and removed members. The default is high, because older releases cannot collect these
     /// records. After a collection, a node with an older release may never agree on the membership again.
     pub membership_gc_threshold: usize,
-    /// A node with at most this many peers sends its whole membership to all of them after each change. With
-    /// more peers, it sends an addition or a new address only to a few. Every recipient repeats a broadcast,
+    /// A node with at most this many peers connects to all of them, and sends them its whole membership after
+    /// each change. With more peers, it contacts only a few. Every recipient repeats a broadcast,
     /// so the cost of starting N members together would otherwise grow with N⁴.
     pub membership_broadcast_peers_max: usize,
     /// How long a member may be down before this node evicts it. `None` leaves that to an operator.

@@ -114,6 +114,10 @@ impl Core {
             }
         }
         self.peers.apply_and_gossip(previous, &mut self.node, env);
+        if let Some(until) = self.peers.record_joins(previous, &self.node, env) {
+            self.repair.pause_sessions(until);
+            self.gc.pause_publications(until);
+        }
         if was_removed {
             if !self.leave_state.is_announcing_own_removal() {
                 tracing::error!(

@@ -196,6 +196,11 @@ impl RepairScheduler {
 
 // Choosing the next session.
 impl RepairScheduler {
+    /// Postpones all sessions that were not explicitly requested.
+    pub fn pause_sessions(&mut self, until: Duration) {
+        self.schedule.pause(until);
+    }
+
     /// Schedules a session with `peer`, unless automatic sessions are disabled.
     pub fn schedule_session(&mut self, peer: NodeId, at: Duration) {
         self.schedule.schedule_urgent(peer, at);

@@ -23,6 +23,8 @@ pub struct Schedule {
     config: SessionConfig,
     enabled: bool,
     next_periodic_at: Duration,
+    /// Only explicitly requested sessions start before this time.
+    paused_until: Duration,
     /// The factor by which the configured interval is lengthened while all peers are identical.
     idle_factor: u32,
     idle_factor_max: u32,
@@ -44,6 +46,7 @@ impl Schedule {
             config,
             enabled: config.enabled,
             next_periodic_at,
+            paused_until: Duration::ZERO,
             idle_factor: 1,
             idle_factor_max: IDLE_INTERVAL_FACTOR_MAX,
             identical_peers: BTreeMap::new(),
@@ -91,6 +94,11 @@ impl Schedule {
         self.enabled = self.config.enabled || forced;
     }
 
+    /// Postpones all sessions that were not explicitly requested.
+    pub fn pause(&mut self, until: Duration) {
+        self.paused_until = until;
+    }
+
     /// Schedules a session with `peer` at the given time, without waiting for the interval.
     pub fn schedule_urgent(&mut self, peer: NodeId, at: Duration) {
         if self.enabled {
@@ -120,7 +128,7 @@ impl Schedule {
         let requested = self.requested.values().min().copied();
         let scheduled =
             self.urgent.values().copied().chain([self.next_periodic_at]).min().filter(|_| self.enabled);
-        [scheduled, requested].into_iter().flatten().min()
+        [scheduled.map(|at| at.max(self.paused_until)), requested].into_iter().flatten().min()
     }
 
     /// Returns the member with which to start a session now, if a session is due. `available` is the subset
@@ -153,7 +161,7 @@ impl Schedule {
         }
         // Requests for unavailable peers remain pending and are retried.
         self.requested.values_mut().for_each(|at| *at = (*at).max(retry_at));
-        if !self.enabled {
+        if !self.enabled || now < self.paused_until {
             return None;
         }
         let due_peer = self
@@ -161,8 +169,8 @@ impl Schedule {
             .iter()
             .find(|(peer, at)| **at <= now && available.contains(peer))
             .map(|(peer, _)| *peer);
-        // Remove the chosen peer from `urgent`. Also remove each peer that is due, but busy or down. Such a
-        // peer is scheduled again when its current session ends or when it comes back up.
+        // Remove the chosen peer from `urgent`. Also remove each peer that is due, but busy or down. A later
+        // periodic session reaches such a peer, if no event schedules it again before then.
         self.urgent.retain(|peer, at| *at > now || (due_peer != Some(*peer) && available.contains(peer)));
         if due_peer.is_some() {
             return due_peer;

@@ -28,8 +28,8 @@ const LOG_KEYS_THRESHOLD: u64 = 16;
 const GC_BOUNDS_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The delay before a session is retried after repeated membership mismatches in a small cluster.
 const SMALL_CLUSTER_MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The delay before a session is retried after a membership mismatch in a large cluster.
-const LARGE_CLUSTER_MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay before a session is retried after a membership mismatch, if changes spread in batches.
+const SAMPLING_MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Core {
     pub(super) fn end_session(&mut self, id: SessionId, outcome: &SessionOutcome, env: Env<'_>) {
@@ -190,15 +190,15 @@ impl Core {
         self.node.send_membership(peer);
         // One exchange should make the memberships equal. If it does not, the delay prevents a busy loop.
         // `first_retry_delay` returns a short delay for the first retry, and `None` for later ones.
-        let delay = match (membership_changed, self.peers.is_large_cluster()) {
+        let delay = match (membership_changed, self.peers.uses_sampling(&self.node)) {
             (true, false) => Duration::ZERO,
             (false, false) => self
                 .repair
                 .first_retry_delay(peer, &mut self.node.rng)
                 .unwrap_or(SMALL_CLUSTER_MEMBERSHIP_RETRY_DELAY),
-            // In a large cluster, the membership changes continuously while many members start. An immediate
-            // retry would fail again.
-            (_, true) => LARGE_CLUSTER_MEMBERSHIP_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0)),
+            // The membership changes continuously while many members start. An immediate retry would fail
+            // again.
+            (_, true) => SAMPLING_MEMBERSHIP_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0)),
         };
         self.repair.retry(peer, env.now.mono + delay);
     }

@@ -32,7 +32,6 @@ use std::time::Duration;
 use merkle::RangeDigest;
 use model::{Hlc, NodeId};
 use rand::RngExt;
-use rand::seq::IndexedRandom;
 use storage::GcBounds;
 
 use self::evidence::SyncEvidence;
@@ -497,9 +496,7 @@ pub(super) fn handle_removals(previous_membership: &Membership, node: &mut Local
 /// Until a peer learns the bounds, it keeps collected entries in its Merkle tree. Each peer passes the bounds
 /// on in the same way.
 fn spread_gc_bounds(node: &mut LocalNode, peers: &Peers, repair: &mut RepairScheduler, env: Env<'_>) {
-    let live: Vec<NodeId> = peers.live_peers(node).to_vec();
-    let targets: Vec<NodeId> = live.sample(&mut node.rng, GC_BOUNDS_FANOUT).copied().collect();
-    for peer in targets {
+    for peer in peers.sample_live_peers(GC_BOUNDS_FANOUT, node) {
         let jitter = GC_BOUNDS_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
         repair.schedule_session(peer, env.now.mono + jitter);
     }

@@ -43,11 +43,15 @@ pub(super) struct PublishTimer {
     last_change_step: Option<u64>,
     /// Whether the node skipped its publication in the last step.
     idle: bool,
+    /// No publication starts before this time.
+    paused_until: Duration,
 }
 
 impl PublishTimer {
     pub(super) fn next_deadline(&self) -> Duration {
-        self.requested_deadline.map_or(self.next_step_at, |deadline| deadline.min(self.next_step_at))
+        let due_at =
+            self.requested_deadline.map_or(self.next_step_at, |deadline| deadline.min(self.next_step_at));
+        due_at.max(self.paused_until)
     }
 
     /// Requests a publication no later than `deadline`.
@@ -110,6 +114,10 @@ impl GarbageCollector {
         let needs_publication_without_gc = || stability.watermark > Hlc::ZERO && !is_publication_current();
         (node.config.gc_enabled || needs_publication_without_gc())
             .then_some(self.publish_timer.next_deadline())
+    }
+
+    pub(in crate::core) fn pause_publications(&mut self, until: Duration) {
+        self.publish_timer.paused_until = until;
     }
 
     pub(in crate::core) fn handle_store_changed(&mut self, env: Env<'_>) {

@@ -22,6 +22,9 @@ use crate::rules::Rule;
 /// How often this node sends its membership, which includes its address, to members that are down. Such a
 /// member may know only an old address of this node, and heartbeats alone would not correct that.
 pub(in crate::core) const DOWN_MEMBER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The delay of the first such attempt by a node that has contacted only a sample of its peers. It is shorter
+/// than `FIRST_HEARTBEAT_TIMEOUT`, after which a silent member can be evicted.
+pub(super) const FIRST_DOWN_MEMBER_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent dials to *alternate addresses*, which are addresses that the membership
 /// does not list. The limit is needed because a connecting node can claim any ID and address.
 pub(in crate::core) const ALTERNATE_ADDRESSES_MAX: usize = 64;
@@ -122,6 +125,7 @@ impl Peers {
             incarnation: Some(incarnation),
             previous_incarnation,
             up,
+            has_been_down: peer_state.has_been_down,
             reported_root: root,
             needs_first_session: true,
             ..PeerState::default()
@@ -132,7 +136,7 @@ impl Peers {
         self.ensure_membership_sent(peer, node);
         repair.reset_session_interval(env.now.mono, &mut node.rng);
         // Always schedule a session if the peer has restarted. Otherwise, this is the first connection with
-        // the peer. A large cluster has many first connections, so only a few random ones get a session.
+        // the peer. With sampling, only a few random first connections get a session.
         if previous_incarnation.is_some() || self.is_sampled_for_immediate_contact(node) {
             repair.schedule_session(peer, env.now.mono);
         }
@@ -155,9 +159,10 @@ impl Peers {
                 node.emit(Action::Disconnect { peer, permanent: true });
             }
         }
-        // Use a sample, because most members appear down in a large cluster that has just started. Such a
-        // cluster also sends the version (a hash) of the membership instead of the full list.
-        for peer in self.sample_peers(&down, node) {
+        // Use a sample, because most members appear down in a cluster that has just started. If datagrams are
+        // blocked, however, only a connection shows that a member is alive.
+        let needs_all = self.liveness.relies_on_connections() && !self.is_large_cluster();
+        for peer in if needs_all { down } else { self.sample_peers(&down, node) } {
             self.send_membership_or_version(peer, node);
         }
     }
@@ -212,12 +217,11 @@ impl Peers {
         }
         let gossip_address = |contact: Option<&ContactRecord>| contact.map(|contact| contact.gossip.clone());
         let has_moved = gossip_address(previous) != gossip_address(current);
-        // In a large cluster, members learn of a restart by heartbeat, so that they do not all dial at once.
-        let is_large_cluster = self.is_large_cluster();
-        if has_moved || !is_large_cluster {
+        if has_moved || !self.is_large_cluster() {
             self.add_peer(peer, node, env);
         }
-        if !is_large_cluster || (has_moved && self.is_sampled_for_immediate_contact(node)) {
+        // With sampling, members learn by heartbeat that the peer is up, so that they do not all dial at once.
+        if !self.uses_sampling(node) || (has_moved && self.is_sampled_for_immediate_contact(node)) {
             self.liveness.announce_to(env.now, peer);
             self.peer_states.entry(peer).or_default().membership_sent = false;
             self.ensure_membership_sent(peer, node);

@@ -83,7 +83,7 @@ impl Peers {
         // member itself. Only a session would correct a missed removal or GC cutoff, so those are broadcast
         // unless the cluster is large.
         let membership = &node.meta.membership;
-        let needs_broadcast = self.peer_count() <= node.config.membership_broadcast_peers_max
+        let needs_broadcast = !self.uses_sampling(node)
             || previous.members().any(|id| !membership.contains(id))
             || previous.gc_cutoff() != membership.gc_cutoff();
         if self.is_large_cluster() || !needs_broadcast {

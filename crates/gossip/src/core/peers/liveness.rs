@@ -88,8 +88,10 @@ impl Peers {
                 tracing::info!(member = %node.meta.membership.display_name(peer), "up");
                 let peer_state = self.peer_states.entry(peer).or_default();
                 (peer_state.needs_first_session, peer_state.goodbye_received) = (true, false);
-                // In a large cluster, only a few randomly chosen members contact the peer immediately.
-                if self.is_sampled_for_immediate_contact(node) {
+                // With sampling, a few random members contact a peer that returns. If this node sees the peer for
+                // the first time, one of the two has just started, and has already contacted a sample.
+                let needs_contact = peer_state.has_been_down || !self.uses_sampling(node);
+                if needs_contact && self.is_sampled_for_immediate_contact(node) {
                     self.ensure_membership_sent(peer, node);
                     let jitter = FIRST_SESSION_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
                     repair.schedule_session(peer, env.now.mono + jitter);
@@ -97,6 +99,7 @@ impl Peers {
             }
             LivenessState::Down if was_up => {
                 let peer_state = self.peer_states.entry(peer).or_default();
+                peer_state.has_been_down = true;
                 // The peer may come back with a different release.
                 (peer_state.membership_sent, peer_state.capabilities) = (false, Capabilities::NONE);
                 let member = node.meta.membership.display_name(peer);

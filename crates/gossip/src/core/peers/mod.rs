@@ -3,8 +3,13 @@
 //! A member's `ContactRecord` has its addresses and the start time of its current *incarnation* (one run of
 //! the node). Each incarnation writes under its own `WriterId`.
 //!
-//! A node with many peers sends membership changes instead of the full membership, and sends them only to a
-//! random sample of its peers.
+//! How a node spreads a change depends on the number of its peers:
+//!
+//! | peers | behavior |
+//! |---|---|
+//! | up to `CoreConfig::membership_broadcast_peers_max` | It connects to every peer, and broadcasts the full membership. |
+//! | more | It *uses sampling*: it connects to a few peers, and sends them batches of changes, which they forward. |
+//! | more than `LARGE_CLUSTER_THRESHOLD` | The cluster is also *large*: restarts are not announced, and a new connection starts with a hash of the membership. |
 
 pub(super) mod connections;
 pub(super) mod exchange;
@@ -22,6 +27,7 @@ use rand::seq::IndexedRandom;
 
 use self::updates::MembershipUpdates;
 use super::local::LocalNode;
+use super::timers::Timer;
 use super::{Action, Env};
 use crate::capabilities::Capabilities;
 use crate::liveness::{Liveness, LivenessState};
@@ -31,9 +37,6 @@ use crate::repair::RepairScheduler;
 
 /// Gives the failure detector a random sequence that differs from the rest of the protocol's.
 const SWIM_SEED_SALT: u64 = 0x5357_494d;
-/// The number of peers that a node notifies in a large cluster. When a peer comes up, about this many members
-/// also connect to it.
-const LARGE_CLUSTER_FANOUT: usize = 8;
 /// A cluster is large if a node has more peers than this.
 const LARGE_CLUSTER_THRESHOLD: usize = 64;
 
@@ -53,6 +56,8 @@ pub(super) struct PeerState {
     membership_sent: bool,
     /// Whether the peer is alive or suspected, as opposed to down.
     up: bool,
+    /// Whether the peer has gone down since this node started.
+    has_been_down: bool,
     /// Set when the peer joins or comes back up, and cleared when an anti-entropy session with it completes.
     needs_first_session: bool,
     /// Whether the failure detector suspects that the peer has failed.
@@ -149,6 +154,10 @@ impl Peers {
         for peer in self.sample_peers(&others, node) {
             self.ensure_membership_sent(peer, node);
         }
+        if self.uses_sampling(node) {
+            node.timers
+                .set(Timer::RetryDownMembers, env.now.mono + connections::FIRST_DOWN_MEMBER_RETRY_DELAY);
+        }
     }
 
     fn add_peer(&mut self, peer: NodeId, node: &mut LocalNode, env: Env<'_>) {
@@ -186,25 +195,43 @@ impl Peers {
         Arc::clone(self.live_peers.get_or_init(collect_live))
     }
 
-    /// Returns whether the cluster is so large that a node should not message every peer.
+    /// Returns whether this node has too many peers to message all of them after each change.
+    pub(super) fn uses_sampling(&self, node: &LocalNode) -> bool {
+        self.peer_states.len() > node.config.membership_broadcast_peers_max
+    }
+
+    /// Returns whether the cluster is so large that restarts and full memberships cost too much to gossip.
     pub(super) fn is_large_cluster(&self) -> bool {
         self.peer_states.len() > LARGE_CLUSTER_THRESHOLD
     }
 
-    /// Returns all of `peers`, or a random sample in a large cluster, where the recipients relay the message.
+    /// Returns all of `peers`, or a random sample of them if this node uses sampling.
     fn sample_peers(&mut self, peers: &[NodeId], node: &mut LocalNode) -> Vec<NodeId> {
-        if self.is_large_cluster() {
-            peers.sample(&mut node.rng, LARGE_CLUSTER_FANOUT).copied().collect()
+        if self.uses_sampling(node) {
+            let count = sample_size(node);
+            peers.sample(&mut node.rng, count).copied().collect()
         } else {
             peers.to_vec()
         }
     }
 
-    /// Returns whether to connect immediately to a peer that has come up. In a large cluster, only a few
-    /// random members connect immediately.
+    /// Returns up to `count` random live peers. With sampling, connected peers come first, because a new
+    /// connection costs far more than a frame.
+    pub(super) fn sample_live_peers(&self, count: usize, node: &mut LocalNode) -> Vec<NodeId> {
+        let is_preferred = |peer: &&NodeId| !self.uses_sampling(node) || self.liveness.is_connected(**peer);
+        let (connected, others): (Vec<NodeId>, Vec<NodeId>) =
+            self.live_peers(node).iter().partition(is_preferred);
+        let mut sample: Vec<NodeId> = connected.sample(&mut node.rng, count).copied().collect();
+        let missing = count - sample.len();
+        sample.extend(others.sample(&mut node.rng, missing));
+        sample
+    }
+
+    /// Returns whether to connect immediately to a peer that has come up. With sampling, only a few random
+    /// members connect immediately.
     fn is_sampled_for_immediate_contact(&mut self, node: &mut LocalNode) -> bool {
         let peer_count = self.peer_states.len();
-        !self.is_large_cluster() || node.rng.random_range(0..peer_count) < LARGE_CLUSTER_FANOUT
+        !self.uses_sampling(node) || node.rng.random_range(0..peer_count) < sample_size(node)
     }
 
     /// Returns whether a member last reported being behind, or `None` if it has not reported yet.
@@ -231,6 +258,12 @@ impl Peers {
     pub(super) fn take_first_session_flag(&mut self, peer: NodeId) -> bool {
         std::mem::take(&mut self.peer_states.entry(peer).or_default().needs_first_session)
     }
+}
+
+/// Returns the number of peers that a node notifies when it uses sampling. When a peer returns, about this many
+/// members also connect to it.
+fn sample_size(node: &LocalNode) -> usize {
+    (node.config.membership_broadcast_peers_max / 2).max(1)
 }
 
 /// If this node has just created the cluster, returns the contact record that it stored then. Reusing that

@@ -10,20 +10,23 @@ use std::time::Duration;
 
 use model::{Hlc, NodeId};
 use rand::RngExt;
-use rand::seq::IndexedRandom;
 
-use super::{LARGE_CLUSTER_FANOUT, Peers};
+use super::{Peers, sample_size};
 use crate::core::Env;
 use crate::core::local::LocalNode;
 use crate::membership::Membership;
 use crate::wire::Frame;
 
-/// How long a member's restart or change of address can wait in a batch before this node merges and forwards
-/// it.
+/// How long a change can wait in a batch before this node merges and forwards it. Each merge costs disk syncs.
 const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(500);
 /// For this long after a membership change, a version mismatch does not trigger a full exchange, because
 /// updates are probably still in flight.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
+/// During a burst of joins, sessions and publications wait for this long after each join. The next join would
+/// invalidate them.
+const JOIN_BURST_PAUSE: Duration = Duration::from_secs(1);
+/// A burst of joins pauses sessions and publications for at most this long, so that it cannot starve repair.
+const JOIN_BURST_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Batched membership updates.
 #[derive(Debug, Default)]
@@ -34,11 +37,12 @@ pub(in crate::core) struct MembershipUpdates {
     changed_ids: BTreeSet<NodeId>,
     flush_at: Option<Duration>,
     membership_changed_at: Option<Duration>,
+    /// The times of the first and the last join in the current burst. A gap of `SETTLE_DELAY` ends a burst.
+    join_burst: Option<(Duration, Duration)>,
 }
 
 impl Peers {
-    /// Adds an incremental update from a peer to the batch. Returns whether the update adds or removes
-    /// members, in which case the batch is due immediately.
+    /// Adds an incremental update from a peer to the batch. Returns whether the batch is due immediately.
     pub(in crate::core) fn handle_membership_update(
         &mut self,
         update: &Membership,
@@ -54,17 +58,25 @@ impl Peers {
         let without_cutoff = (update.gc_cutoff() > Hlc::ZERO)
             .then(|| update.subset(&update.changed_ids(&Membership::default())));
         let update = without_cutoff.as_ref().unwrap_or(update);
-        let merge_preview = node.meta.membership.preview_merge(update);
-        if !merge_preview.has_changes() {
+        if !node.meta.membership.preview_merge(update).has_changes() {
             return false;
         }
         if let Err(error) = self.updates.unmerged.merge(update) {
             tracing::warn!(%error, "failed to merge a peer's membership update");
             return false;
         }
-        let delay = if merge_preview.members_changed { Duration::ZERO } else { UPDATE_BATCH_DELAY };
-        self.schedule_batch_flush(delay, node, env);
-        merge_preview.members_changed
+        let is_urgent = self.is_urgent(&node.meta.membership, update, env);
+        self.schedule_batch_flush(is_urgent, node, env);
+        is_urgent
+    }
+
+    /// Returns whether merging `update` into `membership` must not wait for a batch. That holds for a removal,
+    /// and for an addition unless it closely follows another change, as when many members start together.
+    fn is_urgent(&self, membership: &Membership, update: &Membership, env: Env<'_>) -> bool {
+        let follows_change =
+            self.updates.membership_changed_at.is_some_and(|at| env.now.mono < at + UPDATE_BATCH_DELAY);
+        membership.preview_merge(update).members_changed
+            && (!follows_change || update.removals().any(|(id, _)| membership.contains(id)))
     }
 
     /// Queues the changes since `previous` to be sent to a few peers, which forward them in turn.
@@ -75,16 +87,13 @@ impl Peers {
         env: Env<'_>,
     ) {
         self.updates.changed_ids.extend(node.meta.membership.changed_ids(previous));
+        let is_urgent = self.is_urgent(previous, &node.meta.membership, env);
         self.updates.membership_changed_at = Some(env.now.mono);
-        let members_changed = previous.preview_merge(&node.meta.membership).members_changed;
-        self.schedule_batch_flush(
-            if members_changed { Duration::ZERO } else { UPDATE_BATCH_DELAY },
-            node,
-            env,
-        );
+        self.schedule_batch_flush(is_urgent, node, env);
     }
 
-    fn schedule_batch_flush(&mut self, delay: Duration, node: &mut LocalNode, env: Env<'_>) {
+    fn schedule_batch_flush(&mut self, is_urgent: bool, node: &mut LocalNode, env: Env<'_>) {
+        let delay = if is_urgent { Duration::ZERO } else { UPDATE_BATCH_DELAY };
         // The jitter keeps members that learn of the same change from forwarding it simultaneously.
         let deadline = env.now.mono + delay.mul_f64(node.rng.random_range(0.5..1.0));
         self.updates.flush_at =
@@ -110,11 +119,29 @@ impl Peers {
         if update.id_count() == 0 {
             return;
         }
-        let live = self.live_peers(node);
-        let recipients: Vec<NodeId> = live.sample(&mut node.rng, LARGE_CLUSTER_FANOUT).copied().collect();
-        for peer in recipients {
+        for peer in self.sample_live_peers(sample_size(node), node) {
             node.send(peer, Frame::MembershipUpdate(Box::new(update.clone())));
         }
+    }
+
+    /// Records any joins since `previous`. Returns the time until which sessions and publications should pause, if
+    /// many members are joining.
+    pub(in crate::core) fn record_joins(
+        &mut self,
+        previous: &Membership,
+        node: &LocalNode,
+        env: Env<'_>,
+    ) -> Option<Duration> {
+        let now = env.now.mono;
+        let join_count = node.other_members().filter(|id| !previous.contains(*id)).count();
+        if join_count == 0 {
+            return None;
+        }
+        let burst = self.updates.join_burst.filter(|(_, last_at)| now < *last_at + SETTLE_DELAY);
+        let started_at = burst.map_or(now, |(started_at, _)| started_at);
+        self.updates.join_burst = Some((started_at, now));
+        (self.uses_sampling(node) && (burst.is_some() || join_count > 1))
+            .then(|| (now + JOIN_BURST_PAUSE).min(started_at + JOIN_BURST_PAUSE_MAX))
     }
 
     /// Returns whether the membership has been unchanged for `SETTLE_DELAY`.
