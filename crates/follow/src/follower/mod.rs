@@ -494,11 +494,19 @@ impl Follower {
     /// Sends a heartbeat if one is due, and all other queued frames. Returns the time of the next heartbeat.
     fn poll_heartbeat(&mut self, now: Duration) -> Option<Duration> {
         let (vacancy, interval) = (self.vacancy(), self.config.heartbeat_interval);
+        // The follower sends a heartbeat early if a frame arrives in the last quarter of the interval, and its timer
+        // is a little slower than the upstream's rounds. The heartbeats of all children then arrive together, so an
+        // idle upstream wakes up less often.
         let due_at = |(sent_at, reported): (Duration, Vacancy)| {
-            sent_at + if reported == vacancy { interval } else { VACANCY_REPORT_DELAY.min(interval) }
+            sent_at
+                + if reported == vacancy {
+                    interval + interval / 8
+                } else {
+                    VACANCY_REPORT_DELAY.min(interval)
+                }
         };
-        let heartbeat =
-            (self.link.is_some() && now >= due_at(self.last_heartbeat)).then(|| self.heartbeat(now));
+        let follows_frame = self.link.as_ref()?.last_heard_at >= self.last_heartbeat.0 + interval * 3 / 4;
+        let heartbeat = (follows_frame || now >= due_at(self.last_heartbeat)).then(|| self.heartbeat(now));
         let link = self.link.as_mut()?;
         if let Some(heartbeat) = heartbeat {
             link.send(&ChildFrame::Heartbeat(Box::new(heartbeat)));
