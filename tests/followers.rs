@@ -77,6 +77,21 @@ fn follower_serves_reads_listings_and_exports_without_any_member() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn only_a_follower_runs_without_huge_pages() {
+    let uses_huge_pages = |pid: u32| {
+        std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains("THP_enabled:\t1")
+    };
+    let cluster = start_pair(&[]);
+    assert_eq!(uses_huge_pages(cluster.nodes[0].pid()), uses_huge_pages(std::process::id()));
+    let follower = cluster.nodes[1].pid();
+    assert!(!uses_huge_pages(follower));
+    let memory = std::fs::read_to_string(format!("/proc/{follower}/smaps_rollup")).unwrap();
+    let huge_pages = memory.lines().find_map(|line| line.strip_prefix("AnonHugePages:"));
+    assert_eq!(huge_pages.map(str::trim), Some("0 kB"));
+}
+
+#[test]
 fn clients_of_a_follower_read_their_own_writes() {
     let cluster = start_pair(&["--memory"]);
     let (member, follower) = (cluster.api(0), cluster.api(1));

@@ -74,8 +74,7 @@ struct OpenDatabase {
     flush_state: Mutex<FlushState>,
     /// Held while a batch is committed to the trees.
     apply_lock: Mutex<()>,
-    /// How far a batch is persisted before it becomes visible.
-    commit_durability: Option<PersistMode>,
+    profile: EngineProfile,
     write_failure_flag: WriteFailureFlag,
     /// Whether the database may contain a large value. While this is false, writes skip the lookup in the
     /// `large_values` tree.
@@ -255,7 +254,9 @@ impl OpenDatabase {
             bytes += self.add_to_batch(&mut db_batch, write)?;
         }
         let apply_lock = self.apply_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        db_batch.durability(self.commit_durability).commit()?;
+        // A follower passes each batch to the OS before it is visible, so a restart never undoes a read.
+        let durability = (self.profile == EngineProfile::Follower).then_some(PersistMode::Buffer);
+        db_batch.durability(durability).commit()?;
         drop(apply_lock);
         for write in batch.writes() {
             match write {
@@ -339,7 +340,7 @@ impl OpenDatabase {
             db,
             flush_state: Mutex::new(flush_state),
             apply_lock: Mutex::new(()),
-            commit_durability: (options.profile == EngineProfile::Follower).then_some(PersistMode::Buffer),
+            profile: options.profile,
             write_failure_flag,
             has_large_values: AtomicBool::new(has_large_values),
             scan_starts: Default::default(),
@@ -483,6 +484,10 @@ impl Engine for OpenDatabase {
     fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
         const OPERATION: &str = "maintain the tables";
         self.panic_guard.run(OPERATION, || {
+            if self.profile == EngineProfile::Follower {
+                let rotated = self.pacer.rotate_if_idle(&self.journal, &self.trees);
+                rotated.map_err(|error| self.record_failure(OPERATION, error.into()))?;
+            }
             self.maintain_tables(maintenance).map_err(|e| self.record_failure(OPERATION, e))
         })
     }

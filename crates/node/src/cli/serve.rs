@@ -61,7 +61,8 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
         return print_config(&loaded, arguments.json);
     }
     let builder = if loaded.settings.is_follower() {
-        disable_huge_pages();
+        #[cfg(target_os = "linux")]
+        disable_huge_pages(arguments);
         Builder::new_current_thread()
     } else {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -74,9 +75,25 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
 
 /// Turns transparent huge pages off for this process. They would triple the memory of an idle node, because
 /// every thread's heap would occupy at least one.
-fn disable_huge_pages() {
-    #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+///
+/// The allocator has touched several huge pages by now, and they would stay resident. The process therefore
+/// executes itself again, with an environment variable that the allocator reads first. It skips that step if the
+/// settings came from a pipe, which cannot be read twice.
+#[cfg(target_os = "linux")]
+fn disable_huge_pages(arguments: &ServeArgs) {
+    use std::os::unix::process::CommandExt;
+
+    const VARIABLE: &str = "MIMALLOC_ALLOW_THP";
+    if std::env::var_os(VARIABLE).is_some() || rustix::thread::disable_transparent_huge_pages(true).is_err() {
+        return;
+    }
+    let can_reload =
+        arguments.config.as_deref().is_none_or(|path| path.as_os_str().is_empty() || path.is_file());
+    let mut command_line = std::env::args_os();
+    if can_reload && let (Ok(program), Some(name)) = (std::env::current_exe(), command_line.next()) {
+        // `exec` returns only on failure, and the follower then continues in this process image.
+        let _ = std::process::Command::new(program).arg0(name).args(command_line).env(VARIABLE, "0").exec();
+    }
 }
 
 async fn serve(loaded: LoadedSettings, stop_with_stdin: bool) -> Result<(), CliError> {

@@ -28,6 +28,10 @@ const SYNC_WINDOW_BYTES: i64 = 4 << 20;
 const MEMTABLE_BYTES_RANGE: std::ops::RangeInclusive<u64> = (4 << 20)..=(64 << 20);
 /// The size of a memtable is the cache size divided by this number, clamped to `MEMTABLE_BYTES_RANGE`.
 const MEMTABLE_CACHE_DIVISOR: u64 = 16;
+/// An idle follower writes a memtable of this size to disk, to free its memory.
+const IDLE_MEMTABLE_BYTES_MAX: u64 = 512 << 10;
+/// An engine is idle after this many maintenance steps without a write, which take about a second.
+const IDLE_CHECKS: u32 = 4;
 /// Rotation waits while a tree has this many sealed memtables. fjall itself stalls writes at four.
 const SEALED_MEMTABLES_MAX: usize = 2;
 /// Rotation waits while level 0 of a tree has this many sorted runs. fjall itself stalls writes at twenty.
@@ -43,6 +47,8 @@ pub(super) struct WritePacer {
     shutdown: Arc<AtomicBool>,
     /// The number of bytes written since the engine was opened.
     bytes_written: AtomicI64,
+    /// The value of `bytes_written` at the last call of `rotate_if_idle`, and the number of calls since it changed.
+    idle_checks: Mutex<(i64, u32)>,
 }
 
 impl WritePacer {
@@ -65,7 +71,12 @@ impl WritePacer {
                 .into_iter()
                 .try_for_each(|tree| rotate_memtable_if_full(&journal, tree, memtable_limit, &should_abort))
         })?;
-        Ok(WritePacer { sync_thread, shutdown, bytes_written: AtomicI64::new(0) })
+        Ok(WritePacer {
+            sync_thread,
+            shutdown,
+            bytes_written: AtomicI64::new(0),
+            idle_checks: Mutex::default(),
+        })
     }
 
     /// Counts `bytes` as written. Must be called after each write. Blocks if the background sync is too far
@@ -80,6 +91,22 @@ impl WritePacer {
         } else {
             Ok(())
         }
+    }
+
+    /// Rotates the memtables that occupy significant memory, once `IDLE_CHECKS` calls have seen no write.
+    pub(super) fn rotate_if_idle(&self, journal: &Journal, trees: &Trees) -> io::Result<()> {
+        let bytes_written = self.bytes_written.load(Ordering::Relaxed);
+        let mut idle_checks = self.idle_checks.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = if idle_checks.0 == bytes_written { idle_checks.1.saturating_add(1) } else { 0 };
+        *idle_checks = (bytes_written, count);
+        let is_large = |tree: &Keyspace| tree.tree.active_memtable().size() >= IDLE_MEMTABLE_BYTES_MAX;
+        if count != IDLE_CHECKS || !trees.all().into_iter().any(is_large) {
+            return Ok(());
+        }
+        journal.sync().map_err(to_io_error)?;
+        // This rotation is optional, so it does not wait for a backlog.
+        let rotate = |tree| rotate_memtable_if_full(journal, tree, IDLE_MEMTABLE_BYTES_MAX, &|| true);
+        trees.all().into_iter().try_for_each(rotate)
     }
 
     /// Returns whether the background sync is keeping up with writes.
@@ -223,4 +250,42 @@ pub(super) fn journal_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     }
     numbers.sort_unstable();
     Ok(numbers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::{Batch, Engine, MaintenanceContext, Space};
+    use crate::fjall::OpenDatabase;
+    use crate::fjall::directory::WorkerThreads;
+    use crate::{EngineOptions, EngineProfile};
+
+    #[test]
+    fn only_an_idle_follower_frees_its_memtable() {
+        for (profile, is_freed) in [(EngineProfile::Follower, true), (EngineProfile::Member, false)] {
+            let (dir, options) =
+                (tempfile::tempdir().unwrap(), EngineOptions { profile, ..EngineOptions::default() });
+            let (database, _) =
+                OpenDatabase::open(&dir.path().join("engine"), &options, WorkerThreads::Enabled)
+                    .ok()
+                    .unwrap();
+            let mut batch = Batch::new();
+            for number in 0..5_000_u64 {
+                batch.put(Space::Entries, number.to_be_bytes(), vec![7; 200]);
+            }
+            database.apply(&batch).unwrap();
+            let is_empty_after_maintenance = || {
+                let context = MaintenanceContext {
+                    disk_is_low: false,
+                    may_rewrite_data: true,
+                    should_continue: &|| true,
+                };
+                database.run_maintenance(&context).unwrap();
+                database.trees.entries.tree.active_memtable().size() == 0
+            };
+            assert!((0..IDLE_CHECKS).all(|_| !is_empty_after_maintenance()));
+            assert_eq!(is_empty_after_maintenance(), is_freed);
+            assert!(database.get(Space::Entries, &7_u64.to_be_bytes()).unwrap().is_some());
+        }
+    }
 }

@@ -10,8 +10,9 @@ use storage::{CompactionScheduler, DiskState, Seq, Store};
 use crate::driver::telemetry::metrics::free_and_total_bytes;
 
 const STEP_INTERVAL: Duration = Duration::from_millis(250);
-/// The thread exits after this many steps without a change to the store.
-const IDLE_STEPS_MAX: u32 = 8;
+/// The thread exits after this many steps without a change to the store. By then the engine has freed its
+/// memtables, and the exit of a thread makes the allocator return free memory to the OS.
+const IDLE_STEPS_MAX: u32 = 16;
 
 /// The background work of one store.
 pub(super) struct Compactor {
