@@ -87,8 +87,9 @@ fn fill_times_followers_behind_a_relay() {
 fn idle_reports_the_usage_of_followers() {
     let results = Results::of("--part idle --followers 2 --keys 100 --idle-seconds 1");
     let counts_writes = !results.stderr.contains("skipping the idle disk writes");
-    let resources = [("memory", 1.0), ("threads", 1.0), ("CPU", 0.0), ("disk writes", 0.0)];
-    let resources = &resources[..if counts_writes { 4 } else { 3 }];
+    let resources =
+        [("memory", 1.0), ("private memory", 1.0), ("threads", 1.0), ("CPU", 0.0), ("disk writes", 0.0)];
+    let resources = &resources[..if counts_writes { 5 } else { 4 }];
     assert_eq!(results.rows.len(), 2 * resources.len(), "{results:#?}");
     for (resource, least) in resources {
         let [median, max] =

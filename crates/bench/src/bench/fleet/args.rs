@@ -95,7 +95,7 @@ pub(super) enum Part {
     Load,
     /// Bytes that a follower and a member need after they missed writes and forgotten deletes
     CatchUp,
-    /// CPU time until members that start together see each other alive
+    /// CPU time until members that start together are ready and see each other alive
     Members,
 }
 

@@ -23,6 +23,8 @@ struct Usage {
     sampled_at: Instant,
     cpu: CpuSample,
     resident_bytes: u64,
+    /// The part of `resident_bytes` that is not a mapped file, such as the program, which processes share.
+    private_bytes: u64,
     threads: u64,
     /// The bytes written to disk since the process started, or 0 if the kernel does not count them.
     written_bytes: u64,
@@ -32,12 +34,18 @@ impl Usage {
     fn read(pid: u32) -> Option<Self> {
         let read_number = |file: &str, label: &str| {
             let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
-            text.lines().find_map(|line| line.strip_prefix(label))?.trim().parse::<u64>().ok()
+            text.lines()
+                .find_map(|line| line.strip_prefix(label))?
+                .trim_end_matches("kB")
+                .trim()
+                .parse::<u64>()
+                .ok()
         };
         Some(Self {
             sampled_at: Instant::now(),
             cpu: CpuSample::read(pid)?,
             resident_bytes: usage::resident_bytes(pid)?,
+            private_bytes: read_number("status", "RssAnon:")? << 10,
             threads: read_number("status", "Threads:")?,
             written_bytes: read_number("io", "write_bytes:").unwrap_or(0),
         })
@@ -79,6 +87,12 @@ pub(super) async fn measure(
         "MiB",
         |_, after| after.resident_bytes as f64 / f64::from(1 << 20),
         &format!("resident; {scope}"),
+    )?;
+    emit_pair(
+        ["idle follower private memory, median", "idle follower private memory, max"],
+        "MiB",
+        |_, after| after.private_bytes as f64 / f64::from(1 << 20),
+        "without the program's pages, which all followers share",
     )?;
     emit_pair(
         ["idle follower threads, median", "idle follower threads, max"],

@@ -1,5 +1,5 @@
-//! The part `members`: the CPU time until members that start together see each other alive, for two cluster
-//! sizes.
+//! The part `members`: the CPU time until members that start together see each other alive and are ready, for
+//! two cluster sizes.
 
 use command::usage::CpuSample;
 use tokio::time::Instant;
@@ -36,7 +36,7 @@ pub(super) async fn measure(runner: &mut Runner<'_>, emit: RowSink<'_>) -> Resul
     let mut emit_median = |name, count: usize, costs: &[StartCost]| {
         let cpu: Samples = costs.iter().map(|cost| cost.cpu_seconds).collect();
         let wall: Samples = costs.iter().map(|cost| cost.wall_seconds).collect();
-        let note = format!("{count} members, alive after {:.1} s; {}", wall.median(), cpu.describe_rounds(2));
+        let note = format!("{count} members, ready after {:.1} s; {}", wall.median(), cpu.describe_rounds(2));
         emit(ResultRow::new(name, cpu.median(), "s of CPU").with_note(note)).map(|()| cpu.median())
     };
     let smaller_cpu = emit_median("start of members", count, &smaller)?;
@@ -47,6 +47,7 @@ pub(super) async fn measure(runner: &mut Runner<'_>, emit: RowSink<'_>) -> Resul
 async fn start_together(fleet: &mut Fleet) -> Result<StartCost, CliError> {
     let started_at = Instant::now();
     fleet.start_members().await?;
+    fleet.wait_members_identical().await?;
     let wall_seconds = started_at.elapsed().as_secs_f64();
     // Both figures are lower bounds: `total` is rounded down to ticks, and `since` omits exited threads.
     let cpu_time = |sample: &CpuSample| sample.total().max(sample.since(&CpuSample::default())).as_secs_f64();
