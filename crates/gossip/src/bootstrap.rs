@@ -55,7 +55,8 @@ pub use self::messages::{
 pub const ROUND_BACKOFF_MIN: Duration = Duration::from_millis(200);
 /// The maximum delay between two rounds, before a jitter of up to 25% is applied.
 pub const ROUND_BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// The maximum delay if a round covers only part of the seeds, and one of them has responded.
+/// If a round covers only part of the seeds and one of them has responded, this limits both the wait for the others
+/// and the delay before the next round.
 const ROTATION_BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// The minimum time that a node waits for unreachable seeds before founding a cluster.
 pub const FOUNDING_GRACE: Duration = Duration::from_secs(3);
@@ -279,8 +280,13 @@ impl Bootstrap {
             }
         };
         let Some(index) = self.in_flight.remove(&attempt) else { return Vec::new() };
+        let is_response = !matches!(state, SeedState::Unreachable(_) | SeedState::LocalNode);
         // The first seed is in every round, so its response says nothing about the others.
-        self.has_response |= index > 0 && !matches!(state, SeedState::Unreachable(_) | SeedState::LocalNode);
+        self.has_response |= is_response && index > 0;
+        if is_response && self.is_rotating() {
+            // A seed that is slow, perhaps because it is opening its store, must not delay the other seeds' turns.
+            self.deadline = self.deadline.min(now.mono.saturating_add(ROTATION_BACKOFF_MAX));
+        }
         if let Some((_, seed_state)) = self.seeds.get_mut(index) {
             *seed_state = state;
         }
@@ -356,6 +362,11 @@ impl Bootstrap {
         Vec::new()
     }
 
+    /// Returns whether rounds cover only part of the seeds.
+    fn is_rotating(&self) -> bool {
+        !self.settings.request.can_found && self.rotation.omits_seeds(self.seeds.len())
+    }
+
     fn create_cluster(&mut self) -> BootstrapStep {
         self.done = true;
         BootstrapStep::Founded {
@@ -372,8 +383,7 @@ impl Bootstrap {
         // If another node is also bootstrapping, a cluster will probably be founded soon, so this node
         // retries quickly.
         let is_peer_bootstrapping = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
-        let is_rotating = !self.settings.request.can_found && self.rotation.omits_seeds(self.seeds.len());
-        let delay_max = match (is_peer_bootstrapping, is_rotating && has_response) {
+        let delay_max = match (is_peer_bootstrapping, self.is_rotating() && has_response) {
             (true, _) => ROUND_BACKOFF_MIN,
             (false, true) => ROTATION_BACKOFF_MAX,
             (false, false) => ROUND_BACKOFF_MAX,

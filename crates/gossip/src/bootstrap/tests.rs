@@ -401,3 +401,12 @@ fn reaches_the_only_live_seed_of_a_long_list_within_seconds() {
 fn possible_founder_contacts_every_seed_of_a_long_list() {
     assert_eq!(with_many_seeds(17, true).poll(at(0)).len(), 60);
 }
+
+#[test]
+fn slow_seed_of_a_long_list_does_not_delay_the_next_round() {
+    let mut bootstrap = with_many_seeds(17, false);
+    assert_eq!(bootstrap.poll(at(0)).len(), 3);
+    bootstrap.handle_result(at(10), 1, not_ready_result());
+    assert_eq!(bootstrap.poll(at(410)), []);
+    assert!(!bootstrap.poll(at(700)).is_empty());
+}
