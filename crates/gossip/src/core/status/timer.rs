@@ -1,5 +1,5 @@
-//! Limits how often the node rebuilds and publishes its status report. Rebuilding is expensive in a
-//! *large cluster*, in which a node has more than `LARGE_CLUSTER_THRESHOLD` peers.
+//! Limits how often the node rebuilds and publishes its status report. Its cost grows with the number of
+//! members, and so does the interval between two updates.
 
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use crate::membership::MembershipVersion;
 
 /// The interval between status updates while a repair session makes progress.
 const PROGRESS_STATUS_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum interval between status updates in a large cluster. A change of `RequestState` is reported
-/// immediately.
+/// The minimum interval between status updates if the node uses sampling, and if the cluster is large. A change of
+/// `RequestState` is reported immediately.
+const SAMPLING_STATUS_INTERVAL: Duration = Duration::from_millis(200);
 const LARGE_CLUSTER_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this number of members, `LARGE_CLUSTER_STATUS_INTERVAL` grows in proportion to the cluster size.
 /// Status updates then take a constant share of a node's time.
@@ -51,12 +52,11 @@ impl StatusTimer {
             has_complete_data: node.has_complete_data(),
             membership_version: node.membership_version,
         };
-        let bypasses_rate_limit =
-            self.last_request_state.as_ref() != Some(&request_state) || !peers.is_large_cluster();
+        let bypasses_rate_limit = self.last_request_state.as_ref() != Some(&request_state);
         let is_due = if node.status_dirty {
-            bypasses_rate_limit || now >= self.last_status_at + large_cluster_status_interval(peers)
+            bypasses_rate_limit || now >= self.last_status_at + status_interval(node, peers)
         } else {
-            self.progress_deadline(peers).is_some_and(|deadline| now >= deadline)
+            self.progress_deadline(node, peers).is_some_and(|deadline| now >= deadline)
         };
         if is_due {
             self.last_request_state = Some(request_state);
@@ -69,22 +69,21 @@ impl StatusTimer {
     /// Returns the time at which a deferred status update is due.
     pub(in crate::core) fn next_deadline(&self, node: &LocalNode, peers: &Peers) -> Option<Duration> {
         node.status_dirty
-            .then(|| self.last_status_at + large_cluster_status_interval(peers))
-            .or(self.progress_deadline(peers))
+            .then(|| self.last_status_at + status_interval(node, peers))
+            .or(self.progress_deadline(node, peers))
     }
 
     /// Returns the time at which the progress of a repair session must be reported.
-    fn progress_deadline(&self, peers: &Peers) -> Option<Duration> {
-        let interval = if peers.is_large_cluster() {
-            large_cluster_status_interval(peers)
-        } else {
-            PROGRESS_STATUS_INTERVAL
-        };
+    fn progress_deadline(&self, node: &LocalNode, peers: &Peers) -> Option<Duration> {
+        let interval = status_interval(node, peers).max(PROGRESS_STATUS_INTERVAL);
         self.has_session_progress.then_some(self.last_status_at + interval)
     }
 }
 
-fn large_cluster_status_interval(peers: &Peers) -> Duration {
+fn status_interval(node: &LocalNode, peers: &Peers) -> Duration {
+    if !peers.is_large_cluster() {
+        return if peers.uses_sampling(node) { SAMPLING_STATUS_INTERVAL } else { Duration::ZERO };
+    }
     let peer_count = u32::try_from(peers.peer_count()).unwrap_or(u32::MAX);
     LARGE_CLUSTER_STATUS_INTERVAL * peer_count.max(STATUS_INTERVAL_BASE_MEMBERS)
         / STATUS_INTERVAL_BASE_MEMBERS
