@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::bootstrap::JoinRequest;
 use gossip::core::{CoreConfig, Event, ReplyId};
 use gossip::meta::Meta;
 use storage::MemoryEngine;
@@ -110,15 +109,7 @@ fn one_member_with_the_setting_is_enough() {
 
 /// Admits a node through member `seed_node`, and starts it on that member's side of any partition.
 fn join(cluster: &mut TestCluster, seed_node: u64, node: u64) {
-    let request = JoinRequest {
-        node: id(node),
-        name: format!("n{node}"),
-        gossip: format!("n{node}:7711"),
-        http: format!("n{node}:7710"),
-        wire_versions: cluster.config.wire_versions,
-        can_found: false,
-        cluster: None,
-    };
+    let request = cluster.join_request(node);
     let event = Event::JoinRequest { reply: ReplyId(node), request: request.encode().into() };
     cluster.handle_event(id(seed_node), event);
     let meta = Meta {

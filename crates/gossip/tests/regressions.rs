@@ -136,15 +136,7 @@ fn status_of_large_cluster_reports_a_membership_change_immediately() {
     cluster.run_for(Duration::from_secs(1));
     for number in [100, 101] {
         let mut membership = cluster.nodes[&id(1)].core.meta().membership.clone();
-        let request = gossip::bootstrap::JoinRequest {
-            node: id(number),
-            name: format!("n{number}"),
-            gossip: format!("n{number}:7711"),
-            http: format!("n{number}:7710"),
-            wire_versions: cluster.config.wire_versions,
-            can_found: false,
-            cluster: None,
-        };
+        let request = cluster.join_request(number);
         let added_at = cluster.nodes[&id(1)].core.meta().stability.reconfigured_at.next().unwrap();
         gossip::bootstrap::admit(&mut membership, id(2), added_at, &request).unwrap();
         let member_count = membership.len();

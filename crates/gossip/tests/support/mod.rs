@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gossip::bootstrap::JoinResponse;
+use gossip::bootstrap::{JoinRequest, JoinResponse};
 use gossip::capabilities::Capabilities;
 use gossip::clock::Now;
 use gossip::coordinator::{self, NewValue, WriteLimits};
@@ -106,6 +106,19 @@ pub fn key(text: &str) -> Key {
 }
 
 impl TestCluster {
+    /// Returns the request with which the new node `node` asks to join.
+    pub fn join_request(&self, node: u64) -> JoinRequest {
+        JoinRequest {
+            node: id(node),
+            name: format!("n{node}"),
+            gossip: format!("n{node}:7711"),
+            http: format!("n{node}:7710"),
+            wire_versions: self.config.wire_versions,
+            can_found: false,
+            cluster: None,
+        }
+    }
+
     /// Starts members 1 to `member_count` with the same membership and empty stores.
     pub fn new(member_count: u64, seed: u64, config: CoreConfig) -> Self {
         let mut cluster = Self {
