@@ -302,6 +302,8 @@ impl World {
         let Ok(other_disks) = self.entries_on_disks(Some(host)) else { return };
         let meta = self.hosts.get(&host).and_then(Host::stored_meta);
         let is_removed = meta.is_some_and(|meta| self.ledger.removed_nodes.contains(&meta.node));
+        let lost_entries = self.hosts.get(&host).and_then(|host| durable_entries(host).ok().flatten());
+        let lost_entries = lost_entries.map(|(_, entries)| entries).unwrap_or_default();
         for dot in self.durable_dots(host) {
             // It is not enough that another disk covers the dot. A client's context token can add the dot to
             // an entry's context without applying the write, so the entry still has the old values.
@@ -321,6 +323,7 @@ impl World {
             // If only this removed node has the value, `survives` can be true although no member has it.
             let was_last_copy = is_removed
                 && may_be_last_copy
+                && lost_entries.get(&write.key).is_some_and(|entry| entry.sibling(dot).is_some())
                 && !any_disk_has_value(&other_disks, write.cluster, &write.key, dot);
             write.lost_a_copy = true;
             write.is_loss_expected |= !survives || was_last_copy;
