@@ -205,10 +205,7 @@ impl Transport {
             existing.set_address(address.to_owned());
             return;
         }
-        let new_peer = Arc::new(Peer::new(peer, address.to_owned()));
-        peers.insert(peer, Arc::clone(&new_peer));
-        drop(peers);
-        self.shared.spawn(peer::run(new_peer, Arc::clone(&self.shared)));
+        peers.insert(peer, Arc::new(Peer::new(peer, address.to_owned())));
     }
 
     /// Sets whether to dial and redial the peer even when no frames are queued. An established connection is
@@ -217,6 +214,7 @@ impl Transport {
     pub fn set_keep_connected(&self, peer: NodeId, keep_connected: bool) {
         if let Some(peer) = self.shared.peer(peer) {
             peer.set_keep_connected(keep_connected);
+            peer.ensure_task(&self.shared);
         }
     }
 
@@ -230,6 +228,7 @@ impl Transport {
         }
         let peer = self.shared.peer(peer).ok_or(SendError::NoAddress)?;
         let result = peer.push(frame, &self.shared);
+        peer.ensure_task(&self.shared);
         if result == Err(SendError::QueueFull) {
             increment(&self.shared.counters.queue_full);
         }

@@ -1,6 +1,7 @@
 //! The outbound state for one peer: its address, its queue of frames (protocol messages), and the task that
 //! dials and redials it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -57,6 +58,8 @@ pub(super) struct Peer {
     pub wake: Notify,
     /// Cancelled when the peer is removed.
     removed: CancellationToken,
+    /// Whether the peer's task has been spawned. A member of a large cluster never dials most of its peers.
+    has_task: AtomicBool,
     /// Cancelled when the peer's task has exited.
     task_done: CancellationToken,
 }
@@ -82,7 +85,14 @@ impl Peer {
     pub(super) fn new(id: NodeId, address: String) -> Peer {
         let state = PeerState { address, ..PeerState::default() };
         let (removed, task_done) = (CancellationToken::new(), CancellationToken::new());
-        Peer { id, state: Mutex::new(state), wake: Notify::new(), removed, task_done }
+        Peer { id, state: Mutex::new(state), wake: Notify::new(), removed, has_task: false.into(), task_done }
+    }
+
+    /// Spawns the task that connects to the peer, unless it already exists.
+    pub(super) fn ensure_task(self: &Arc<Self>, shared: &Arc<Shared>) {
+        if !self.has_task.swap(true, Ordering::AcqRel) {
+            shared.spawn(run(Arc::clone(self), Arc::clone(shared)));
+        }
     }
 
     /// Sets the address for future dials. An established connection is kept.
@@ -180,7 +190,9 @@ impl Peer {
     /// Waits for the peer's task to exit. During shutdown, the task exits after it has sent all queued
     /// frames.
     pub(super) async fn wait_for_task_exit(&self) {
-        self.task_done.cancelled().await;
+        if self.has_task.load(Ordering::Acquire) {
+            self.task_done.cancelled().await;
+        }
     }
 
     /// Returns the peer's incarnation and address if the outbound connection is established.
@@ -205,7 +217,7 @@ impl Peer {
 
 /// Keeps the peer connected whenever a connection is needed, until the peer is removed or the transport
 /// stops.
-pub(super) async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
+async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
     let _done_guard = peer.task_done.clone().drop_guard();
     tokio::select! {
         _ = maintain_connection(&peer, &shared) => {}
