@@ -1,8 +1,11 @@
 //! `mangrove serve`: runs one node.
 
+#[cfg(target_os = "linux")]
+mod huge_pages;
+
 use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
 use serde::Serialize;
@@ -45,9 +48,13 @@ pub(crate) struct ServeArgs {
 }
 
 impl ServeArgs {
+    /// Returns the path of the settings file. An empty `--config` means that there is none.
+    fn config_path(&self) -> Option<&Path> {
+        self.config.as_deref().filter(|path| !path.as_os_str().is_empty())
+    }
+
     fn load_settings(&self) -> Result<LoadedSettings, FatalError> {
-        let config = self.config.as_deref().filter(|path| !path.as_os_str().is_empty());
-        Ok(settings::load(&self.flags, std::env::vars_os(), config)?)
+        Ok(settings::load(&self.flags, std::env::vars_os(), self.config_path())?)
     }
 }
 
@@ -62,38 +69,18 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
     }
     let builder = if loaded.settings.is_follower() {
         #[cfg(target_os = "linux")]
-        disable_huge_pages(arguments);
+        // Settings that came from a pipe cannot be read twice.
+        huge_pages::disable(arguments.config_path().is_none_or(Path::is_file));
         Builder::new_current_thread()
     } else {
+        #[cfg(target_os = "linux")]
+        huge_pages::disable_while_small();
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(cores + 1);
         builder
     };
     super::block_on(builder, serve(loaded, arguments.stop_with_stdin))
-}
-
-/// Turns transparent huge pages off for this process. They would triple the memory of an idle node, because
-/// every thread's heap would occupy at least one.
-///
-/// The allocator has touched several huge pages by now, and they would stay resident. The process therefore
-/// executes itself again, with an environment variable that the allocator reads first. It skips that step if the
-/// settings came from a pipe, which cannot be read twice.
-#[cfg(target_os = "linux")]
-fn disable_huge_pages(arguments: &ServeArgs) {
-    use std::os::unix::process::CommandExt;
-
-    const VARIABLE: &str = "MIMALLOC_ALLOW_THP";
-    if std::env::var_os(VARIABLE).is_some() || rustix::thread::disable_transparent_huge_pages(true).is_err() {
-        return;
-    }
-    let can_reload =
-        arguments.config.as_deref().is_none_or(|path| path.as_os_str().is_empty() || path.is_file());
-    let mut command_line = std::env::args_os();
-    if can_reload && let (Ok(program), Some(name)) = (std::env::current_exe(), command_line.next()) {
-        // `exec` returns only on failure, and the follower then continues in this process image.
-        let _ = std::process::Command::new(program).arg0(name).args(command_line).env(VARIABLE, "0").exec();
-    }
 }
 
 async fn serve(loaded: LoadedSettings, stop_with_stdin: bool) -> Result<(), CliError> {
