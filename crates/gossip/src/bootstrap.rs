@@ -237,9 +237,9 @@ impl Bootstrap {
         }
         self.round_in_progress = true;
         self.deadline = now.mono.saturating_add(ROUND_TIMEOUT);
-        let indexes = match self.settings.request.can_found {
-            true => (0..self.seeds.len()).collect(),
-            false => self.rotation.next_round(self.seeds.len()),
+        let indexes = match self.is_rotating() {
+            true => self.rotation.next_round(self.seeds.len()),
+            false => (0..self.seeds.len()).collect(),
         };
         self.in_flight = (self.last_attempt_id + 1..).zip(indexes).collect();
         self.last_attempt_id += self.in_flight.len() as u64;
@@ -381,11 +381,11 @@ impl Bootstrap {
         self.rotation.finish_round(has_response);
         let doublings = u32::try_from(self.completed_rounds.saturating_sub(1).min(16)).unwrap_or(16);
         // If another node is also bootstrapping, a cluster will probably be founded soon, so this node
-        // retries quickly.
+        // retries quickly. It waits a little longer if it has many seeds, because as many nodes may be retrying.
         let is_peer_bootstrapping = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
         let delay_max = match (is_peer_bootstrapping, self.is_rotating() && has_response) {
-            (true, _) => ROUND_BACKOFF_MIN,
-            (false, true) => ROTATION_BACKOFF_MAX,
+            (_, true) => ROTATION_BACKOFF_MAX,
+            (true, false) => ROUND_BACKOFF_MIN,
             (false, false) => ROUND_BACKOFF_MAX,
         };
         let delay = ROUND_BACKOFF_MIN.saturating_mul(1 << doublings).min(delay_max);

@@ -16,6 +16,7 @@
 //!   ([`Liveness::poll_timers`]).
 //! * An idle cluster sends few packets and suspends unneeded timers. A small cluster sends one-way
 //!   keepalives, called *beacons*, instead of probes (see `idle`).
+//! * A node with many peers probes more slowly while their responses are late (see `pacing`).
 //! * A node that shuts down sends a *goodbye*, so that its peers mark it down immediately.
 //!
 //! This module does not authenticate packets. It trusts any packet that has the right cluster ID prefix.
@@ -23,8 +24,9 @@
 //! for an eviction, and when an automatic eviction starts.
 
 mod idle;
+mod pacing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use foca::{
@@ -123,9 +125,12 @@ pub struct Liveness {
     timers: BTreeMap<(Duration, u64), LivenessTimer>,
     timer_seq: u64,
     idle: idle::IdleState,
+    pacing: pacing::ProbePacing,
     connections: PeerConnections,
     /// The next round of announcements starts after this member.
     announce_cursor: NodeId,
+    /// The members to which this node has not announced itself yet.
+    unannounced: BTreeSet<NodeId>,
     stopped: bool,
     output: LivenessOutput,
 }
@@ -152,8 +157,10 @@ impl Liveness {
             timers: BTreeMap::new(),
             timer_seq: 0,
             idle: idle::IdleState::default(),
+            pacing: pacing::ProbePacing::default(),
             connections: PeerConnections::default(),
             announce_cursor: NodeId(0),
+            unannounced: BTreeSet::new(),
             stopped: false,
             output: LivenessOutput::default(),
         };
@@ -162,33 +169,53 @@ impl Liveness {
         liveness
     }
 
-    /// Adds a member, which is considered down until it responds. This node announces itself to the member
-    /// immediately, or in a later round if the cluster is large. Does nothing for a known member or the local
-    /// node.
-    pub fn add_member(&mut self, now: Now, node: NodeId) {
-        if node == self.local_id || self.members.contains_key(&node) {
-            return;
+    /// Adds members, which are considered down until they respond. This node announces itself to them
+    /// immediately, or in later rounds if it has many peers. Ignores known members and the local node.
+    pub fn add_members(&mut self, now: Now, nodes: &[NodeId]) {
+        let mut added = Vec::new();
+        for &node in nodes {
+            if node == self.local_id || self.members.contains_key(&node) {
+                continue;
+            }
+            let liveness = MemberLiveness { state: LivenessState::Down, since: now.mono, epoch: 0 };
+            self.members.insert(node, liveness);
+            self.down_count += 1;
+            if self.state(node) != LivenessState::Down {
+                // The new member is already connected, so it counts as alive.
+                self.output.changes.push((node, self.state(node)));
+            }
+            self.unannounced.insert(node);
+            added.push(node);
         }
-        let liveness = MemberLiveness { state: LivenessState::Down, since: now.mono, epoch: 0 };
-        self.members.insert(node, liveness);
-        self.down_count += 1;
-        if self.state(node) != LivenessState::Down {
-            // The new member is already connected, so it counts as alive.
-            self.output.changes.push((node, self.state(node)));
+        if self.has_many_peers() {
+            self.resume_timers(now);
+        } else {
+            added.into_iter().for_each(|node| self.announce_to(now, node));
         }
-        if self.members.len() <= self.config.eager_announce_members_max {
-            self.announce_to(now, node);
-        }
+    }
+
+    /// Returns whether this node has too many peers to announce itself to all of them at once.
+    fn has_many_peers(&self) -> bool {
+        self.members.len() > self.config.announcements_per_round_max
     }
 
     /// Announces this node to a member immediately. Call this when there is a sign that the member has come
     /// up.
     pub fn announce_to(&mut self, now: Now, node: NodeId) {
-        let Some(liveness) = self.members.get(&node) else { return };
+        let Some(liveness) = self.members.get_mut(&node) else { return };
+        // A member's silence means something only from the time at which it is first asked.
+        if self.unannounced.remove(&node) && liveness.epoch == 0 {
+            liveness.since = now.mono;
+        }
         if !self.stopped {
             let result = self.foca.announce(Identity { node, epoch: liveness.epoch }, &mut self.runtime);
             self.process_foca_output(now, result);
         }
+    }
+
+    /// Returns whether this node has announced itself to a member at least once.
+    pub fn has_announced_to(&self, node: NodeId) -> bool {
+        !self.unannounced.contains(&node)
     }
 
     /// Removes a member, whose packets are then rejected. No state change is reported for it.
@@ -196,6 +223,7 @@ impl Liveness {
         let Some(liveness) = self.members.remove(&node) else { return };
         self.down_count -= usize::from(liveness.state == LivenessState::Down);
         self.idle.remove_member(node);
+        self.unannounced.remove(&node);
         let foca_member = self.foca.iter_membership_state().find(|member| member.id().node == node).cloned();
         if let Some(identity) = foca_member.map(|member| *member.id()) {
             let updates = std::iter::once(Member::down(identity));
@@ -255,6 +283,7 @@ impl Liveness {
             self.output.goodbyes.push(sender);
         }
         self.record_packet(now, &filtered.header);
+        self.pacing.record_received(now.mono, &filtered.header.message, self.config.direct_probe_timeout);
         if is_rejected_by_foca { Err(PacketError::Inconsistent) } else { Ok(()) }
     }
 
@@ -341,11 +370,16 @@ impl Liveness {
     }
 
     fn announce_to_down_members(&mut self, now: Now) {
-        if self.announce_cursor == NodeId(0) && self.members.len() > self.config.eager_announce_members_max {
+        if self.announce_cursor == NodeId(0) && self.has_many_peers() {
             // IDs are random, so starting at the local ID spreads the nodes' announcements over different
             // members.
             self.announce_cursor = self.local_id;
         }
+        let has_live_peer = self.down_count < self.members.len();
+        let target_count = match has_live_peer && self.has_many_peers() {
+            true => self.config.sampled_announcements_per_round,
+            false => self.config.announcements_per_round_max,
+        };
         let is_down = |entry: &(&NodeId, &MemberLiveness)| entry.1.state == LivenessState::Down;
         let after_cursor =
             self.members.range(self.announce_cursor..).skip_while(|(node, _)| **node == self.announce_cursor);
@@ -354,7 +388,7 @@ impl Liveness {
             .chain(up_to_cursor)
             .filter(is_down)
             .map(|(node, _)| *node)
-            .take(self.config.announcements_per_round_max)
+            .take(target_count)
             .collect();
         self.announce_cursor = targets.last().copied().unwrap_or(self.announce_cursor);
         for node in targets {
@@ -403,11 +437,13 @@ impl Liveness {
         while let Some((to, body)) = self.runtime.to_send() {
             if let Ok(header) = PostcardCodec.decode_header(&mut &body[..]) {
                 self.idle.record_sent(to.node, &header.message);
+                self.pacing.record_sent(now.mono, &header.message);
             }
             self.output.packets.push((to.node, encode_packet(self.cluster, &body)));
         }
         self.record_state_changes(now);
         while let Some((delay, timer)) = self.runtime.to_schedule() {
+            let delay = if self.has_many_peers() { self.pacing.scale(delay, &timer) } else { delay };
             self.set_timer(now.mono.saturating_add(delay), LivenessTimer::Foca(timer));
         }
         while let Some(notification) = self.runtime.to_notify() {
@@ -490,6 +526,8 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
 /// 2. One period for the probe to fail.
 /// 3. The suspicion timeout.
 /// 4. One or two gossip rounds to inform all members.
+///
+/// With more than 16 peers, the first two take up to four times as long while responses are late (see `pacing`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LivenessConfig {
     /// How often each node probes one member, in shuffled order. A member becomes suspect if it does not
@@ -523,13 +561,13 @@ pub struct LivenessConfig {
     pub transmissions_per_update: u8,
     /// The interval at which this node announces itself to members that are down. Announcements never stop.
     pub announce_period: Duration,
-    /// The number of down members per round of announcements, chosen round-robin. This bounds the traffic
-    /// when most of a large cluster is down.
+    /// The maximum number of down members per round of announcements, chosen round-robin. A node with at most this
+    /// many peers also announces itself to each new member immediately.
     pub announcements_per_round_max: usize,
-    /// When this node starts, it announces itself immediately to at most this many members. It contacts the
-    /// others in later rounds. Without this limit, members that all start together would send a quadratic
-    /// number of packets.
-    pub eager_announce_members_max: usize,
+    /// The number of announcements per round by a node that has more peers than that, and sees one of them alive.
+    /// Each response lists dozens of live members, so a few suffice. Announcing to all would make members that
+    /// start together send a quadratic number of packets.
+    pub sampled_announcements_per_round: usize,
     /// How late a timer can fire before the process is assumed to have been paused. See
     /// [`Liveness::poll_timers`].
     pub pause_threshold: Duration,
@@ -550,7 +588,7 @@ impl Default for LivenessConfig {
             transmissions_per_update: 20,
             announce_period: Duration::from_millis(1_000),
             announcements_per_round_max: 16,
-            eager_announce_members_max: 64,
+            sampled_announcements_per_round: 3,
             pause_threshold: Duration::from_millis(500),
         }
     }

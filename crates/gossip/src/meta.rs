@@ -81,6 +81,7 @@ impl Meta {
             caught_up: false,
             stability: StabilityState {
                 behind_reason: Some(BehindReason::Joined),
+                just_joined: true,
                 ..StabilityState::default()
             },
             last_identical_ms: BTreeMap::new(),

@@ -1,10 +1,12 @@
 //! Tests join requests from nodes that ask for the name of an existing member.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::bootstrap::{JoinRejection, JoinRequest, JoinResponse, WireVersions};
-use gossip::core::{CoreConfig, Event, ReplyId};
-use gossip::wire::WIRE_VERSION;
+use gossip::bootstrap::{JoinRejection, JoinRequest, JoinResponse};
+use gossip::core::{Action, CoreConfig, Env, Event, ReplyId};
+use gossip::meta::Meta;
+use storage::MemoryEngine;
 
 use crate::support::{TestCluster, id};
 
@@ -23,13 +25,10 @@ fn request_join(cluster: &mut TestCluster, seed_node: u64, address: &str) {
 
 fn request_join_as(cluster: &mut TestCluster, seed_node: u64, node: u64, name: u64, address: &str) {
     let request = JoinRequest {
-        node: id(node),
         name: format!("n{name}"),
         gossip: address.into(),
         http: "n3:7710".into(),
-        wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
-        can_found: false,
-        cluster: None,
+        ..cluster.join_request(node)
     };
     cluster.handle_event(
         id(seed_node),
@@ -172,4 +171,51 @@ fn join_is_rejected_immediately_without_eviction_majority() {
     request_join(&mut cluster, 1, "n3:7711");
     let rejection = JoinRejection::NoMajority { owner: id(3), promised: 1, needed: 2 };
     assert_eq!(join_responses(&cluster, 1), [JoinResponse::Rejected(rejection)]);
+}
+
+/// Admits node 99 through member 1, starts it with an empty disk, and returns whether it has announced a contact
+/// record other than that of its admission.
+fn join_renews_contact_record(cluster: &mut TestCluster) -> bool {
+    let request = cluster.join_request(99);
+    cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(1), request: request.encode().into() });
+    let admitter = cluster.nodes[&id(1)].meta.clone();
+    let meta = Meta::joined(&request, admitter.cluster, admitter.digest_key, admitter.membership.clone());
+    // The test clock of the new member is then later than its admission.
+    cluster.run_for(SECOND);
+    cluster.start(meta, Arc::new(MemoryEngine::new()));
+    cluster.run_for(7 * SECOND);
+    assert!(cluster.nodes[&id(99)].meta.caught_up);
+    cluster.nodes[&id(2)].meta.membership.contact(id(99)) != admitter.membership.contact(id(99))
+}
+
+#[test]
+fn only_a_first_join_of_a_cluster_with_sampling_keeps_the_contact_record() {
+    assert!(join_renews_contact_record(&mut started_cluster(3, 1)));
+    let mut cluster = started_cluster(18, 1);
+    assert!(!join_renews_contact_record(&mut cluster));
+    cluster.kill(id(99));
+    assert!(join_renews_contact_record(&mut cluster));
+}
+
+#[test]
+fn burst_of_joins_is_persisted_in_one_write_before_the_responses() {
+    let mut cluster = started_cluster(18, 1);
+    for node in 90..95 {
+        let request = cluster.join_request(node).encode().into();
+        cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(node), request });
+    }
+    assert_eq!(join_responses(&cluster, 1).len(), 1, "only the first request is not deferred");
+    cluster.now += Duration::from_millis(20);
+    let now = cluster.now(id(1));
+    let node = cluster.nodes.get_mut(&id(1)).unwrap();
+    let actions = node.core.handle(Event::Wake, Env { now, store: &node.store, clock: &node.clock });
+    let steps: Vec<String> = actions
+        .iter()
+        .filter_map(|action| match action {
+            Action::Persist(meta) => Some(format!("persist {}", meta.membership.len())),
+            Action::RespondToJoin { .. } => Some("respond".to_owned()),
+            _ => None,
+        })
+        .collect();
+    assert_eq!(steps, ["persist 23", "respond", "respond", "respond", "respond"]);
 }

@@ -39,13 +39,21 @@ fn automatic_evictions_cause_no_violations() {
 }
 
 /// Random plans have too few members to reach the default limit for broadcasts of the membership.
+fn run_with_sampling(seed: u64) {
+    let mut plan = Plan::random(seed, PlanOptions::default());
+    plan.config.core.membership_broadcast_peers_max = 0;
+    assert_eq!(run_untraced(&plan).0, None, "seed {seed}");
+}
+
 #[test]
 fn incremental_membership_gossip_causes_no_violations() {
-    for seed in 0..30 {
-        let mut plan = Plan::random(seed, PlanOptions::default());
-        plan.config.core.membership_broadcast_peers_max = 0;
-        assert_eq!(run_untraced(&plan).0, None, "seed {seed}");
-    }
+    (0..30).for_each(run_with_sampling);
+}
+
+#[test]
+#[ignore = "takes minutes: cargo test --release -p mangrove-sim --test all in_many_seeds -- --ignored"]
+fn incremental_membership_gossip_causes_no_violations_in_many_seeds() {
+    (30..1_000).for_each(run_with_sampling);
 }
 
 #[test]

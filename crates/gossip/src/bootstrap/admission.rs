@@ -92,8 +92,11 @@ pub fn admit(
             Addition { added_at: timestamp, introducer: local_id, name: request.name.clone() },
         )?;
     }
+    // A member that joins again may have lost data, so its record must change even if this node's clock is behind.
+    let stamp_min =
+        membership.contact(request.node).and_then(|stored| stored.stamp.next()).unwrap_or_default();
     change.contacts_changed |=
-        membership.set_contact(request.node, request.contact(timestamp))?.contacts_changed;
+        membership.set_contact(request.node, request.contact(timestamp.max(stamp_min)))?.contacts_changed;
     Ok(change)
 }
 

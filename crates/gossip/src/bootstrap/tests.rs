@@ -311,6 +311,8 @@ fn admit_records_the_addition_and_updates_addresses() {
     assert!(!change.members_changed && change.contacts_changed);
     assert_eq!(membership.contact(NodeId(4)).unwrap().gossip, "elsewhere:7711");
     assert_eq!(membership.addition(NodeId(4)).unwrap().added_at, Hlc::new(40, 1));
+    let change = admit(&mut membership, NodeId(3), Hlc::new(30, 0), &new_address_request).unwrap();
+    assert!(change.contacts_changed, "a member with a slow clock must also renew the record");
 }
 
 /// A cluster *dissolves* when its only member abandons it to join another cluster. Two clusters that meet

@@ -2,7 +2,8 @@
 //!
 //! Most requests get an immediate response. However, the requested node name may already belong to a member,
 //! the name's *owner*. If the owner is about to be declared down or evicted, the request is deferred briefly.
-//! A rejection would make the requester back off and join seconds later than necessary.
+//! A rejection would make the requester back off and join seconds later than necessary. During a burst of joins,
+//! requests are also deferred, so that several admissions share one disk write.
 //!
 //! A node that keeps requesting the name of a live member is a *duplicate*, such as a second process that an
 //! operator forgot to stop. The duplicate must not replace the member while the member restarts.
@@ -130,6 +131,13 @@ impl Joins {
         if is_due { std::mem::take(&mut self.pending) } else { Vec::new() }
     }
 
+    pub(super) fn defer(&mut self, join: PendingJoin, env: Env<'_>) {
+        if self.pending.is_empty() {
+            self.recheck_at = env.now.mono + RECHECK_INTERVAL;
+        }
+        self.pending.push(join);
+    }
+
     pub(super) fn respond_or_defer(
         &mut self,
         join: PendingJoin,
@@ -146,10 +154,7 @@ impl Joins {
             _ => false,
         };
         if should_defer && env.now.mono < join.deadline && self.pending_count() < PENDING_JOINS_MAX {
-            if self.pending.is_empty() {
-                self.recheck_at = env.now.mono + RECHECK_INTERVAL;
-            }
-            self.pending.push(join);
+            self.defer(join, env);
         } else {
             respond_to_join(join.reply, response, node);
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use model::NodeId;
 
 use super::eviction::{EvictError, EvictionResult};
-use super::joining::{Admission, PendingJoin};
+use super::joining::{Admission, PENDING_JOINS_MAX, PendingJoin};
 use super::leaving::{LeaveError, LeavingStatus};
 use super::{Action, Core, CoreResponse, Env, ReplyId, eviction, joining};
 use crate::bootstrap::{JoinRequest, JoinResponse};
@@ -12,14 +12,22 @@ use crate::bootstrap::{JoinRequest, JoinResponse};
 impl Core {
     pub(super) fn handle_join_request(&mut self, reply: ReplyId, request: &Bytes, env: Env<'_>) {
         if let Some(join) = joining::decode_request(reply, request, &mut self.node, env) {
-            self.process_join(join, env);
+            match self.peers.is_in_join_burst(&self.node, env)
+                && self.joins.pending_count() < PENDING_JOINS_MAX
+            {
+                true => self.joins.defer(join, env),
+                false => self.process_join(join, env),
+            }
         }
     }
 
+    /// Decides the deferred requests, and persists all resulting admissions in one write.
     pub(super) fn poll_joins(&mut self, env: Env<'_>) {
+        let first_action = self.node.queued_action_count();
         for join in self.joins.take_due_joins(env.now.mono) {
             self.process_join(join, env);
         }
+        self.node.combine_persists(first_action);
     }
 
     fn process_join(&mut self, join: PendingJoin, env: Env<'_>) {

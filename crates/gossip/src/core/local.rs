@@ -124,6 +124,20 @@ impl LocalNode {
         self.status_dirty = true;
     }
 
+    pub(super) fn queued_action_count(&self) -> usize {
+        self.actions.len()
+    }
+
+    /// Replaces the writes of `meta` among the actions from index `start` on by one write of the latest state, in
+    /// the position of the first. No write in that range may depend on another action in it.
+    pub(super) fn combine_persists(&mut self, start: usize) {
+        let is_persist = |action: &Action| matches!(action, Action::Persist(_));
+        let Some(first) = self.actions.iter().skip(start).position(is_persist) else { return };
+        if let Some(latest) = self.actions.extract_if(start.., |action| is_persist(action)).last() {
+            self.actions.insert(start + first, latest);
+        }
+    }
+
     /// Persists `meta` on a best-effort basis if it has unsaved changes.
     pub(super) fn persist_unsaved(&mut self) {
         if self.has_unsaved_meta {

@@ -28,11 +28,57 @@ fn converged_net(node_count: u64, seed: u64) -> TestNetwork {
 
 #[test]
 fn members_discover_each_other_immediately() {
-    for node_count in [2, 3, 7, 32] {
+    for node_count in [2, 3, 7, 17] {
         let mut net = TestNetwork::new(node_count, 1);
         net.run(50 * MS);
         assert!(net.all_in_state(LivenessState::Alive), "{node_count} nodes");
     }
+}
+
+#[test]
+fn many_members_discover_each_other_with_a_linear_number_of_packets() {
+    let packets_per_node = |node_count: u64| {
+        let mut net = TestNetwork::new(node_count, 1);
+        net.run(2 * SECOND);
+        assert!(net.all_in_state(LivenessState::Alive), "{node_count} nodes");
+        net.sent_packets as u64 / node_count
+    };
+    let (smaller, larger) = (packets_per_node(32), packets_per_node(64));
+    assert!(
+        4 * larger <= 5 * smaller,
+        "each of 32 nodes sends {smaller} packets, and each of 64 sends {larger}"
+    );
+}
+
+/// Each node stalls for a quarter of a second at a time, as on a machine with too few cores.
+#[test]
+fn overloaded_cluster_sends_no_more_packets_than_an_idle_one() {
+    let mut net = converged_net(32, 1);
+    net.run(10 * SECOND);
+    let mut packets_in_ten_seconds = |is_overloaded: bool| {
+        let before = net.sent_packets;
+        for step in 0..1_000 {
+            for node in (0..32).filter(|node| is_overloaded && (node + step) % 26 == 0) {
+                net.pause(node, 250 * MS);
+            }
+            net.run(10 * MS);
+        }
+        net.sent_packets - before
+    };
+    let (idle, _, overloaded) =
+        (packets_in_ten_seconds(false), packets_in_ten_seconds(true), packets_in_ten_seconds(true));
+    assert!(overloaded <= idle, "{overloaded} packets under overload, and {idle} without");
+    let (_, recovered) = (packets_in_ten_seconds(false), packets_in_ten_seconds(false));
+    assert!(10 * recovered >= 9 * idle, "probing stays slow: {recovered} packets instead of {idle}");
+}
+
+#[test]
+fn node_that_is_cut_off_after_its_start_probes_at_full_speed() {
+    let mut net = TestNetwork::new(32, 1);
+    net.run(SECOND);
+    net.partition(1);
+    net.run(20 * SECOND);
+    assert!((1..32).all(|peer| net.state(0, peer) == LivenessState::Down));
 }
 
 /// Kills the last node, and returns the time until all other nodes see it as down.
@@ -153,7 +199,8 @@ fn goodbye_marks_member_down_immediately() {
         assert!(observers.len() as u64 >= observers_min, "{observers:?} of {node_count}");
         assert!(net.goodbyes.iter().all(|(_, departed)| *departed == 1));
         net.start(1, 2 << 32);
-        net.run(100 * MS);
+        // With more than 16 peers, some learn of the restart by gossip.
+        net.run(if node_count > 17 { 600 * MS } else { 100 * MS });
         assert!(net.all_in_state(LivenessState::Alive), "{node_count} nodes");
     }
 }
@@ -209,7 +256,7 @@ fn gossip_does_not_introduce_unknown_member() {
     assert_eq!(net.node(0).members().count(), 1);
     net.state_changes.clear();
     let now = net.now();
-    net.node(0).add_member(now, NodeId(2));
+    net.node(0).add_members(now, &[NodeId(2)]);
     net.collect_output(0);
     net.run(3 * SECOND);
     assert!(net.all_in_state(LivenessState::Alive));
@@ -244,7 +291,7 @@ fn accepts_full_size_packet_from_earlier_versions() {
     let (cluster, now) = (ClusterId([7; 16]), Now { mono: Duration::ZERO, wall_ms: 0 });
     let mut node = Liveness::new(NodeId(0), cluster, 1 << 32, 1, LivenessConfig::default());
     let others: Vec<Identity> = (1..200).map(|id| Identity { node: NodeId(id), epoch: 1 << 40 }).collect();
-    others.iter().for_each(|other| node.add_member(now, other.node));
+    others.iter().for_each(|other| node.add_members(now, &[other.node]));
     let dst = Identity { node: NodeId(0), epoch: 1 << 32 };
     let header = Header { src: others[0], src_incarnation: 0, dst, message: Message::Gossip };
     let (mut body, mut updates, mut update_count) = (Vec::new(), Vec::new(), 0_u16);
@@ -485,7 +532,7 @@ fn connections_opened_before_member_was_added_make_it_alive() {
     connect(&mut net, INBOUND);
     connect(&mut net, OUTBOUND);
     assert_eq!(net.state(0, 1), LivenessState::Down);
-    net.node(0).add_member(now, NodeId(1));
+    net.node(0).add_members(now, &[NodeId(1)]);
     net.state_changes.clear();
     net.collect_output(0);
     assert_eq!(net.state(0, 1), LivenessState::Alive);

@@ -65,6 +65,9 @@ pub struct StabilityState {
     /// persisted. Otherwise a backup would contain it, and a restored node would skip validation too.
     #[serde(skip)]
     pub just_founded: bool,
+    /// Whether this process has just joined the cluster, and has not run as a member yet. It is not persisted.
+    #[serde(skip)]
+    pub just_joined: bool,
     /// The time up to which every member has every write. It never decreases.
     pub watermark: Hlc,
     /// The time up to which expired values can be removed. It never decreases.

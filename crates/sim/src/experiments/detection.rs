@@ -173,9 +173,7 @@ impl DetectionSim {
         self.epoch += 1;
         let (now, seed) = (self.current_time(), self.rng.random());
         let mut detector = Liveness::new(node_id(node), CLUSTER, self.epoch, seed, self.liveness.clone());
-        for other in (0..self.detectors.len()).filter(|other| *other != node) {
-            detector.add_member(now, node_id(other));
-        }
+        detector.add_members(now, &(0..self.detectors.len()).map(node_id).collect::<Vec<_>>());
         if let Some(slot) = self.detectors.get_mut(node) {
             *slot = Some(detector);
         }

@@ -218,7 +218,7 @@ impl Peers {
         let gossip_address = |contact: Option<&ContactRecord>| contact.map(|contact| contact.gossip.clone());
         let has_moved = gossip_address(previous) != gossip_address(current);
         if has_moved || !self.is_large_cluster() {
-            self.add_peer(peer, node, env);
+            self.add_peers(&[peer], node, env);
         }
         // With sampling, members learn by heartbeat that the peer is up, so that they do not all dial at once.
         if !self.uses_sampling(node) || (has_moved && self.is_sampled_for_immediate_contact(node)) {

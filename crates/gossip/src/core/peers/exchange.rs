@@ -74,7 +74,7 @@ impl Peers {
             if !previous.contains(*peer) {
                 // "Roster" means the membership. The docs tell operators to look for this message.
                 tracing::info!(member = %node.meta.membership.display_name(*peer), "added to the roster");
-                self.add_peer(*peer, node, env);
+                self.add_peers(&[*peer], node, env);
             } else {
                 self.handle_contact_change(*peer, previous.contact(*peer), node, env);
             }

@@ -140,7 +140,10 @@ impl Peers {
         // The epoch rises when the member restarts or rejoins after being declared down. It is zero until
         // this node hears from the member.
         let is_down_state_trusted = self.liveness.members().any(|(id, liveness)| {
-            id == member && (liveness.epoch != 0 || env.now.mono >= liveness.since + FIRST_HEARTBEAT_TIMEOUT)
+            let has_timed_out = || {
+                self.liveness.has_announced_to(id) && env.now.mono >= liveness.since + FIRST_HEARTBEAT_TIMEOUT
+            };
+            id == member && (liveness.epoch != 0 || has_timed_out())
         });
         match self.liveness.state(member) {
             LivenessState::Down if !is_down_state_trusted => LivenessState::Suspect,

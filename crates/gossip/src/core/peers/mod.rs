@@ -32,7 +32,6 @@ use super::{Action, Env};
 use crate::capabilities::Capabilities;
 use crate::liveness::{Liveness, LivenessState};
 use crate::membership::{ContactRecord, MembershipVersion};
-use crate::meta::Meta;
 use crate::repair::RepairScheduler;
 
 /// Gives the failure detector a random sequence that differs from the rest of the protocol's.
@@ -98,7 +97,7 @@ impl Peers {
             node.config.liveness.clone(),
         );
         Self {
-            local_contact: founding_contact(meta, contact).unwrap_or_else(|| contact.clone()),
+            local_contact: initial_contact(node, contact).unwrap_or_else(|| contact.clone()),
             liveness,
             peer_states: BTreeMap::new(),
             skews_ms: BTreeMap::new(),
@@ -148,9 +147,7 @@ impl Peers {
                 Err(error) => tracing::warn!(%error, "this node's addresses could not be announced"),
             }
         }
-        for peer in &others {
-            self.add_peer(*peer, node, env);
-        }
+        self.add_peers(&others, node, env);
         for peer in self.sample_peers(&others, node) {
             self.ensure_membership_sent(peer, node);
         }
@@ -160,9 +157,9 @@ impl Peers {
         }
     }
 
-    fn add_peer(&mut self, peer: NodeId, node: &mut LocalNode, env: Env<'_>) {
-        connections::use_membership_address(peer, node);
-        self.liveness.add_member(env.now, peer);
+    fn add_peers(&mut self, peers: &[NodeId], node: &mut LocalNode, env: Env<'_>) {
+        peers.iter().for_each(|peer| connections::use_membership_address(*peer, node));
+        self.liveness.add_members(env.now, peers);
     }
 
     pub(super) fn remove_peer(
@@ -266,9 +263,18 @@ fn sample_size(node: &LocalNode) -> usize {
     (node.config.membership_broadcast_peers_max / 2).max(1)
 }
 
-/// If this node has just created the cluster, returns the contact record that it stored then. Reusing that
-/// record avoids a needless membership change. Returns `None` if the addresses have changed since.
-fn founding_contact(meta: &Meta, contact: &ContactRecord) -> Option<ContactRecord> {
-    let stored = meta.membership.contact(meta.node).filter(|_| meta.stability.just_founded);
-    stored.filter(|stored| stored.has_same_addresses(contact)).cloned()
+/// Returns the contact record with which this node was added to the membership, if the node keeps it for this
+/// incarnation. Only a restart needs a new record, which is a membership change on every member.
+///
+/// A node keeps the record if it has just created the cluster, or has just joined one that uses sampling, and its
+/// addresses are unchanged. In a smaller cluster, a new record is cheap and makes all members connect at once.
+fn initial_contact(node: &LocalNode, contact: &ContactRecord) -> Option<ContactRecord> {
+    let meta = &node.meta;
+    let uses_sampling = node.other_members().count() > node.config.membership_broadcast_peers_max;
+    let stored = meta.membership.contact(meta.node).filter(|stored| stored.has_same_addresses(contact))?;
+    // A member that joins again has lost its disk, which must count as a restart.
+    let is_first_admission =
+        meta.membership.addition(meta.node).is_some_and(|added| added.added_at == stored.stamp);
+    let is_new_member = meta.stability.just_joined && is_first_admission;
+    (meta.stability.just_founded || (is_new_member && uses_sampling)).then(|| stored.clone())
 }

@@ -58,25 +58,26 @@ impl Peers {
         let without_cutoff = (update.gc_cutoff() > Hlc::ZERO)
             .then(|| update.subset(&update.changed_ids(&Membership::default())));
         let update = without_cutoff.as_ref().unwrap_or(update);
-        if !node.meta.membership.preview_merge(update).has_changes() {
+        let change = node.meta.membership.preview_merge(update);
+        if !change.has_changes() {
             return false;
         }
         if let Err(error) = self.updates.unmerged.merge(update) {
             tracing::warn!(%error, "failed to merge a peer's membership update");
             return false;
         }
-        let is_urgent = self.is_urgent(&node.meta.membership, update, env);
+        let is_urgent = change.members_changed && self.is_urgent(&node.meta.membership, update, env);
         self.schedule_batch_flush(is_urgent, node, env);
         is_urgent
     }
 
-    /// Returns whether merging `update` into `membership` must not wait for a batch. That holds for a removal,
-    /// and for an addition unless it closely follows another change, as when many members start together.
+    /// Returns whether an `update` that changes the members of `membership` must not wait for a batch. That holds
+    /// for a removal, and for an addition unless it closely follows another change, as when many members start
+    /// together.
     fn is_urgent(&self, membership: &Membership, update: &Membership, env: Env<'_>) -> bool {
         let follows_change =
             self.updates.membership_changed_at.is_some_and(|at| env.now.mono < at + UPDATE_BATCH_DELAY);
-        membership.preview_merge(update).members_changed
-            && (!follows_change || update.removals().any(|(id, _)| membership.contains(id)))
+        !follows_change || update.removals().any(|(id, _)| membership.contains(id))
     }
 
     /// Queues the changes since `previous` to be sent to a few peers, which forward them in turn.
@@ -86,8 +87,10 @@ impl Peers {
         node: &mut LocalNode,
         env: Env<'_>,
     ) {
-        self.updates.changed_ids.extend(node.meta.membership.changed_ids(previous));
-        let is_urgent = self.is_urgent(previous, &node.meta.membership, env);
+        let current = &node.meta.membership;
+        self.updates.changed_ids.extend(current.changed_ids(previous));
+        let is_urgent =
+            previous.preview_merge(current).members_changed && self.is_urgent(previous, current, env);
         self.updates.membership_changed_at = Some(env.now.mono);
         self.schedule_batch_flush(is_urgent, node, env);
     }
@@ -142,6 +145,12 @@ impl Peers {
         self.updates.join_burst = Some((started_at, now));
         (self.uses_sampling(node) && (burst.is_some() || join_count > 1))
             .then(|| (now + JOIN_BURST_PAUSE).min(started_at + JOIN_BURST_PAUSE_MAX))
+    }
+
+    /// Returns whether this node uses sampling and has seen a join within the last `UPDATE_BATCH_DELAY`.
+    pub(in crate::core) fn is_in_join_burst(&self, node: &LocalNode, env: Env<'_>) -> bool {
+        self.uses_sampling(node)
+            && self.updates.join_burst.is_some_and(|(_, last_at)| env.now.mono < last_at + UPDATE_BATCH_DELAY)
     }
 
     /// Returns whether the membership has been unchanged for `SETTLE_DELAY`.

@@ -56,7 +56,7 @@ fn heartbeat_encoding_is_stable() {
             let mut receiver =
                 Liveness::new(header.dst.node, CLUSTER, header.dst.epoch, 1, LivenessConfig::default());
             let start = Now { mono: Duration::ZERO, wall_ms: 0 };
-            [1, 3].iter().for_each(|n| receiver.add_member(start, identity(*n).node));
+            [1, 3].iter().for_each(|n| receiver.add_members(start, &[identity(*n).node]));
             // The filter drops updates about non-members, but this packet mentions only members.
             let filtered = receiver.filter_packet(decode_packet(bytes, CLUSTER)?)?;
             assert_eq!(encode_packet(CLUSTER, &filtered.bytes), bytes, "the filter dropped an update");

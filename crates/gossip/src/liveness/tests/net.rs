@@ -70,9 +70,7 @@ impl TestNetwork {
         let seed = self.rng.random();
         let cluster = ClusterId([7; 16]);
         let mut liveness = Liveness::new(NodeId(node), cluster, epoch, seed, LivenessConfig::default());
-        for other in 0..self.node_count {
-            liveness.add_member(self.now(), NodeId(other));
-        }
+        liveness.add_members(self.now(), &(0..self.node_count).map(NodeId).collect::<Vec<_>>());
         self.nodes.insert(node, liveness);
         self.collect_output(node);
     }
