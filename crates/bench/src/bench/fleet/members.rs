@@ -47,7 +47,6 @@ pub(super) async fn measure(runner: &mut Runner<'_>, emit: RowSink<'_>) -> Resul
 async fn start_together(fleet: &mut Fleet) -> Result<StartCost, CliError> {
     let started_at = Instant::now();
     fleet.start_members().await?;
-    fleet.wait_members_identical().await?;
     let wall_seconds = started_at.elapsed().as_secs_f64();
     // Both figures are lower bounds: `total` is rounded down to ticks, and `since` omits exited threads.
     let cpu_time = |sample: &CpuSample| sample.total().max(sample.since(&CpuSample::default())).as_secs_f64();

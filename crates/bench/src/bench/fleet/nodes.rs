@@ -98,17 +98,22 @@ impl Fleet {
         self.nodes.start_follower(index, &FollowerOptions { seeds, relay, memory: false }, flags)
     }
 
-    /// Starts all members at once, and waits until each of them reports all as alive.
+    /// Starts all members at once, and waits until each of them is ready and reports all as alive.
     pub(super) async fn start_members(&mut self) -> Result<(), CliError> {
         for index in self.members.clone() {
             self.start_member(index)?;
         }
         let count = self.members.len();
-        self.wait_for("the members to see each other alive", self.members.clone(), async |node| {
-            let members = node.cluster().await?.members;
-            let alive = members.iter().filter(|member| member.liveness == Liveness::Alive).count();
-            require(alive == count, || format!("it sees {alive} of {count} members alive"))
-        })
+        self.wait_for(
+            "the members to be ready and see each other alive",
+            self.members.clone(),
+            async |node| {
+                let view = node.cluster().await?;
+                require_ready(&view)?;
+                let alive = view.members.iter().filter(|member| member.liveness == Liveness::Alive).count();
+                require(alive == count, || format!("it sees {alive} of {count} members alive"))
+            },
+        )
         .await
     }
 
@@ -118,7 +123,6 @@ impl Fleet {
         arguments: &FleetArgs,
     ) -> Result<ClusterView, CliError> {
         self.start_members().await?;
-        self.wait_members_identical().await?;
         let nth_write = |key_number| WriteSpec { node_index: 0, key_number, value_version: 0 };
         let progress = Progress::new("writing keys", arguments.keys);
         let hosts = [self.nodes.host(0)?];
@@ -202,11 +206,15 @@ impl Fleet {
     }
 }
 
-/// Requires that a node is ready and has the same root as `reference`.
-pub(super) fn require_identical(view: &ClusterView, reference: &ClusterView) -> Result<(), Pending> {
+fn require_ready(view: &ClusterView) -> Result<(), Pending> {
     require(view.node.ready != Some(false), || {
         format!("it is not ready: {}", view.node.reason.as_deref().unwrap_or("no reason given"))
-    })?;
+    })
+}
+
+/// Requires that a node is ready and has the same root as `reference`.
+pub(super) fn require_identical(view: &ClusterView, reference: &ClusterView) -> Result<(), Pending> {
+    require_ready(view)?;
     require(view.root == reference.root, || {
         format!(
             "its root differs, with {} keys and {} tombstones; {} has {} and {}",
