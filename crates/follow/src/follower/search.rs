@@ -66,8 +66,10 @@ pub(super) struct Search {
     is_running: bool,
     /// The start of the next search, if one is scheduled.
     next_start_at: Option<Duration>,
-    /// The number of searches since the follower last had a satisfactory upstream.
+    /// The numbers of searches without and with an upstream since the follower last had a satisfactory one. They are
+    /// separate, so that an outage does not delay the search for a better upstream.
     search_count: u32,
+    improvement_count: u32,
     /// The lineage that a seed has reported most recently.
     pub confirmed_lineage: Option<Lineage>,
     /// The latest failure of each of the last few addresses, oldest first.
@@ -87,6 +89,7 @@ impl Search {
             is_running: false,
             next_start_at: Some(Duration::ZERO),
             search_count: 0,
+            improvement_count: 0,
             confirmed_lineage: None,
             failures: Vec::new(),
         }
@@ -123,7 +126,7 @@ impl Search {
     }
 
     pub fn reset_backoff(&mut self) {
-        self.search_count = 0;
+        (self.search_count, self.improvement_count) = (0, 0);
     }
 
     /// Schedules a search after the backoff, unless one is running or scheduled.
@@ -131,12 +134,12 @@ impl Search {
         if self.is_running || self.next_start_at.is_some() {
             return;
         }
-        let (min, max) = match has_upstream {
-            true => (IMPROVEMENT_BACKOFF_MIN, IMPROVEMENT_BACKOFF_MAX),
-            false => (BACKOFF_MIN, BACKOFF_MAX),
+        let (min, max, count) = match has_upstream {
+            true => (IMPROVEMENT_BACKOFF_MIN, IMPROVEMENT_BACKOFF_MAX, &mut self.improvement_count),
+            false => (BACKOFF_MIN, BACKOFF_MAX, &mut self.search_count),
         };
-        let backoff = min.saturating_mul(1 << self.search_count.min(16)).min(max);
-        self.search_count += 1;
+        let backoff = min.saturating_mul(1 << (*count).min(16)).min(max);
+        *count = count.saturating_add(1);
         self.next_start_at = Some(now + backoff.mul_f64(rng.random_range(0.25..1.0)));
     }
 
@@ -300,5 +303,26 @@ impl Attempt {
                 (false, true) => CONNECTED_HEDGE_DELAY,
                 (false, false) => HEDGE_DELAY,
             }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+    use rand::rngs::StdRng;
+
+    use super::*;
+
+    #[test]
+    fn an_outage_does_not_delay_the_search_for_a_better_upstream() {
+        let (mut search, mut rng) = (Search::new(Vec::new(), Rules::default()), StdRng::seed_from_u64(1));
+        let mut next_delay = |has_upstream| {
+            search.stop(&mut Vec::new());
+            search.schedule(has_upstream, Duration::ZERO, &mut rng);
+            search.next_deadline().unwrap()
+        };
+        let delay_after_outage = (0..10).map(|_| next_delay(false)).last().unwrap();
+        assert!(delay_after_outage >= BACKOFF_MAX / 4);
+        assert!(next_delay(true) <= IMPROVEMENT_BACKOFF_MIN);
     }
 }
