@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use api::{Problem, Show};
 use bytes::Bytes;
 use client::http::{Http, HttpError};
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use gossip::policy::reads::ReadPlan;
 use hyper::Request;
 use service::{ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, ListRequest, ServiceError};
@@ -23,6 +23,7 @@ use crate::driver::service::listing;
 /// A member may wait this long for a quorum before it responds.
 const RESPONSE_TIMEOUT: Duration = service::TIMEOUT_MAX.saturating_add(Duration::from_secs(5));
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// New requests go to the next seed once the current one has left a request unanswered for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -44,6 +45,8 @@ struct SeedChoice {
     seed_count: usize,
     /// The time of the first request since the seed last responded.
     waiting_since: Option<Instant>,
+    /// The seed that has proved to be a node, and has not failed since.
+    verified_index: Option<usize>,
 }
 
 impl SeedChoice {
@@ -58,6 +61,7 @@ impl SeedChoice {
     }
 
     fn record_result(&mut self, index: usize, is_healthy: bool) {
+        self.verified_index.take_if(|verified| *verified == index && !is_healthy);
         if index == self.index {
             self.index = if is_healthy { index } else { (index + 1) % self.seed_count };
             self.waiting_since = None;
@@ -68,8 +72,14 @@ impl SeedChoice {
 impl SeedForwarder {
     pub fn new(client: Http, state: Arc<FollowerState>, requests_max: usize) -> Self {
         let seed_count = state.seeds.len().max(1);
-        let choice = SeedChoice { index: rand::random_range(0..seed_count), seed_count, waiting_since: None };
-        Self { client, state, choice: Mutex::new(choice), permits: Semaphore::new((requests_max / 2).max(1)) }
+        let choice = SeedChoice {
+            index: rand::random_range(0..seed_count),
+            seed_count,
+            waiting_since: None,
+            verified_index: None,
+        };
+        let permits = Semaphore::new((requests_max / 2).max(1));
+        Self { client, state, choice: Mutex::new(choice), permits }
     }
 
     fn choice(&self) -> MutexGuard<'_, SeedChoice> {
@@ -84,7 +94,7 @@ impl SeedForwarder {
         let first = self.choice().start_request(Instant::now());
         for (index, seed) in seeds.iter().enumerate().cycle().skip(first).take(seeds.len().min(ATTEMPTS_MAX))
         {
-            let result = self.send(seed, &request).await;
+            let result = self.verify_seed(index, seed).and_then(|()| self.send(seed, &request)).await;
             let is_healthy =
                 result.as_ref().is_ok_and(|response| response.status < 500 && response.status != 421);
             self.choice().record_result(index, is_healthy);
@@ -107,6 +117,36 @@ impl SeedForwarder {
         let reason =
             format!("this follower cannot reach a seed to forward the request to ({})", failures.join("; "));
         Err(ServiceError::NotReady { reason })
+    }
+
+    /// Checks that a seed is a node before the follower starts to use it. Any other web server could appear to
+    /// acknowledge a write, and would receive the client's access token.
+    async fn verify_seed(&self, index: usize, seed: &str) -> Result<(), SendError> {
+        if self.choice().verified_index == Some(index) {
+            return Ok(());
+        }
+        // A node rejects this request with a problem, because the request asks for no protocol upgrade.
+        let (method, target) = ("GET".to_owned(), "/v1/follow".to_owned());
+        let probe = ForwardedRequest { method, target, headers: Vec::new(), body: Bytes::new() };
+        let response = match tokio::time::timeout(VERIFY_TIMEOUT, self.send(seed, &probe)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(SendError::Unsent(cause) | SendError::OutcomeUnknown(cause))) => {
+                return Err(SendError::Unsent(cause));
+            }
+            Err(_) => return Err(SendError::Unsent("it did not respond in time".into())),
+        };
+        match serde_json::from_slice::<Problem>(&response.body) {
+            Ok(problem) if problem.slug() == "upgrade-required" => {}
+            Ok(problem) if response.status != 404 => return Err(SendError::Unsent(problem.detail)),
+            _ => {
+                let status = response.status;
+                return Err(SendError::Unsent(format!(
+                    "it answered {status}, so it is too old or is not a node"
+                )));
+            }
+        }
+        self.choice().verified_index = Some(index);
+        Ok(())
     }
 
     async fn send(&self, seed: &str, request: &ForwardedRequest) -> Result<ForwardedResponse, SendError> {
@@ -215,8 +255,10 @@ mod tests {
 
     #[test]
     fn keeps_a_seed_until_it_fails_or_stays_silent() {
-        let (mut choice, start) =
-            (SeedChoice { index: 0, seed_count: 2, waiting_since: None }, Instant::now());
+        let (mut choice, start) = (
+            SeedChoice { index: 0, seed_count: 2, waiting_since: None, verified_index: None },
+            Instant::now(),
+        );
         assert_eq!(choice.start_request(start), 0);
         choice.record_result(0, true);
         assert_eq!(choice.start_request(start + SILENCE_MAX), 0);
