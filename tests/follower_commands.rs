@@ -146,8 +146,8 @@ fn status_and_followers_describe_the_tree() {
     );
 
     assert!(send_signal(fleet.pid(member), "KILL"));
-    wait_status_text(relay, &["f1 has no upstream", "(unreachable)"]);
-    assert_fails(run_cli(relay, &["verify"]), 2, "no member of its cluster was found");
+    wait_status_text(relay, &["f1 has no upstream", "unreachable"]);
+    assert_fails(run_cli(relay, &["verify"]), 2, "needs a member of its cluster");
 }
 
 #[test]

@@ -78,12 +78,22 @@ fn follower_serves_reads_listings_and_exports_without_any_member() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn only_a_follower_runs_without_huge_pages() {
+fn only_a_member_with_much_data_uses_huge_pages() {
     let uses_huge_pages = |pid: u32| {
         std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains("THP_enabled:\t1")
     };
     let cluster = start_pair(&[]);
-    assert_eq!(uses_huge_pages(cluster.nodes[0].pid()), uses_huge_pages(std::process::id()));
+    let member = cluster.nodes[0].pid();
+    assert!(!uses_huge_pages(member));
+    let value = "x".repeat(1 << 20);
+    for number in 0..64 {
+        cluster.api(0).put(&format!("k{number}"), value.clone());
+    }
+    wait_until("the member uses huge pages if this process does", WAIT_TIMEOUT, || {
+        (uses_huge_pages(member) == uses_huge_pages(std::process::id()))
+            .then_some(())
+            .ok_or("it does not".to_owned())
+    });
     let follower = cluster.nodes[1].pid();
     assert!(!uses_huge_pages(follower));
     let memory = std::fs::read_to_string(format!("/proc/{follower}/smaps_rollup")).unwrap();
@@ -254,4 +264,22 @@ fn relay_that_is_its_own_seed_forwards_writes_to_the_member() {
         node.api().put("k", "1");
         node.stop();
     }
+}
+
+#[test]
+fn leaf_warns_when_its_relay_has_lost_the_members() {
+    let mut cluster = Cluster::start(1, MEMBER_FLAGS);
+    let relay = cluster.add_relay("r1", &[0], FAST_HEARTBEAT);
+    let leaf = cluster.add_follower("f1", &[relay], FAST_HEARTBEAT);
+    cluster.nodes[relay].start_and_wait();
+    cluster.nodes[leaf].start_and_wait();
+    cluster.nodes[0].stop();
+    // A restart makes the staleness unknown, which saves the wait until the leaf is stale.
+    for index in [leaf, relay] {
+        cluster.nodes[index].stop();
+    }
+    for index in [relay, leaf] {
+        cluster.nodes[index].start_and_wait();
+    }
+    wait_readiness(&cluster.nodes[leaf], 200, "its relay has no connection to a member");
 }

@@ -36,6 +36,11 @@ fn contradictory_settings_are_rejected_in_one_line() {
         (&["--relay=http://127.0.0.1:1"], "--relay applies only to followers"),
         (&["--memory"], "--memory applies only to followers"),
         (&["--follow=ftp://host"], "URLs of nodes"),
+        (&["--follow="], "--follow is empty"),
+        (&[follow, "--relay=http://0.0.0.0:1"], "other followers can reach"),
+        (&[follow, "--relay=http://[::]:1"], "other followers can reach"),
+        (&[follow, "--relay=http://127.0.0.1:0"], "other followers can reach"),
+        (&[follow, "--relay=http://127.0.0.1:1"], "the only address in --follow"),
     ] {
         let output = run(mangrove().arg("serve").args(flags).current_dir(temp_dir.path()), WAIT_TIMEOUT);
         assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
@@ -67,6 +72,29 @@ fn follower_refuses_another_engine_than_its_directory_has() {
     cluster.nodes[1].stop();
     let output = run(cluster.nodes[1].command().arg("--engine=sled"), WAIT_TIMEOUT).expect_code(2);
     assert!(output.stderr.contains("was created with fjall"), "{}", output.stderr);
+    let output = run(mangrove().arg("convert").arg(&cluster.nodes[1].data_dir).arg("sled"), WAIT_TIMEOUT);
+    assert_fails(output, 2, "belongs to a follower");
+}
+
+#[test]
+fn follower_forwards_no_write_to_a_web_server_that_is_not_a_node() {
+    let mut cluster = start_pair(&[]);
+    cluster.nodes[0].stop();
+    cluster.nodes[1].stop();
+    let (web_server, (sender, requests)) = (listen(cluster.nodes[0].http), std::sync::mpsc::channel());
+    std::thread::spawn(move || {
+        for mut stream in web_server.incoming().map(Result::unwrap) {
+            let mut request = [0; 4096];
+            if stream.read(&mut request).is_ok() && sender.send(request[..3].to_vec()).is_err() {
+                return;
+            }
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi");
+        }
+    });
+    cluster.nodes[1].start_and_wait();
+    let response = cluster.api(1).try_put("k", "1").unwrap();
+    assert!(response.status == 503 && response.text().contains("is not a node"), "{}", response.text());
+    assert!(requests.try_iter().all(|method| method != b"PUT"));
 }
 
 /// Waits until the follower gives `reason` in its log, in `status` and in `/readyz`, and checks that it serves.

@@ -48,6 +48,8 @@ fn relay_checks_tokens_and_disconnects_a_revoked_follower() {
     let leaf = cluster.add_follower("f1", &[relay], &flags.split(' ').collect::<Vec<_>>());
     cluster.nodes[leaf].start();
     wait_readiness(&cluster.nodes[leaf], 503, "token");
+    fs::write(dir.join("leaf.token"), &operator).unwrap();
+    cluster.nodes[leaf].wait_log("operator token is not allowed to follow", 1);
     create_token("leaf", &["--follow"], "leaf.token");
     let follower = cluster.api(leaf);
     wait_value(follower, &client, "app/k", "1");

@@ -46,7 +46,7 @@ pub(crate) const KEYS_PER_REQUEST_MAX: usize = 256;
 /// The maximum number of unanswered `Request` frames.
 pub(crate) const OPEN_REQUESTS_MAX: usize = 8;
 /// A follower looks for another upstream once its data is staler than this.
-pub(crate) const STALE_AFTER: Duration = Duration::from_secs(30);
+pub const STALE_AFTER: Duration = Duration::from_secs(30);
 
 /// The random ID of one run of a follower. Copies of a data directory therefore have different IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -324,7 +324,10 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NotReady => "is not ready to serve followers",
-            Self::Full => "has no free slot and knows no relay with one; raise --followers-max or add relays",
+            Self::Full => {
+                "has no free slot and knows no relay with one; raise --followers-max or add relays (their tokens, if \
+                 any, must be created with --relay)"
+            }
             Self::Token => "rejected this follower's access token",
             Self::Cluster => {
                 "belongs to another cluster; correct --follow, or run `mangrove followers reset --replaces \

@@ -104,10 +104,14 @@ fn build_filter(level: Directive) -> Result<EnvFilter, FatalError> {
             ))
         });
     }
-    // At the `info` level, fjall logs every file that it opens or compacts, which is too noisy.
-    let engine_directives =
-        if level == tracing::Level::INFO.into() { "fjall=warn,lsm_tree=warn" } else { "" };
-    Ok(EnvFilter::builder().parse_lossy(engine_directives).add_directive(level))
+    // At the `info` level, fjall logs every file that it opens or compacts, which is too noisy. The
+    // certificate verifier logs every failure as an error, although its caller reports the failure too.
+    let library_directives = if level == tracing::Level::INFO.into() {
+        "fjall=warn,lsm_tree=warn,rustls_platform_verifier=off"
+    } else {
+        ""
+    };
+    Ok(EnvFilter::builder().parse_lossy(library_directives).add_directive(level))
 }
 
 /// The capacity of the queue. Lines that would exceed it are dropped, but an empty queue accepts a line of

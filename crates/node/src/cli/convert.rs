@@ -13,6 +13,7 @@ use storage::{ConversionProgress, DataDir, DataDirError, EngineError, EngineKind
 
 use super::error::CliError;
 use super::output::{self, Colour, Screen, pluralize};
+use crate::driver::is_follower_directory;
 use crate::settings::Settings;
 
 const NO_SPACE_MESSAGE: &str = "No space left on device";
@@ -50,6 +51,12 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         ))
     };
     let path = if arguments.as_owner { Path::new(".") } else { &arguments.data_dir };
+    if is_follower_directory(path) {
+        return Err(CliError::Refused(format!(
+            "{display_path} belongs to a follower, which needs no conversion: start it with --engine and an empty \
+             data directory, and it downloads the data again"
+        )));
+    }
     // Every data directory contains a file named `node`.
     match path.join("node").metadata() {
         Ok(metadata) if metadata.is_file() => {}

@@ -35,19 +35,23 @@ impl RemoteClient {
         view: &ClusterView,
     ) -> Result<(Self, ClusterView), CliError> {
         let follower = self.client.followers().await?.follower.unwrap_or_default();
-        let mut reason = "it knows no member".to_owned();
+        let mut reason = "the follower knows none".to_owned();
         for address in member_candidates(&follower).take(CANDIDATES_MAX) {
             if address == service::REDACTED_URL {
-                reason = "it shows their addresses only to a token that was created with --admin".to_owned();
+                reason = "the follower shows their addresses only to a token that was created with --admin"
+                    .to_owned();
                 break;
             }
             match self.connect_to_member_at(address, view).await {
                 Ok(member) => return Ok(member),
-                Err(error) => reason = error.message().unwrap_or_default(),
+                Err(error) => {
+                    reason =
+                        format!("the request to {address} failed: {}", error.message().unwrap_or_default())
+                }
             }
         }
         Err(CliError::Failed(sanitize(&format!(
-            "{} is a follower, and no member of its cluster was found: {reason}",
+            "{} is a follower, and this command also needs a member of its cluster, but {reason}",
             view.node.name
         ))))
     }

@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use disk::files::NodeFiles;
 use disk::watchdog::DiskOperation;
+pub(crate) use follower::is_follower_directory;
 use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::coordinator::WriteLimits;
 use gossip::core::{Core, CoreConfig, Env};

@@ -109,7 +109,23 @@ pub fn load(
     if settings.is_follower() && !raw_values.contains_key("cache_memory") {
         settings.cache_memory = super::memory::CACHE_BYTES_MIN;
     }
+    // An empty flag usually comes from an unset shell variable. The node would create a cluster of its own.
+    if !settings.is_follower()
+        && raw_values.get("follow").is_some_and(|raw| matches!(raw.source, SettingSource::Flag(_)))
+    {
+        return Err(SettingsError(
+            "--follow is empty: list the URLs of the seeds, or remove it to run a member".to_owned(),
+        ));
+    }
     validate(&settings, &|key| describe_source(&raw_values, key))?;
+    let is_plain = |url: &String| url.starts_with("http://");
+    if settings.relay.as_ref().is_some_and(is_plain) && !settings.follow.iter().any(is_plain) {
+        warnings.push(
+            "the seeds use HTTPS but this relay does not, so followers that the seeds redirect to it cannot use it: \
+             set http_cert and http_key, and change relay to https://"
+                .to_owned(),
+        );
+    }
     if settings.staleness_max.is_some_and(|max| max < 3 * settings.follow_heartbeat) {
         warnings.push(
             "staleness_max is less than three times follow_heartbeat, so this follower may refuse reads although \

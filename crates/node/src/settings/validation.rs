@@ -106,6 +106,16 @@ fn validate_follower(
         && settings.http_cert.is_some()
     {
         format!("{} must begin with https://, because this node serves HTTPS", describe_source("relay"))
+    } else if settings.relay.as_deref().is_some_and(is_wildcard_url) {
+        format!(
+            "{} must be an address at which other followers can reach this node, not 0.0.0.0, :: or port 0",
+            describe_source("relay")
+        )
+    } else if settings.relay.as_ref().is_some_and(|url| settings.follow.iter().all(|seed| seed == url)) {
+        format!(
+            "{} must be this node's own address, but it is also the only address in {follow}",
+            describe_source("relay")
+        )
     } else if settings.memory && settings.require_data {
         format!(
             "{} needs a data directory, but {} uses none: remove one of them",
@@ -116,6 +126,13 @@ fn validate_follower(
         return Ok(());
     };
     Err(SettingsError(message))
+}
+
+/// Returns whether `url` has an address or port that is meaningful only for binding a socket.
+fn is_wildcard_url(url: &str) -> bool {
+    let Ok(uri) = url.parse::<hyper::Uri>() else { return false };
+    let address = uri.host().and_then(|host| host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().ok());
+    uri.port_u16() == Some(0) || address.is_some_and(|address| address.is_unspecified())
 }
 
 /// Rejects the settings that suggest that a member was meant to be a follower. Such a node would otherwise

@@ -1,5 +1,6 @@
 //! The status of a follower, which `status` shows instead of the member table if the queried node is one.
 
+use api::WarningType;
 use client::{ClusterView, FleetView, FollowerView, SlotsView, Warning};
 use jiff::Timestamp;
 use serde::Serialize;
@@ -81,7 +82,9 @@ impl FollowerStatus {
         };
         let (colour, summary) = self.summarize();
         push_line(colour, &summary);
-        if self.replication.upstream.is_none() {
+        // The warning lists the same failures.
+        let has_warning = self.warnings.iter().any(|warning| warning.kind == WarningType::NoUpstream.name());
+        if self.replication.upstream.is_none() && !has_warning {
             for failure in &self.replication.failures {
                 push_line(Colour::Red, &describe_failure(failure));
             }

@@ -26,7 +26,7 @@ pub(in crate::driver) const REPLICAS_DIR: &str = "replicas";
 
 /// Fails if a member is about to use a follower's data directory.
 pub(in crate::driver) fn refuse_follower_directory(path: &Path) -> Result<(), FatalError> {
-    match path.join(REPLICAS_DIR).is_dir() && !is_member_directory(path) {
+    match is_follower_directory(path) {
         true => Err(FatalError::InvalidSettings(format!(
             "the data directory {} belongs to a follower, which cannot become a member: add --follow, or choose an \
              empty --data-dir",
@@ -34,6 +34,11 @@ pub(in crate::driver) fn refuse_follower_directory(path: &Path) -> Result<(), Fa
         ))),
         false => Ok(()),
     }
+}
+
+/// Returns whether `path` is the data directory of a follower.
+pub(crate) fn is_follower_directory(path: &Path) -> bool {
+    path.join(REPLICAS_DIR).is_dir() && !is_member_directory(path)
 }
 
 fn is_member_directory(path: &Path) -> bool {

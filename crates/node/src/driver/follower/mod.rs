@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::dial::Dialer;
 use self::disk::FollowerDisk;
+pub(crate) use self::disk::is_follower_directory;
 pub(super) use self::disk::{REPLICAS_DIR, refuse_follower_directory};
 use self::forward::SeedForwarder;
 use self::replication::Replicator;

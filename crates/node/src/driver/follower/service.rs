@@ -128,7 +128,7 @@ impl AdminService for FollowerNodeService {
         let access_token = access_tokens::parse(access_token)?;
         if access_token.name == OPERATOR_NAME {
             let reason = "a follower has no cluster secret and cannot check the operator's token; use a token \
-                          from `mangrove token new`";
+                          from `mangrove token new NAME --admin`";
             return Err(ServiceError::BadAccessToken { reason: reason.into() });
         }
         // A stale follower still authenticates, because operators need its status.

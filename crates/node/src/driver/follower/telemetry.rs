@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{Drills, FollowerView, FollowersView, Repairs, UpstreamFailure, WarningType};
-use follow::frames::to_millis;
+use follow::frames::{STALE_AFTER, to_millis};
 use follow::{Failure, FollowerStatus};
 use model::hex::hex;
 use model::{Hlc, SpanRef, TraceParent};
@@ -65,6 +65,13 @@ impl FollowerState {
                 status.disconnected_since,
                 &format!("this follower receives no updates: {reason}"),
             )
+        });
+        let is_stale = self.staleness().is_none_or(|staleness| staleness >= STALE_AFTER);
+        let is_cut_off =
+            is_stale && status.link.as_ref().is_some_and(|link| link.depth > 1 && link.member_url.is_none());
+        let disconnection = disconnection.or_else(|| {
+            let detail = "this follower receives no updates: its relay has no connection to a member";
+            is_cut_off.then(|| warning(WarningType::NoUpstream, None, detail))
         });
         let difference = status.link.as_ref().and_then(|link| {
             let detail = match link.inexact_since? {

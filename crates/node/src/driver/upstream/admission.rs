@@ -9,6 +9,7 @@ use service::{AccessError, FollowerAcceptor, ServiceError};
 use tokio::sync::Semaphore;
 
 use super::connections::{Input, InputSender};
+use crate::access_token::OPERATOR_NAME;
 use crate::driver::replica::Replica;
 use crate::driver::service::access_tokens;
 use crate::driver::startup::connection_limits;
@@ -29,7 +30,13 @@ impl TokenAuthorizer<'_> {
             return Ok(Grant { token_name: None, may_relay: true });
         }
         let (replica, text) = self.replica.zip(access_token).ok_or(AccessError::Unauthenticated)?;
-        let identity = access_tokens::look_up(replica, access_tokens::parse(text)?)?;
+        let access_token = access_tokens::parse(text)?;
+        if access_token.name == OPERATOR_NAME {
+            let detail = "The operator token is not allowed to follow. `mangrove token new NAME --follow` creates a \
+                          token that is.";
+            return Err(AccessError::Forbidden { detail: detail.to_owned() }.into());
+        }
+        let identity = access_tokens::look_up(replica, access_token)?;
         let right = identity.rights.follow.ok_or_else(|| AccessError::Forbidden {
             detail: format!(
                 "The access token '{}' is not allowed to follow. `mangrove token new NAME --follow` creates one \
