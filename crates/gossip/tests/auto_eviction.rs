@@ -151,3 +151,13 @@ fn minority_that_admits_new_nodes_evicts_no_one() {
     assert_eq!(members_of(&cluster, 2), [2, 3]);
     assert_eq!(members_of(&cluster, 4), [1, 2, 3, 4, 5]);
 }
+
+#[test]
+fn evicts_from_a_cluster_that_uses_sampling() {
+    let mut cluster = start_cluster(20);
+    cluster.kill(id(20));
+    run(&mut cluster, EVICT_AFTER_SECS + MARGIN_SECS);
+    for node in 1..20 {
+        assert_eq!(members_of(&cluster, node), (1..20).collect::<Vec<_>>());
+    }
+}
