@@ -99,7 +99,7 @@ impl InboundConnection {
     /// Performs the handshake. For a join request or a frame connection, serves the connection until it
     /// closes and returns `None`. For an RPC connection, returns the caller, so that the connection can move
     /// to another runtime.
-    async fn handshake_and_serve(&mut self, permit: ConnectionPermit) -> Option<RpcCaller> {
+    async fn handshake_and_serve(&mut self, mut permit: ConnectionPermit) -> Option<RpcCaller> {
         let shared = Arc::clone(&self.shared);
         let first_frame = tokio::select! {
             first_frame = self.read_first_frame() => first_frame,
@@ -128,7 +128,11 @@ impl InboundConnection {
             return None;
         };
         match request {
-            HandshakeRequest::Join(request) => self.handle_join_request(request).await,
+            HandshakeRequest::Join(request) => {
+                // The response may wait for a disk write, during which other nodes at this address must get through.
+                permit.finish_handshake();
+                self.handle_join_request(request).await
+            }
             HandshakeRequest::Hello(purpose, body) => match Hello::decode(&body) {
                 Ok(hello) => return self.handle_hello(purpose, hello, transport_version, permit).await,
                 Err(error) => {

@@ -62,6 +62,22 @@ async fn pending_reply_is_abandoned_when_joiner_disconnects() {
 }
 
 #[tokio::test]
+async fn pending_join_requests_do_not_count_as_unfinished_handshakes() {
+    let limits = Limits { handshakes_per_address_max: 1, ..Limits::default() };
+    let (mut seed, joiner) = (start_node_with(1, limits).await, start_node(2).await);
+    let mut pending = Vec::new();
+    for _ in 0..2 {
+        let (transport, address) = (joiner.transport.clone(), seed.address());
+        let join = tokio::spawn(async move { transport.join(&address, "x".into()).await });
+        pending.push((join, seed.next_join_request().await.1));
+    }
+    for (join, reply) in pending {
+        reply.send("yes".into());
+        assert_eq!(join.await.unwrap().unwrap(), "yes");
+    }
+}
+
+#[tokio::test]
 async fn join_errors_identify_the_cause() {
     let joiner = start_node(1).await;
     let stopped = start_node(2).await;
