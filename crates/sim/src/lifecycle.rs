@@ -331,15 +331,16 @@ impl World {
 mod tests {
     use gossip::core::ServingState;
     use gossip::liveness::LivenessState;
+    use gossip::session::SessionError;
 
     use super::*;
     use crate::fault::Fault;
     use crate::world::seed_name;
     use crate::{HostSettings, SimConfig};
 
-    /// Starts `count` nodes that list each other as seeds. Returns the number of simulation steps until all of them
-    /// are ready and see each other alive, and panics if that takes 10 s.
-    fn steps_to_start_together(count: u16, fault: Option<Fault>) -> u64 {
+    /// Starts `count` nodes that list each other as seeds. Runs them until all are ready and see each other
+    /// alive, and panics if that takes 10 s.
+    fn start_together(count: u16, fault: Option<Fault>) -> World {
         let mut world = World::new(&SimConfig::default());
         world.disable_trace_hash();
         for number in 1..=count {
@@ -364,13 +365,24 @@ mod tests {
             assert!(world.now() < Duration::from_secs(10), "{count} members have not started");
             world.run_for(Duration::from_millis(100)).unwrap();
         }
-        world.stats().steps
+        world
+    }
+
+    #[test]
+    fn session_survives_the_first_connection_to_a_peer() {
+        let mut world = start_together(40, None);
+        world.run_for(Duration::from_secs(5)).unwrap();
+        for host in world.hosts.values() {
+            let failures = &host.member().unwrap().status.as_ref().unwrap().session_failures;
+            assert!(!failures.contains_key(SessionError::PeerGone.kind()), "{failures:?}");
+        }
     }
 
     /// Quadratic work would multiply the steps by four.
     #[test]
     fn starting_twice_as_many_members_is_not_quadratic() {
-        let (smaller, larger) = (steps_to_start_together(24, None), steps_to_start_together(48, None));
+        let (smaller, larger) =
+            (start_together(24, None).stats().steps, start_together(48, None).stats().steps);
         assert!(larger < 3 * smaller, "24 members take {smaller} steps, and 48 take {larger}");
     }
 
@@ -380,6 +392,6 @@ mod tests {
         let hosts = (1..=40).map(HostId).collect();
         let fault =
             Fault::DropDatagrams { hosts, outgoing: true, incoming: true, duration: Duration::from_secs(60) };
-        steps_to_start_together(40, Some(fault));
+        start_together(40, Some(fault));
     }
 }

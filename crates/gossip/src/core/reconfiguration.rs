@@ -206,7 +206,11 @@ impl Core {
     /// backup, so nothing that is known about its data still holds. Frames from its previous incarnation are
     /// dropped from now on.
     pub(super) fn handle_peer_incarnation(&mut self, peer: NodeId, incarnation: WriterId, env: Env<'_>) {
-        self.end_session_with_peer(peer, env);
+        // With sampling, a session often opens the first connection to a peer. That session can continue, because
+        // no other incarnation has taken part in it.
+        if self.peers.has_known_incarnation(peer) || !self.peers.uses_sampling(&self.node) {
+            self.end_session_with_peer(peer, env);
+        }
         self.gc.resend_all_publications(peer);
         self.gc.record_incarnation(peer, env.now.mono);
         self.peers.reset_peer(peer, incarnation, &mut self.node, &mut self.repair, env);

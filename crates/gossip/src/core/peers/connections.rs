@@ -99,6 +99,10 @@ impl Peers {
         self.liveness.handle_disconnected(env.now, peer, is_outbound);
     }
 
+    pub(in crate::core) fn has_known_incarnation(&self, peer: NodeId) -> bool {
+        self.peer_states.get(&peer).is_some_and(|state| state.incarnation.is_some())
+    }
+
     pub(in crate::core) fn is_current_incarnation(&self, peer: NodeId, incarnation: WriterId) -> bool {
         self.peer_states.get(&peer).is_some_and(|state| state.incarnation == Some(incarnation))
     }
