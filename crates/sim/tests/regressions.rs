@@ -145,6 +145,31 @@ fn behind_members_find_each_other_at_new_addresses() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
+/// A member whose clock was set back moves, and then both members are restored from backups. The peer's
+/// backup has the old address with a later timestamp, so the new address loses every merge. The peer must
+/// dial the new address anyway, because the member has no other way to learn of the conflict.
+#[test]
+fn member_is_found_although_its_old_address_has_a_later_timestamp() {
+    let restart = |new_address| Fault::Restart { host: h(1), downtime: ms(500), new_address };
+    let plan = Plan {
+        config: SimConfig { seed: 1, ..SimConfig::default() },
+        hosts: vec![host(1, None, 0), host(2, Some(1), 10)],
+        ops: Vec::new(),
+        faults: vec![
+            (ms(5_000), Fault::ClockJump { host: h(1), delta_ms: -86_400_000 }),
+            (ms(6_000), Fault::BackUp { host: h(1) }),
+            (ms(8_000), restart(false)),
+            (ms(12_000), restart(false)),
+            (ms(16_000), Fault::BackUp { host: h(2) }),
+            (ms(18_000), restart(true)),
+            (ms(22_000), Fault::Restore { host: h(1), downtime: ms(1_000) }),
+            (ms(22_000), Fault::Restore { host: h(2), downtime: ms(500) }),
+        ],
+        end: ms(25_000),
+    };
+    assert_eq!(run(&plan, false).violation, None);
+}
+
 /// A record is corrupted at its coordinator while the coordinator's slow disk is still flushing it. The
 /// coordinator counts as a copy in the response, because the record was lost only after it was written.
 #[test]

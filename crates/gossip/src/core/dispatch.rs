@@ -36,6 +36,9 @@ impl Core {
         if !is_not_member_abort && !self.node.config.sessions.enabled {
             self.node.finish_startup_wait();
         }
+        if let Frame::Membership(announced) | Frame::MembershipUpdate(announced) = &frame {
+            self.peers.try_superseded_address(from, announced, &mut self.node, env);
+        }
         if let Frame::Membership(membership) = frame {
             return self.handle_membership(from, &membership, env);
         }

@@ -15,7 +15,7 @@ use crate::capabilities::Capabilities;
 use crate::core::local::{LocalNode, MembershipChange};
 use crate::core::{Action, Env};
 use crate::liveness::LivenessState;
-use crate::membership::{ContactRecord, check_address};
+use crate::membership::{ContactRecord, Membership, check_address};
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 
@@ -229,6 +229,24 @@ impl Peers {
             self.liveness.announce_to(env.now, peer);
             self.peer_states.entry(peer).or_default().membership_sent = false;
             self.ensure_membership_sent(peer, node);
+        }
+    }
+
+    /// Dials a member that appears to be down at the address that it has announced itself, if that address
+    /// loses the merge against an older one. This happens after the member's clock and disk were both set
+    /// back. The member announces its address again once it has received the record that won.
+    pub(in crate::core) fn try_superseded_address(
+        &mut self,
+        peer: NodeId,
+        announced: &Membership,
+        node: &mut LocalNode,
+        env: Env<'_>,
+    ) {
+        if let Some(contact) = announced.contact(peer)
+            && node.meta.membership.contact(peer).is_some_and(|stored| stored > contact)
+            && self.liveness.state(peer) == LivenessState::Down
+        {
+            self.try_alternate_address(peer, &contact.gossip, node, env);
         }
     }
 
