@@ -12,6 +12,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     4_858, 5_282,
     // The members lost a value, and then the record of an evicted node, which was the last copy, was corrupted.
     101_430,
+    // A member with a slow clock advanced the expiry horizon by elapsed time, exactly to the millisecond.
+    444_467,
     // A restored member announced a new address with an earlier timestamp than that of its old address.
     446_448,
 ];

@@ -460,16 +460,17 @@ impl World {
         let two_member_limit_ms =
             extrapolated_ms.max(majority_time.millis()) + HORIZON_STEP.as_millis() as u64;
         let (anchor_timestamp, anchored_at) = limits.horizon_anchor;
+        let extrapolated_horizon_ms =
+            anchor_timestamp.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64;
         // The extra millisecond allows for rounding, because hosts count whole milliseconds.
-        let elapsed_limit_ms =
-            anchor_timestamp.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64 + 1;
+        let elapsed_limit_ms = extrapolated_horizon_ms + 1;
         let is_two_member_advance = published_times.len() == 2 && horizon.millis() <= two_member_limit_ms;
         let result = if horizon <= justified_horizon
             || is_two_member_advance
             || horizon.millis() <= elapsed_limit_ms
         {
             limits.highest_horizon = limits.highest_horizon.max(horizon);
-            if horizon.millis() > elapsed_limit_ms {
+            if horizon.millis() > extrapolated_horizon_ms {
                 limits.horizon_anchor = (horizon, self.now);
             }
             Ok(())
