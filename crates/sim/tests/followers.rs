@@ -12,6 +12,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     4_858, 5_282,
     // The members lost a value, and then the record of an evicted node, which was the last copy, was corrupted.
     101_430,
+    // A follower merged two concurrent writes, and one of them expired before the members merged them.
+    423_816,
     // A member with a slow clock advanced the expiry horizon by elapsed time, exactly to the millisecond.
     444_467,
     // A restored member announced a new address with an earlier timestamp than that of its old address.

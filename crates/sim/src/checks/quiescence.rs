@@ -505,7 +505,7 @@ impl World {
     /// Returns the clusters whose watermark cannot advance until an operator evicts a member that will never
     /// serve. That member may be lost, may have created its own cluster after its admission, or may have
     /// joined another cluster that admitted it at the same time.
-    fn gc_blocked_clusters(&self) -> BTreeSet<ClusterId> {
+    pub(crate) fn gc_blocked_clusters(&self) -> BTreeSet<ClusterId> {
         let serving_nodes = self.serving_nodes();
         let is_blocked = |member: &Member| {
             let meta = member.core.meta();

@@ -38,7 +38,8 @@ impl World {
             let Some(first) = differing.first() else { break };
             if self.now >= deadline {
                 let reason = format!(
-                    "{first} differs from the members {CONVERGENCE_TIMEOUT:?} after the last fault: {:?}",
+                    "{first} differs from the members {CONVERGENCE_TIMEOUT:?} after the last fault{}: {:?}",
+                    self.describe_difference(*first).map(|text| format!(" ({text})")).unwrap_or_default(),
                     self.follower(*first).map(Follower::status)
                 );
                 self.record_check("converged", Err(reason));
@@ -62,6 +63,19 @@ impl World {
             self.ready_members().any(|(_, member)| {
                 member.cluster == served.lineage.cluster && member.store.root() == served.store.root()
             })
+        })
+    }
+
+    /// Describes the first of a follower's entries that differs from a member's.
+    fn describe_difference(&self, id: FollowerId) -> Option<String> {
+        let served = self.follower(id)?.served()?;
+        let (host, member) =
+            self.ready_members().find(|(_, member)| member.cluster == served.lineage.cluster)?;
+        let rows = served.store.read_range(None, 0, u64::MAX, usize::MAX, usize::MAX).ok()?.rows;
+        rows.iter().find_map(|(key, stored)| {
+            let expected = member.store.get(key).ok()?;
+            (expected.as_ref() != Some(&stored.entry))
+                .then(|| format!("{key} is {:?}, but {expected:?} on {host}", stored.entry))
         })
     }
 
@@ -148,15 +162,23 @@ impl World {
             .reduce(Bounds::union)?;
         // A lost write remains on a follower until the watermark passes it, which may take arbitrarily long.
         let rows = served.store.read_range(None, 0, u64::MAX, usize::MAX, usize::MAX).ok()?.rows;
-        let has_lost_write = rows.iter().any(|(key, stored)| {
+        let is_gc_blocked = self.gc_blocked_clusters().contains(&member.cluster);
+        let has_unknown_write = rows.iter().any(|(key, stored)| {
             let context = stored.entry.context();
             let mut seen = member.store.get(key).ok().flatten().unwrap_or_default();
             seen.raise_floor(member_bounds.watermark);
-            let mut writes = self.ledger.writes_for_key(member.cluster, key);
+            let writes = || self.ledger.writes_for_key(member.cluster, key);
+            // The members also keep no trace of a write that expired before they merged it with a concurrent
+            // one. A follower that merged the two has the same values, but a larger context.
+            let has_forgotten_write = stored.entry.siblings() == seen.siblings()
+                && writes().any(|(dot, write)| {
+                    context.covers(dot) && !seen.context().covers(dot) && self.ledger.is_expired(write)
+                });
             !seen.context().includes(context)
-                && writes.next().is_some_and(|(_, write)| self.is_key_in_doubt(write))
+                && (writes().next().is_some_and(|(_, write)| self.is_key_in_doubt(write))
+                    || (has_forgotten_write && is_gc_blocked))
         });
-        (lineage != served.lineage || !member_bounds.includes(bounds) || has_lost_write)
+        (lineage != served.lineage || !member_bounds.includes(bounds) || has_unknown_write)
             .then_some((host, None))
     }
 }
