@@ -58,6 +58,10 @@ impl World {
         })
     }
 
+    fn ready_member_of(&self, cluster: ClusterId) -> Option<(HostId, &Member)> {
+        self.ready_members().find(|(_, member)| member.cluster == cluster)
+    }
+
     pub(crate) fn equals_members(&self, id: FollowerId) -> bool {
         self.follower(id).and_then(Follower::served).is_some_and(|served| {
             self.ready_members().any(|(_, member)| {
@@ -69,8 +73,7 @@ impl World {
     /// Describes the first of a follower's entries that differs from a member's.
     fn describe_difference(&self, id: FollowerId) -> Option<String> {
         let served = self.follower(id)?.served()?;
-        let (host, member) =
-            self.ready_members().find(|(_, member)| member.cluster == served.lineage.cluster)?;
+        let (host, member) = self.ready_member_of(served.lineage.cluster)?;
         let rows = served.store.read_range(None, 0, u64::MAX, usize::MAX, usize::MAX).ok()?.rows;
         rows.iter().find_map(|(key, stored)| {
             let expected = member.store.get(key).ok()?;
@@ -112,8 +115,7 @@ impl World {
     fn lacks_seed(&self, id: FollowerId) -> bool {
         let Some(host) = self.fleet.followers.get(&id) else { return false };
         let cluster = self.follower(id).and_then(Follower::served).map(|served| served.lineage.cluster);
-        let cluster =
-            cluster.filter(|cluster| self.ready_members().any(|(_, member)| member.cluster == *cluster));
+        let cluster = cluster.filter(|cluster| self.ready_member_of(*cluster).is_some());
         !self.ready_members().any(|(id, member)| {
             host.settings.seeds.contains(&Node::Member(id))
                 && cluster.is_none_or(|cluster| member.cluster == cluster)
@@ -144,9 +146,7 @@ impl World {
     fn required_reset(&self, id: FollowerId) -> Option<(HostId, Option<ClusterId>)> {
         let follower = self.follower(id)?;
         let (served, (_, bounds)) = (follower.served()?, follower.status().replica?);
-        let Some((host, member)) =
-            self.ready_members().find(|(_, member)| member.cluster == served.lineage.cluster)
-        else {
+        let Some((host, member)) = self.ready_member_of(served.lineage.cluster) else {
             let seeds = &self.fleet.followers.get(&id)?.settings.seeds;
             let (host, _) = self.ready_members().find(|(id, _)| seeds.contains(&Node::Member(*id)))?;
             return Some((host, Some(served.lineage.cluster)));
