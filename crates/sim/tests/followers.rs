@@ -18,6 +18,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     444_467,
     // A restored member announced a new address with an earlier timestamp than that of its old address.
     446_448,
+    // Datagrams were blocked, and two members marked each other down during a repair. They never reconnected.
+    508_474, 579_277,
 ];
 
 fn plan(seed: u64) -> Plan {

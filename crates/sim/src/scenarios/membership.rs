@@ -259,11 +259,15 @@ fn join_during_id_pruning(world: &mut World) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use gossip::core::CoreConfig;
     use gossip::membership::IDS_MAX;
 
     use super::*;
+    use crate::client::key;
     use crate::disk::SurvivingWrites;
+    use crate::throttle::ThrottledLink;
     use crate::world::gossip_address;
 
     /// Asserts that three members converge with a fourth that joins while datagrams are being dropped.
@@ -280,6 +284,25 @@ mod tests {
     #[test]
     fn converges_when_datagrams_from_one_node_are_dropped() {
         assert_converges(&[h(2)], DatagramDirections { outgoing: true, incoming: false });
+    }
+
+    /// Writes that are in flight on a slow link start a repair every second. In some of the runs, both members
+    /// therefore mark each other down during a repair, which keeps the connections open.
+    #[test]
+    fn reconnects_when_heartbeats_stop_during_a_repair() {
+        for seed in 0..10 {
+            let mut world = World::new(&SimConfig { seed, ..SimConfig::default() });
+            world.start_cluster(2).unwrap();
+            let (hosts, round_trip) = (vec![h(1), h(2)], Duration::from_millis(100));
+            let link = ThrottledLink { bytes_per_second: 1 << 20, round_trip, loss_permille: 0 };
+            world.inject(&Fault::Throttle { a: h(1), b: h(2), link, duration: secs(20) });
+            world.inject(&Fault::DropDatagrams { hosts, outgoing: true, incoming: true, duration: FOREVER });
+            for number in 0..100 {
+                world.put(h(1 + number % 2), &key(number), "value".into(), None);
+                world.run_for(round_trip / 2).unwrap();
+            }
+            assert_eq!(world.run_until_quiescent(), Ok(()), "seed {seed}");
+        }
     }
 
     #[test]

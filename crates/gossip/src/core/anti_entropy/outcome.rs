@@ -82,7 +82,7 @@ impl Core {
             timed_out && (is_down || self.peers.liveness().connection_only_since(peer).is_some());
         // A slow upload that ends because one side is busy may leave megabytes of data in the send queue.
         // Only closing the connection discards that data.
-        if is_unreachable || (is_busy && may_have_send_backlog) {
+        if self.peers.take_deferred_disconnect(peer) || is_unreachable || (is_busy && may_have_send_backlog) {
             self.node.emit(Action::Disconnect { peer, permanent: false });
         }
     }

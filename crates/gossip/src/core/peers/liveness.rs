@@ -119,6 +119,7 @@ impl Peers {
                 // repair saturates, and a node that is busy storing data responds late. A repair therefore
                 // ends only when it times out or its connection closes.
                 if !peer_state.goodbye_received && repair.is_repairing_with(peer) {
+                    peer_state.disconnect_deferred = true;
                     return None;
                 }
                 // After a goodbye datagram, keep the connection open, because the datagram may have overtaken
@@ -162,6 +163,15 @@ impl Peers {
 
     pub(in crate::core) fn finish_transfer(&mut self, peer: NodeId) {
         self.liveness.finish_transfer(peer);
+    }
+
+    /// Returns whether to close the connections that were left open for a repair that has now ended. Only a new
+    /// connection shows that a peer without heartbeats is alive, and none is opened while the old ones exist.
+    pub(in crate::core) fn take_deferred_disconnect(&mut self, peer: NodeId) -> bool {
+        let Some(peer_state) = self.peer_states.get_mut(&peer) else { return false };
+        std::mem::take(&mut peer_state.disconnect_deferred)
+            && !peer_state.goodbye_received
+            && self.liveness.state(peer) == LivenessState::Down
     }
 
     /// Records a goodbye. It arrives both as a datagram and as a frame, but is logged only once.

@@ -63,6 +63,8 @@ pub(super) struct PeerState {
     suspected: bool,
     /// Whether the peer announced its shutdown, in which case it is expected to go down.
     goodbye_received: bool,
+    /// Whether the peer went down during a repair, for which its connections were left open.
+    disconnect_deferred: bool,
     /// The capabilities negotiated with the peer's current incarnation.
     capabilities: Capabilities,
 }
