@@ -2,11 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use model::{Context, Entry, Expiry, Hlc, RESERVED_PREFIX, Sibling};
 use proptest::prelude::*;
-use storage::{Batch, Engine, LIST_BYTES_MAX, ListingQuery, ListingRow, MemoryEngine, Space, Store};
+use storage::{
+    Batch, Engine, GcBounds, LIST_BYTES_MAX, ListingQuery, ListingRow, MemoryEngine, Space, Store,
+};
 
+use crate::common::slow_engine::slow_store;
 use crate::common::*;
 
 /// The expiry time of each live key in milliseconds, or `None` if its value never expires.
@@ -179,6 +183,25 @@ fn keys_only_listing_reads_no_records_until_a_value_expires() {
     query.now = Hlc::new(50, 0);
     assert!(store.list(&query, 700, LIST_BYTES_MAX).is_err());
     assert!(store.stop_reason().is_some());
+}
+
+#[test]
+fn keys_only_listing_omits_expired_key_that_is_removed_concurrently() {
+    let now = Hlc::new(50, 0);
+    // The removal happens after each of the listing's first reads in turn.
+    for reads_to_skip in 0..3 {
+        let (engine, store) = slow_store(Duration::ZERO);
+        put_with_expiry(&store, b"expired", Some(50), 1);
+        put_with_expiry(&store, b"live", None, 2);
+        let collector = store.clone();
+        engine.set_read_hook(reads_to_skip, move || {
+            let gc_bounds = GcBounds { horizon: now, ..GcBounds::default() };
+            assert_eq!(collector.advance_gc(gc_bounds, 10).unwrap().expired, 1);
+        });
+        let rows = list_paged(&store, &ListingQuery { now, ..ListingQuery::default() }, 10);
+        assert_eq!(rows, [(b"live".to_vec(), false)], "after {reads_to_skip} reads");
+        assert!(!store.has_expired_values(now).unwrap(), "the hook did not run");
+    }
 }
 
 #[test]

@@ -102,12 +102,15 @@ impl Store {
         let mut page = ListingPage { rows: Vec::new(), next: None };
         let mut cursor = ListCursor::new(query);
         let (mut bytes, mut scanned_keys) = (0, 0);
+        // An expired value may be removed or may arrive during a read of the index, so this is checked both before
+        // and after each read.
+        let mut needs_entries = query.include_entries || self.key_index_may_need_filtering(query.now)?;
         loop {
             // One extra key shows whether there is a next page.
             let keys_needed = rows_max.saturating_sub(page.rows.len()).saturating_add(1);
             let keys = self.read_key_index(&cursor, keys_needed.clamp(KEYS_PER_READ_MIN, keys_per_read))?;
             let Some(last_key) = keys.last().cloned() else { return Ok(page) };
-            let needs_entries = query.include_entries || self.key_index_may_need_filtering(query.now)?;
+            needs_entries = needs_entries || self.key_index_may_need_filtering(query.now)?;
             for key in keys {
                 if cursor.is_under_last_common_prefix(&key) || key.is_reserved() != query.list_reserved_keys {
                     continue;
