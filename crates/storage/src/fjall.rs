@@ -87,6 +87,8 @@ struct OpenDatabase {
     journal: Journal,
     /// Pauses merges while the disk is full.
     merge_gate: MergeGate,
+    /// The full merge in progress. It outlives the call that started it if the disk fills up.
+    full_merge: Mutex<Option<compaction::MergeThread>>,
     /// The number of keys removed from the key index since the last full merge (major compaction).
     removed_index_keys: AtomicU64,
 }
@@ -288,6 +290,10 @@ impl Drop for OpenDatabase {
             salvage::request_verification(&self.dir);
         }
         self.merge_gate.disable();
+        // The merge keeps the directory locked. If it fails, the tables stay as they were.
+        if let Some(merge) = self.full_merge.get_mut().unwrap_or_else(PoisonError::into_inner).take() {
+            let _result = merge.join();
+        }
     }
 }
 
@@ -348,6 +354,7 @@ impl OpenDatabase {
             dir: dir.into(),
             journal,
             merge_gate: gate,
+            full_merge: Mutex::new(None),
         };
         Ok((database, describe_rollback(recovered_flush_count, marker_flush_count)))
     }

@@ -8,6 +8,7 @@
 //! can be requested is a full merge (major compaction) of a tree, which needs free space for all of the
 //! tree's live data.
 
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fs, thread};
@@ -33,6 +34,9 @@ const ROW_OVERHEAD_BYTES: u64 = 24;
 /// fjall recomputes which versions are still in use only after this many snapshots have been closed.
 const SNAPSHOTS_PER_VERSION_GC: usize = 10_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The thread that runs a full merge.
+pub(super) type MergeThread = thread::JoinHandle<fjall::Result<()>>;
 
 /// Counts the LSM tombstones in a newly opened tree.
 pub(super) fn count_lsm_tombstones(tree: &Keyspace) -> u64 {
@@ -80,7 +84,8 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// Fully merges all trees. Returns false and does nothing in two cases:
+    /// Fully merges all trees. Returns false if a merge runs out of space. Also returns false, and does nothing, in
+    /// two cases:
     ///
     /// - The live data does not fit in the free space.
     /// - The live data exceeds `NON_URGENT_MERGE_BYTES_MAX`, and disk space is not low.
@@ -96,8 +101,7 @@ impl OpenDatabase {
             return Ok(false);
         }
         let [entries, indexes, large_values] = self.trees.all();
-        self.flush_and_merge_trees(&[large_values, entries, indexes], maintenance)?;
-        Ok(true)
+        self.flush_and_merge_trees(&[large_values, entries, indexes], maintenance)
     }
 
     /// Returns the free space needed to flush the memtables and fully merge `live_bytes` of data.
@@ -105,35 +109,52 @@ impl OpenDatabase {
         live_bytes + self.memtable_bytes().min(2 * live_bytes)
     }
 
+    /// Returns false if the work was interrupted because a merge ran out of disk space.
     fn flush_and_merge_trees(
         &self,
         trees: &[&Keyspace],
         maintenance: &MaintenanceContext<'_>,
-    ) -> fjall::Result<()> {
+    ) -> fjall::Result<bool> {
         self.removed_index_keys.store(0, Ordering::Relaxed);
         self.flush_memtables(trees, maintenance)?;
         for tree in trees.iter().filter(|tree| tree.table_count() > 0 && (maintenance.should_continue)()) {
             self.release_old_versions()?;
-            self.merge_tree(tree)?;
+            if !self.merge_tree(tree)? {
+                return Ok(false);
+            }
         }
-        self.release_old_versions()
+        self.release_old_versions().map(|()| true)
     }
 
-    /// Fully merges a tree on a helper thread, while the calling thread keeps deleting obsolete tables. The
-    /// full merge first waits for fjall's background merges. Those merges leave obsolete tables, and the full
-    /// merge may need their disk space.
-    fn merge_tree(&self, tree: &Keyspace) -> fjall::Result<()> {
-        thread::scope(|scope| {
-            let merge =
-                thread::Builder::new().name("merge".into()).spawn_scoped(scope, || tree.major_compact());
-            // A failure to spawn a thread is not an engine failure, so the merge is just skipped.
-            let Ok(merge) = merge else { return Ok(()) };
-            while !merge.is_finished() {
-                thread::sleep(POLL_INTERVAL);
-                self.release_old_versions_if_any()?;
+    /// Fully merges a tree on a helper thread. Returns false if a paused merge keeps it from finishing.
+    fn merge_tree(&self, tree: &Keyspace) -> fjall::Result<bool> {
+        let mut full_merge = self.full_merge.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.wait_for_merge(&mut full_merge)? {
+            return Ok(false);
+        }
+        let tree = tree.clone();
+        // A failure to spawn a thread is not an engine failure, so the merge is just skipped.
+        *full_merge = thread::Builder::new().name("merge".into()).spawn(move || tree.major_compact()).ok();
+        self.wait_for_merge(&mut full_merge)
+    }
+
+    /// Waits for a full merge, and keeps deleting obsolete tables meanwhile. The full merge first waits for
+    /// fjall's background merges. Those merges leave obsolete tables, and the full merge may need their space.
+    ///
+    /// Returns false, and leaves the thread running, as soon as any merge is paused. The caller must then be free
+    /// to start the offline compaction, which may be the only way to get the space back.
+    fn wait_for_merge(&self, merge: &mut Option<MergeThread>) -> fjall::Result<bool> {
+        while merge.as_ref().is_some_and(|merge| !merge.is_finished()) {
+            thread::sleep(POLL_INTERVAL);
+            self.release_old_versions_if_any()?;
+            if self.merge_gate.has_paused_merge() {
+                return Ok(false);
             }
-            merge.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))
-        })
+        }
+        if let Some(merge) = merge.take() {
+            merge.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))?;
+        }
+        Ok(true)
     }
 
     fn release_old_versions_if_any(&self) -> fjall::Result<()> {
@@ -141,7 +162,8 @@ impl OpenDatabase {
         if has_old_versions { self.release_old_versions() } else { Ok(()) }
     }
 
-    /// Flushes the memtables of `trees` to disk and waits for the flushes to finish.
+    /// Flushes the memtables of `trees` to disk and waits for the flushes to finish. The wait ends early if a merge
+    /// is paused, because that merge may occupy the only worker thread.
     fn flush_memtables(
         &self,
         trees: &[&Keyspace],
@@ -154,7 +176,10 @@ impl OpenDatabase {
         self.journal.sync()?;
         for tree in trees {
             tree.rotate_memtable()?;
-            while tree.sealed_memtable_count() > 0 && (maintenance.should_continue)() {
+            while tree.sealed_memtable_count() > 0
+                && !self.merge_gate.has_paused_merge()
+                && (maintenance.should_continue)()
+            {
                 // This call fails if a background thread has failed, which ends the wait.
                 self.db.persist(PersistMode::Buffer)?;
                 thread::sleep(POLL_INTERVAL);
@@ -257,6 +282,31 @@ mod tests {
             engine.run_maintenance(&MAINTENANCE).unwrap();
             assert_eq!(count_lsm_tombstones(&engine.trees.indexes), 0);
             assert_eq!(engine.trees.indexes.approximate_len(), 2, "the kept key and the flush counter");
+        }
+    }
+
+    /// The caller must regain control, because only it can start the offline compaction that frees the space.
+    #[test]
+    fn compaction_returns_when_its_merge_is_paused() {
+        for does_space_return in [true, false] {
+            let temp_dir = tempfile::tempdir().unwrap();
+            let engine = open_in(temp_dir.path());
+            engine.apply(Batch::new().put(Space::Entries, &b"k"[..], vec![7; 500_000])).unwrap();
+            engine.merge_gate.simulate_full_disk(true);
+            let (sender, receiver) = std::sync::mpsc::channel();
+            thread::spawn(move || drop(sender.send((engine.compact(&MAINTENANCE), engine))));
+            let (result, engine) =
+                receiver.recv_timeout(Duration::from_secs(60)).expect("the compaction hangs");
+            assert!(!result.unwrap() && engine.merge_gate.has_paused_merge());
+            if does_space_return {
+                engine.merge_gate.simulate_full_disk(false);
+                while engine.merge_gate.has_paused_merge() {
+                    thread::sleep(POLL_INTERVAL);
+                }
+                assert!(engine.compact(&MAINTENANCE).unwrap());
+            }
+            drop(engine);
+            assert_eq!(open_in(temp_dir.path()).get(Space::Entries, b"k").unwrap().unwrap().len(), 500_000);
         }
     }
 

@@ -32,15 +32,18 @@ type FilterFactories = Arc<dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Syn
 #[derive(Clone)]
 pub(super) struct MergeGate(Arc<GateState>);
 
+#[derive(Default)]
 struct GateState {
     dir: PathBuf,
     paused_merges: AtomicUsize,
     disabled: AtomicBool,
+    #[cfg(test)]
+    simulates_full_disk: AtomicBool,
 }
 
 impl MergeGate {
     pub(super) fn new(dir: &Path) -> MergeGate {
-        MergeGate(Arc::new(GateState { dir: dir.into(), paused_merges: 0.into(), disabled: false.into() }))
+        MergeGate(Arc::new(GateState { dir: dir.into(), ..GateState::default() }))
     }
 
     /// Returns the compaction filter factories that install the gate in every tree. Pass them to the database
@@ -60,16 +63,29 @@ impl MergeGate {
         self.0.disabled.store(true, Ordering::Relaxed);
     }
 
+    #[cfg(test)]
+    pub(super) fn simulate_full_disk(&self, is_full: bool) {
+        self.0.simulates_full_disk.store(is_full, Ordering::Relaxed);
+    }
+
+    fn free_bytes(&self) -> u64 {
+        #[cfg(test)]
+        if self.0.simulates_full_disk.load(Ordering::Relaxed) {
+            return 0;
+        }
+        free_bytes(&self.0.dir)
+    }
+
     fn wait_for_space(&self, bytes: u64) -> io::Result<()> {
-        let GateState { dir, paused_merges, disabled } = &*self.0;
+        let GateState { paused_merges, disabled, .. } = &*self.0;
         // The gate is disabled only while the database is closing or is being compacted offline. No writes
         // need space then, so the merge may run until the disk is full.
-        if disabled.load(Ordering::Relaxed) || free_bytes(dir) >= FREE_BYTES_MIN + bytes {
+        if disabled.load(Ordering::Relaxed) || self.free_bytes() >= FREE_BYTES_MIN + bytes {
             return Ok(());
         }
         tracing::warn!("the disk is full: a merge of tables is paused until there is space");
         paused_merges.fetch_add(1, Ordering::Relaxed);
-        while free_bytes(dir) < FREE_BYTES_TO_RESUME_MERGE + bytes {
+        while self.free_bytes() < FREE_BYTES_TO_RESUME_MERGE + bytes {
             if disabled.load(Ordering::Relaxed) {
                 return Err(io::Error::new(
                     io::ErrorKind::StorageFull,
