@@ -169,7 +169,6 @@ fn ttl_scenario_frees_expired_keys_while_node_is_down() {
     let on_disk = "rows a node has on disk";
     assert!(row_value(on_disk, "all keys written") > 0.0, "{}", output.stdout_text());
     assert_eq!(row_value(on_disk, "all expired"), 0.0, "{}", output.stdout_text());
-    // A node may retain some allocated memory briefly after it has removed the last keys.
     let memory = |phase| row_value("tree and sketch", phase);
     assert!(memory("all expired") < memory("all keys written") / 2.0, "{}", output.stdout_text());
     assert!(

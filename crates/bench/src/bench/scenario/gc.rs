@@ -197,6 +197,7 @@ pub(super) async fn measure_expiry(
     cluster.nodes.stop(last_node).await?;
     cluster.hosts.truncate(last_node);
     cluster.report_footprint("empty, one node down", emit).await?;
+    let empty_tree_bytes = cluster.fetch_cluster_views().await?.iter().map(|view| view.tree_bytes).max();
     let ttl_seconds = (config.key_count / ASSUMED_WRITES_PER_SECOND).max(TTL_SECONDS_MIN);
     cluster.apply_to_all_keys(KeyAction::PutWithTtl(ttl_seconds), "writing keys that expire").await?;
     let written_at = Instant::now();
@@ -213,6 +214,9 @@ pub(super) async fn measure_expiry(
     emit(
         ResultRow::new("nothing left of any key", purge_time_after_expiry.as_secs_f64(), "s").with_note(note),
     )?;
+    // A tree shrinks later if an anti-entropy session was reading it while the keys were removed.
+    let has_shrunk = |view: &ClusterView| Some(view.tree_bytes) <= empty_tree_bytes;
+    cluster.wait_until("shrinking the trees", Instant::now(), has_shrunk).await?;
     cluster.report_footprint("all expired", emit).await?;
     cluster.start_node(last_node)?;
     let started_at = Instant::now();
