@@ -480,9 +480,10 @@ impl Liveness {
                 if state == LivenessState::Down {
                     self.connections.forget_unless_in_long_repair(node);
                 }
-                if previous_state != self.connections.effective_state(node, state) {
+                let current_state = self.connections.effective_state(node, state);
+                if previous_state != current_state {
                     liveness.since = now.mono;
-                    self.output.changes.push((node, state));
+                    self.output.changes.push((node, current_state));
                 }
             }
         }

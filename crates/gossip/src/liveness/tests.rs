@@ -81,6 +81,18 @@ fn node_that_is_cut_off_after_its_start_probes_at_full_speed() {
     assert!((1..32).all(|peer| net.state(0, peer) == LivenessState::Down));
 }
 
+#[test]
+fn member_in_a_long_repair_is_not_reported_down() {
+    let mut net = converged_net(2, 1);
+    let now = net.now();
+    net.node(0).record_transfer(now, NodeId(1));
+    net.partition(1);
+    net.run(10 * SECOND);
+    let changes = net.state_changes.iter().filter(|(_, node, _)| *node == 1);
+    let states: Vec<_> = changes.map(|(.., state)| *state).collect();
+    assert_eq!(states, [LivenessState::Suspect, LivenessState::Alive]);
+}
+
 /// Kills the last node, and returns the time until all other nodes see it as down.
 fn detection_time(node_count: u64, seed: u64) -> Duration {
     let mut net = converged_net(node_count, seed);

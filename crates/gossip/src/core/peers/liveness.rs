@@ -100,8 +100,7 @@ impl Peers {
             LivenessState::Down if was_up => {
                 let peer_state = self.peer_states.entry(peer).or_default();
                 peer_state.has_been_down = true;
-                // The peer may come back with a different release.
-                (peer_state.membership_sent, peer_state.capabilities) = (false, Capabilities::NONE);
+                peer_state.membership_sent = false;
                 let member = node.meta.membership.display_name(peer);
                 match (peer_state.goodbye_received, was_suspected) {
                     (true, _) => {}
@@ -122,6 +121,8 @@ impl Peers {
                     peer_state.disconnect_deferred = true;
                     return None;
                 }
+                // The peer may come back with a different release.
+                peer_state.capabilities = Capabilities::NONE;
                 // After a goodbye datagram, keep the connection open, because the datagram may have overtaken
                 // the peer's last writes. The peer also sends a goodbye frame after those writes, and that
                 // frame closes the connection.
@@ -169,9 +170,12 @@ impl Peers {
     /// connection shows that a peer without heartbeats is alive, and none is opened while the old ones exist.
     pub(in crate::core) fn take_deferred_disconnect(&mut self, peer: NodeId) -> bool {
         let Some(peer_state) = self.peer_states.get_mut(&peer) else { return false };
-        std::mem::take(&mut peer_state.disconnect_deferred)
-            && !peer_state.goodbye_received
-            && self.liveness.state(peer) == LivenessState::Down
+        let was_deferred = std::mem::take(&mut peer_state.disconnect_deferred);
+        if !was_deferred || self.liveness.state(peer) != LivenessState::Down {
+            return false;
+        }
+        peer_state.capabilities = Capabilities::NONE;
+        !peer_state.goodbye_received
     }
 
     /// Records a goodbye. It arrives both as a datagram and as a frame, but is logged only once.
