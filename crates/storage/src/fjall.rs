@@ -292,7 +292,10 @@ impl Drop for OpenDatabase {
         self.merge_gate.disable();
         // The merge keeps the directory locked. If it fails, the tables stay as they were.
         if let Some(merge) = self.full_merge.get_mut().unwrap_or_else(PoisonError::into_inner).take() {
-            let _result = merge.join();
+            let is_damage = |error| to_engine_error("merge", error).is_damage();
+            if merge.join().map_or(true, |result| result.is_err_and(is_damage)) {
+                salvage::request_verification(&self.dir);
+            }
         }
     }
 }

@@ -44,6 +44,12 @@ pub(super) fn count_lsm_tombstones(tree: &Keyspace) -> u64 {
     tree.tree.tombstone_count() + in_memory as u64
 }
 
+/// Returns the result of a full merge that has finished, and clears it.
+fn join_if_finished(merge: &mut Option<MergeThread>) -> fjall::Result<()> {
+    let Some(merge) = merge.take_if(|merge| merge.is_finished()) else { return Ok(()) };
+    merge.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))
+}
+
 impl OpenDatabase {
     /// Returns the disk usage. Its `headroom` is the free space needed to flush all memtables and then run a
     /// full merge.
@@ -63,6 +69,7 @@ impl OpenDatabase {
         // This call returns an error if a background thread has failed. An idle node would not otherwise
         // notice that failure.
         self.db.persist(PersistMode::Buffer)?;
+        join_if_finished(&mut self.full_merge.lock().unwrap_or_else(PoisonError::into_inner))?;
         self.release_old_versions_if_any()?;
         if !maintenance.may_rewrite_data {
             return Ok(());
@@ -115,11 +122,12 @@ impl OpenDatabase {
         trees: &[&Keyspace],
         maintenance: &MaintenanceContext<'_>,
     ) -> fjall::Result<bool> {
-        self.removed_index_keys.store(0, Ordering::Relaxed);
+        let removed_keys = self.removed_index_keys.swap(0, Ordering::Relaxed);
         self.flush_memtables(trees, maintenance)?;
         for tree in trees.iter().filter(|tree| tree.table_count() > 0 && (maintenance.should_continue)()) {
             self.release_old_versions()?;
             if !self.merge_tree(tree)? {
+                self.removed_index_keys.fetch_add(removed_keys, Ordering::Relaxed);
                 return Ok(false);
             }
         }
@@ -151,10 +159,7 @@ impl OpenDatabase {
                 return Ok(false);
             }
         }
-        if let Some(merge) = merge.take() {
-            merge.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))?;
-        }
-        Ok(true)
+        join_if_finished(merge).map(|()| true)
     }
 
     fn release_old_versions_if_any(&self) -> fjall::Result<()> {
@@ -292,18 +297,21 @@ mod tests {
             let temp_dir = tempfile::tempdir().unwrap();
             let engine = open_in(temp_dir.path());
             engine.apply(Batch::new().put(Space::Entries, &b"k"[..], vec![7; 500_000])).unwrap();
+            engine.apply(Batch::new().remove(Space::KeyIndex, &b"removed"[..])).unwrap();
             engine.merge_gate.simulate_full_disk(true);
             let (sender, receiver) = std::sync::mpsc::channel();
             thread::spawn(move || drop(sender.send((engine.compact(&MAINTENANCE), engine))));
             let (result, engine) =
                 receiver.recv_timeout(Duration::from_secs(60)).expect("the compaction hangs");
             assert!(!result.unwrap() && engine.merge_gate.has_paused_merge());
+            assert_eq!(engine.removed_index_keys.load(Ordering::Relaxed), 1, "the index is not merged yet");
             if does_space_return {
                 engine.merge_gate.simulate_full_disk(false);
-                while engine.merge_gate.has_paused_merge() {
+                while engine.full_merge.lock().unwrap().is_some() {
+                    engine.run_maintenance(&MAINTENANCE).unwrap();
                     thread::sleep(POLL_INTERVAL);
                 }
-                assert!(engine.compact(&MAINTENANCE).unwrap());
+                assert!(!engine.merge_gate.has_paused_merge() && engine.compact(&MAINTENANCE).unwrap());
             }
             drop(engine);
             assert_eq!(open_in(temp_dir.path()).get(Space::Entries, b"k").unwrap().unwrap().len(), 500_000);
