@@ -20,6 +20,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     446_448,
     // Datagrams were blocked, and two members marked each other down during a repair. They never reconnected.
     508_474, 579_277,
+    // A follower received a write from a member that then exited permanently, before the other members had it.
+    641_861,
 ];
 
 fn plan(seed: u64) -> Plan {

@@ -174,9 +174,12 @@ impl World {
                 && writes().any(|(dot, write)| {
                     context.covers(dot) && !seen.context().covers(dot) && self.ledger.is_expired(write)
                 });
+            // A write counts as lost if the only members that have it have exited permanently.
+            let has_stranded_write =
+                || writes().any(|(dot, _)| context.covers(dot) && self.only_on_removed_members(dot));
             !seen.context().includes(context)
                 && (writes().next().is_some_and(|(_, write)| self.is_key_in_doubt(write))
-                    || (has_forgotten_write && is_gc_blocked))
+                    || (is_gc_blocked && (has_forgotten_write || has_stranded_write())))
         });
         (lineage != served.lineage || !member_bounds.includes(bounds) || has_unknown_write)
             .then_some((host, None))
