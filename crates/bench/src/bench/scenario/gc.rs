@@ -146,8 +146,8 @@ fn to_mib(bytes: f64) -> f64 {
 fn describe_gc_progress(view: &ClusterView) -> String {
     let blocker = view.forgetting.waits_for.as_ref().map_or("no node", |blocker| &blocker.name);
     format!(
-        "{}: {} keys, {} tombstones, {} awaiting purge, waiting for {blocker}",
-        view.node.name, view.keys, view.tombstones, view.forgetting.waiting.purged
+        "{}: {} keys, {} tombstones, {} awaiting purge, a tree of {} bytes, waiting for {blocker}",
+        view.node.name, view.keys, view.tombstones, view.forgetting.waiting.purged, view.tree_bytes
     )
 }
 
