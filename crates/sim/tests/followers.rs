@@ -22,6 +22,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     508_474, 579_277,
     // A follower received a write from a member that then exited permanently, before the other members had it.
     641_861,
+    // A follower's disk was full when a reset began. The members lost the reset, so it went back to its old store.
+    758_495,
 ];
 
 fn plan(seed: u64) -> Plan {

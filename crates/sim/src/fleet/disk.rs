@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use follow::{FollowerMeta, RecoveredReplica};
 use model::DigestKey;
@@ -15,11 +15,16 @@ pub(super) struct FollowerDisk {
     /// The encoded metadata.
     meta: Option<Vec<u8>>,
     engines: BTreeMap<u64, Arc<MemoryEngine>>,
-    /// The store that the running process opened or created last.
-    pub newest_store: Option<Arc<Store>>,
+    /// The stores that the running process has opened or created, oldest first.
+    stores: Vec<Weak<Store>>,
 }
 
 impl FollowerDisk {
+    /// Returns the stores that are still open, oldest first. The last one receives the upstream's entries.
+    pub fn open_stores(&self) -> impl DoubleEndedIterator<Item = Arc<Store>> {
+        self.stores.iter().filter_map(Weak::upgrade)
+    }
+
     fn saved_meta(&self) -> Option<FollowerMeta> {
         FollowerMeta::decode(self.meta.as_ref()?).ok()
     }
@@ -41,20 +46,20 @@ impl FollowerDisk {
             },
         );
         let store = Arc::new(store.map_err(|error| error.to_string())?);
-        self.newest_store = Some(Arc::clone(&store));
+        self.stores.push(Arc::downgrade(&store));
         Ok(Some(RecoveredReplica { meta, store, has_lost_records }))
     }
 
     /// Discards the unflushed writes that do not survive the end of the process.
     pub fn crash(&mut self, surviving: SurvivingWrites) {
-        self.newest_store = None;
+        self.stores.clear();
         self.engines.values().for_each(|engine| crash_engine(engine, surviving));
     }
 
     /// Returns a snapshot of the durable state.
     pub fn durable_copy(&self) -> Self {
         let engines = self.engines.iter().map(|(number, engine)| (*number, Arc::new(engine.durable_copy())));
-        Self { meta: self.meta.clone(), engines: engines.collect(), newest_store: None }
+        Self { meta: self.meta.clone(), engines: engines.collect(), stores: Vec::new() }
     }
 
     /// Flips a bit of the record at a relative position, from 0 (first) to 1,000 (last).
@@ -76,7 +81,7 @@ impl follow::Disk for FollowerDisk {
         let store = Store::open(engine.clone(), digest_key.clone(), GcBounds::default(), &mut |_| {});
         let store = Arc::new(store.map_err(io::Error::other)?);
         self.engines.insert(number, engine);
-        self.newest_store = Some(Arc::clone(&store));
+        self.stores.push(Arc::downgrade(&store));
         Ok((number, store))
     }
 

@@ -58,7 +58,7 @@ impl FollowerHost {
     }
 
     fn write_count(&self) -> u64 {
-        self.disk.newest_store.as_ref().map_or(0, |store| store.last_seq().0)
+        self.disk.open_stores().next_back().map_or(0, |store| store.last_seq().0)
     }
 }
 
@@ -143,7 +143,7 @@ impl World {
     ) -> Option<T> {
         let (host, now) = (self.fleet.followers.get_mut(&id)?, self.now);
         let process = host.process.as_mut()?;
-        if let Some(store) = &host.disk.newest_store {
+        for store in host.disk.open_stores() {
             store.set_peer_budget(if now < host.disk_full_until { 0 } else { u64::MAX });
         }
         let mut env = FollowerEnv {
@@ -179,7 +179,9 @@ impl World {
 
     fn record_arrivals(&mut self, id: FollowerId, stored_at: Duration) {
         let Some(host) = self.fleet.followers.get_mut(&id) else { return };
-        let (Some(process), Some(store)) = (&mut host.process, &host.disk.newest_store) else { return };
+        let (Some(process), Some(store)) = (&mut host.process, host.disk.open_stores().next_back()) else {
+            return;
+        };
         process.arrivals.resize(self.fleet.tracked_keys.len(), None);
         for (key, arrival) in self.fleet.tracked_keys.iter().zip(&mut process.arrivals) {
             if arrival.is_none() && store.get(key).is_ok_and(|entry| entry.is_some()) {
