@@ -174,7 +174,7 @@ impl World {
                 && writes().any(|(dot, write)| {
                     context.covers(dot) && !seen.context().covers(dot) && self.ledger.is_expired(write)
                 });
-            // A write counts as lost if the only members that have it have exited permanently.
+            // A write counts as lost if the only members that have it were evicted or have exited permanently.
             let has_stranded_write =
                 || writes().any(|(dot, _)| context.covers(dot) && self.only_on_removed_members(dot));
             !seen.context().includes(context)
