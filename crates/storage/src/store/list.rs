@@ -144,7 +144,7 @@ impl Store {
         }
         // A key stays in the key index until its expired values are removed. The expiry index shows whether
         // any such values exist.
-        Ok(!self.read_index_rows(Space::Expiry, Bound::Unbounded, now, 1)?.is_empty())
+        self.has_expired_values(now)
     }
 
     /// Returns the key's entry if it has an unexpired sibling.
