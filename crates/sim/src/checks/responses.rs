@@ -279,6 +279,9 @@ impl World {
             let conflicting_write = matched_dots
                 .iter()
                 .filter_map(earlier_write_that_matched)
+                // The tags of an earlier write may include a sibling that had not reached this node. That
+                // sibling survives, and a client that reads it together with the write's result may send it again.
+                .filter(|earlier_write| !self.is_reflected_in(*earlier_write, &matched_dots))
                 .find(|earlier_write| !self.value_may_be_gone(host, *earlier_write, dot));
             self.ledger
                 .successful_if_match_writes
@@ -292,6 +295,12 @@ impl World {
             ))
         });
         self.record_check("conditions", result);
+    }
+
+    /// Returns whether `returned_dots` contains the write `dot`, or a write that replaced it.
+    fn is_reflected_in(&self, dot: Dot, returned_dots: &BTreeSet<Dot>) -> bool {
+        let mut replacements = self.ledger.writes.get(&dot).into_iter().flat_map(|write| &write.replaced_by);
+        returned_dots.contains(&dot) || replacements.any(|replacement| returned_dots.contains(replacement))
     }
 
     /// Returns the dot of a live value of `key` that was written at this host. Ignores `new_dot`, the write
