@@ -24,6 +24,10 @@ const REGRESSION_SEEDS: &[u64] = &[
     641_861,
     // A follower's disk was full when a reset began. The members lost the reset, so it went back to its old store.
     758_495,
+    // Two `If-Match` writes at one node both named a sibling that reached the node between them.
+    816_458,
+    // Like 423,816, but a clock that was years ahead had timestamped the expired write.
+    831_526,
 ];
 
 fn plan(seed: u64) -> Plan {

@@ -10,7 +10,7 @@ use follow::frames::Bounds;
 use follow::lineage::reset_key;
 use follow::{FailureKind, Follower, Lineage, Refusal};
 use gossip::core::ServingState;
-use model::ClusterId;
+use model::{ClusterId, Dot, Hlc};
 
 use super::{FollowerFault, FollowerId, Node};
 use crate::checks::{CONVERGENCE_TIMEOUT, Violation};
@@ -136,6 +136,14 @@ impl World {
         )
     }
 
+    /// Returns whether a timestamp is so far ahead of a member's clock that the watermark cannot reach it in time.
+    fn is_ahead_of_members(&self, timestamp: Hlc) -> bool {
+        let hosts = self.ready_members().filter_map(|(id, _)| self.hosts.get(&id));
+        hosts
+            .map(|host| host.wall_clock.unix_ms(self.now + CONVERGENCE_TIMEOUT))
+            .any(|ms| ms < timestamp.millis())
+    }
+
     fn is_refused_as_full(&self, id: FollowerId) -> bool {
         let failures = self.follower(id).map(|follower| follower.status().failures).unwrap_or_default();
         failures.iter().any(|failure| failure.kind == FailureKind::Refused(Refusal::Full))
@@ -170,16 +178,21 @@ impl World {
             let writes = || self.ledger.writes_for_key(member.cluster, key);
             // The members also keep no trace of a write that expired before they merged it with a concurrent
             // one. A follower that merged the two has the same values, but a larger context.
+            let is_stuck = |dot: Dot| is_gc_blocked || self.is_ahead_of_members(dot.hlc);
             let has_forgotten_write = stored.entry.siblings() == seen.siblings()
                 && writes().any(|(dot, write)| {
-                    context.covers(dot) && !seen.context().covers(dot) && self.ledger.is_expired(write)
+                    context.covers(dot)
+                        && !seen.context().covers(dot)
+                        && self.ledger.is_expired(write)
+                        && is_stuck(dot)
                 });
             // A write counts as lost if the only members that have it were evicted or have exited permanently.
             let has_stranded_write =
                 || writes().any(|(dot, _)| context.covers(dot) && self.only_on_removed_members(dot));
             !seen.context().includes(context)
                 && (writes().next().is_some_and(|(_, write)| self.is_key_in_doubt(write))
-                    || (is_gc_blocked && (has_forgotten_write || has_stranded_write())))
+                    || has_forgotten_write
+                    || (is_gc_blocked && has_stranded_write()))
         });
         (lineage != served.lineage || !member_bounds.includes(bounds) || has_unknown_write)
             .then_some((host, None))
