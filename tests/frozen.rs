@@ -49,6 +49,7 @@ fn start_and_verify_release(release: &Release) -> Cluster {
         // An equal root is not enough, because repair would restore any records that were lost while the
         // store opened. The node would report such a loss as damage.
         assert_eq!(get_json("/v1/cluster")["damage"], Value::Null, "{}", node.name);
+        assert_member_file_is_upgraded(&node.data_dir);
         assert!(
             get_json(LIST_TARGET) == expected_json("list.json"),
             "{} lists different keys or values than the release",
@@ -82,6 +83,25 @@ fn start_and_verify_release(release: &Release) -> Cluster {
 
     assert_export_imports(release, temp_dir, &expected_json("list.json"));
     cluster
+}
+
+/// Asserts that the `member` file has a version that makes the releases refuse the directory.
+fn assert_member_file_is_upgraded(data_dir: &Path) {
+    assert_eq!(storage::small_file::load(&data_dir.join("member")).unwrap().unwrap().bytes[0], 6);
+}
+
+#[test]
+fn compacting_a_directory_of_a_release_keeps_its_data() {
+    let release = &releases::RELEASE_37C3C73;
+    let mut cluster = releases::extract_cluster(release);
+    for node in &cluster.nodes {
+        run(mangrove().arg("convert").arg(&node.data_dir).args(["sled", "--compact"]), WAIT_TIMEOUT)
+            .expect_code(0);
+        assert_member_file_is_upgraded(&node.data_dir);
+    }
+    cluster.start_all();
+    assert_eq!(cluster.wait_equal_roots(), release.root);
+    assert!(cluster.apis().iter().all(|api| api.fetch("/v1/cluster").unwrap().json()["damage"].is_null()));
 }
 
 const LIST_TARGET: &str = "/v1/kv?values=true&limit=1000";

@@ -59,6 +59,21 @@ fn rolling_upgrade_from_earlier_version() {
     cluster.nodes[4].start_with(command);
     cluster.start_all();
     cluster.wait_in_sync(Timestamp::now());
+    // The old binary refuses a directory of this version, so going back takes a refill.
+    let node = &mut cluster.nodes[3];
+    node.stop();
+    node.start_with(command_with_binary(&old_binary, node));
+    assert_eq!(node.wait_exit().code(), Some(2));
+    assert!(node.log().contains("the node's record has version 6"), "{}", node.log());
+    let mut convert = Command::new(&old_binary);
+    assert!(!convert.arg("convert").arg(&node.data_dir).arg("fjall").status().unwrap().success());
+    node.start_and_wait();
+    assert_eq!(node.api().fetch("/v1/cluster").unwrap().json()["damage"], serde_json::Value::Null);
+    node.stop();
+    node.wipe();
+    node.start_with(command_with_binary(&old_binary, node));
+    cluster.start_all();
+    cluster.wait_in_sync(Timestamp::now());
 }
 
 /// Performs every kind of write on each running node. The batch sizes vary, so that repair uses both the

@@ -31,9 +31,8 @@ pub const RELEASE_37C3C73: Release =
 pub const RELEASE_2B7D561: Release =
     Release { commit: "2b7d561", root: "431093e8d5d659c65553d08497aad955", value_count: 210 };
 
-/// Extracts a release's archive into the cluster's temporary directory, starts the current binary on its
-/// three data directories, and waits until the nodes are in sync.
-pub fn start_cluster(release: &Release) -> Cluster {
+/// Extracts a release's archive into the temporary directory of a cluster that has not started yet.
+pub fn extract_cluster(release: &Release) -> Cluster {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/frozen/{}.tar.gz", release.commit));
     // `--forget-deletes off` disables tombstone garbage collection, because the expected root includes a
@@ -48,6 +47,12 @@ pub fn start_cluster(release: &Release) -> Cluster {
         node.is_founder = false;
         node.flags.extend(["--secret-file".to_owned(), secret.clone()]);
     }
+    cluster
+}
+
+/// Starts the current binary on the three data directories of a release, and waits until the nodes are in sync.
+pub fn start_cluster(release: &Release) -> Cluster {
+    let mut cluster = extract_cluster(release);
     let started_at = Timestamp::now();
     cluster.start_all();
     // `upgrade-check` fails until the members have been verified in sync after the restart.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mangrove_benches::{
     DIGEST_KEY, EngineUnderTest, TempEngine, apply_overwrite, dot, entry, open_store, value,
 };
-use model::{Entry, Key, stored};
+use model::{Entry, Key, compact};
 use storage::{Batch, Flusher, Space, Store};
 
 const KEYS: u64 = 200_000;
@@ -74,7 +74,8 @@ fn engine_batch(rows: &[(Key, Entry)]) -> Batch {
     }
     for (key, entry) in rows {
         let storage_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
-        let record = [&entry.digest(key, &DIGEST_KEY).to_be_bytes()[..], &stored::encode(entry)].concat();
+        let mut record = entry.digest(key, &DIGEST_KEY).to_be_bytes().to_vec();
+        compact::encode_into(entry, &mut record);
         batch.put(Space::Entries, storage_key, record);
     }
     batch

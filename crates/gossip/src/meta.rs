@@ -15,7 +15,11 @@ use crate::promise::Promises;
 use crate::rules::{Rule, Rules};
 use crate::stability::{BehindReason, StabilityState};
 
-const VERSION: u8 = 5;
+/// The format version. It also stands for the format of the store, because it is the only version that older
+/// binaries check before they open the store.
+const VERSION: u8 = 6;
+/// Version 5 has the same fields. Its store has only records of format 1, and no pages.
+const OLDEST_VERSION: u8 = 5;
 /// The maximum encoded size accepted when decoding, in bytes.
 const BYTES_MAX: usize = 4 << 20;
 
@@ -162,10 +166,15 @@ impl Meta {
         bytes
     }
 
+    /// Returns whether encoded metadata has the current format version.
+    pub fn has_current_version(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&VERSION)
+    }
+
     /// Decodes metadata that was produced by `encode`.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
         let (version, body) = bytes.split_first().ok_or_else(|| MetaError::Corrupt("empty".into()))?;
-        if *version != VERSION {
+        if !(OLDEST_VERSION..=VERSION).contains(version) {
             return Err(MetaError::UnsupportedVersion(*version));
         }
         let config = bincode::config::standard().with_limit::<BYTES_MAX>();

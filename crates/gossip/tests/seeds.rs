@@ -105,6 +105,9 @@ fn generate_seeds() -> BTreeMap<String, Vec<u8>> {
     seeds.insert("record".into(), encode_seed("record", &node.meta.encode()));
     let entry = node.store.get(&key("k")).unwrap().unwrap();
     seeds.insert("entry".into(), encode_seed("entry", &stored::encode(&entry)));
+    let mut compact_entry = Vec::new();
+    model::compact::encode_into(&entry, &mut compact_entry);
+    seeds.insert("entry-compact".into(), encode_seed("entry", &compact_entry));
     seeds.insert(
         "token".into(),
         encode_seed("token", mint_context_token(&ClientContext::from_entry(&entry, 5)).as_bytes()),

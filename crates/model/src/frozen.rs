@@ -67,6 +67,17 @@ fn on_disk_encoding_is_unchanged() {
 }
 
 #[test]
+fn compact_encoding_is_unchanged() {
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/compact-entries.txt"));
+    for (name, entry) in sample_entries() {
+        let mut bytes = Vec::new();
+        crate::compact::encode_into(&entry, &mut bytes);
+        golden.check_round_trip(name, &entry, &bytes, crate::compact::decode);
+    }
+    golden.finish();
+}
+
+#[test]
 fn entry_hashes_are_unchanged() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/hashes.txt"));
     let key = Key::new("a key".as_bytes()).unwrap();

@@ -19,7 +19,9 @@
 //! | `context` | [`Context`]: a version vector with a floor |
 //! | `entry` | [`Sibling`], [`Entry`], the merge, and the deltas that replicas exchange |
 //! | `canonical` | the canonical encoding that is hashed |
-//! | `stored` | the on-disk encoding of an entry |
+//! | `compact` | the encoding of an entry in the store |
+//! | `stored` | the self-verifying encoding of an entry, for exports |
+//! | `codec` | the varints and the reader that both encodings use |
 //! | `export` | the export file format, and `ShownHash` (the keyed hash that users see instead of a digest) |
 //! | `context_token` | the signed string that records which writes a client has seen |
 //! | `options` | the consistency level (`HowMany`) and preconditions (entity `Tags`) of a request |
@@ -31,6 +33,8 @@
 #![deny(missing_docs)]
 
 pub mod canonical;
+mod codec;
+pub mod compact;
 mod context;
 pub mod context_token;
 mod entry;

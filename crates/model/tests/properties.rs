@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use model::{
     ClientContext, ClusterId, Context, ContextTokenError, ContextTokenKey, DigestKey, Dot, Entry, Expiry,
-    Hlc, Key, Sibling, WriterId, context_token, stored,
+    Hlc, Key, Sibling, WriterId, compact, context_token, stored,
 };
 use proptest::prelude::*;
 
@@ -133,6 +133,18 @@ proptest! {
             }
         }
         prop_assert!(stored::decode(&bytes[..bytes.len() - 1]).is_err());
+    }
+
+    #[test]
+    fn compact_entry_round_trips_and_changes_with_any_bit(a in any_entry(), position in any::<prop::sample::Index>(), bit in 0u8..8) {
+        let mut bytes = Vec::new();
+        compact::encode_into(&a, &mut bytes);
+        prop_assert_eq!(compact::decode(&bytes), Ok(a.clone()));
+        let header = compact::decode_header(&bytes[..compact::HEADER_BYTES]).unwrap();
+        prop_assert_eq!((header.newest, header.has_siblings()), (a.context().max_timestamp(), !a.siblings().is_empty()));
+        prop_assert!(compact::decode(&bytes[..bytes.len() - 1]).is_err());
+        *position.get_mut(&mut bytes) ^= 1 << bit;
+        prop_assert_ne!(compact::decode(&bytes), Ok(a));
     }
 
     #[test]

@@ -10,8 +10,8 @@
 //! that a crash cannot explain. Batches that are written together share one checkpoint (see
 //! [`join_batches`]).
 //!
-//! A clean stop (an orderly shutdown) deletes the checkpoint, which makes downgrades safe. An older Mangrove
-//! release does not update the checkpoint, so its writes would make a leftover checkpoint stale.
+//! A clean stop (an orderly shutdown) deletes the checkpoint, because the clean stop marker then describes
+//! the records.
 
 use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
 

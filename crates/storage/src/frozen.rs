@@ -96,11 +96,21 @@ fn small_file_formats_are_stable() {
     golden.finish();
 }
 
-/// Compares every row that a store writes with the golden file. Then opens a second store on the golden rows.
-/// The second store must have the same contents, and must recognize that the first one stopped cleanly.
 #[test]
 fn store_row_formats_are_stable() {
-    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/store.txt"));
+    check_store_rows(include_str!("../../../tests/frozen/store-format-2.txt")).finish();
+}
+
+#[test]
+fn store_with_records_of_format_1_opens() {
+    // The store no longer writes these rows, so only their decoding is checked.
+    check_store_rows(include_str!("../../../tests/frozen/store.txt"));
+}
+
+/// Compares every row that a store writes with the golden file, and returns the result. Also opens a second
+/// store on the golden rows. It must have the same contents, and must recognize that the first one stopped cleanly.
+fn check_store_rows(golden_text: &str) -> GoldenFile {
+    let mut golden = GoldenFile::parse(golden_text);
     let open = |engine, gc_bounds| Store::open(engine, DIGEST_KEY, gc_bounds, &mut |_| {}).unwrap();
     // The watermark is the time up to which every member has every write, so older tombstones are
     // garbage-collected. The horizon is the corresponding limit for removing expired values.
@@ -131,7 +141,6 @@ fn store_row_formats_are_stable() {
         "metadata, identity row: value",
         &engine.get(Space::Metadata, IDENTITY_KEY).unwrap().unwrap(),
     );
-    golden.finish();
     golden_engine.apply(&batch).unwrap();
     let reopened = open(golden_engine.clone(), gc_bounds);
     // A store verifies all records on open unless it finds a valid clean stop marker.
@@ -141,6 +150,7 @@ fn store_row_formats_are_stable() {
         (store.root(), store.counts(), scrub_progress)
     );
     assert_eq!(read_all(&*golden_engine, &DIGEST_KEY).unwrap(), read_all(&*engine, &DIGEST_KEY).unwrap());
+    golden
 }
 
 /// If an engine can lose a write while later writes survive, the store keeps a checksum of all records to
@@ -157,7 +167,6 @@ fn checksum_format_is_stable() {
     golden.check_encoding("key", key);
     golden.check_encoding("value", value);
     golden.finish();
-    // An older release would not update the checksum, so a clean stop must not leave it on disk.
     store.record_clean_stop().unwrap();
     assert_eq!(engine.get(Space::Metadata, key).unwrap(), None, "a clean stop must remove the checksum");
 }

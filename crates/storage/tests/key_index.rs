@@ -51,7 +51,7 @@ fn crash_between_index_and_entry_write_is_harmless() {
                 let engine_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
                 let record = engine.get(Space::Entries, &engine_key).unwrap();
                 record
-                    .is_some_and(|bytes| !model::stored::decode(&bytes[24..]).unwrap().siblings().is_empty())
+                    .is_some_and(|bytes| !model::compact::decode(&bytes[16..]).unwrap().siblings().is_empty())
             })
             .map(|key| key.as_bytes().to_vec())
             .collect();

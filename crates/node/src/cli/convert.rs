@@ -13,7 +13,7 @@ use storage::{ConversionProgress, DataDir, DataDirError, EngineError, EngineKind
 
 use super::error::CliError;
 use super::output::{self, Colour, Screen, pluralize};
-use crate::driver::is_follower_directory;
+use crate::driver::{is_follower_directory, upgrade_member_file};
 use crate::settings::Settings;
 
 const NO_SPACE_MESSAGE: &str = "No space left on device";
@@ -87,6 +87,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
             target_engine.name()
         ));
     }
+    upgrade_member_file(&dir).map_err(|error| CliError::Failed(error.to_string()))?;
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
     // `copied_fraction` is a fixed-point fraction that runs from 0 to 2^32.
     let (progress_total, is_quiet) = (1 << 32, false);

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use disk::files::NodeFiles;
+pub(crate) use disk::files::upgrade_member_file;
 use disk::watchdog::DiskOperation;
 pub(crate) use follower::is_follower_directory;
 use gossip::bootstrap::{JoinRequest, WireVersions};

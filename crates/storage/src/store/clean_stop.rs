@@ -135,8 +135,7 @@ impl Store {
         };
         let mut batch = Batch::new();
         batch.put(Space::Metadata, CLEAN_STOP_KEY, marker.encode(&self.digest_key));
-        // The marker replaces the checksum checkpoint, which detects lost writes after a crash. The
-        // checkpoint is removed because an older release that opens this store would not update it.
+        // The marker replaces the checksum checkpoint, which detects lost writes after a crash.
         checksum::remove_checkpoint(&*self.engine, &mut batch)?;
         self.apply(&batch)?;
         let last_seq = self.last_assigned_seq();

@@ -3,17 +3,27 @@
 //!
 //! The header contains a *digest*, a keyed hash of the key and the whole entry, so every full read verifies
 //! the record. The header can also be read alone, which is enough to compare token ranges with a peer.
+//!
+//! The store writes format 2, and reads both formats. Byte 24 tells them apart: it is the version, 1, or the
+//! flags of the compact encoding, whose highest bit is set.
+//!
+//! ```text
+//! format 2  digest (16) | entry as in `model::compact`
+//! format 1  digest (16) | GC time (8) | entry as in `model::stored`
+//! ```
 
 use std::ops::Bound;
 
-use model::{DigestKey, Entry, Hlc, Key, stored};
+use model::{DigestKey, Entry, Hlc, Key, compact, stored};
 
 use super::GcCursor;
 
-/// The size of a record header: the entry's digest (16 bytes) and its GC time (8 bytes), both big-endian. The
-/// GC time determines when a tombstone can be garbage-collected.
-pub(crate) const HEADER_BYTES: usize = 24;
-/// The GC time that is stored for a live entry, which is never garbage-collected.
+const DIGEST_BYTES: usize = 16;
+/// The number of leading bytes that [`decode_header`] needs.
+pub(crate) const HEADER_BYTES: usize = DIGEST_BYTES + compact::HEADER_BYTES;
+/// The position of the entry in a record of format 1.
+const FORMAT_1_ENTRY_OFFSET: usize = DIGEST_BYTES + 8;
+/// The GC time that format 1 stores for a live entry, which is never garbage-collected.
 const NO_GC_TIME: u64 = u64::MAX;
 /// The error for a well-formed record that was modified or was written with a different digest key. In this
 /// module's errors, "it" is the record, which the caller names.
@@ -37,7 +47,11 @@ impl RecordHeader {
 /// Returns the newest timestamp in a tombstone's causal context, or `None` if the entry is not a tombstone.
 /// The tombstone is garbage-collected once every member has every write up to this time.
 pub(super) fn tombstone_gc_time(entry: &Entry) -> Option<Hlc> {
-    entry.is_tombstone().then(|| entry.context().max_timestamp().min(Hlc::from_u64(NO_GC_TIME - 1)))
+    entry.is_tombstone().then(|| gc_time_for(entry.context().max_timestamp()))
+}
+
+fn gc_time_for(newest: Hlc) -> Hlc {
+    newest.min(Hlc::from_u64(NO_GC_TIME - 1))
 }
 
 /// Builds the engine key of an entry. Engine keys sort by token and then by key.
@@ -52,29 +66,32 @@ pub(crate) fn split_engine_key(bytes: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 pub(crate) fn encode(entry: &Entry, digest: u128) -> Vec<u8> {
-    let mut record = Vec::with_capacity(HEADER_BYTES + entry.estimated_size());
+    let mut record = Vec::with_capacity(entry.estimated_size());
     record.extend_from_slice(&digest.to_be_bytes());
-    record.extend_from_slice(&tombstone_gc_time(entry).map_or(NO_GC_TIME, Hlc::as_u64).to_be_bytes());
-    stored::encode_into(entry, &mut record);
+    compact::encode_into(entry, &mut record);
     record
 }
 
 /// Decodes only the header of a record.
 pub(crate) fn decode_header(record: &[u8]) -> Option<RecordHeader> {
-    let (digest, rest) = record.split_first_chunk::<16>()?;
-    let gc_time = u64::from_be_bytes(*rest.first_chunk::<8>()?);
-    Some(RecordHeader {
-        digest: u128::from_be_bytes(*digest),
-        gc_time: (gc_time != NO_GC_TIME).then_some(Hlc::from_u64(gc_time)),
-    })
+    let (digest, rest) = record.split_first_chunk::<DIGEST_BYTES>()?;
+    let gc_time = match compact::decode_header(rest) {
+        Some(header) => (!header.has_siblings()).then(|| gc_time_for(header.newest)),
+        None => Some(u64::from_be_bytes(*rest.first_chunk()?))
+            .filter(|time| *time != NO_GC_TIME)
+            .map(Hlc::from_u64),
+    };
+    Some(RecordHeader { digest: u128::from_be_bytes(*digest), gc_time })
 }
 
 /// Decodes and verifies a record. Returns its digest and entry, or a description of the damage.
 pub(crate) fn decode(key: &Key, record: &[u8], digest_key: &DigestKey) -> Result<(u128, Entry), String> {
-    let (Some(header), Some(body)) = (decode_header(record), record.get(HEADER_BYTES..)) else {
-        return Err("it is truncated".to_owned());
+    let header = decode_header(record).ok_or("it is truncated")?;
+    let entry = match record.get(DIGEST_BYTES..).filter(|body| compact::decode_header(body).is_some()) {
+        Some(body) => compact::decode(body),
+        None => stored::decode(record.get(FORMAT_1_ENTRY_OFFSET..).unwrap_or_default()),
     };
-    let entry = stored::decode(body).map_err(|error| error.to_string())?;
+    let entry = entry.map_err(|error| error.to_string())?;
     if entry.digest(key, digest_key) != header.digest {
         return Err(DIGEST_MISMATCH.to_owned());
     }

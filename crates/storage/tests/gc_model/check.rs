@@ -74,7 +74,9 @@ impl World {
             if entry.siblings().is_empty() {
                 let time = entry.context().max_timestamp();
                 tombstones.insert([&time.as_u64().to_be_bytes()[..], &engine_key(key)].concat());
-                let bytes = (engine_key(key).len() + 24 + model::stored::encode(entry).len()) as u64;
+                let mut record = vec![0; 16];
+                model::compact::encode_into(entry, &mut record);
+                let bytes = (engine_key(key).len() + record.len()) as u64;
                 let (count, sum) = match is_in_tree(entry, self.gc_bounds.watermark) {
                     true => (&mut expected_stats.tombstones, &mut expected_stats.tombstone_bytes),
                     false => (&mut expected_stats.awaiting_purge, &mut expected_stats.awaiting_purge_bytes),

@@ -44,8 +44,11 @@ pub fn decoders(data: &[u8]) {
             assert_eq!(Meta::decode(&meta.encode()).unwrap().encode(), meta.encode());
         }
         Some("entry") => {
-            let Ok(entry) = stored::decode(bytes) else { return };
+            let Ok(entry) = stored::decode(bytes).or_else(|_| model::compact::decode(bytes)) else { return };
             assert_eq!(stored::decode(&stored::encode(&entry)).as_ref(), Ok(&entry));
+            let mut compact = Vec::new();
+            model::compact::encode_into(&entry, &mut compact);
+            assert_eq!(model::compact::decode(&compact), Ok(entry));
         }
         Some("token") => {
             let Ok(text) = std::str::from_utf8(bytes) else { return };

@@ -26,6 +26,23 @@ pub struct DamagedFileError {
     error: std::io::Error,
 }
 
+/// Rewrites the `member` file if it has an older format version. Call this before writing to the store. An older
+/// binary then refuses the directory, instead of treating the new records as damaged.
+///
+/// # Errors
+/// Returns an error if the file cannot be read or written, or has a newer format.
+pub(crate) fn upgrade_member_file(dir: &DataDir) -> Result<(), SmallFileError> {
+    let path = dir.file_path(MEMBER_FILE);
+    let Some(saved) = small_file::load(&path)?.filter(|saved| !Meta::has_current_version(&saved.bytes))
+    else {
+        return Ok(());
+    };
+    let reason = "this version of Mangrove cannot read its format";
+    let meta =
+        Meta::decode(&saved.bytes).map_err(|_| SmallFileError::Damaged { path: path.clone(), reason })?;
+    small_file::save(&path, FILE_VERSION, &meta.encode())
+}
+
 /// The locked data directory and the files in it.
 ///
 /// | file | contents |
