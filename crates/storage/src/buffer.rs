@@ -19,8 +19,8 @@ use bytes::Bytes;
 
 use crate::checksum;
 use crate::engine::{
-    Batch, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor,
-    WriteOp, catch_panic, is_empty_range,
+    Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, Space, ValuePart,
+    Visitor, WriteOp, catch_panic, is_empty_range,
 };
 use crate::reserve::Reserve;
 
@@ -380,6 +380,14 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         self.shared.apply_up_to(up_to)?;
         self.shared.release_reserve_if_needed(0);
         self.shared.engine.flush().inspect_err(|error| self.shared.fail(self.shared.lock(), error))
+    }
+
+    fn find_damaged_pages(&self, limit: usize) -> Result<Vec<DamagedPage>, EngineError> {
+        self.shared.engine.find_damaged_pages(limit)
+    }
+
+    fn clear_page(&self, page: &DamagedPage) -> Result<(), EngineError> {
+        self.shared.engine.clear_page(page)
     }
 
     fn has_write_capacity(&self) -> bool {

@@ -176,6 +176,17 @@ pub struct DiskUsage {
     pub reusable: u64,
 }
 
+/// A group of rows that the engine stores together, and that fails its checksum.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DamagedPage {
+    /// The space to which the rows belonged.
+    pub space: Space,
+    /// The engine's identifier of the page within its space.
+    pub id: Box<[u8]>,
+    /// The raw contents of the page.
+    pub bytes: Bytes,
+}
+
 /// The inputs to an engine's background maintenance.
 pub struct MaintenanceContext<'a> {
     /// Whether the disk is nearly full, in which case the node rejects new values.
@@ -245,6 +256,23 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// Returns an error if durability cannot be confirmed. The caller must not write to this engine again.
     fn flush(&self) -> Result<(), EngineError>;
+
+    /// Reads all data, and returns up to `limit` of the pages that cause [`EngineError::DamagedPage`].
+    ///
+    /// # Errors
+    /// See [`Engine::get`].
+    fn find_damaged_pages(&self, _limit: usize) -> Result<Vec<DamagedPage>, EngineError> {
+        Ok(Vec::new())
+    }
+
+    /// Discards the rows of a damaged page, so that its keys can be read and written again. The change is
+    /// durable after the next flush.
+    ///
+    /// # Errors
+    /// See [`Engine::apply`].
+    fn clear_page(&self, _page: &DamagedPage) -> Result<(), EngineError> {
+        Ok(())
+    }
 
     /// Returns whether the disk is keeping up with writes. If it is not, the next write may block.
     fn has_write_capacity(&self) -> bool {
@@ -322,6 +350,9 @@ pub enum EngineError {
         /// A description of the damage.
         reason: String,
     },
+    /// A page of rows is corrupt, but the engine is otherwise intact. See [`Engine::find_damaged_pages`].
+    #[error("a page of rows does not match its checksum")]
+    DamagedPage,
     /// The engine panicked, and the panic was caught.
     #[error("{operation}: the engine panicked: {reason}")]
     Panicked {
@@ -362,7 +393,7 @@ impl EngineError {
     /// errors may be temporary.
     #[must_use]
     pub fn is_damage(&self) -> bool {
-        matches!(self, EngineError::Damaged { .. } | EngineError::Panicked { .. })
+        matches!(self, EngineError::Damaged { .. } | EngineError::DamagedPage | EngineError::Panicked { .. })
     }
 }
 

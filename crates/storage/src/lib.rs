@@ -71,8 +71,8 @@ pub use data_dir::{find_missing_data_marker, write_location_markers};
 pub use disk_engine::EngineKind;
 pub use disk_engine::{EngineOptions, EngineProfile, OpenedEngine};
 pub use engine::{
-    Batch, DiskUsage, Engine, EngineError, INLINE_PREFIX_BYTES, KeyVisitor, MaintenanceContext, Space,
-    ValuePart, Visitor, WriteOp,
+    Batch, DamagedPage, DiskUsage, Engine, EngineError, INLINE_PREFIX_BYTES, KeyVisitor, MaintenanceContext,
+    Space, ValuePart, Visitor, WriteOp,
 };
 pub use fjall::FjallEngine;
 pub use flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX, Flusher};

@@ -10,6 +10,8 @@
 //!   320 keys.) If a blob appears anyway, a flush syncs it (see `FlushState`).
 //! - sled assumes that data is durable as soon as it is written. sled may therefore overwrite the previous
 //!   copy of a page before the new copy is synced (see `SledLog`).
+//! - Each sled row is expensive, so small rows are packed into pages of our own (see `paged_table`). Elsewhere in
+//!   this list, a page is a node of sled's tree.
 //! - sled's cache accounting lags behind its memory use (see `CacheAccounting`).
 //! - sled writes the files `conf` and `snap.*` only while it opens the database, so this module syncs them
 //!   and their directory right afterwards. A crash before that sync can leave partial files, which sled would
@@ -25,6 +27,9 @@
 mod cache;
 mod compaction;
 mod log;
+mod page;
+mod paged_table;
+mod table;
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -35,11 +40,13 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-use sled::{IVec, Tree};
+use sled::{Db, Tree};
 
 use self::cache::CacheAccounting;
-use self::compaction::LiveDataEstimate;
+use self::compaction::{LiveDataEstimate, live_bytes};
 use self::log::{FlushState, SledLog};
+use self::paged_table::PagedTable;
+use self::table::{PlainTable, RowWrite, Table};
 use crate::chunks::{
     CHUNK_BYTES, EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueHeader, LargeValueId,
     VALUE_BYTES_MAX, chunk_count, chunk_key, decode_chunk_key, decode_inline_or_prefix, decode_owner,
@@ -50,8 +57,8 @@ use crate::disk_engine::{
     self, DiskEngine, EngineKind, EngineOptions, OpenError, OpenedEngine, describe_rollback,
 };
 use crate::engine::{
-    Batch, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, PanicGuard, Space, ValuePart,
-    Visitor, WriteOp, catch_panic, damaged_error, is_empty_range, panic_message,
+    Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, PanicGuard, Space,
+    ValuePart, Visitor, WriteOp, catch_panic, damaged_error, is_empty_range, panic_message,
 };
 use crate::marker::WriteFailureFlag;
 use crate::small_file::{create_dir_durably, ignore_not_found};
@@ -68,8 +75,8 @@ const FLUSH_COUNT_KEY: &[u8] = b"flushes";
 #[derive(Debug)]
 pub struct SledEngine {
     log: SledLog,
-    /// One sled tree per keyspace, in the order of [`Space::index`].
-    spaces: [Tree; 5],
+    /// One table per keyspace, in the order of [`Space::index`].
+    spaces: [Box<dyn Table>; 5],
     /// The chunks of large values. The key of such a value stores only a *header*, which refers to its chunks
     /// (see the `chunks` module).
     chunks: Tree,
@@ -79,7 +86,8 @@ pub struct SledEngine {
     /// Flushes hold this lock while they sync, so writes must never take it.
     flush_state: Mutex<FlushState>,
     failure_flag: WriteFailureFlag,
-    next_large_value_id: AtomicU64,
+    /// The highest ID that a large value has received.
+    last_large_value_id: AtomicU64,
     cache_accounting: CacheAccounting,
     panic_guard: PanicGuard,
     dir: PathBuf,
@@ -106,8 +114,8 @@ impl SledEngine {
         disk_engine::open(dir, options)
     }
 
-    fn tree_for(&self, space: Space) -> &Tree {
-        let [entries, key_index, expiry, metadata, tombstones] = &self.spaces;
+    fn table(&self, space: Space) -> &dyn Table {
+        let [entries, key_index, expiry, metadata, tombstones] = self.spaces.each_ref().map(Box::as_ref);
         match space {
             Space::Entries => entries,
             Space::KeyIndex => key_index,
@@ -141,8 +149,11 @@ impl SledEngine {
                 let Some((space, key)) = owner else {
                     return Err(damaged_error(OPERATION, "a large value has no valid first chunk"));
                 };
-                let encoded = self.tree_for(space).get(key).map_err(|e| to_engine_error(OPERATION, e))?;
-                let is_referenced = matches!(encoded.as_deref().and_then(decode_value), Some(EncodedValue::Large(header)) if header.id.get() == id);
+                let is_referenced = match self.table(space).get(key) {
+                    // The store clears the damaged page, and the next open then removes the chunks.
+                    Err(EngineError::DamagedPage) => true,
+                    encoded => encoded?.as_deref().and_then(large_value_id) == Some(id),
+                };
                 if !is_referenced {
                     self.remove_chunks(id).map_err(|e| to_engine_error(OPERATION, e))?;
                 }
@@ -169,47 +180,42 @@ impl SledEngine {
         to_engine_error(operation, error)
     }
 
-    /// Stores a value. `buf` is a reusable scratch buffer.
-    fn put(&self, space: Space, key: &[u8], value: &[u8], buf: &mut Vec<u8>) -> ::sled::Result<()> {
-        let previous = if value.len() <= INLINE_BYTES_MAX {
-            encode_inline(value, buf);
-            let previous = self.tree_for(space).insert(key, &buf[..])?;
-            self.cache_accounting.record_access(self.tree_for(space), key, buf.len())?;
-            previous
-        } else {
-            let id = self.next_large_value_id.fetch_add(1, Ordering::Relaxed);
-            self.chunks.insert(chunk_key(id, 0), encode_owner(space, key))?;
-            let mut cache_tracker = self.cache_accounting.start_scan();
-            for (chunk, index) in value.chunks(CHUNK_BYTES).zip(1..) {
-                let key = chunk_key(id, index);
-                self.chunks.insert(key, chunk)?;
-                cache_tracker.record_load(&self.chunks, &key, chunk.len())?;
-                self.log.record_write()?;
-            }
-            // IDs start at 1, so this conversion always succeeds.
-            let Some(id) = LargeValueId::new(id) else { return Ok(()) };
-            self.tree_for(space).insert(key, encode_header(id, value))?
-        };
-        self.record_live_size_change(key, previous.as_deref(), Some(value.len()));
-        self.remove_replaced_chunks(previous)
+    /// Encodes a value for its row. A large value is first stored in chunks, to which the result refers.
+    fn encode_value(&self, space: Space, key: &[u8], value: &[u8]) -> ::sled::Result<Vec<u8>> {
+        if value.len() <= INLINE_BYTES_MAX {
+            let mut encoded = Vec::with_capacity(INLINE_TAG_BYTES + value.len());
+            encode_inline(value, &mut encoded);
+            return Ok(encoded);
+        }
+        let id = LargeValueId::MIN.saturating_add(self.last_large_value_id.fetch_add(1, Ordering::Relaxed));
+        self.chunks.insert(chunk_key(id.get(), 0), encode_owner(space, key))?;
+        let mut cache_tracker = self.cache_accounting.start_scan();
+        for (chunk, index) in value.chunks(CHUNK_BYTES).zip(1..) {
+            let key = chunk_key(id.get(), index);
+            self.chunks.insert(key, chunk)?;
+            cache_tracker.record_load(&self.chunks, &key, chunk.len())?;
+            self.log.record_write()?;
+        }
+        Ok(encode_header(id, value))
     }
 
-    fn remove_replaced_chunks(&self, previous: Option<IVec>) -> ::sled::Result<()> {
-        match previous.as_deref().and_then(decode_value) {
-            Some(EncodedValue::Large(header)) => self.remove_chunks(header.id.get()),
-            _ => Ok(()),
+    /// Applies writes to one space whose keys are strictly ascending. New chunks are written before the rows,
+    /// and replaced chunks are removed afterwards, so a crash can leave only orphaned chunks.
+    fn write_run(&self, run: &[WriteOp]) -> Result<(), EngineError> {
+        let Some((space, ..)) = run.first().map(WriteOp::as_parts) else { return Ok(()) };
+        let (mut writes, mut replaced_ids, mut growth) = (Vec::with_capacity(run.len()), Vec::new(), 0);
+        for (_, key, value) in run.iter().map(WriteOp::as_parts) {
+            let value =
+                value.map(|value| self.encode_value(space, key, value)).transpose().map_err(write_error)?;
+            growth += value.as_deref().map_or(0, |encoded| live_bytes(key, encoded));
+            writes.push(RowWrite { key, value });
         }
-    }
-
-    fn write(&self, write: &WriteOp, buf: &mut Vec<u8>) -> ::sled::Result<()> {
-        match write {
-            WriteOp::Put { space, key, value } => self.put(*space, key, value, buf),
-            WriteOp::Remove { space, key } => {
-                let previous = self.tree_for(*space).remove(key)?;
-                self.record_live_size_change(key, previous.as_deref(), None);
-                self.remove_replaced_chunks(previous)
-            }
-        }
+        self.table(space).write(&writes, &self.log, &mut |key, encoded| {
+            growth -= live_bytes(key, encoded);
+            replaced_ids.extend(large_value_id(encoded));
+        })?;
+        self.live_growth_bytes.fetch_add(growth, Ordering::Relaxed);
+        replaced_ids.into_iter().try_for_each(|id| self.remove_chunks(id)).map_err(write_error)
     }
 
     /// Reads the encoded value of a key and passes it to `decode`. Returns `None` if the key is absent.
@@ -217,19 +223,9 @@ impl SledEngine {
         &self,
         space: Space,
         key: &[u8],
-        decode: impl FnOnce(IVec) -> Result<Option<Bytes>, EngineError>,
+        decode: impl FnOnce(Bytes) -> Result<Option<Bytes>, EngineError>,
     ) -> Result<Option<Bytes>, EngineError> {
-        const OPERATION: &str = "read a value";
-        catch_panic(OPERATION, || {
-            let Some(encoded) = self.tree_for(space).get(key).map_err(|e| to_engine_error(OPERATION, e))?
-            else {
-                return Ok(None);
-            };
-            self.cache_accounting
-                .record_access(self.tree_for(space), key, encoded.len())
-                .map_err(|e| to_engine_error(OPERATION, e))?;
-            decode(encoded)
-        })
+        catch_panic("read a value", || self.table(space).get(key)?.map_or(Ok(None), decode))
     }
 
     /// Returns the full value for `encoded`, which was just read from `key`. Returns `None` if the key has
@@ -238,14 +234,14 @@ impl SledEngine {
         &self,
         space: Space,
         key: &[u8],
-        mut encoded: IVec,
+        mut encoded: Bytes,
     ) -> Result<Option<Bytes>, EngineError> {
         const OPERATION: &str = "read a value";
         for _ in 0..READ_ATTEMPTS_MAX {
             let header = match decode_value(&encoded) {
                 None => return Err(damaged_error(OPERATION, "invalid value encoding")),
                 Some(EncodedValue::Inline(_)) => {
-                    return Ok(Some(Bytes::from_owner(encoded).slice(INLINE_TAG_BYTES..)));
+                    return Ok(Some(encoded.slice(INLINE_TAG_BYTES..)));
                 }
                 Some(EncodedValue::Large(header)) => header,
             };
@@ -254,7 +250,7 @@ impl SledEngine {
             }
             // The chunks are incomplete. If the header has changed, the value was replaced concurrently.
             // Otherwise the value is damaged.
-            match self.tree_for(space).get(key).map_err(|e| to_engine_error(OPERATION, e))? {
+            match self.table(space).get(key)? {
                 None => return Ok(None),
                 Some(current) if current == encoded => {
                     return Err(damaged_error(OPERATION, "a large value has missing chunks"));
@@ -293,21 +289,23 @@ impl SledEngine {
         &self,
         space: Space,
         key: &[u8],
-        encoded: IVec,
+        encoded: &[u8],
         part: ValuePart,
         visit: Visitor<'_>,
     ) -> Result<ControlFlow<()>, EngineError> {
-        match (decode_value(&encoded), part) {
+        match (decode_value(encoded), part) {
             (None, _) => Err(damaged_error("read a range", "invalid value encoding")),
             (Some(EncodedValue::Inline(value)), _) => Ok(visit(key, value)),
             (Some(EncodedValue::Large(header)), ValuePart::InlineOrPrefix) => Ok(visit(key, header.prefix)),
             (Some(EncodedValue::Large(header)), ValuePart::Prefix(bytes)) if bytes <= header.prefix.len() => {
                 Ok(visit(key, header.prefix))
             }
-            (Some(EncodedValue::Large(_)), _) => Ok(match self.read_full_value(space, key, encoded)? {
-                Some(value) => visit(key, &value),
-                None => ControlFlow::Continue(()),
-            }),
+            (Some(EncodedValue::Large(_)), _) => {
+                Ok(match self.read_full_value(space, key, Bytes::copy_from_slice(encoded))? {
+                    Some(value) => visit(key, &value),
+                    None => ControlFlow::Continue(()),
+                })
+            }
         }
     }
 }
@@ -336,6 +334,7 @@ impl DiskEngine for SledEngine {
         let to_error = |e: io::Error| OpenError::External(EngineError::io(OPERATION, &e));
         create_dir_durably(dir).and_then(|()| crash_cleanup::clean_sled_dir(dir)).map_err(to_error)?;
         let cache_bytes = options.cache_bytes.max(8 << 20);
+        let cache_accounting = CacheAccounting::for_cache(cache_bytes);
         let config = ::sled::Config::new()
             .path(dir)
             .segment_size(SEGMENT_BYTES)
@@ -343,17 +342,11 @@ impl DiskEngine for SledEngine {
             .flush_every_ms(None);
         let open = || {
             let db = config.open()?;
-            // These tree names are part of the disk format, so some differ from the names of the variables
-            // that hold the trees.
-            let names = ["entries", "names", "expiry", "notes", "tombstones", "parts", "meta"];
-            let [entries, key_index, expiry, metadata, tombstones, chunks, meta] =
-                names.map(|name| db.open_tree(name));
-            let (chunks, meta) = (chunks?, meta?);
+            let ((spaces, chunks), meta) = (open_tables(&db, cache_accounting)?, db.open_tree("meta")?);
             let last_chunk = chunks.last()?.and_then(|(key, _)| decode_chunk_key(&key));
             let flush_count = meta
                 .get(FLUSH_COUNT_KEY)?
                 .and_then(|value| Some(u64::from_be_bytes(value.as_ref().try_into().ok()?)));
-            let spaces = [entries?, key_index?, expiry?, metadata?, tombstones?];
             Ok((SledLog::start(dir, &db)?, spaces, chunks, meta, last_chunk, flush_count))
         };
         let (log, spaces, chunks, meta, last_chunk, flush_count) = match catch_unwind(AssertUnwindSafe(open))
@@ -374,8 +367,8 @@ impl DiskEngine for SledEngine {
             meta,
             flush_state: Mutex::new(flush_state.with_recovered_count(recovered_flush_count)),
             failure_flag: WriteFailureFlag::open(&dir.join("mark")).map_err(to_error)?,
-            next_large_value_id: AtomicU64::new(last_chunk.map_or(0, |(id, _)| id) + 1),
-            cache_accounting: CacheAccounting::for_cache(cache_bytes),
+            last_large_value_id: AtomicU64::new(last_chunk.map_or(0, |(id, _)| id)),
+            cache_accounting,
             panic_guard: PanicGuard::default(),
             dir: dir.into(),
             live_data_estimate: Mutex::default(),
@@ -393,9 +386,7 @@ impl Engine for SledEngine {
     }
 
     fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_encoded(space, key, |encoded| {
-            decode_inline_or_prefix(&Bytes::from_owner(encoded)).map(Some)
-        })
+        self.with_encoded(space, key, |encoded| decode_inline_or_prefix(&encoded).map(Some))
     }
 
     fn range(
@@ -411,17 +402,8 @@ impl Engine for SledEngine {
             return Ok(());
         }
         catch_panic(OPERATION, || {
-            let (tree, mut cache_tracker) = (self.tree_for(space), self.cache_accounting.start_scan());
-            for item in tree.range::<&[u8], _>((from, to)) {
-                let (key, encoded) = item.map_err(|e| to_engine_error(OPERATION, e))?;
-                cache_tracker
-                    .record_load(tree, &key, encoded.len())
-                    .map_err(|e| to_engine_error(OPERATION, e))?;
-                if self.visit_encoded(space, &key, encoded, part, visit)?.is_break() {
-                    break;
-                }
-            }
-            Ok(())
+            self.table(space)
+                .scan((from, to), &mut |key, encoded| self.visit_encoded(space, key, encoded, part, visit))
         })
     }
 
@@ -436,14 +418,7 @@ impl Engine for SledEngine {
         if is_empty_range(from, to) {
             return Ok(());
         }
-        catch_panic(OPERATION, || {
-            for key in self.tree_for(space).range::<&[u8], _>((from, to)).keys().rev() {
-                if visit(&key.map_err(|e| to_engine_error(OPERATION, e))?).is_break() {
-                    break;
-                }
-            }
-            Ok(())
-        })
+        catch_panic(OPERATION, || self.table(space).scan_keys_rev((from, to), visit))
     }
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
@@ -453,12 +428,27 @@ impl Engine for SledEngine {
             return Err(EngineError::io(OPERATION, &io::ErrorKind::FileTooLarge.into()));
         }
         self.panic_guard.run(OPERATION, || {
-            let mut buf = Vec::new();
-            let mut writes = batch.writes().iter();
-            let result = writes
-                .try_for_each(|write| self.write(write, &mut buf).and_then(|()| self.log.record_write()));
-            result.map_err(|e| self.flag_write_failure(OPERATION, e))
+            let is_ascending = |a: &WriteOp, b: &WriteOp| {
+                let ((a_space, a_key, _), (b_space, b_key, _)) = (a.as_parts(), b.as_parts());
+                a_space == b_space && a_key < b_key
+            };
+            let result = batch.writes().chunk_by(is_ascending).try_for_each(|run| self.write_run(run));
+            result.inspect_err(|_| drop(self.failure_flag.set()))
         })
+    }
+
+    fn find_damaged_pages(&self, limit: usize) -> Result<Vec<DamagedPage>, EngineError> {
+        catch_panic("verify the pages", || {
+            let mut pages = Vec::new();
+            for space in Space::ALL {
+                pages.extend(self.table(space).find_damaged_pages(space, limit - pages.len())?);
+            }
+            Ok(pages)
+        })
+    }
+
+    fn clear_page(&self, page: &DamagedPage) -> Result<(), EngineError> {
+        self.panic_guard.run("clear a page", || self.table(page.space).clear_page(page, &self.log))
     }
 
     fn has_write_capacity(&self) -> bool {
@@ -504,6 +494,52 @@ impl Engine for SledEngine {
         })?;
         flush_state.record_flush(flush_count).map_err(|e| EngineError::io(OPERATION, &e))
     }
+}
+
+/// Opens the tables, in the order of [`Space::index`], and the tree of chunks. The tree names are part of the disk
+/// format.
+///
+/// A database keeps the layout with which it was created. If it predates pages, all its tables are plain. The
+/// metadata is always plain, because its checkpoint changes with every batch.
+fn open_tables(db: &Db, cache: CacheAccounting) -> ::sled::Result<([Box<dyn Table>; 5], Tree)> {
+    let has_tree = |name: &str| db.tree_names().iter().any(|tree_name| *tree_name == name);
+    let has_pages = has_tree("entries.pages") || !has_tree("entries");
+    let open_tree =
+        |name: &str| db.open_tree(if has_pages { format!("{name}.pages") } else { name.to_owned() });
+    let plain = |tree: Tree| -> Box<dyn Table> { Box::new(PlainTable { tree, cache }) };
+    let table = |name: &str| -> ::sled::Result<Box<dyn Table>> {
+        let tree = open_tree(name)?;
+        Ok(if has_pages { Box::new(PagedTable::new(tree, cache)) } else { plain(tree) })
+    };
+    let tables = [
+        table("entries")?,
+        table("names")?,
+        table("expiry")?,
+        plain(db.open_tree("notes")?),
+        table("tombstones")?,
+    ];
+    if has_pages {
+        // A binary that predates pages would see an empty database, and its `convert` would discard the data. This
+        // row has an invalid value encoding, which makes that command fail instead.
+        db.open_tree("entries")?.insert("this database uses pages", &[0xff])?;
+    }
+    Ok((tables, open_tree("parts")?))
+}
+
+/// Returns the ID of the chunks to which an encoded value refers, if it is a large value.
+fn large_value_id(encoded: &[u8]) -> Option<u64> {
+    match decode_value(encoded)? {
+        EncodedValue::Large(header) => Some(header.id.get()),
+        EncodedValue::Inline(_) => None,
+    }
+}
+
+fn read_error(error: ::sled::Error) -> EngineError {
+    to_engine_error("read", error)
+}
+
+fn write_error(error: ::sled::Error) -> EngineError {
+    to_engine_error("write", error)
 }
 
 fn to_engine_error(operation: &'static str, error: ::sled::Error) -> EngineError {
@@ -619,7 +655,8 @@ mod tests {
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
         engine.chunks.insert(&key, &chunk).unwrap();
         assert!(engine.get(Space::Entries, b"k").unwrap().is_some());
-        engine.tree_for(Space::Entries).insert(b"k", &[9, 9]).unwrap();
+        let invalid = [RowWrite { key: b"k", value: Some(vec![9, 9]) }];
+        engine.table(Space::Entries).write(&invalid, &engine.log, &mut |_, _| {}).unwrap();
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
     }
 

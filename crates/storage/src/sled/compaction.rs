@@ -92,23 +92,16 @@ fn row_bytes(key: &[u8], value_bytes: u64) -> u64 {
     (key.len() + ROW_OVERHEAD_BYTES) as u64 + value_bytes
 }
 
-impl SledEngine {
-    /// Updates the net growth of the live data after a write. `previous` is the old encoded value, and
-    /// `value_bytes` is the size of the new value, or `None` for a removal.
-    pub(super) fn record_live_size_change(
-        &self,
-        key: &[u8],
-        previous: Option<&[u8]>,
-        value_bytes: Option<usize>,
-    ) {
-        let removed = previous.and_then(decode_value).map_or(0, |encoded| match encoded {
-            EncodedValue::Inline(value) => row_bytes(key, value.len() as u64),
-            EncodedValue::Large(header) => row_bytes(key, header.len),
-        });
-        let added = value_bytes.map_or(0, |bytes| row_bytes(key, bytes as u64));
-        self.live_growth_bytes.fetch_add(added.cast_signed() - removed.cast_signed(), Ordering::Relaxed);
-    }
+/// Returns the approximate space that a row with this encoded value takes, including its chunks.
+pub(super) fn live_bytes(key: &[u8], encoded: &[u8]) -> i64 {
+    let value_bytes = match decode_value(encoded) {
+        Some(EncodedValue::Large(header)) => header.len,
+        _ => encoded.len() as u64,
+    };
+    row_bytes(key, value_bytes).cast_signed()
+}
 
+impl SledEngine {
     pub(super) fn measure_disk_usage(&self) -> DiskUsage {
         let file_bytes = self.file_bytes();
         let mut estimate = self.live_data_estimate.lock().unwrap_or_else(PoisonError::into_inner);
@@ -222,7 +215,7 @@ impl SledEngine {
     }
 
     fn trees(&self) -> impl Iterator<Item = &Tree> {
-        self.spaces.iter().chain([&self.chunks])
+        self.spaces.iter().map(|table| table.tree()).chain([&self.chunks])
     }
 
     /// Returns the length of the file, rounded up to whole segments.

@@ -38,7 +38,7 @@ const WRITES_PER_SYNC_CHECK: u64 = 4;
 #[derive(Debug)]
 pub(crate) struct SledLog {
     sync_thread: SyncThread,
-    db: Db,
+    pub(super) db: Db,
     write_count: AtomicU64,
     /// The end of the log at the last check.
     pub(super) end_offset: AtomicI64,

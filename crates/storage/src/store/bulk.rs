@@ -76,7 +76,7 @@ impl Store {
         };
         let result = self.engine.range(Space::Entries, from, to, ValuePart::Full, &mut visit);
         result.map_err(|error| {
-            self.stop_for_failure(&format!("entries cannot be read: {error}"));
+            self.stop_for_read_error("entries cannot be read", &error);
             StoreError::Engine(error)
         })?;
         first_error.map_or(Ok(page), Err)

@@ -15,8 +15,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use bytes::Bytes;
 use model::Key;
 
+use super::clean_stop::CLEAN_STOP_KEY;
 use super::{LossHandlerError, Store, StoreError, record};
-use crate::engine::{Batch, Engine, Space, ValuePart};
+use crate::engine::{Batch, DamagedPage, Engine, EngineError, Space, ValuePart};
 use crate::scrub::ScrubProgress;
 
 /// The maximum number of damaged records that recovery removes. If more records are damaged, the whole engine
@@ -31,7 +32,7 @@ const BYTES_PER_CALLBACK: usize = 4 << 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedRecord {
     /// The record's key in the engine. If intact, it consists of an 8-byte big-endian token (hash position),
-    /// followed by the client's key.
+    /// followed by the client's key. For a damaged page, this is the page's ID.
     pub engine_key: Box<[u8]>,
     /// The client's key, if it can be decoded from `engine_key`.
     pub key: Option<Key>,
@@ -126,6 +127,16 @@ impl Store {
         StoreError::Stopped(Arc::clone(first_reason))
     }
 
+    /// Stops the store after a failed read. A damaged page counts as a damaged record, and any other error as a
+    /// failure of the engine.
+    pub(super) fn stop_for_read_error(&self, context: &str, error: &EngineError) -> StoreError {
+        let reason = format!("{context}: {error}");
+        match error {
+            EngineError::DamagedPage => self.stop_for_damage(&reason),
+            _ => self.stop_for_failure(&reason),
+        }
+    }
+
     pub(super) fn ensure_not_stopped(&self) -> Result<(), StoreError> {
         self.stop_state.reason.get().map_or(Ok(()), |reason| Err(StoreError::Stopped(Arc::clone(reason))))
     }
@@ -165,6 +176,33 @@ pub(super) fn remove_damaged_records(
         }
     }
     if records.is_empty() { Ok(()) } else { report_and_remove(engine, &records, on_loss) }
+}
+
+/// Passes the engine's damaged pages to `on_loss` as damaged records without keys, and clears them. Returns
+/// whether any page was cleared. Nothing is cleared if the engine has further damage.
+pub(super) fn clear_damaged_pages(engine: &dyn Engine, on_loss: LossHandler<'_>) -> Result<bool, StoreError> {
+    let Some(pages) = engine
+        .find_damaged_pages(DAMAGED_RECORDS_MAX + 1)
+        .ok()
+        .filter(|pages| pages.len() <= DAMAGED_RECORDS_MAX)
+    else {
+        return Ok(false);
+    };
+    for batch in pages.chunks(RECORDS_PER_CALLBACK) {
+        let as_record = |page: &DamagedPage| DamagedRecord {
+            engine_key: page.id.clone(),
+            key: None,
+            reason: EngineError::DamagedPage.to_string(),
+            bytes: page.bytes.clone(),
+        };
+        on_loss(DataLoss::Damaged(&batch.iter().map(as_record).collect::<Vec<_>>()))
+            .map_err(StoreError::LossHandlerFailed)?;
+        // Without the marker, the next scan verifies the indexes, to which a cleared page may belong.
+        engine.apply(Batch::new().remove(Space::Metadata, CLEAN_STOP_KEY))?;
+        engine.flush()?;
+        batch.iter().try_for_each(|page| engine.clear_page(page))?;
+    }
+    Ok(!pages.is_empty())
 }
 
 fn report_and_remove(
@@ -230,7 +268,7 @@ impl Store {
         };
         let result = self.engine.range(Space::Entries, from, Bound::Unbounded, ValuePart::Full, &mut visit);
         result.map_err(|error| {
-            self.stop_for_failure(&format!("entries cannot be read: {error}"));
+            self.stop_for_read_error("entries cannot be read", &error);
             StoreError::Engine(error)
         })?;
         first_error.map_or(Ok(batch), Err)

@@ -341,7 +341,7 @@ impl Store {
         limit: usize,
     ) -> Result<Vec<Box<[u8]>>, StoreError> {
         txn::read_index_rows(&*self.engine, space, from, up_to, limit).map_err(|error| {
-            self.stop_for_failure(&format!("an index cannot be read: {error}"));
+            self.stop_for_read_error("an index cannot be read", &error);
             StoreError::Engine(error)
         })
     }

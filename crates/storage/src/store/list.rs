@@ -181,7 +181,7 @@ impl Store {
             })
         };
         result.map_err(|error| {
-            self.stop_for_failure(&format!("the key index cannot be read: {error}"));
+            self.stop_for_read_error("the key index cannot be read", &error);
             StoreError::Engine(error)
         })?;
         if let Some(error) = first_error {

@@ -117,7 +117,7 @@ impl Store {
         let part = ValuePart::Prefix(record::HEADER_BYTES);
         let result =
             self.engine.range(Space::Entries, Bound::Included(&from), Bound::Unbounded, part, &mut visit);
-        result.map_err(|error| self.stop_for_failure(&format!("entries cannot be read: {error}")))?;
+        result.map_err(|error| self.stop_for_read_error("entries cannot be read", &error))?;
         if found_truncated_record {
             return Err(self.stop_for_damage("a record is truncated"));
         }

@@ -335,7 +335,7 @@ impl Store {
                 &mut visit,
             );
             result.map_err(|error| {
-                self.stop_for_failure(&format!("entries cannot be read: {error}"));
+                self.stop_for_read_error("entries cannot be read", &error);
                 StoreError::Engine(error)
             })?;
             lookahead.next_key = Some(next_key);

@@ -370,7 +370,7 @@ impl Store {
         record: Result<Option<Bytes>, EngineError>,
     ) -> Result<LoadedRecord, StoreError> {
         let record = record.map_err(|error| {
-            self.stop_for_failure(&format!("the record of {key} cannot be read: {error}"));
+            self.stop_for_read_error(&format!("the record of {key} cannot be read"), &error);
             StoreError::Engine(error)
         })?;
         let Some(record) = record else { return Ok(LoadedRecord::absent()) };

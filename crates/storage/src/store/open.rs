@@ -9,7 +9,9 @@ use merkle::Tree;
 use model::DigestKey;
 
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
-use super::damage::{DAMAGED_RECORDS_MAX, DataLoss, LossHandler, remove_damaged_records};
+use super::damage::{
+    DAMAGED_RECORDS_MAX, DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records,
+};
 use super::scan::{ScanMode, StartupScanResult, scan_all};
 use super::{
     AtomicGcBounds, GapStatus, GcBounds, GcCursor, Seq, Store, StoreError, StoreState, StripedWriteCounters,
@@ -89,9 +91,15 @@ impl Store {
         digest_key: DigestKey,
         gc_bounds: GcBounds,
         progress: &mut dyn FnMut(u64),
-        on_loss: Option<LossHandler<'_>>,
+        mut on_loss: Option<LossHandler<'_>>,
     ) -> Result<Store, StoreError> {
-        let (mut scan_result, gc_cursor) = scan_records(&*engine, &digest_key, gc_bounds, progress);
+        let (mut scan_result, mut gc_cursor) = scan_records(&*engine, &digest_key, gc_bounds, progress);
+        if scan_result.report.read_failure.as_ref().is_some_and(|failure| failure.is_damage)
+            && let Some(on_loss) = &mut on_loss
+            && clear_damaged_pages(&*engine, *on_loss)?
+        {
+            (scan_result, gc_cursor) = scan_records(&*engine, &digest_key, gc_bounds, progress);
+        }
         progress(scan_result.report.intact_record_count);
         scan_result.report.wrong_digest_key = scan_result.has_wrong_digest_key(&*engine, &digest_key);
         if let Some(on_loss) = on_loss.filter(|_| !scan_result.report.wrong_digest_key) {

@@ -259,9 +259,7 @@ impl StoreSnapshot<'_> {
     }
 
     fn stop_on_read_error(&self, error: &EngineError) -> SnapshotError {
-        SnapshotError::Unreadable(
-            self.store.stop_for_failure(&format!("entries cannot be read: {error}")).to_string(),
-        )
+        SnapshotError::Unreadable(self.store.stop_for_read_error("entries cannot be read", error).to_string())
     }
 }
 
