@@ -262,3 +262,21 @@ fn repairs_watch_prints_one_line_per_change_when_piped() {
     });
     assert!(child.0.try_wait().unwrap().is_none(), "the command should run until it is stopped");
 }
+
+#[test]
+fn refill_is_compressed_unless_a_member_turns_that_off() {
+    const VALUE_BYTES: usize = 200_000;
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    let value = "a compressible value".repeat(VALUE_BYTES / 20);
+    cluster.api(0).put("key", value.clone());
+    for (name, setting, is_compressed) in [("n2", "on", true), ("n3", "off", false)] {
+        let node = cluster.add_node(name, &[FAST_REPAIR, &["--repair-compression", setting]].concat());
+        node.start_and_wait();
+        assert!(node.api().get_text("key").unwrap() == value);
+        let metrics = node.api().fetch("/metrics").unwrap().text();
+        let received =
+            metrics.lines().find_map(|line| line.strip_prefix("mangrove_peer_received_bytes_total "));
+        let received: usize = received.unwrap().parse().unwrap();
+        assert_eq!(received < VALUE_BYTES / 2, is_compressed, "{received} bytes with compression {setting}");
+    }
+}

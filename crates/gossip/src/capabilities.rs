@@ -15,8 +15,10 @@ impl Capabilities {
     pub const MEMBER_GC: Self = Self(1);
     /// The node can decode [`crate::wire::Frame::FleetSummary`].
     pub const FLEET_SUMMARY: Self = Self(2);
+    /// The node accepts session frames that the transport has compressed.
+    pub const COMPRESSION: Self = Self(4);
     /// Every capability of this version.
-    pub const ALL: Self = Self(Self::MEMBER_GC.0 | Self::FLEET_SUMMARY.0);
+    pub const ALL: Self = Self(Self::MEMBER_GC.0 | Self::FLEET_SUMMARY.0 | Self::COMPRESSION.0);
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.
     pub fn from_bits(bits: u64) -> Self {
@@ -30,6 +32,11 @@ impl Capabilities {
     #[must_use]
     pub fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
+    }
+
+    #[must_use]
+    pub fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
     }
 
     /// Returns whether this set includes every capability in `required`.

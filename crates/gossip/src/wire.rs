@@ -180,6 +180,12 @@ pub fn encode(frame: &Frame) -> Result<Bytes, WireError> {
     Ok(bytes.into())
 }
 
+/// Returns whether `bytes` is an encoded [`Frame::Session`].
+pub fn is_session_frame(bytes: &[u8]) -> bool {
+    const SESSION_VARIANT: u8 = 5;
+    bytes.starts_with(&[WIRE_VERSION, SESSION_VARIANT])
+}
+
 /// Returns the length that [`encode`] would produce for a session frame, without allocating the bytes.
 pub fn session_frame_len(id: &SessionId, body: &SessionFrame) -> usize {
     struct ByteCounter(usize);

@@ -42,11 +42,11 @@ counters! {
     dial_failures,
     /// Frames received.
     frames_in,
-    /// Bytes of frames received.
+    /// Bytes of frames received, before decompression.
     bytes_in,
     /// Frames written.
     frames_out,
-    /// Bytes of frames written.
+    /// Bytes of frames written, after compression.
     bytes_out,
     /// Frames rejected because a peer's send queue was full.
     queue_full,

@@ -8,7 +8,7 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt, StreamExt};
 use gossip::capabilities::Capabilities;
 use gossip::policy::outgoing::FrameBatch;
@@ -18,6 +18,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until};
 
+use super::compression::FrameCompressor;
 use super::counters::increment_by;
 use super::dial::{FrameReader, OutboundConnection};
 use super::events::{DisconnectReason, InboxClosed, TransportEvent};
@@ -106,6 +107,7 @@ impl<'a> FrameSender<'a> {
                 queue_generation,
                 keepalive_timer,
                 buffer: BytesMut::new(),
+                compressor: capabilities.contains(Capabilities::COMPRESSION).then(FrameCompressor::default),
             },
         }
     }
@@ -267,6 +269,8 @@ struct FrameSink<'a> {
     queue_generation: u64,
     keepalive_timer: Interval,
     buffer: BytesMut,
+    /// `None` if the connection does not use compression.
+    compressor: Option<FrameCompressor>,
 }
 
 impl FrameSink<'_> {
@@ -284,12 +288,16 @@ impl FrameSink<'_> {
     }
 
     async fn send(&mut self, batch: &FrameBatch) -> io::Result<()> {
-        let FrameBatch { frames, bytes, .. } = batch;
+        let compressed: Option<Vec<Bytes>> = self
+            .compressor
+            .as_mut()
+            .map(|compressor| batch.frames.iter().map(|frame| compressor.compress(frame)).collect());
+        let frames = compressed.as_deref().unwrap_or(&batch.frames);
         let write_timeout = self.shared.limits.write_timeout;
         write_frames(&mut self.writer, frames, &mut self.buffer, write_timeout).await?;
         lock(&self.peer.state).queue.mark_written(self.queue_generation, batch);
         increment_by(&self.shared.counters.frames_out, frames.len());
-        increment_by(&self.shared.counters.bytes_out, *bytes);
+        increment_by(&self.shared.counters.bytes_out, frames.iter().map(Bytes::len).sum());
         Ok(())
     }
 

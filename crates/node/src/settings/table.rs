@@ -572,6 +572,13 @@ define_settings! {
             default: true,
         }
 
+        repair_compression: bool {
+            summary: "Compress the data that repair transfers between members",
+            details: "Two members compress only if both have this on. Data that does not shrink is sent as it is.",
+            syntax: SWITCH,
+            default: true,
+        }
+
         scrub_bytes_per_second: u64 {
             summary: "The read rate of the daily scrub, which checks all stored data for damage",
             details: "This finds damage before a client needs the data. `0` turns this off.",

@@ -10,7 +10,8 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 use super::handshake::InboundConnection;
 use super::links::InboundLink;
 use crate::closer::Closer;
-use crate::counters::{increment, increment_by};
+use crate::compression::decompress;
+use crate::counters::{BadInputKind, increment, increment_by};
 use crate::events::{Direction, DisconnectReason, InboxClosed, TransportEvent};
 use crate::handshake::Hello;
 use crate::shared::{LocalIncarnation, Shared};
@@ -136,8 +137,17 @@ async fn read_frames(
                 return reason;
             }
         };
-        increment(&shared.counters.frames_in);
         increment_by(&shared.counters.bytes_in, frame.len());
+        // The inbox limits the memory of received frames, so it must see their full size.
+        let frame = match decompress(frame, shared.limits.frame_bytes_max) {
+            Ok(frame) => frame,
+            Err(error) => {
+                let detail = format!("node {} sent an invalid compressed frame: {error}", link.peer);
+                shared.report_bad_input(remote, BadInputKind::InvalidFrame, detail);
+                return DisconnectReason::BadInput;
+            }
+        };
+        increment(&shared.counters.frames_in);
         if let Err(InboxClosed) = shared.event_sender.send_frame(link.peer, link.incarnation, frame).await {
             return DisconnectReason::ShuttingDown;
         }

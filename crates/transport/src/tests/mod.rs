@@ -5,6 +5,7 @@
 
 mod bad_input;
 mod capabilities;
+mod compression;
 mod datagrams;
 mod delay;
 mod duplicate_node;

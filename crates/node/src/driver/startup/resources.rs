@@ -6,6 +6,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use gossip::capabilities::Capabilities;
 use gossip::meta::Meta;
 use model::NodeId;
 use tokio::net::TcpListener;
@@ -143,7 +144,11 @@ impl TransportRuntime {
     ) -> Result<(Transport, Inbox), FatalError> {
         let thread_exited = || FatalError::Failed("the transport thread exited".into());
         let runtime = self.runtime.as_ref().ok_or_else(thread_exited)?;
-        let limits = Limits { send_delay: settings.transport_delay, ..Default::default() };
+        let capabilities = match settings.repair_compression {
+            true => Capabilities::ALL,
+            false => Capabilities::ALL.without(Capabilities::COMPRESSION),
+        };
+        let limits = Limits { send_delay: settings.transport_delay, capabilities, ..Default::default() };
         let started = runtime.spawn(Transport::start(settings.gossip, limits, gate, keys)).await;
         started.map_err(|_| thread_exited())?.map_err(bind_error)
     }
