@@ -6,11 +6,13 @@
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod etcd_adapter;
+mod link;
 mod load;
 mod mangrove_adapter;
 mod nats_adapter;
 mod nodes;
 mod options;
+mod rows;
 mod steps;
 mod system;
 mod table;
@@ -33,7 +35,7 @@ fn main() -> ExitCode {
         // The benchmark starts Mangrove nodes by running its own executable with `serve`.
         ["serve", ..] => return node::cli::run(),
         ["--help" | "-h"] => println!("{}", options::HELP),
-        _ => match Options::parse(&args) {
+        _ => match Options::parse(&args).and_then(prepare_network) {
             Ok(options) => print!("{}", compare(&options).to_text(&options)),
             Err(error) => {
                 eprintln!("cluster: {error}");
@@ -42,6 +44,13 @@ fn main() -> ExitCode {
         },
     }
     ExitCode::SUCCESS
+}
+
+fn prepare_network(options: Options) -> Result<Options, String> {
+    if options.link_megabits.is_some() {
+        link::enter_namespace().map_err(|error| format!("--mbit needs a network namespace: {error}"))?;
+    }
+    Ok(options)
 }
 
 fn compare(options: &Options) -> Table {

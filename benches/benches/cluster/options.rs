@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::rows::Rows;
+
 pub const HELP: &str = "Compares three-node clusters of Mangrove (with each storage engine), etcd and NATS.
 
   cargo bench -p mangrove-benches --bench cluster -- [OPTIONS]
@@ -10,6 +12,9 @@ pub const HELP: &str = "Compares three-node clusters of Mangrove (with each stor
   --seconds N    duration of each write rate measurement             [4]
   --idle N       duration of the idle measurement, in seconds        [30]
   --clients N    number of connections                               [32]
+  --json FILE    take the values from the array in FILE, instead of 64 random bytes
+  --mbit N       limit all traffic to N Mbit/s during the catch-up and the refill
+  --recovery     measure only the catch-up, the disk usage and the refill
   --quick        run a smoke test of a few seconds; its results are not meaningful
   --only TEXT    run only systems whose name contains TEXT (Mangrove, etcd, NATS); a bare TEXT also works";
 
@@ -27,6 +32,10 @@ pub struct Options {
     pub clients: usize,
     /// The number of writes whose replication latency is measured.
     pub visibility_samples: u64,
+    pub row_source: Rows,
+    /// The bandwidth during the catch-up and the refill, in Mbit/s.
+    pub link_megabits: Option<u64>,
+    pub recovery_only: bool,
     filter: Option<String>,
 }
 
@@ -39,6 +48,9 @@ impl Options {
             idle_duration: Duration::from_secs(30),
             clients: 32,
             visibility_samples: 500,
+            row_source: Rows::Random,
+            link_megabits: None,
+            recovery_only: false,
             filter: None,
         };
         let mut args = args.iter();
@@ -54,6 +66,9 @@ impl Options {
                 "--seconds" => options.duration = Duration::from_secs(parse_number(next_value()?, 600)?),
                 "--idle" => options.idle_duration = Duration::from_secs(parse_number(next_value()?, 3_600)?),
                 "--clients" => options.clients = parse_number(next_value()?, 512)? as usize,
+                "--json" => options.row_source = Rows::from_json_file(next_value()?)?,
+                "--mbit" => options.link_megabits = Some(parse_number(next_value()?, 10_000)?),
+                "--recovery" => options.recovery_only = true,
                 "--quick" => {
                     options.rows = 2_000;
                     options.visibility_samples = 20;

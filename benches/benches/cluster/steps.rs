@@ -8,7 +8,8 @@ use command::usage::loopback_bytes;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use crate::load::{generate_row, write_rows};
+use crate::link::LinkLimit;
+use crate::load::write_rows;
 use crate::nodes::{NODES, cpu_time, create_cluster, disk_bytes, resident_bytes, to_io_error};
 use crate::options::Options;
 use crate::system::{Acks, Client, Durability, System};
@@ -40,7 +41,7 @@ pub async fn run_all<S: System>(system: &S, options: &Options) -> Column {
 
 async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) -> io::Result<()> {
     let durabilities = system.durabilities();
-    if durabilities.contains(&Durability::Deferred) {
+    if durabilities.contains(&Durability::Deferred) && !options.recovery_only {
         with_cluster(system, Durability::Deferred, async |cluster| {
             cluster.measure_write_rates(options, column).await
         })
@@ -48,6 +49,9 @@ async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) 
     }
     with_cluster(system, durabilities[0], async |cluster| {
         cluster.measure_recovery(options, column).await?;
+        if options.recovery_only {
+            return Ok(());
+        }
         cluster.measure_visibility(options, column).await?;
         cluster.measure_idle(options, column).await;
         if durabilities[0] == Durability::Fsync {
@@ -149,8 +153,7 @@ impl<S: System> Cluster<'_, S> {
         for (run_number, acks) in (1..).zip(self.system.ack_levels(self.durability)) {
             let (slot, first) = (&self.nodes.slots()[self.leader], run_number * RATE_ROWS_OFFSET);
             let (rows, elapsed) =
-                write_rows(self.system, slot, *acks, options.clients, first, u64::MAX, options.duration)
-                    .await?;
+                write_rows(self.system, slot, *acks, options, first, u64::MAX, options.duration).await?;
             let metric = match (self.durability, acks) {
                 (Durability::Fsync, Acks::Majority) => Metric::FsyncMajorityRate,
                 (Durability::Fsync, Acks::One) => Metric::FsyncOneRate,
@@ -171,9 +174,10 @@ impl<S: System> Cluster<'_, S> {
         let disk_before = disk_bytes(&self.nodes);
         self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
         let (slot, acks) = (&self.nodes.slots()[self.leader], self.system.ack_levels(self.durability)[0]);
-        write_rows(self.system, slot, acks, options.clients, 0, options.rows, WAIT_TIMEOUT).await?;
+        write_rows(self.system, slot, acks, options, 0, options.rows, WAIT_TIMEOUT).await?;
         let expected = self.system.state_fingerprint(&self.nodes.slots()[self.leader]).await?;
         sleep(SETTLE_DELAY).await;
+        let _link_limit = options.link_megabits.map(LinkLimit::apply).transpose()?;
         let started_at = Instant::now();
         self.start_node(node)?;
         column.set(
@@ -212,7 +216,7 @@ impl<S: System> Cluster<'_, S> {
         let mut second_reader = system.connect(&slots[(self.leader + 2) % NODES], acks).await?;
         let mut latencies = Vec::new();
         for number in options.rows..options.rows + options.visibility_samples {
-            let ((key, value), started_at) = (generate_row(number), Instant::now());
+            let ((key, value), started_at) = (options.row_source.get(number), Instant::now());
             let seq = writer.put(&key, &value).await?;
             tokio::try_join!(
                 wait_until_visible(&mut first_reader, &key, seq),

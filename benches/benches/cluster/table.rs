@@ -2,7 +2,6 @@
 
 use std::fmt::Write;
 
-use crate::load::VALUE_BYTES;
 use crate::options::Options;
 
 /// One row of the table.
@@ -81,10 +80,14 @@ impl Table {
     }
 
     pub fn to_text(&self, options: &Options) -> String {
+        let link = options.link_megabits.map_or(String::new(), |rate| format!(", recovery at {rate} Mbit/s"));
         let mut text = format!(
-            "Three nodes on one machine, {} clients on one node, {} rows, keys of 20 bytes, values of {VALUE_BYTES}.\n\
+            "Three nodes on one machine, {} clients on one node, {} rows, {}{link}.\n\
              In brackets: performance relative to the best non-Mangrove system (higher is better).\n\n{:44}",
-            options.clients, options.rows, ""
+            options.clients,
+            options.rows,
+            options.row_source.describe(),
+            ""
         );
         self.columns.iter().for_each(|column| _ = write!(text, "{:>20}", column.name));
         text.push('\n');
