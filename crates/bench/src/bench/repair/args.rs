@@ -22,7 +22,7 @@ use crate::output;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RepairArgs {
     /// Number of keys that every node starts with
-    #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
+    #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
     pub(super) keys: u64,
 
     /// Numbers of differing keys, with one case for each [default: 0,1,100,1000,10000,100000, up to --keys]
@@ -57,7 +57,7 @@ pub(crate) struct RepairArgs {
     pub(super) nodes: usize,
 
     /// Number of runs per case. The median is shown; --json and --csv add the minimum and maximum
-    #[arg(long, value_name = "COUNT", default_value_t = 5)]
+    #[arg(long, value_name = "COUNT", default_value_t = 3)]
     pub(super) repeat: u64,
 
     /// Generate a cluster secret, so that the nodes use TLS and encrypted heartbeats
@@ -358,7 +358,7 @@ mod tests {
                 .unwrap();
         assert_eq!(plan.rtts, [Duration::ZERO, Duration::from_millis(50)]);
         assert_eq!(plan.methods, [Method::Tree, Method::Sketch]);
-        assert_eq!((plan.differing_counts.len(), plan.node_count, plan.runs_per_case), (6, 2, 5));
+        assert_eq!((plan.differing_counts.len(), plan.node_count, plan.runs_per_case), (6, 2, 3));
         assert!(plan.estimate_disk_bytes() > 100_000_000);
     }
 }

@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn chart_is_well_formed_for_any_row_count() {
-        let plan = build_plan(&parse_args(&[])).unwrap();
+        let plan = build_plan(&parse_args(&["--keys", "1000000", "--repeat", "5"])).unwrap();
         let rows: Vec<CaseResult> = [0, 1, 100, 1_000, 10_000, 100_000]
             .map(|differing_count| example_case_result(differing_count, 1))
             .into();
