@@ -28,6 +28,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     816_458,
     // Like 423,816, but a clock that was years ahead had timestamped the expired write.
     831_526,
+    // A restored member still stored an expired value that a client with a newer context token had overwritten.
+    899_014,
 ];
 
 fn plan(seed: u64) -> Plan {

@@ -356,10 +356,12 @@ impl World {
                 entries.flat_map(|(key, entry)| entry.siblings().iter().map(move |s| (key, s)))
             {
                 // Skip a value that a fault allows to reappear (`may_resurrect`). Also skip an expired value
-                // whose loss was expected. The client that overwrote that value may have considered it
-                // expired already, so the overwrite need not have removed it.
+                // if its loss was expected, or if this member hides it. The client that overwrote that value may
+                // have considered it expired already, so the overwrite need not have removed it.
+                let is_hidden = sibling.expiry().is_expired_at(Hlc::new(self.expiry_now_ms(*id), 0));
                 let must_stay_replaced = |write: &&LedgerWrite| {
-                    !(write.may_resurrect || write.is_loss_expected && self.ledger.is_expired(write))
+                    !(write.may_resurrect
+                        || (write.is_loss_expected || is_hidden) && self.ledger.is_expired(write))
                 };
                 let Some(write) = self.ledger.writes.get(&sibling.dot()).filter(must_stay_replaced) else {
                     continue;
