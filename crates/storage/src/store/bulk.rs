@@ -75,10 +75,7 @@ impl Store {
             if page.has_more { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         let result = self.engine.range(Space::Entries, from, to, ValuePart::Full, &mut visit);
-        result.map_err(|error| {
-            self.stop_for_read_error("entries cannot be read", &error);
-            StoreError::Engine(error)
-        })?;
+        result.map_err(|error| self.fail_read("entries cannot be read", error))?;
         first_error.map_or(Ok(page), Err)
     }
 

@@ -137,6 +137,12 @@ impl Store {
         }
     }
 
+    /// Like `stop_for_read_error`, but returns the engine's error instead of [`StoreError::Stopped`].
+    pub(super) fn fail_read(&self, context: &str, error: EngineError) -> StoreError {
+        self.stop_for_read_error(context, &error);
+        StoreError::Engine(error)
+    }
+
     pub(super) fn ensure_not_stopped(&self) -> Result<(), StoreError> {
         self.stop_state.reason.get().map_or(Ok(()), |reason| Err(StoreError::Stopped(Arc::clone(reason))))
     }
@@ -267,10 +273,7 @@ impl Store {
             ControlFlow::Break(())
         };
         let result = self.engine.range(Space::Entries, from, Bound::Unbounded, ValuePart::Full, &mut visit);
-        result.map_err(|error| {
-            self.stop_for_read_error("entries cannot be read", &error);
-            StoreError::Engine(error)
-        })?;
+        result.map_err(|error| self.fail_read("entries cannot be read", error))?;
         first_error.map_or(Ok(batch), Err)
     }
 

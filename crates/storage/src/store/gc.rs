@@ -340,10 +340,8 @@ impl Store {
         up_to: Hlc,
         limit: usize,
     ) -> Result<Vec<Box<[u8]>>, StoreError> {
-        txn::read_index_rows(&*self.engine, space, from, up_to, limit).map_err(|error| {
-            self.stop_for_read_error("an index cannot be read", &error);
-            StoreError::Engine(error)
-        })
+        txn::read_index_rows(&*self.engine, space, from, up_to, limit)
+            .map_err(|error| self.fail_read("an index cannot be read", error))
     }
 }
 

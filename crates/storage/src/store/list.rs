@@ -180,10 +180,7 @@ impl Store {
                 collect(index_key)
             })
         };
-        result.map_err(|error| {
-            self.stop_for_read_error("the key index cannot be read", &error);
-            StoreError::Engine(error)
-        })?;
+        result.map_err(|error| self.fail_read("the key index cannot be read", error))?;
         if let Some(error) = first_error {
             return Err(self.stop_for_damage(&format!("a key index row is damaged: {error}")));
         }

@@ -334,10 +334,7 @@ impl Store {
                 ValuePart::Prefix(0),
                 &mut visit,
             );
-            result.map_err(|error| {
-                self.stop_for_read_error("entries cannot be read", &error);
-                StoreError::Engine(error)
-            })?;
+            result.map_err(|error| self.fail_read("entries cannot be read", error))?;
             lookahead.next_key = Some(next_key);
         }
         Ok(loaded)

@@ -369,10 +369,8 @@ impl Store {
         key: &Key,
         record: Result<Option<Bytes>, EngineError>,
     ) -> Result<LoadedRecord, StoreError> {
-        let record = record.map_err(|error| {
-            self.stop_for_read_error(&format!("the record of {key} cannot be read"), &error);
-            StoreError::Engine(error)
-        })?;
+        let record =
+            record.map_err(|error| self.fail_read(&format!("the record of {key} cannot be read"), error))?;
         let Some(record) = record else { return Ok(LoadedRecord::absent()) };
         let (digest, entry) = record::decode(key, &record, &self.digest_key).map_err(|reason| {
             self.stop_for_damage(&format!("the record of {key} is damaged: {reason}"));
