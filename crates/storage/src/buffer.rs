@@ -19,8 +19,8 @@ use bytes::Bytes;
 
 use crate::checksum;
 use crate::engine::{
-    Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, Space, ValuePart,
-    Visitor, WriteOp, catch_panic, is_empty_range,
+    Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyRange, KeyVisitor, MaintenanceContext, Space,
+    ValuePart, Visitor, WriteOp, catch_panic, is_empty_range,
 };
 use crate::reserve::Reserve;
 
@@ -506,7 +506,6 @@ struct SealedBatch {
 
 /// The value of a buffered write, or `None` for a removal.
 type BufferedValue<'a> = Option<&'a Bytes>;
-type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 impl SealedBatch {
     fn new(batch: Batch) -> SealedBatch {

@@ -158,6 +158,9 @@ impl From<Vec<WriteOp>> for Batch {
     }
 }
 
+/// The lower and upper bound of a range of keys.
+pub(crate) type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+
 /// The callback of a range read, which receives each key and value in key order. It must not call the engine.
 pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 

@@ -24,9 +24,9 @@ use sled::{IVec, Iter, Tree};
 use super::cache::CacheAccounting;
 use super::log::SledLog;
 use super::page::{self, InvalidPage, KeyBuf, PageReader, Row, WEIGHT_MAX};
-use super::table::{KeyRange, ReplacedVisitor, RowVisitor, RowWrite, Table};
+use super::table::{ReplacedVisitor, RowVisitor, RowWrite, Table};
 use super::{read_error, write_error};
-use crate::engine::{DamagedPage, EngineError, KeyVisitor, Space};
+use crate::engine::{DamagedPage, EngineError, KeyRange, KeyVisitor, Space};
 
 /// The first byte of a page's sled key, if an upper bound follows.
 const BOUNDED: u8 = 0;

@@ -1,7 +1,7 @@
 //! Maps the rows of one keyspace to a sled tree.
 
 use std::fmt::Debug;
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use sled::Tree;
@@ -9,9 +9,8 @@ use sled::Tree;
 use super::cache::CacheAccounting;
 use super::log::SledLog;
 use super::{read_error, write_error};
-use crate::engine::{DamagedPage, EngineError, KeyVisitor, Space};
+use crate::engine::{DamagedPage, EngineError, KeyRange, KeyVisitor, Space};
 
-pub(super) type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// Receives each key and encoded value of a scan. An error ends the scan.
 pub(super) type RowVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, EngineError>;
 /// Receives the key and the old encoded value of each row that a write replaces or removes.
