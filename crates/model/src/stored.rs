@@ -47,28 +47,24 @@ pub enum EntryDecodeError {
 /// Encodes an entry.
 pub fn encode(entry: &Entry) -> Vec<u8> {
     let mut out = Vec::with_capacity(entry.estimated_size() + 16);
-    encode_into(entry, &mut out);
-    out
-}
-
-fn encode_into(entry: &Entry, out: &mut Vec<u8>) {
     out.push(VERSION);
-    write_varint(entry.context().floor().as_u64(), out);
-    write_varint(entry.context().writer_count() as u64, out);
+    write_varint(entry.context().floor().as_u64(), &mut out);
+    write_varint(entry.context().writer_count() as u64, &mut out);
     for (writer, hlc) in entry.context().versions() {
-        write_varint(writer.0, out);
-        write_varint(hlc.as_u64(), out);
+        write_varint(writer.0, &mut out);
+        write_varint(hlc.as_u64(), &mut out);
     }
-    write_varint(entry.siblings().len() as u64, out);
+    write_varint(entry.siblings().len() as u64, &mut out);
     for sibling in entry.siblings() {
-        write_varint(sibling.dot().hlc.as_u64(), out);
-        write_varint(sibling.dot().writer.0, out);
-        write_bytes(sibling.value(), out);
-        write_content_type(sibling.content_type(), out);
-        write_varint(sibling.expiry().as_u64(), out);
+        write_varint(sibling.dot().hlc.as_u64(), &mut out);
+        write_varint(sibling.dot().writer.0, &mut out);
+        write_bytes(sibling.value(), &mut out);
+        write_content_type(sibling.content_type(), &mut out);
+        write_varint(sibling.expiry().as_u64(), &mut out);
         out.extend_from_slice(&sibling.hash().0);
     }
-    write_varint(entry.max_expiry().as_u64(), out);
+    write_varint(entry.max_expiry().as_u64(), &mut out);
+    out
 }
 
 /// Decodes an entry and verifies each sibling against its hash.

@@ -47,11 +47,9 @@ pub(crate) struct LargeValueHeader<'a> {
     pub(crate) prefix: &'a [u8],
 }
 
-/// Encodes a small value into `out`, replacing the previous contents.
-pub(crate) fn encode_inline(value: &[u8], out: &mut Vec<u8>) {
-    out.clear();
-    out.push(TAG_INLINE);
-    out.extend_from_slice(value);
+/// Encodes a small value.
+pub(crate) fn encode_inline(value: &[u8]) -> Vec<u8> {
+    [&[TAG_INLINE], value].concat()
 }
 
 /// The length of the tag that precedes an inline value.
@@ -134,9 +132,8 @@ mod tests {
 
     #[test]
     fn encodings_round_trip() {
-        let mut encoded = b"left over".to_vec();
         for value in [&b""[..], b"abc"] {
-            encode_inline(value, &mut encoded);
+            let encoded = encode_inline(value);
             assert_eq!(decode_value(&encoded), Some(EncodedValue::Inline(value)));
         }
         let value = vec![7; INLINE_BYTES_MAX + 1];

@@ -198,9 +198,7 @@ impl OpenDatabase {
                 return Ok(bytes);
             }
             Some(value) => {
-                let mut encoded = Vec::with_capacity(INLINE_TAG_BYTES + value.len());
-                encode_inline(value, &mut encoded);
-                batch.insert(tree, key.clone(), encoded);
+                batch.insert(tree, key.clone(), encode_inline(value));
             }
             None => batch.remove(tree, key.clone()),
         }

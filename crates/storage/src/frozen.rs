@@ -85,9 +85,7 @@ fn small_file_formats_are_stable() {
     golden.check_encoding("damaged records file", &read("damaged"));
 
     let (value, id) = (vec![3; chunks::INLINE_BYTES_MAX + 1], LargeValueId::new(300).unwrap());
-    let mut inline_value = Vec::new();
-    chunks::encode_inline(b"small", &mut inline_value);
-    golden.check_encoding("inline value", &inline_value);
+    golden.check_encoding("inline value", &chunks::encode_inline(b"small"));
     golden.check_encoding("large value header", &chunks::encode_header(id, &value));
     // A large value is stored in chunks. The *owner* identifies the row that the chunks belong to, by its
     // space (logical table) and key.

@@ -183,9 +183,7 @@ impl SledEngine {
     /// Encodes a value for its row. A large value is first stored in chunks, to which the result refers.
     fn encode_value(&self, space: Space, key: &[u8], value: &[u8]) -> ::sled::Result<Vec<u8>> {
         if value.len() <= INLINE_BYTES_MAX {
-            let mut encoded = Vec::with_capacity(INLINE_TAG_BYTES + value.len());
-            encode_inline(value, &mut encoded);
-            return Ok(encoded);
+            return Ok(encode_inline(value));
         }
         let id = LargeValueId::MIN.saturating_add(self.last_large_value_id.fetch_add(1, Ordering::Relaxed));
         self.chunks.insert(chunk_key(id.get(), 0), encode_owner(space, key))?;
