@@ -20,8 +20,8 @@ pub enum Rows {
 impl Rows {
     /// Reads the elements of a JSON array. The array may be a field of the top-level object.
     pub fn from_json_file(path: &str) -> Result<Rows, String> {
-        let text = std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
-        let json: Value = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        let contents = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
+        let json: Value = serde_json::from_slice(&model::text::normalize_to_utf8(contents))
             .map_err(|error| format!("{path}: {error}"))?;
         let array = json.as_array().or_else(|| json.as_object()?.values().find_map(Value::as_array));
         let array =
