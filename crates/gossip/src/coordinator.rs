@@ -214,7 +214,7 @@ fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> En
     // Only the simulator reaches this code. It unsafely truncates the context to the two latest writers and
     // the writers of the siblings.
     let mut latest_writes: Vec<(Hlc, WriterId)> =
-        entry.context().versions().iter().map(|(writer, hlc)| (*hlc, *writer)).collect();
+        entry.context().latest_dots().map(|dot| (dot.hlc, dot.writer)).collect();
     latest_writes.sort_unstable_by(|a, b| b.cmp(a));
     let mut context = Context::default();
     context.raise_floor(entry.context().floor());

@@ -24,7 +24,7 @@ fn write_dot(out: &mut Vec<u8>, dot: Dot) {
 pub fn write_context(out: &mut Vec<u8>, context: &Context) {
     out.extend_from_slice(&context.floor().as_u64().to_be_bytes());
     out.extend_from_slice(&(context.writer_count() as u32).to_be_bytes());
-    for (writer, hlc) in context.versions() {
+    for Dot { hlc, writer } in context.latest_dots() {
         out.extend_from_slice(&writer.0.to_be_bytes());
         out.extend_from_slice(&hlc.as_u64().to_be_bytes());
     }

@@ -94,9 +94,9 @@ pub fn encode_into(entry: &Entry, out: &mut Vec<u8>) {
         header.write_age(context.floor(), out);
     }
     write_varint(context.writer_count() as u64, out);
-    for (writer, hlc) in context.versions() {
+    for Dot { hlc, writer } in context.latest_dots() {
         out.extend_from_slice(&writer.0.to_be_bytes());
-        header.write_age(*hlc, out);
+        header.write_age(hlc, out);
     }
     if header.has_siblings() {
         write_varint(entry.siblings().len() as u64, out);
@@ -107,7 +107,7 @@ pub fn encode_into(entry: &Entry, out: &mut Vec<u8>) {
 
 fn write_sibling(sibling: &Sibling, header: Header, context: &Context, out: &mut Vec<u8>) {
     let dot = sibling.dot();
-    let writer_index = context.versions().keys().position(|writer| *writer == dot.writer);
+    let writer_index = context.latest_dots().position(|latest| latest.writer == dot.writer);
     write_varint(writer_index.unwrap_or(context.writer_count()) as u64, out);
     if writer_index.is_none() {
         out.extend_from_slice(&dot.writer.0.to_be_bytes());
@@ -161,8 +161,8 @@ fn read_sibling(
     context: &Context,
 ) -> Result<Sibling, EntryDecodeError> {
     let writer_index = usize::try_from(reader.read_varint()?).unwrap_or(usize::MAX);
-    let writer = match context.versions().keys().nth(writer_index) {
-        Some(writer) => *writer,
+    let writer = match context.latest_dots().nth(writer_index) {
+        Some(latest) => latest.writer,
         None if writer_index == context.writer_count() => WriterId(read_u64(reader)?),
         None => return Err(corrupt("a sibling has an unknown writer")),
     };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::version_vector::VersionVector;
 use crate::{Dot, Hlc, WriterId};
 
 /// A causal context: a version vector (the greatest timestamp seen from each writer) plus a *floor* (a
@@ -18,7 +19,7 @@ use crate::{Dot, Hlc, WriterId};
 #[serde(from = "ContextRepr")]
 pub struct Context {
     floor: Hlc,
-    versions: BTreeMap<WriterId, Hlc>,
+    versions: VersionVector,
 }
 
 /// A serde helper that normalizes a context on deserialization. Its fields must match those of `Context`, in
@@ -31,8 +32,8 @@ struct ContextRepr {
 
 impl From<ContextRepr> for Context {
     fn from(repr: ContextRepr) -> Self {
-        let mut context = Self { floor: repr.floor, versions: repr.versions };
-        context.normalize();
+        let mut context = Self { floor: repr.floor, ..Self::default() };
+        repr.versions.into_iter().for_each(|(writer, hlc)| context.insert(Dot { hlc, writer }));
         context
     }
 }
@@ -43,14 +44,14 @@ impl Context {
         self.floor
     }
 
-    /// Returns the greatest timestamp seen from each writer. All of these timestamps are above the floor.
-    pub fn versions(&self) -> &BTreeMap<WriterId, Hlc> {
-        &self.versions
+    /// Returns the latest dot seen from each writer, sorted by writer. All of them are above the floor.
+    pub fn latest_dots(&self) -> impl Iterator<Item = Dot> {
+        self.versions.iter().map(|(writer, hlc)| Dot { hlc, writer })
     }
 
     /// Returns the greatest timestamp of any covered dot, or [`Hlc::ZERO`] if the context is empty.
     pub fn max_timestamp(&self) -> Hlc {
-        self.versions.values().copied().max().unwrap_or_default().max(self.floor)
+        self.latest_dots().map(|dot| dot.hlc).fold(self.floor, Hlc::max)
     }
 
     /// Returns the number of writers in the version vector. The limit on context size applies to this number.
@@ -60,12 +61,12 @@ impl Context {
 
     /// Returns whether the context covers no dots.
     pub fn is_empty(&self) -> bool {
-        self.floor == Hlc::ZERO && self.versions.is_empty()
+        self.floor == Hlc::ZERO && self.writer_count() == 0
     }
 
     /// Returns whether the write identified by `dot` has been seen.
     pub fn covers(&self, dot: Dot) -> bool {
-        dot.hlc <= self.floor || self.versions.get(&dot.writer).is_some_and(|latest| dot.hlc <= *latest)
+        dot.hlc <= self.floor || self.versions.get(dot.writer).is_some_and(|latest| dot.hlc <= latest)
     }
 
     /// Returns whether this context covers every dot that `other` covers.
@@ -73,15 +74,13 @@ impl Context {
     /// A floor applies to all writers, so the floor of `other` can only be covered by an equal or higher
     /// floor.
     pub fn includes(&self, other: &Self) -> bool {
-        other.floor <= self.floor
-            && other.versions.iter().all(|(writer, hlc)| self.covers(Dot { hlc: *hlc, writer: *writer }))
+        other.floor <= self.floor && other.latest_dots().all(|dot| self.covers(dot))
     }
 
     /// Extends the context to cover `dot` and all earlier dots of the same writer.
     pub fn insert(&mut self, dot: Dot) {
         if dot.hlc > self.floor {
-            let latest = self.versions.entry(dot.writer).or_insert(dot.hlc);
-            *latest = dot.hlc.max(*latest);
+            self.versions.raise(dot.writer, dot.hlc);
         }
     }
 
@@ -89,7 +88,7 @@ impl Context {
     pub fn raise_floor(&mut self, floor: Hlc) {
         if floor > self.floor {
             self.floor = floor;
-            self.normalize();
+            self.versions.remove_up_to(floor);
         }
     }
 
@@ -99,14 +98,7 @@ impl Context {
             return false;
         }
         self.raise_floor(other.floor);
-        for (writer, hlc) in &other.versions {
-            self.insert(Dot { hlc: *hlc, writer: *writer });
-        }
+        other.latest_dots().for_each(|dot| self.insert(dot));
         true
-    }
-
-    fn normalize(&mut self) {
-        let floor = self.floor;
-        self.versions.retain(|_, hlc| *hlc > floor);
     }
 }

@@ -121,9 +121,7 @@ impl ClientContext {
 
     /// Returns the latest dot seen from each writer, followed by `dots_below_floor`.
     fn dots(&self) -> impl Iterator<Item = Dot> {
-        let latest_dots =
-            self.context.versions().iter().map(|(writer, hlc)| Dot { hlc: *hlc, writer: *writer });
-        latest_dots.chain(self.dots_below_floor.iter().copied())
+        self.context.latest_dots().chain(self.dots_below_floor.iter().copied())
     }
 
     /// Returns the context for this client's write on a node with the given membership hash and watermark.

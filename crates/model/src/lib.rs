@@ -49,6 +49,7 @@ pub mod stored;
 pub mod text;
 mod time;
 mod trace;
+mod version_vector;
 
 pub use context::Context;
 pub use context_token::{ClientContext, ContextTokenError, ContextTokenKey};

@@ -50,7 +50,7 @@ pub fn encode(entry: &Entry) -> Vec<u8> {
     out.push(VERSION);
     write_varint(entry.context().floor().as_u64(), &mut out);
     write_varint(entry.context().writer_count() as u64, &mut out);
-    for (writer, hlc) in entry.context().versions() {
+    for Dot { hlc, writer } in entry.context().latest_dots() {
         write_varint(writer.0, &mut out);
         write_varint(hlc.as_u64(), &mut out);
     }

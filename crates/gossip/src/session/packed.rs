@@ -603,8 +603,7 @@ fn unpack_expiry(unpacker: &mut Unpacker) -> Result<Expiry, UnpackError> {
 /// Returns the context components that cannot be derived from `dots`.
 fn extra_components(context: &Context, dots: &[Dot]) -> impl Iterator<Item = Dot> {
     let newest_dot_time = |writer: WriterId| dots.iter().filter(|d| d.writer == writer).map(|d| d.hlc).max();
-    let components = context.versions().iter().map(|(writer, hlc)| Dot { hlc: *hlc, writer: *writer });
-    components.filter(move |component| newest_dot_time(component.writer) != Some(component.hlc))
+    context.latest_dots().filter(move |component| newest_dot_time(component.writer) != Some(component.hlc))
 }
 
 #[cfg(test)]

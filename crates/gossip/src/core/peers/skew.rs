@@ -30,8 +30,7 @@ impl Peers {
         if !too_far_ahead {
             return false;
         }
-        let writer =
-            entry.context().versions().iter().find(|(_, timestamp)| **timestamp == newest).map(|(id, _)| *id);
+        let writer = entry.context().latest_dots().find(|dot| dot.hlc == newest).map(|dot| dot.writer);
         // Warn only the first time that a writer's skew is recorded.
         if writer.is_some_and(|writer| self.skews_ms.insert(writer, ahead_ms).is_some()) {
             return true;
