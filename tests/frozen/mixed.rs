@@ -64,7 +64,7 @@ fn rolling_upgrade_from_earlier_version() {
     node.stop();
     node.start_with(command_with_binary(&old_binary, node));
     assert_eq!(node.wait_exit().code(), Some(2));
-    assert!(node.log().contains("the node's record has version 6"), "{}", node.log());
+    assert!(node.log().contains("the node's record has version 7"), "{}", node.log());
     let mut convert = Command::new(&old_binary);
     assert!(!convert.arg("convert").arg(&node.data_dir).arg("fjall").status().unwrap().success());
     node.start_and_wait();

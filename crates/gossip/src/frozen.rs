@@ -389,10 +389,12 @@ fn meta_encoding_is_stable() {
         behind_reasons.into_iter().map(|(name, behind_reason)| (name, stability_state(behind_reason)));
     for (name, stability) in behind_states.chain([("not behind", StabilityState::default())]) {
         let meta = meta(stability);
-        // Versions 5 and 6 differ only in their first byte.
+        // Versions 5 to 7 differ only in their first byte.
         let mut bytes = meta.encode();
-        assert_eq!((bytes[0], Meta::decode(&bytes).as_ref()), (6, Ok(&meta)));
-        bytes[0] = 5;
+        for version in [7, 6] {
+            assert_eq!((bytes[0], Meta::decode(&bytes).as_ref()), (version, Ok(&meta)));
+            bytes[0] -= 1;
+        }
         golden.check_round_trip(name, &meta, &bytes, Meta::decode);
     }
     golden.finish();

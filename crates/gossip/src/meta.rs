@@ -17,8 +17,9 @@ use crate::stability::{BehindReason, StabilityState};
 
 /// The format version. It also stands for the format of the store, because it is the only version that older
 /// binaries check before they open the store.
-const VERSION: u8 = 6;
-/// Version 5 has the same fields. Its store has only records of format 1, and no pages.
+const VERSION: u8 = 7;
+/// Versions 5 and 6 have the same fields. Their stores have no compressed tables, and that of version 5 has only
+/// records of format 1, and no pages.
 const OLDEST_VERSION: u8 = 5;
 /// The maximum encoded size accepted when decoding, in bytes.
 const BYTES_MAX: usize = 4 << 20;

@@ -27,6 +27,7 @@ mod check;
 mod compaction;
 mod directory;
 mod gate;
+mod live_size;
 mod offline;
 mod pacer;
 mod reopen;

@@ -24,13 +24,6 @@ fn assert_no_blobs(dir: &Path) {
     assert!(blobs.is_empty(), "{blobs:?}");
 }
 
-/// Returns random bytes, so that neither compression nor repetition can hide misplaced chunks.
-fn random_bytes(len: usize, seed: u64) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    StdRng::seed_from_u64(seed).fill(&mut bytes[..]);
-    bytes
-}
-
 #[test]
 fn one_and_sixteen_mib_values_round_trip() {
     let temp_dir = tempfile::tempdir().unwrap();

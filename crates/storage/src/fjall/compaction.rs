@@ -17,7 +17,6 @@ use fjall::{AbstractTree, Keyspace, PersistMode};
 
 use super::OpenDatabase;
 use super::gate::FREE_BYTES_MIN;
-use crate::chunks::{EncodedValue, decode_value};
 use crate::engine::{DiskUsage, MaintenanceContext};
 use crate::reserve::free_bytes;
 
@@ -29,8 +28,6 @@ const REMOVED_INDEX_KEYS_DIVISOR: u64 = 64;
 /// Unless disk space is low, a full merge runs only if the live data is at most this large. The reason is
 /// that a full merge blocks the tree's other merges, and eventually its writers.
 const NON_URGENT_MERGE_BYTES_MAX: u64 = 1 << 30;
-/// The approximate size of a row in a table, excluding its key and value.
-const ROW_OVERHEAD_BYTES: u64 = 24;
 /// fjall recomputes which versions are still in use only after this many snapshots have been closed.
 const SNAPSHOTS_PER_VERSION_GC: usize = 10_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -233,31 +230,23 @@ impl OpenDatabase {
     pub(super) fn memtable_bytes(&self) -> u64 {
         self.db.write_buffer_size()
     }
-
-    /// Returns the size of the live data. This reads every row, but takes the lengths of large values from
-    /// their headers.
-    pub(super) fn live_bytes(&self) -> fjall::Result<u64> {
-        let mut bytes = 0;
-        for row in self.trees.entries.iter().chain(self.trees.indexes.iter()) {
-            let (key, encoded) = row.into_inner()?;
-            let overhead = key.len() as u64 + ROW_OVERHEAD_BYTES;
-            bytes += overhead + encoded.len() as u64;
-            if let Some(EncodedValue::Large(header)) = decode_value(&encoded) {
-                bytes += overhead + header.len;
-            }
-        }
-        Ok(bytes)
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
     use super::*;
     use crate::fjall::directory::WorkerThreads;
     use crate::{Batch, Engine, EngineOptions, Space};
 
     const MAINTENANCE: MaintenanceContext<'static> =
         MaintenanceContext { disk_is_low: false, may_rewrite_data: true, should_continue: &|| true };
+
+    fn incompressible_value(len: usize) -> Vec<u8> {
+        StdRng::seed_from_u64(1).random_iter().take(len).collect()
+    }
 
     fn open_in(temp_dir: &std::path::Path) -> OpenDatabase {
         OpenDatabase::open(&temp_dir.join("engine"), &EngineOptions::default(), WorkerThreads::Enabled)
@@ -296,7 +285,7 @@ mod tests {
         for does_space_return in [true, false] {
             let temp_dir = tempfile::tempdir().unwrap();
             let engine = open_in(temp_dir.path());
-            engine.apply(Batch::new().put(Space::Entries, &b"k"[..], vec![7; 500_000])).unwrap();
+            engine.apply(Batch::new().put(Space::Entries, &b"k"[..], incompressible_value(500_000))).unwrap();
             engine.apply(Batch::new().remove(Space::KeyIndex, &b"removed"[..])).unwrap();
             engine.merge_gate.simulate_full_disk(true);
             let (sender, receiver) = std::sync::mpsc::channel();
@@ -323,7 +312,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let engine = open_in(temp_dir.path());
         for _ in 0..2 {
-            engine.apply(Batch::new().put(Space::Entries, &b"k"[..], vec![7; 100_000])).unwrap();
+            engine.apply(Batch::new().put(Space::Entries, &b"k"[..], incompressible_value(100_000))).unwrap();
             engine.trees.large_values.rotate_memtable_and_wait().unwrap();
         }
         engine.trees.large_values.major_compact().unwrap();

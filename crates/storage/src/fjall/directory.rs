@@ -9,7 +9,8 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
 use std::path::Path;
 
-use fjall::{Database, KeyspaceCreateOptions};
+use fjall::config::CompressionPolicy;
+use fjall::{CompressionType, Database, DatabaseBuilder, KeyspaceCreateOptions};
 
 use super::check::{self, JournalScan};
 use super::gate::MergeGate;
@@ -46,7 +47,7 @@ pub(super) fn create(dir: &Path) -> fjall::Result<()> {
     ignore_not_found(fs::remove_dir_all(&staging))?;
     create_dir_durably(&staging)?;
     {
-        let db = Database::builder(&staging).manual_journal_persist(true).worker_threads(1).open()?;
+        let db = database_builder(&staging).worker_threads(1).open()?;
         let trees = open_trees(&db)?;
         write_flush_count(&db, &trees, 0)?;
         Journal::new(&db, &staging).sync()?;
@@ -232,11 +233,10 @@ pub(super) fn open(
         (WorkerThreads::Enabled, EngineProfile::Follower) => 1,
         (WorkerThreads::Enabled, EngineProfile::Member) => WORKER_THREADS,
     };
-    let db = Database::builder(dir)
+    let db = database_builder(dir)
         .cache_size(cache_bytes - memtable_size_limit(cache_bytes))
         .max_cached_files(Some(OPEN_TABLES_MAX))
         .max_journaling_size(JOURNAL_BYTES_MAX)
-        .manual_journal_persist(true)
         .worker_threads_unchecked(worker_threads)
         .with_compaction_filter_factories(gate.filter_factories())
         .open()?;
@@ -247,10 +247,21 @@ pub(super) fn open(
     Ok((db, trees))
 }
 
+fn database_builder(dir: &Path) -> DatabaseBuilder<Database> {
+    // The `check` module treats a compressed item in the journal as damage.
+    Database::builder(dir).manual_journal_persist(true).journal_compression(CompressionType::None)
+}
+
+/// Opens or creates the trees. A tree keeps the options with which it was created.
 fn open_trees(db: &Database) -> fjall::Result<Trees> {
-    // The unlimited size disables automatic memtable rotation. The `pacer` module rotates memtables instead.
-    let options =
-        || KeyspaceCreateOptions::default().manual_journal_persist(true).max_memtable_size(u64::MAX);
+    let options = || {
+        KeyspaceCreateOptions::default()
+            .manual_journal_persist(true)
+            // The unlimited size disables automatic memtable rotation. The `pacer` module rotates memtables.
+            .max_memtable_size(u64::MAX)
+            // All levels are compressed, because the tables of a refill move to the last level without a rewrite.
+            .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
+    };
     let [entries, indexes, large_values] = TREE_NAMES.map(|name| db.keyspace(name, options));
     Ok(Trees { entries: entries?, indexes: indexes?, large_values: large_values? })
 }
@@ -260,6 +271,26 @@ mod tests {
     use fjall::AbstractTree;
 
     use super::*;
+
+    #[test]
+    fn compresses_tables_but_not_the_journal() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (dir, value) = (temp_dir.path().join("engine"), r#"{"enabled":true}"#.repeat(1_000));
+        create(&dir).unwrap();
+        let open = || open(&dir, &EngineOptions::default(), &MergeGate::new(&dir), WorkerThreads::Disabled);
+        let (database, trees) = open().unwrap();
+        trees.entries.insert("key", &value).unwrap();
+        Journal::new(&database, &dir).sync().unwrap();
+        trees.entries.tree.flush_active_memtable(0).unwrap();
+        assert!((1..value.len() as u64 / 4).contains(&trees.entries.disk_space()));
+        drop((trees, database));
+
+        prepare_for_open(&dir).unwrap().unwrap();
+        let journal = fs::read(journal_path(&dir, 0)).unwrap();
+        assert!(journal.windows(value.len()).any(|window| window == value.as_bytes()));
+        let (_database, trees) = open().unwrap();
+        assert_eq!(trees.entries.get("key").unwrap().unwrap(), value.as_bytes());
+    }
 
     #[test]
     fn bounds_open_files_when_reading_many_tables() {

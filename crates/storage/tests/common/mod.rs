@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use merkle::RangeDigest;
 use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use storage::{
     Engine, EngineKind, EngineOptions, EntryCounts, GcBounds, LIST_BYTES_MAX, ListingQuery, ListingRow,
     Store, StoreError,
@@ -18,6 +20,13 @@ pub const DIGEST_KEY: DigestKey = DigestKey([7; 32]);
 
 /// The expected contents of a store.
 pub type EntryMap = BTreeMap<Key, Entry>;
+
+/// Returns bytes that fjall cannot compress, and in which repetition cannot hide a misplaced chunk.
+pub fn random_bytes(len: usize, seed: u64) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    StdRng::seed_from_u64(seed).fill(&mut bytes[..]);
+    bytes
+}
 
 pub fn key(text: impl AsRef<[u8]>) -> Key {
     Key::new(text.as_ref().to_vec()).unwrap()

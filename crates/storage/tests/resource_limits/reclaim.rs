@@ -42,7 +42,7 @@ fn write_and_delete(
     let mut expected = EntryMap::new();
     for n in 0..count {
         let key = key(format!("k/{n}"));
-        expected.insert(key.clone(), put(store, &key, dot(1, 1), &vec![n as u8; value_bytes]).entry);
+        expected.insert(key.clone(), put(store, &key, dot(1, 1), &random_bytes(value_bytes, n)).entry);
     }
     store.flush().unwrap();
     assert!(!scheduler.step(store, disk_state(false)).unwrap(), "there is no space to reclaim yet");
@@ -127,7 +127,7 @@ fn low_disk_reclaims_small_values_during_writes(kind: EngineKind) {
 fn write_large_values(engine: &dyn Engine, keys: std::ops::Range<u16>) -> Result<(), storage::EngineError> {
     for n in keys {
         engine.wait_for_write_capacity();
-        engine.apply(Batch::new().put(Space::Entries, n.to_le_bytes(), vec![n as u8; 100_000]))?;
+        engine.apply(Batch::new().put(Space::Entries, n.to_le_bytes(), random_bytes(100_000, n.into())))?;
     }
     engine.flush()
 }
@@ -175,6 +175,6 @@ fn fjall_recovers_from_damage_in_overwritten_value() {
     assert_eq!(engine.get(Space::Entries, &[0, 200]).unwrap().unwrap(), &b"new"[..]);
     for n in 0..500_u16 {
         let value = engine.get(Space::Entries, &n.to_le_bytes()).unwrap();
-        assert!(value.is_some_and(|value| value == vec![n as u8; 100_000]), "{n}");
+        assert!(value.is_some_and(|value| value == random_bytes(100_000, n.into())), "{n}");
     }
 }
