@@ -12,6 +12,7 @@ use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
+use gossip::session::packed::ValueHashes;
 use gossip::session::{
     RepairBudget, Session, SessionAction, SessionEnv, SessionFrame, SessionId, SessionOutcome, SessionParams,
     StabilityInfo,
@@ -51,6 +52,7 @@ impl<'a> SessionDriver<'a> {
 
     fn session_params(&self) -> SessionParams {
         SessionParams {
+            value_hashes: ValueHashes::PerFrame,
             peer: self.peer,
             membership_version: MembershipVersion([0; 16]),
             behind: false,

@@ -8,7 +8,7 @@
 //! Numbers in parentheses are sizes in bytes. Integers are big-endian.
 
 use bytes::{Buf, Bytes, BytesMut};
-use gossip::session::packed::{self, DataItem, KeyRef, UnpackError};
+use gossip::session::packed::{self, DataItem, KeyRef, UnpackError, ValueHashes};
 use model::{Entry, EntrySummary, Hlc, Key};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -109,7 +109,8 @@ pub fn encode_entries(bounds: Bounds, entries: impl IntoIterator<Item = (Key, En
         delta: entry.to_complete_delta_for(&EntrySummary::default()),
         sibling_bytes: 0,
     };
-    let (items, _) = packed::pack_data(&entries.into_iter().map(to_item).collect::<Vec<_>>());
+    let (items, _) =
+        packed::pack_data(&entries.into_iter().map(to_item).collect::<Vec<_>>(), ValueHashes::PerValue);
     let mut frame = frame_header(ENTRIES_TAG);
     frame.extend_from_slice(&bounds.watermark.as_u64().to_be_bytes());
     frame.extend_from_slice(&bounds.horizon.as_u64().to_be_bytes());

@@ -28,7 +28,9 @@ use crate::meta::Meta;
 use crate::promise::{PromiseDecision, PromiseRejection, PromiseRequest, PromiseResponse, Promises};
 use crate::quorum::{self, DigestCheck, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
-use crate::session::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_data, pack_offers, pack_requests};
+use crate::session::packed::{
+    DataItem, EntryRequest, KeyRef, Offer, ValueHashes, pack_data, pack_offers, pack_requests,
+};
 use crate::session::{
     AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
 };
@@ -168,7 +170,8 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         Offers "SessionFrame::Offers" =
             SessionFrame::Offers(Offers { packed: pack_offers(&offers), is_last: true, truncated: false }),
         Requests "SessionFrame::Requests" = SessionFrame::Requests(pack_requests(&requests)),
-        Data "SessionFrame::Data" = SessionFrame::Data(pack_data(&data).0.into()),
+        Data "SessionFrame::Data" = SessionFrame::Data(pack_data(&data, ValueHashes::PerValue).0.into()),
+        Data "SessionFrame::Data with a frame hash" = SessionFrame::Data(pack_data(&data, ValueHashes::PerFrame).0.into()),
         Chunk "SessionFrame::Chunk" =
             SessionFrame::Chunk { remaining: 70_000, bytes: Bytes::from_static(b"piece") },
         Credit "SessionFrame::Credit" = SessionFrame::Credit { offer_frames: 3, data_bytes: 1 << 20 },

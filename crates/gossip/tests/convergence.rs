@@ -56,6 +56,24 @@ fn sessions_alone_converge() {
     assert_eq!(cluster.nodes[&id(4)].store.counts().keys, 500);
 }
 
+#[test]
+fn sessions_omit_the_hashes_of_values_only_for_a_capable_peer() {
+    let [with_frame_hash, without] = [Capabilities::ALL, Capabilities::ALL.without(Capabilities::FRAME_HASH)]
+        .map(|capabilities| {
+            let mut cluster = TestCluster::new(2, 1, sessions_only());
+            cluster.capabilities = capabilities;
+            cluster.connect(id(1), id(2));
+            cluster.run_for(secs(3));
+            for i in 0..1_000 {
+                cluster.put(id(1), &key(&format!("k{i}")), "v", None);
+            }
+            cluster.run_for(secs(5));
+            cluster.assert_converged();
+            cluster.traffic.session_bytes
+        });
+    assert!(without > with_frame_hash + 31_000, "{with_frame_hash} and {without} bytes");
+}
+
 /// A write ends the idle backoff of the session schedule, and the writer then checks every member.
 #[test]
 fn idle_cluster_repairs_lost_rumor_promptly() {

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::core::{Event, ReplyId, Status};
-use gossip::session::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_data, pack_offers, pack_requests};
+use gossip::session::packed::{
+    DataItem, EntryRequest, KeyRef, Offer, ValueHashes, pack_data, pack_offers, pack_requests,
+};
 use gossip::session::{
     AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
 };
@@ -42,7 +44,7 @@ fn data_item(key_ref: KeyRef) -> DataItem {
 }
 
 fn data_frame(items: &[DataItem]) -> SessionFrame {
-    SessionFrame::Data(pack_data(items).0.into())
+    SessionFrame::Data(pack_data(items, ValueHashes::PerFrame).0.into())
 }
 
 fn keyed_data_frame(indexes: impl IntoIterator<Item = usize>) -> SessionFrame {
@@ -173,7 +175,8 @@ fn assert_protocol_violation(row_count: usize, claimed_count: u64, case: &str, f
 #[test]
 fn rejects_protocol_violations_by_requester() {
     let wrong_hash = {
-        let mut bytes = pack_data(&[data_item(KeyRef::Explicit(foreign_entry(0).0))]).0.to_vec();
+        let mut bytes =
+            pack_data(&[data_item(KeyRef::Explicit(foreign_entry(0).0))], ValueHashes::PerValue).0.to_vec();
         let offset = bytes.windows(7).rposition(|window| window == b"strange").unwrap();
         bytes[offset] ^= 1;
         SessionFrame::Data(Bytes::from(bytes).into())

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
+use gossip::session::packed::ValueHashes;
 use gossip::session::{
     RepairBudget, Session, SessionAction, SessionEnv, SessionFrame, SessionId, SessionOutcome, SessionParams,
 };
@@ -42,6 +43,7 @@ fn session_params(peer: u64) -> SessionParams {
     let membership_version = MembershipVersion::default();
     let (stability, rules) = Default::default();
     SessionParams {
+        value_hashes: ValueHashes::PerFrame,
         peer: NodeId(peer),
         membership_version,
         behind: false,

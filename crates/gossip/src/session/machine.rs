@@ -43,8 +43,10 @@ use super::{DiffEntry, SessionAction, SessionCounters, SessionError, SessionOutc
 use crate::clock::Now;
 use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
-use crate::session::exchange::{ExchangeEnv, ExchangePoll, LocalEntries, Offerer, ReceivedDelta, Requester};
-use crate::session::packed::unpack_requests;
+use crate::session::exchange::{
+    ExchangeEnv, ExchangePoll, LocalEntries, Offerer, Outbox, ReceivedDelta, Requester,
+};
+use crate::session::packed::{ValueHashes, unpack_requests};
 use crate::stability::{MergeFilter, MergeMode, SummaryVector};
 
 #[derive(Debug)]
@@ -72,6 +74,8 @@ struct PeerDone {
 #[derive(Clone, Debug)]
 pub struct SessionParams {
     pub peer: NodeId,
+    /// The format of the data frames that this side sends.
+    pub value_hashes: ValueHashes,
     pub membership_version: MembershipVersion,
     /// Whether the local node is behind.
     pub behind: bool,
@@ -98,6 +102,7 @@ pub struct SessionEnv<'a> {
 pub struct Session {
     id: SessionId,
     peer: NodeId,
+    value_hashes: ValueHashes,
     diff_preference: MethodPreference,
     rules: Rules,
     phase: Phase,
@@ -229,6 +234,7 @@ impl Session {
         let session = Self {
             id,
             peer: params.peer,
+            value_hashes: params.value_hashes,
             diff_preference: params.diff_preference,
             rules: params.rules,
             phase: Phase::Opening,
@@ -521,6 +527,7 @@ impl Session {
                 entries,
                 local_root,
                 remote_root.count,
+                Outbox::new(self.value_hashes),
             ))));
         }
         let expects_offers = !remote_root.is_zero();
@@ -528,6 +535,7 @@ impl Session {
             LocalEntries::full_scan(local_root.count),
             local_root,
             expects_offers,
+            Outbox::new(self.value_hashes),
         ))))
     }
 
@@ -604,17 +612,24 @@ impl Session {
         }
         let diff_entries = std::mem::take(&mut self.diff_entries);
         let truncated = std::mem::take(&mut self.has_more_differences);
+        let outbox = Outbox::new(self.value_hashes);
         self.phase = Phase::Exchanging(if self.is_offerer() {
             Exchange::Offerer(Box::new(Offerer::new(
                 diff_entries,
                 truncated,
                 self.local_tree.root,
                 self.remote_tree.root.count,
+                outbox,
             )))
         } else {
             let local_entries = LocalEntries::Diff { entries: diff_entries.into(), truncated };
             let expects_offers = true;
-            Exchange::Requester(Box::new(Requester::new(local_entries, self.local_tree.root, expects_offers)))
+            Exchange::Requester(Box::new(Requester::new(
+                local_entries,
+                self.local_tree.root,
+                expects_offers,
+                outbox,
+            )))
         });
         actions.extend(self.poll_exchange(env)?);
         Ok(actions)

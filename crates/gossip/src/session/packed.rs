@@ -27,11 +27,14 @@
 //!                                   is not zero, each extra component (dot)
 //!          if HAS_EXPIRY: the entry's maximum expiry (8)
 //! key      length (varint), bytes
-//! key_ref  tag 0: key; tag 1: skipped offers (varint); tag 2: nothing (the next request); tag 3 is invalid
+//! key_ref  tag 0: key; tag 1: skipped offers (varint); tag 2: nothing (the next request)
 //! offer    shape, key, header, then for each sibling: dot, hash prefix (4)
 //! request  skipped offers (varint), shape, header, then the requester's siblings as in an offer
 //! data     shape, key_ref, header, then for each sibling:
 //!          dot, expiry, content type, value length (varint), value, hash (32)
+//!
+//! The items of a data frame may be preceded by the byte 0xC0, which is no valid shape, and a frame hash (32).
+//! That is the BLAKE3 hash of the hashes of all full siblings, in order. The siblings then omit their own.
 //!
 //! IMPLICIT_CONTEXT       The context has no floor and consists only of the siblings' dots.
 //! HAS_EXPIRY             The header and each full sibling have an expiry (8). Otherwise nothing expires.
@@ -52,6 +55,9 @@ use thiserror::Error;
 pub const OFFERS_PER_FRAME_MAX: usize = 4_096;
 /// The maximum number of data items accepted in one frame.
 pub const ITEMS_PER_FRAME_MAX: usize = 16_384;
+/// The maximum number of siblings accepted in one data frame. A sibling can take 40 times as much memory as it does
+/// in the frame. The limit is twice what 1,024 members can write to one key.
+const SIBLINGS_PER_FRAME_MAX: u64 = 2 * 1_024 * 64;
 
 /// The reason why a frame could not be decoded.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -91,30 +97,71 @@ pub struct DataItem {
     pub sibling_bytes: usize,
 }
 
+/// How a data frame lets the receiver verify its values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ValueHashes {
+    /// Each value is followed by its hash. Every peer can decode this.
+    #[default]
+    PerValue,
+    /// One hash covers all values. Hashes cannot be compressed, and often exceed a compressed value in size.
+    PerFrame,
+}
+
+/// The byte that precedes a frame hash.
+const FRAME_HASH_MARKER: u8 = 0xc0;
+
+fn sibling_hashes(items: &[DataItem]) -> impl Iterator<Item = Hash> {
+    let siblings = items.iter().flat_map(|item| &item.delta.siblings);
+    siblings.filter_map(DeltaSibling::as_full).map(|sibling| *sibling.hash())
+}
+
+fn frame_hash(items: &[DataItem]) -> [u8; 32] {
+    // BLAKE3 is several times as fast on one long input as on many short ones.
+    let hashes: Vec<[u8; 32]> = sibling_hashes(items).map(|hash| hash.0).collect();
+    blake3::hash(hashes.as_flattened()).into()
+}
+
 /// Encodes a data frame. Also returns the total encoded size of its full siblings.
-pub fn pack_data(items: &[DataItem]) -> (Bytes, usize) {
+pub fn pack_data(items: &[DataItem], hashes: ValueHashes) -> (Bytes, usize) {
     let mut packer = Packer::new(items.iter().map(|item| &item.delta.context));
+    // A frame hash would only enlarge a frame that has fewer than two values.
+    let hashes = if sibling_hashes(items).nth(1).is_some() { hashes } else { ValueHashes::PerValue };
+    if hashes == ValueHashes::PerFrame {
+        packer.body.push(FRAME_HASH_MARKER);
+        packer.put_bytes(&frame_hash(items));
+    }
     let mut sibling_bytes = 0;
     for item in items {
-        sibling_bytes += pack_item(item, &mut packer);
+        sibling_bytes += pack_item(item, hashes, &mut packer);
     }
     (packer.finish(), sibling_bytes)
 }
 
-/// Decodes a data frame, and verifies each value against its hash.
+/// Decodes a data frame, and verifies its values.
 pub fn unpack_data(frame: Bytes) -> Result<Vec<DataItem>, UnpackError> {
     let mut unpacker = Unpacker::new(frame)?;
-    let mut items = Vec::new();
+    let (hashes, expected_frame_hash) = if unpacker.rest.starts_with(&[FRAME_HASH_MARKER]) {
+        unpacker.read_byte()?;
+        (ValueHashes::PerFrame, Some(unpacker.read_array()?))
+    } else {
+        (ValueHashes::PerValue, None)
+    };
+    let (mut items, mut siblings_left) = (Vec::new(), SIBLINGS_PER_FRAME_MAX);
     while !unpacker.is_empty() {
         if items.len() >= ITEMS_PER_FRAME_MAX {
             return Err(UnpackError::TooManyItems);
         }
-        items.push(unpack_item(&mut unpacker)?);
+        let shape = unpack_shape(&mut unpacker)?;
+        siblings_left = siblings_left.checked_sub(shape.sibling_count()).ok_or(UnpackError::TooManyItems)?;
+        items.push(unpack_item(shape, hashes, &mut unpacker)?);
+    }
+    if expected_frame_hash.is_some_and(|expected| expected != frame_hash(&items)) {
+        return Err(UnpackError::HashMismatch);
     }
     Ok(items)
 }
 
-fn pack_item(item: &DataItem, packer: &mut Packer) -> usize {
+fn pack_item(item: &DataItem, hashes: ValueHashes, packer: &mut Packer) -> usize {
     let delta = &item.delta;
     let dots: Vec<Dot> = delta.siblings.iter().map(DeltaSibling::dot).collect();
     let header = ItemHeader { context: &delta.context, max_expiry: delta.max_expiry };
@@ -141,10 +188,10 @@ fn pack_item(item: &DataItem, packer: &mut Packer) -> usize {
         return 0;
     }
     header.pack(flags, &dots, packer);
-    delta.siblings.iter().map(|sibling| pack_sibling(sibling, flags, packer)).sum()
+    delta.siblings.iter().map(|sibling| pack_sibling(sibling, flags, hashes, packer)).sum()
 }
 
-fn pack_sibling(sibling: &DeltaSibling, flags: u8, packer: &mut Packer) -> usize {
+fn pack_sibling(sibling: &DeltaSibling, flags: u8, hashes: ValueHashes, packer: &mut Packer) -> usize {
     if flags & HAS_DOT_ONLY_SIBLINGS != 0 {
         packer.body.push(u8::from(sibling.as_full().is_some()));
     }
@@ -160,12 +207,17 @@ fn pack_sibling(sibling: &DeltaSibling, flags: u8, packer: &mut Packer) -> usize
     }
     packer.put_varint(full.value().len() as u64);
     packer.put_bytes(full.value());
-    packer.put_bytes(&full.hash().0);
+    if hashes == ValueHashes::PerValue {
+        packer.put_bytes(&full.hash().0);
+    }
     packer.body.len() - start
 }
 
-fn unpack_item(unpacker: &mut Unpacker) -> Result<DataItem, UnpackError> {
-    let shape = unpack_shape(unpacker)?;
+fn unpack_item(
+    shape: ItemShape,
+    hashes: ValueHashes,
+    unpacker: &mut Unpacker,
+) -> Result<DataItem, UnpackError> {
     let key_ref = match shape.key_ref_tag {
         0 => KeyRef::Explicit(unpacker.read_key()?),
         1 => KeyRef::Offered(unpacker.read_varint()?),
@@ -180,7 +232,7 @@ fn unpack_item(unpacker: &mut Unpacker) -> Result<DataItem, UnpackError> {
     let mut delta = Delta { context, max_expiry, siblings };
     let mut sibling_bytes = 0;
     for _ in 0..shape.sibling_count() {
-        let (sibling, bytes) = unpack_sibling(shape, unpacker)?;
+        let (sibling, bytes) = unpack_sibling(shape, hashes, unpacker)?;
         delta.context.insert(sibling.dot());
         delta.siblings.push(sibling);
         sibling_bytes += bytes;
@@ -188,7 +240,11 @@ fn unpack_item(unpacker: &mut Unpacker) -> Result<DataItem, UnpackError> {
     Ok(DataItem { key_ref, delta, sibling_bytes })
 }
 
-fn unpack_sibling(shape: ItemShape, unpacker: &mut Unpacker) -> Result<(DeltaSibling, usize), UnpackError> {
+fn unpack_sibling(
+    shape: ItemShape,
+    hashes: ValueHashes,
+    unpacker: &mut Unpacker,
+) -> Result<(DeltaSibling, usize), UnpackError> {
     let is_full = !shape.has_flag(HAS_DOT_ONLY_SIBLINGS) || unpacker.read_byte()? != 0;
     let remaining_before = unpacker.remaining();
     let dot = unpacker.read_dot()?;
@@ -205,9 +261,10 @@ fn unpack_sibling(shape: ItemShape, unpacker: &mut Unpacker) -> Result<(DeltaSib
     };
     let length = unpacker.read_varint()?;
     let value = unpacker.read_bytes(length)?;
-    let hash = Hash(unpacker.read_array()?);
-    let sibling = Sibling::new_checked(dot, value, content_type, expiry, hash)
-        .map_err(|_| UnpackError::HashMismatch)?;
+    let sibling = Sibling::new(dot, value, content_type, expiry);
+    if hashes == ValueHashes::PerValue && *sibling.hash() != Hash(unpacker.read_array()?) {
+        return Err(UnpackError::HashMismatch);
+    }
     Ok((DeltaSibling::Full(sibling), remaining_before - unpacker.remaining()))
 }
 
@@ -693,6 +750,10 @@ mod tests {
         })
     }
 
+    fn value_hashes() -> impl Strategy<Value = ValueHashes> {
+        prop_oneof![Just(ValueHashes::PerValue), Just(ValueHashes::PerFrame)]
+    }
+
     fn strip_sibling_bytes(items: Vec<DataItem>) -> (Vec<DataItem>, usize) {
         let bytes = items.iter().map(|item| item.sibling_bytes).sum();
         (items.into_iter().map(|item| DataItem { sibling_bytes: 0, ..item }).collect(), bytes)
@@ -711,8 +772,8 @@ mod tests {
         }
 
         #[test]
-        fn data_round_trips(items in vec(items(), 0..20)) {
-            let (packed, sibling_bytes) = pack_data(&items);
+        fn data_round_trips(items in vec(items(), 0..20), hashes in value_hashes()) {
+            let (packed, sibling_bytes) = pack_data(&items, hashes);
             let (unpacked, unpacked_sibling_bytes) = strip_sibling_bytes(unpack_data(packed).unwrap());
             prop_assert_eq!(unpacked, items);
             prop_assert_eq!(unpacked_sibling_bytes, sibling_bytes);
@@ -728,8 +789,8 @@ mod tests {
 
         /// A corrupted frame may fail to decode or may decode to different items, but must not cause a panic.
         #[test]
-        fn corrupted_or_truncated_frame_does_not_panic(items in vec(items(), 1..6), index in any::<prop::sample::Index>(), mask in 1u8..) {
-            let (packed, _) = pack_data(&items);
+        fn corrupted_or_truncated_frame_does_not_panic(items in vec(items(), 1..6), index in any::<prop::sample::Index>(), mask in 1u8.., hashes in value_hashes()) {
+            let (packed, _) = pack_data(&items, hashes);
             let mut corrupted = packed.to_vec();
             let index = index.index(corrupted.len());
             if let Some(byte) = corrupted.get_mut(index) {
@@ -766,39 +827,47 @@ mod tests {
         assert_eq!(unpack_requests(requests.into()), Err(UnpackError::TooManyItems));
         let blank_items = [vec![0, 0], vec![0x88; ITEMS_PER_FRAME_MAX + 1]].concat();
         assert_eq!(unpack_data(blank_items.into()), Err(UnpackError::TooManyItems));
+        // This item has one sibling too many. With a frame hash, an empty sibling takes three bytes.
+        let (mut count, siblings) = (Vec::new(), [0; 3].repeat(SIBLINGS_PER_FRAME_MAX as usize + 1));
+        put_varint(&mut count, SIBLINGS_PER_FRAME_MAX + 1);
+        let oversized =
+            frame(&[&[0, 1], &[0; 8], &[FRAME_HASH_MARKER], &[0; 32], &[0xb1], &count, &siblings]);
+        assert_eq!(unpack_data(oversized), Err(UnpackError::TooManyItems));
     }
 
-    #[test]
-    fn rejects_value_with_wrong_hash() {
-        let dot = Dot { hlc: Hlc::new(NOW_MS, 0), writer: WriterId(1) };
-        let entry = {
-            let mut entry = Entry::default();
-            let sibling = Sibling::new(dot, Bytes::from_static(b"value"), None, Expiry::NEVER);
-            entry.write(&Context::default(), dot, Some(sibling));
-            entry
-        };
-        let delta: Delta = entry.clone().into_delta_for(&EntrySummary::default()).unwrap();
-        let (packed, _) = pack_data(&[DataItem { key_ref: KeyRef::NextRequested, delta, sibling_bytes: 0 }]);
-        let index = packed.windows(5).position(|w| w == b"value").unwrap();
-        let mut corrupted = packed.to_vec();
-        corrupted.get_mut(index).into_iter().for_each(|byte| *byte ^= 1);
-        assert_eq!(unpack_data(corrupted.into()), Err(UnpackError::HashMismatch));
-    }
-
-    /// Uses typical entries: 20-byte keys and 64-byte values, written by one writer within an hour.
-    #[test]
-    fn plain_entry_has_forty_bytes_of_overhead() {
+    /// Returns typical entries: 20-byte keys and 64-byte values, written by one writer within an hour.
+    fn plain_items(count: u64) -> Vec<DataItem> {
         let plain_item = |n: u64| {
             let dot = Dot { hlc: Hlc::new(NOW_MS + n * 37_337 % 3_600_000, 0), writer: WriterId(1) };
             let mut entry = Entry::default();
             let sibling = Sibling::new(dot, Bytes::from(vec![7; 64]), None, Expiry::NEVER);
             entry.write(&Context::default(), dot, Some(sibling));
-            let delta = entry.clone().into_delta_for(&EntrySummary::default()).unwrap();
+            let delta = entry.into_delta_for(&EntrySummary::default()).unwrap();
             DataItem { key_ref: KeyRef::Explicit(Key::new(vec![1; 20]).unwrap()), delta, sibling_bytes: 0 }
         };
-        let items: Vec<DataItem> = (0..1_000).map(plain_item).collect();
-        let (packed, _) = pack_data(&items);
-        // Each item takes 20 + 64 + 40 bytes, and the frame header takes less than 100.
-        assert!(packed.len() <= 124_100, "{} bytes", packed.len());
+        (0..count).map(plain_item).collect()
+    }
+
+    #[test]
+    fn rejects_any_damaged_value() {
+        for hashes in [ValueHashes::PerValue, ValueHashes::PerFrame] {
+            let (packed, _) = pack_data(&plain_items(3), hashes);
+            let value_offsets = packed.windows(64).enumerate().filter(|(_, window)| *window == [7; 64]);
+            let results = value_offsets.map(|(offset, _)| {
+                let mut corrupted = packed.to_vec();
+                corrupted.get_mut(offset + 32).into_iter().for_each(|byte| *byte ^= 1);
+                unpack_data(corrupted.into())
+            });
+            assert_eq!(results.collect::<Vec<_>>(), vec![Err(UnpackError::HashMismatch); 3]);
+        }
+    }
+
+    #[test]
+    fn plain_entry_has_eight_bytes_of_overhead_besides_its_hash() {
+        for (hashes, overhead) in [(ValueHashes::PerValue, 8 + 32), (ValueHashes::PerFrame, 8)] {
+            let (packed, _) = pack_data(&plain_items(1_000), hashes);
+            // The frame header takes less than 100 bytes.
+            assert!(packed.len() <= 1_000 * (20 + 64 + overhead) + 100, "{} bytes", packed.len());
+        }
     }
 }

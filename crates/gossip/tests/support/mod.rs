@@ -74,6 +74,8 @@ pub struct TestCluster {
     pub rng: StdRng,
     pub config: CoreConfig,
     pub heartbeat_loss: f64,
+    /// The capabilities that new connections negotiate.
+    pub capabilities: Capabilities,
     /// The nodes on one side of a network partition. They can reach each other, but no other node.
     pub partitioned: BTreeSet<NodeId>,
     /// The offset of each member's wall clock from the true time.
@@ -127,6 +129,7 @@ impl TestCluster {
             rng: StdRng::seed_from_u64(seed),
             config,
             heartbeat_loss: 0.0,
+            capabilities: Capabilities::ALL,
             partitioned: BTreeSet::new(),
             clock_skew_ms: BTreeMap::new(),
             drop_quarantine_writes_of: None,
@@ -234,7 +237,7 @@ impl TestCluster {
             let incarnation = self.nodes[&peer].incarnation;
             self.handle_event(
                 node_id,
-                Event::Connected { peer, incarnation, address: None, capabilities: Capabilities::ALL },
+                Event::Connected { peer, incarnation, address: None, capabilities: self.capabilities },
             );
         }
     }

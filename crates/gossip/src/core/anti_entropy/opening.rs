@@ -15,7 +15,9 @@
 use model::NodeId;
 use rand::RngExt;
 
+use crate::capabilities::Capabilities;
 use crate::core::{Core, Env};
+use crate::session::packed::ValueHashes;
 use crate::session::{
     AbortReason, Direction, OpenRequest, OpenResponse, Session, SessionError, SessionFrame, SessionId,
     SessionOutcome, SessionParams,
@@ -34,8 +36,14 @@ impl Core {
         let (membership_version, diff_preference) =
             (self.node.membership_version, self.node.config.sessions.diff_preference);
         let stability = self.gc.build_stability_info(peer, &mut self.node, &self.peers);
+        // The peer may restart as an older release, but it then ignores the frames of this session.
+        let value_hashes = match self.peers.capabilities(peer).contains(Capabilities::FRAME_HASH) {
+            true => ValueHashes::PerFrame,
+            false => ValueHashes::PerValue,
+        };
         SessionParams {
             peer,
+            value_hashes,
             membership_version,
             behind: !self.node.meta.caught_up,
             diff_preference,

@@ -92,6 +92,11 @@ impl Peers {
         }
     }
 
+    /// Returns the capabilities that were negotiated with the peer's current incarnation, or none if it is down.
+    pub(in crate::core) fn capabilities(&self, peer: NodeId) -> Capabilities {
+        self.peer_states.get(&peer).map_or(Capabilities::NONE, |peer_state| peer_state.capabilities)
+    }
+
     pub(in crate::core) fn record_disconnect(&mut self, peer: NodeId, is_outbound: bool, env: Env<'_>) {
         if let Some(peer_state) = self.peer_states.get_mut(&peer) {
             peer_state.membership_sent = false;

@@ -37,7 +37,7 @@ use super::flow::FlowControl;
 use super::frames::{CloseFrame, Offers, SessionFrame};
 use super::packed::{DataItem, EntryRequest};
 use super::{DiffEntry, SessionCounters, SessionError};
-use crate::session::packed::{KeyRef, pack_data};
+use crate::session::packed::{KeyRef, ValueHashes, pack_data};
 use crate::stability::{MergeFilter, split_siblings};
 
 /// The number of offers or requests sent per frame.
@@ -255,6 +255,7 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// Buffers outgoing data items and packs them into frames.
 #[derive(Debug, Default)]
 pub struct Outbox {
+    value_hashes: ValueHashes,
     items: Vec<DataItem>,
     /// The estimated encoded size of `items`.
     buffered_bytes: usize,
@@ -264,6 +265,10 @@ pub struct Outbox {
 }
 
 impl Outbox {
+    pub fn new(value_hashes: ValueHashes) -> Self {
+        Self { value_hashes, ..Self::default() }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.items.is_empty() && self.frames.is_empty()
     }
@@ -308,7 +313,7 @@ impl Outbox {
         if self.items.is_empty() {
             return;
         }
-        let (bytes, sibling_bytes) = pack_data(&self.items);
+        let (bytes, sibling_bytes) = pack_data(&self.items, self.value_hashes);
         self.items.clear();
         env.counters.ideal_bytes += (sibling_bytes + std::mem::take(&mut self.key_bytes)) as u64;
         self.buffered_bytes = 0;

@@ -75,6 +75,7 @@ impl Offerer {
         has_more_differences: bool,
         snapshot_root: RangeDigest,
         remote_entry_count: u64,
+        outbox: Outbox,
     ) -> Self {
         Self {
             entries,
@@ -88,7 +89,7 @@ impl Offerer {
             data_cursor: 0,
             last_received_position: None,
             unoffered_keys_left: remote_entry_count,
-            outbox: Outbox::default(),
+            outbox,
             remainder: RootRemainder::new(snapshot_root),
             peer_closed: false,
             closed: false,
@@ -102,8 +103,12 @@ impl Offerer {
         entries: Vec<DiffEntry>,
         snapshot_root: RangeDigest,
         remote_entry_count: u64,
+        outbox: Outbox,
     ) -> Self {
-        Self { holds_whole_snapshot: true, ..Self::new(entries, false, snapshot_root, remote_entry_count) }
+        Self {
+            holds_whole_snapshot: true,
+            ..Self::new(entries, false, snapshot_root, remote_entry_count, outbox)
+        }
     }
 
     pub fn close_frame(&self) -> Option<CloseFrame> {

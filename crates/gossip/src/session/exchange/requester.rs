@@ -70,7 +70,12 @@ pub struct Requester {
 impl Requester {
     /// Creates a requester. `expects_offers` is false if the peer's snapshot is empty, because such a peer
     /// sends no offer frame.
-    pub fn new(local_entries: LocalEntries, snapshot_root: RangeDigest, expects_offers: bool) -> Self {
+    pub fn new(
+        local_entries: LocalEntries,
+        snapshot_root: RangeDigest,
+        expects_offers: bool,
+        outbox: Outbox,
+    ) -> Self {
         Self {
             local_entries,
             offers: VecDeque::new(),
@@ -85,7 +90,7 @@ impl Requester {
             unsent_requests: Vec::new(),
             pending_requests: VecDeque::new(),
             unrequested_replies_allowed: 0,
-            outbox: Outbox::default(),
+            outbox,
             remainder: RootRemainder::new(snapshot_root),
             is_finished: false,
         }
