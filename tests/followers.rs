@@ -102,6 +102,24 @@ fn only_a_member_with_much_data_uses_huge_pages() {
 }
 
 #[test]
+fn initial_sync_is_compressed_unless_either_side_turns_that_off() {
+    const OFF: &[&str] = &["--repair-compression", "off"];
+    for (member_flags, follower_flags, is_compressed) in
+        [(&[][..], &[][..], true), (OFF, &[], false), (&[], OFF, false)]
+    {
+        let mut cluster = Cluster::start(1, &[MEMBER_FLAGS, member_flags].concat());
+        cluster.api(0).put("k", "x".repeat(500_000));
+        cluster.add_follower("f1", &[0], &[FAST_HEARTBEAT, follower_flags].concat());
+        cluster.nodes[1].start_and_wait();
+        cluster.wait_equal_roots();
+        let view = wait_followers_view(cluster.api(1), "its staleness", |view| {
+            view["follower"]["staleness_ms"].is_u64()
+        });
+        assert_eq!(view["follower"]["bytes_received"].as_u64().unwrap() < 50_000, is_compressed, "{view}");
+    }
+}
+
+#[test]
 fn clients_of_a_follower_read_their_own_writes() {
     let cluster = start_pair(&["--memory"]);
     let (member, follower) = (cluster.api(0), cluster.api(1));

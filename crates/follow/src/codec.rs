@@ -1,13 +1,15 @@
 //! Encodes frames for a byte stream, and splits a byte stream into frames.
 //!
 //! ```text
-//! frame    length of the rest (4), then a message or entries
-//! message  0, then the bincode encoding of a ChildFrame or a Control
-//! entries  1, watermark (8), horizon (8), then a data frame of gossip::session::packed with explicit keys
+//! frame       length of the rest (4), then a message, entries or compressed entries
+//! message     0, then the bincode encoding of a ChildFrame or a Control
+//! entries     1, watermark (8), horizon (8), then a data frame of gossip::session::packed with explicit keys
+//! compressed  2, then the body of an entries frame without its tag, compressed by gossip::compression
 //! ```
 //! Numbers in parentheses are sizes in bytes. Integers are big-endian.
 
 use bytes::{Buf, Bytes, BytesMut};
+use gossip::compression::{DecompressError, FrameCompressor, decompress};
 use gossip::session::packed::{self, DataItem, KeyRef, UnpackError, ValueHashes};
 use model::{Entry, EntrySummary, Hlc, Key};
 use serde::Serialize;
@@ -19,12 +21,15 @@ use crate::frames::{Bounds, ChildFrame, Control, UpstreamFrame};
 const LENGTH_BYTES: usize = 4;
 const MESSAGE_TAG: u8 = 0;
 const ENTRIES_TAG: u8 = 1;
+const COMPRESSED_TAG: u8 = 2;
 /// The maximum length of a frame before the handshake has completed.
 pub const HANDSHAKE_BYTES_MAX: usize = 8 << 10;
 /// The maximum length of any frame except entries. It is enough for a diff message or a full request.
 pub const MESSAGE_BYTES_MAX: usize = 320 << 10;
 /// The maximum length of a frame of entries. An entry is never split, so the largest entry must fit.
 pub const ENTRIES_BYTES_MAX: usize = model::stored::BYTES_MAX + (1 << 20);
+/// The maximum length of compressed entries, before and after decompression.
+pub const COMPRESSED_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum FrameError {
@@ -34,6 +39,8 @@ pub enum FrameError {
     Malformed(String),
     #[error("a frame has an invalid field")]
     InvalidField,
+    #[error("a compressed frame is invalid: {0}")]
+    Compressed(#[from] DecompressError),
     #[error(transparent)]
     Entries(#[from] UnpackError),
 }
@@ -42,9 +49,15 @@ pub enum FrameError {
 #[derive(Debug, Default)]
 pub struct FrameReader {
     buffer: BytesMut,
+    saved_bytes: u64,
 }
 
 impl FrameReader {
+    /// Returns the number of bytes that compression has saved in the frames read so far.
+    pub fn saved_bytes(&self) -> u64 {
+        self.saved_bytes
+    }
+
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
@@ -62,11 +75,17 @@ impl FrameReader {
         // Only a frame of entries may be large.
         let bytes_max = match self.buffer.get(LENGTH_BYTES) {
             None | Some(&ENTRIES_TAG) => bytes_max,
+            Some(&COMPRESSED_TAG) => bytes_max.min(COMPRESSED_BYTES_MAX),
             Some(_) => bytes_max.min(MESSAGE_BYTES_MAX + 1),
         };
         let Some(body) = self.next_body(bytes_max)? else { return Ok(None) };
         match body.split_first() {
             Some((&ENTRIES_TAG, _)) => decode_entries(body.slice(1..)).map(Some),
+            Some((&COMPRESSED_TAG, compressed)) => {
+                let entries = decompress(compressed, bytes_max)?;
+                self.saved_bytes += entries.len().saturating_sub(compressed.len()) as u64;
+                decode_entries(entries).map(Some)
+            }
             Some((&MESSAGE_TAG, message)) => Some(deserialize(message)?)
                 .filter(Control::is_valid)
                 .map(|control| Some(UpstreamFrame::Control(control)))
@@ -103,19 +122,30 @@ pub fn encode_control(control: &Control) -> Bytes {
 }
 
 /// Encodes an [`UpstreamFrame::Entries`].
-pub fn encode_entries(bounds: Bounds, entries: impl IntoIterator<Item = (Key, Entry)>) -> Bytes {
+pub fn encode_entries(
+    bounds: Bounds,
+    entries: impl IntoIterator<Item = (Key, Entry)>,
+    hashes: ValueHashes,
+) -> Bytes {
     let to_item = |(key, entry): (Key, Entry)| DataItem {
         key_ref: KeyRef::Explicit(key),
         delta: entry.to_complete_delta_for(&EntrySummary::default()),
         sibling_bytes: 0,
     };
-    let (items, _) =
-        packed::pack_data(&entries.into_iter().map(to_item).collect::<Vec<_>>(), ValueHashes::PerValue);
+    let (items, _) = packed::pack_data(&entries.into_iter().map(to_item).collect::<Vec<_>>(), hashes);
     let mut frame = frame_header(ENTRIES_TAG);
     frame.extend_from_slice(&bounds.watermark.as_u64().to_be_bytes());
     frame.extend_from_slice(&bounds.horizon.as_u64().to_be_bytes());
     frame.extend_from_slice(&items);
     with_length(frame)
+}
+
+/// Compresses a frame from [`encode_entries`], or returns `None` if it should be sent as it is.
+pub fn compress_entries(frame: &[u8], compressor: &mut FrameCompressor) -> Option<Bytes> {
+    let entries = frame.get(LENGTH_BYTES + 1..).filter(|entries| entries.len() <= COMPRESSED_BYTES_MAX)?;
+    let mut compressed_frame = frame_header(COMPRESSED_TAG);
+    compressed_frame.extend_from_slice(&compressor.compress(entries)?);
+    Some(with_length(compressed_frame))
 }
 
 fn decode_entries(mut body: Bytes) -> Result<UpstreamFrame, FrameError> {

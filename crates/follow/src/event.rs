@@ -15,7 +15,8 @@ pub enum Connection {
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A caller has opened the connection `Connection::Child(id)`, presenting this access token.
-    Accepted { id: u64, access_token: Option<String> },
+    /// `use_compression` is set if the caller accepts compressed entries and frame hashes, and this node sends them.
+    Accepted { id: u64, access_token: Option<String>, use_compression: bool },
     /// The connection of an [`Action::Dial`] is open.
     Connected { id: u64 },
     /// The connection of an [`Action::Dial`] could not be opened.

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use follow::codec::{self, HANDSHAKE_BYTES_MAX, MESSAGE_BYTES_MAX};
 use follow::frames::{Bounds, ChildFrame, Control, Heartbeat, Hello, Path, SessionFrame, Welcome};
 use follow::{Action, Address, Connection, Event, FailureKind, FleetSummary, Lineage, Refusal, WINDOW_BYTES};
+use gossip::compression::FrameCompressor;
+use gossip::session::packed::ValueHashes;
 
 use crate::support::*;
 
@@ -20,6 +22,7 @@ fn frame_of(body: &[u8]) -> Bytes {
 #[test]
 fn child_that_never_acknowledges_gets_one_window_and_delays_nobody() {
     let mut fleet = Fleet::new(2);
+    fleet.use_compression = false;
     fill(fleet.store(MEMBER), keys(0..100), 1, vec![7; 64 << 10]);
     let child = fleet.connect(None, hello());
     fleet.open_session_as_empty(child);
@@ -33,6 +36,16 @@ fn child_that_never_acknowledges_gets_one_window_and_delays_nobody() {
     let transcript = &fleet.transcripts[&child];
     assert_eq!(transcript.refusal(), Some(Refusal::TooSlow));
     assert!((WINDOW_BYTES..WINDOW_BYTES + (256 << 10)).contains(&transcript.bytes), "{}", transcript.bytes);
+}
+
+#[test]
+fn window_counts_compressed_entries_with_their_original_size() {
+    let mut fleet = Fleet::new(1);
+    fill(fleet.store(MEMBER), keys(0..100), 1, vec![7; 64 << 10]);
+    let child = fleet.connect(None, hello());
+    fleet.open_session_as_empty(child);
+    assert_eq!(fleet.member.upstream.status().entries_sent, WINDOW_BYTES / (64 << 10));
+    assert!(fleet.transcripts[&child].bytes < 64 << 10);
 }
 
 #[test]
@@ -175,7 +188,14 @@ fn upstream_rejects_invalid_frames_of_a_child() {
     let request = |count| in_session(SessionFrame::Request(keys(0..count).collect()));
     let cases = [
         ("a length over the limit", vec![length_prefix(MESSAGE_BYTES_MAX + 1)]),
-        ("entries", vec![codec::encode_entries(Bounds::default(), [(key("k"), Default::default())])]),
+        (
+            "entries",
+            vec![codec::encode_entries(
+                Bounds::default(),
+                [(key("k"), Default::default())],
+                ValueHashes::PerValue,
+            )],
+        ),
         ("a second hello", vec![codec::encode_child_frame(&ChildFrame::Hello(Box::new(hello())))]),
         ("a second open", vec![open(1), open(1)]),
         ("a close before the open", vec![in_session(SessionFrame::Close { remainders_match: true })]),
@@ -204,14 +224,27 @@ fn follower_drops_upstream_that_sends_invalid_frames() {
         requires_token: false,
     }));
     let long_path = Path { relays: vec![follow::frames::FollowerId(0); 33], ..Path::default() };
+    let bomb = FrameCompressor::default().compress(&vec![0; codec::COMPRESSED_BYTES_MAX + 1]).unwrap();
+    let bomb = frame_of(&[&[2], &bomb[..]].concat());
+    let rejection = codec::FrameError::Compressed(gossip::compression::DecompressError::InvalidSize(
+        codec::COMPRESSED_BYTES_MAX,
+    ));
+    let mut reader = codec::FrameReader::default();
+    reader.push(&bomb);
+    assert_eq!(reader.next_upstream_frame(codec::ENTRIES_BYTES_MAX), Err(rejection));
     let cases = [
+        ("a decompression bomb", vec![welcome.clone(), bomb]),
+        ("corrupt compressed entries", vec![welcome.clone(), frame_of(&[2, 0, 0])]),
         ("a long first frame", vec![length_prefix(HANDSHAKE_BYTES_MAX + 1)]),
         ("no welcome", vec![codec::encode_control(&Control::Keepalive)]),
         ("a second welcome", vec![welcome.clone(), welcome.clone()]),
         ("a length over the limit", vec![welcome.clone(), length_prefix(codec::ENTRIES_BYTES_MAX + 1)]),
         ("an unknown message", vec![welcome.clone(), frame_of(&[0, 200])]),
         ("truncated entries", vec![welcome.clone(), frame_of(&[1, 0, 0])]),
-        ("entries outside a round", vec![welcome.clone(), codec::encode_entries(Bounds::default(), [])]),
+        (
+            "entries outside a round",
+            vec![welcome.clone(), codec::encode_entries(Bounds::default(), [], ValueHashes::PerValue)],
+        ),
         (
             "an end without a round",
             vec![welcome.clone(), codec::encode_control(&Control::RoundEnd { root: None })],

@@ -188,3 +188,16 @@ fn throttled_session_does_not_count_as_stalled_child() {
     fleet.run_for(secs(80));
     assert_replicated_in_one_session(&fleet, leaf);
 }
+
+/// The data exceeds the window, and no time passes, so the follower must acknowledge it without a heartbeat.
+#[test]
+fn session_compresses_entries_only_if_negotiated() {
+    for use_compression in [true, false] {
+        let mut fleet = Fleet::new(1);
+        fleet.use_compression = use_compression;
+        fill(fleet.store(MEMBER), keys(0..200), 1, vec![7; 64 << 10]);
+        let leaf = fleet.start_leaf();
+        fleet.assert_replicated(leaf);
+        assert_eq!(fleet.member.upstream.status().bytes_sent < 100_000, use_compression);
+    }
+}

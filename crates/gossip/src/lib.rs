@@ -25,11 +25,13 @@
 //! | [`rules`] | safety rules that only the simulator can disable |
 //! | [`meta`] | the persistent state of a member, apart from its data |
 //! | [`wire`] | the frames that members exchange |
+//! | [`compression`] | compressing the frames of sessions |
 //! | [`capabilities`] | the optional protocol features that members negotiate |
 
 pub mod bootstrap;
 pub mod capabilities;
 pub mod clock;
+pub mod compression;
 pub mod coordinator;
 pub mod core;
 // Golden-file tests of the encodings.

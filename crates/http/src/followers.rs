@@ -9,7 +9,7 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use service::{FOLLOW_PROTOCOL, Service};
+use service::{FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowFeatures, Service};
 
 use crate::access::bearer_token;
 use crate::app::{App, json_response};
@@ -35,10 +35,13 @@ pub(crate) async fn follow<S: Service>(
     let on_upgrade = take_upgrade(&mut parts).ok_or_else(upgrade_required)?;
     // The cookie is ignored, because a browser is never a follower.
     let accept = app.service.admit_follower(bearer_token(&parts.headers)?).await?;
+    let features = FollowFeatures {
+        compression: lists(&parts, HeaderName::from_static(FOLLOW_FEATURES_HEADER), FOLLOW_COMPRESSION),
+    };
     // The upgrade completes once the response has been written, so the write timeout bounds this task.
     tokio::spawn(async move {
         match on_upgrade.await {
-            Ok(connection) => accept(Box::new(TokioIo::new(connection))),
+            Ok(connection) => accept(Box::new(TokioIo::new(connection)), features),
             Err(error) => tracing::debug!(%error, "failed to upgrade the connection of a follower"),
         }
     });
@@ -50,13 +53,15 @@ pub(crate) async fn follow<S: Service>(
 
 /// Returns the pending upgrade if the request asks for the protocol of followers.
 fn take_upgrade(parts: &mut Parts) -> Option<OnUpgrade> {
-    let lists = |name, item: &str| {
-        list_header_items(&parts.headers, name).any(|listed| listed.eq_ignore_ascii_case(item))
-    };
     let is_requested = parts.method == Method::GET
-        && lists(header::CONNECTION, "upgrade")
-        && lists(header::UPGRADE, FOLLOW_PROTOCOL);
+        && lists(parts, header::CONNECTION, "upgrade")
+        && lists(parts, header::UPGRADE, FOLLOW_PROTOCOL);
     parts.extensions.remove().filter(|_| is_requested)
+}
+
+/// Returns whether the request's header `name` lists `item`.
+fn lists(parts: &Parts, name: HeaderName, item: &str) -> bool {
+    list_header_items(&parts.headers, name).any(|listed| listed.eq_ignore_ascii_case(item))
 }
 
 fn upgrade_required() -> Problem {

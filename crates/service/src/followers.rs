@@ -12,14 +12,24 @@ use crate::ServiceError;
 
 /// The value of the `Upgrade` header with which a follower opens its connection.
 pub const FOLLOW_PROTOCOL: &str = "mangrove-follow/1";
+/// The request header in which a follower lists the optional features of the protocol that it accepts.
+pub const FOLLOW_FEATURES_HEADER: &str = "mangrove-follow-features";
+/// The feature of compressed entries and frame hashes.
+pub const FOLLOW_COMPRESSION: &str = "compression";
 
 /// A connection that carries the replication protocol of followers.
 pub trait FollowerConnection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> FollowerConnection for T {}
 
+/// The optional features of the protocol that a follower accepts.
+#[derive(Debug, Clone, Copy)]
+pub struct FollowFeatures {
+    pub compression: bool,
+}
+
 /// Hands the connection of an admitted follower over to the node.
-pub type FollowerAcceptor = Box<dyn FnOnce(Box<dyn FollowerConnection>) + Send>;
+pub type FollowerAcceptor = Box<dyn FnOnce(Box<dyn FollowerConnection>, FollowFeatures) + Send>;
 
 /// Operations that concern followers, on members and on followers.
 pub trait FollowerService {

@@ -35,7 +35,6 @@
 //! | `datagrams`, `cipher`, `dns_cache` | Sending, encrypting and addressing heartbeats |
 //! | `keys`, `secret`, `certificate`, `access_token` | Credentials of members and clients |
 //! | `stream` | Framed reads and writes with timeouts |
-//! | `compression` | Compression of large session frames |
 //! | `shared` | State shared by the transport's tasks |
 //! | `gate` | Delaying a frame until its data is durable |
 //! | `limits`, `counters`, `log_throttle` | Limits and timeouts, counters, and log rate limiting |
@@ -47,7 +46,6 @@ mod bind;
 pub mod certificate;
 mod cipher;
 mod closer;
-mod compression;
 mod counters;
 mod datagrams;
 mod delay;

@@ -11,14 +11,15 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt, StreamExt};
 use gossip::capabilities::Capabilities;
+use gossip::compression::FrameCompressor;
 use gossip::policy::outgoing::FrameBatch;
 use gossip::rules::Rules;
+use gossip::wire;
 use storage::Seq;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until};
 
-use super::compression::FrameCompressor;
 use super::counters::increment_by;
 use super::dial::{FrameReader, OutboundConnection};
 use super::events::{DisconnectReason, InboxClosed, TransportEvent};
@@ -288,10 +289,13 @@ impl FrameSink<'_> {
     }
 
     async fn send(&mut self, batch: &FrameBatch) -> io::Result<()> {
-        let compressed: Option<Vec<Bytes>> = self
-            .compressor
-            .as_mut()
-            .map(|compressor| batch.frames.iter().map(|frame| compressor.compress(frame)).collect());
+        let compressed: Option<Vec<Bytes>> = self.compressor.as_mut().map(|compressor| {
+            let compress = |frame: &Bytes| {
+                let compressed = wire::is_session_frame(frame).then(|| compressor.compress(frame));
+                compressed.flatten().unwrap_or_else(|| frame.clone())
+            };
+            batch.frames.iter().map(compress).collect()
+        });
         let frames = compressed.as_deref().unwrap_or(&batch.frames);
         let write_timeout = self.shared.limits.write_timeout;
         write_frames(&mut self.writer, frames, &mut self.buffer, write_timeout).await?;

@@ -15,7 +15,7 @@ use crate::frames::{
 };
 use crate::rules::{Rule, Rules};
 
-/// The follower acknowledges data each time it has processed this many bytes.
+/// The follower acknowledges data each time it has processed this many bytes, counted after decompression.
 const ACK_BYTES: u64 = 256 << 10;
 /// The pause before another session, after values were left out because the disk is nearly full.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(30);
@@ -76,6 +76,7 @@ pub(super) struct Link {
     pub has_omissions: bool,
     pub outbox: Vec<Bytes>,
     pub received_bytes: u64,
+    /// The number of bytes, counted after decompression, at the last acknowledgement.
     acked_bytes: u64,
     rules: Rules,
     reader: FrameReader,
@@ -137,8 +138,9 @@ impl Link {
                 UpstreamFrame::Control(control) => self.handle_control(control, cx)?,
             }
         }
-        if self.received_bytes >= self.acked_bytes + ACK_BYTES {
-            self.acked_bytes = self.received_bytes;
+        let processed_bytes = self.received_bytes + self.reader.saved_bytes();
+        if processed_bytes >= self.acked_bytes + ACK_BYTES {
+            self.acked_bytes = processed_bytes;
             self.send(&ChildFrame::Ack { bytes: self.received_bytes });
         }
         Ok(())

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use gossip::compression::FrameCompressor;
+use gossip::session::packed::ValueHashes;
 use model::Key;
 use storage::{Seq, StoreError};
 
@@ -22,10 +24,12 @@ pub(super) struct Batch {
     /// The bounds that the frame carries.
     pub bounds: Bounds,
     pub entry_count: usize,
+    /// The number of bytes by which compression has shortened the frame.
+    pub saved_bytes: usize,
 }
 
 /// Encodes the current entries of the first keys, as many as fit in one frame.
-fn read_batch(source: &Source, keys: &[Key], rules: Rules) -> Result<Batch, StoreError> {
+fn read_batch(source: &Source, keys: &[Key], hashes: ValueHashes, rules: Rules) -> Result<Batch, StoreError> {
     let stored = source.store.get_many(keys.get(..FRAME_KEYS_MAX).unwrap_or(keys), FRAME_BYTES)?;
     // A key may be absent because a member removed its tombstone after the round started.
     let bounds = match rules.is_enabled(Rule::FramesCarryBounds) {
@@ -34,17 +38,24 @@ fn read_batch(source: &Source, keys: &[Key], rules: Rules) -> Result<Batch, Stor
     };
     let entry_count = stored.len();
     let entries = stored.into_iter().map(|stored| stored.map(|stored| stored.entry).unwrap_or_default());
-    Ok(Batch { frame: codec::encode_entries(bounds, keys.iter().cloned().zip(entries)), bounds, entry_count })
+    let frame = codec::encode_entries(bounds, keys.iter().cloned().zip(entries), hashes);
+    Ok(Batch { frame, bounds, entry_count, saved_bytes: 0 })
 }
 
-/// Encodes the entries of the first keys, and removes those keys from the queue.
+/// Encodes the entries of the first keys, and removes those keys from the queue. `compressor` is `None` if the
+/// child accepts neither compressed frames nor frame hashes.
 pub(super) fn take_batch(
     source: &Source,
     keys: &mut VecDeque<Key>,
+    compressor: Option<&mut FrameCompressor>,
     rules: Rules,
 ) -> Result<Batch, StoreError> {
-    let batch = read_batch(source, keys.make_contiguous(), rules)?;
+    let hashes = if compressor.is_some() { ValueHashes::PerFrame } else { ValueHashes::PerValue };
+    let mut batch = read_batch(source, keys.make_contiguous(), hashes, rules)?;
     keys.drain(..batch.entry_count);
+    if let Some(frame) = compressor.and_then(|compressor| codec::compress_entries(&batch.frame, compressor)) {
+        (batch.saved_bytes, batch.frame) = (batch.frame.len() - frame.len(), frame);
+    }
     Ok(batch)
 }
 
@@ -99,7 +110,8 @@ impl<'a> FeedReader<'a> {
         let Some((last_seq, _)) = changes.last() else {
             return Ok(Some(FeedStep { batch: None, next: self.end }));
         };
-        let batch = read_batch(self.source, &keys, self.rules)?;
+        // Children of any version share this frame.
+        let batch = read_batch(self.source, &keys, ValueHashes::PerValue, self.rules)?;
         let next = seqs.get(batch.entry_count).map_or(*last_seq, |first_omitted| Seq(first_omitted.0 - 1));
         Ok(Some(FeedStep { batch: Some(batch), next }))
     }

@@ -48,6 +48,7 @@ pub(super) struct Child {
     pub outbox: Outbox,
     rules: Rules,
     access_token: Option<String>,
+    use_compression: bool,
     token_checked_at: Duration,
     reader: FrameReader,
     interval: Duration,
@@ -90,6 +91,7 @@ impl Child {
             outbox: Outbox::new(window_bytes, bounds, now),
             rules,
             access_token: caller.access_token,
+            use_compression: caller.use_compression,
             token_checked_at: now,
             reader: caller.reader,
             interval: Duration::from_millis(hello.heartbeat_interval_ms.into()),
@@ -316,7 +318,7 @@ impl Child {
             return;
         };
         self.session_count = self.session_count.wrapping_add(1);
-        let session = SessionSender::new(self.session_count, self.width, snapshot, now);
+        let session = SessionSender::new(self.session_count, self.width, snapshot, self.use_compression, now);
         self.send_round_start(source, Some(session.start), now);
         (self.round, self.session_due_at) = (Round::Session(Box::new(session)), None);
     }

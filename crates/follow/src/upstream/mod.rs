@@ -98,6 +98,7 @@ pub struct UpstreamStatus {
 /// A connection that has not sent its `Hello` yet.
 struct Caller {
     access_token: Option<String>,
+    use_compression: bool,
     reader: FrameReader,
     accepted_at: Duration,
 }
@@ -150,10 +151,15 @@ impl Upstream {
             Event::Accepted { id, .. } if self.callers.len() >= CALLERS_MAX => {
                 self.refuse(id, Refusal::NotReady)
             }
-            Event::Accepted { id, access_token } => {
+            Event::Accepted { id, access_token, use_compression } => {
                 self.callers.insert(
                     id,
-                    Caller { access_token, reader: FrameReader::default(), accepted_at: env.now },
+                    Caller {
+                        access_token,
+                        use_compression,
+                        reader: FrameReader::default(),
+                        accepted_at: env.now,
+                    },
                 );
             }
             Event::Received { connection: Connection::Child(id), bytes } => {
@@ -344,9 +350,9 @@ impl Upstream {
         let mut bytes = 0;
         self.for_each_child(|child| {
             if child.is_session_runnable() {
-                let bytes_before = child.outbox.sent_bytes();
+                let bytes_before = child.outbox.uncompressed_bytes();
                 child.continue_session(source, now)?;
-                bytes += child.outbox.sent_bytes() - bytes_before;
+                bytes += child.outbox.uncompressed_bytes() - bytes_before;
             }
             Ok(())
         });

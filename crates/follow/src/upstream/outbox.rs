@@ -1,5 +1,6 @@
 //! The frames that wait to be sent to one child, and the flow control that bounds them.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,7 +9,8 @@ use super::batch::Batch;
 use crate::codec;
 use crate::frames::{Bounds, Control};
 
-/// An upstream produces no further data for a child that has not acknowledged this many bytes.
+/// An upstream produces no further data for a child that has not acknowledged this many bytes. Compressed frames
+/// count with their original size, which determines how long the child needs to store them.
 pub const WINDOW_BYTES: u64 = 4 << 20;
 
 pub(super) struct Outbox {
@@ -16,6 +18,11 @@ pub(super) struct Outbox {
     window_bytes: u64,
     sent_bytes: u64,
     acked_bytes: u64,
+    /// The number of bytes that compression has saved in all sent frames, and in the acknowledged ones.
+    saved_bytes: u64,
+    acked_saved_bytes: u64,
+    /// The values of `sent_bytes` and `saved_bytes` after each unacknowledged compressed frame.
+    compressed_frames: VecDeque<(u64, u64)>,
     /// The value of `sent_bytes` after the last frame of entries.
     entries_end: u64,
     /// The last time at which the child acknowledged more bytes, or had none to acknowledge.
@@ -33,6 +40,9 @@ impl Outbox {
             window_bytes,
             sent_bytes: 0,
             acked_bytes: 0,
+            saved_bytes: 0,
+            acked_saved_bytes: 0,
+            compressed_frames: VecDeque::new(),
             entries_end: 0,
             last_progress_at: now,
             child_bounds,
@@ -49,6 +59,10 @@ impl Outbox {
         self.entry_count += batch.entry_count as u64;
         self.push(batch.frame);
         self.entries_end = self.sent_bytes;
+        if batch.saved_bytes > 0 {
+            self.saved_bytes += batch.saved_bytes as u64;
+            self.compressed_frames.push_back((self.sent_bytes, self.saved_bytes));
+        }
     }
 
     fn push(&mut self, frame: Bytes) {
@@ -65,14 +79,21 @@ impl Outbox {
     pub fn acknowledge(&mut self, bytes: u64, now: Duration) -> bool {
         let previous = self.acked_bytes;
         self.acked_bytes = bytes.clamp(previous, self.sent_bytes);
+        while let Some(&(end, saved_bytes)) = self.compressed_frames.front()
+            && end <= self.acked_bytes
+        {
+            self.acked_saved_bytes = saved_bytes;
+            self.compressed_frames.pop_front();
+        }
         if self.acked_bytes > previous || self.acked_bytes == self.sent_bytes {
             self.last_progress_at = now;
         }
         self.acked_bytes > previous
     }
 
-    pub fn sent_bytes(&self) -> u64 {
-        self.sent_bytes
+    /// Returns the size of all sent frames before compression.
+    pub fn uncompressed_bytes(&self) -> u64 {
+        self.sent_bytes + self.saved_bytes
     }
 
     pub fn has_entries_in_flight(&self) -> bool {
@@ -80,6 +101,6 @@ impl Outbox {
     }
 
     pub fn has_capacity(&self) -> bool {
-        self.sent_bytes - self.acked_bytes < self.window_bytes
+        self.uncompressed_bytes() - self.acked_bytes - self.acked_saved_bytes < self.window_bytes
     }
 }

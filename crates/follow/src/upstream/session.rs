@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use gossip::compression::FrameCompressor;
 use merkle::{DiffError, DiffSearch, DigestWidth, MethodPreference};
 use model::Key;
 use storage::{Seq, StoreError};
@@ -32,6 +33,8 @@ pub(super) struct SessionSender {
     /// The number of keys that the child may still request. It asks only for keys that it has.
     requestable_keys: u64,
     remainders_match: Option<bool>,
+    /// `None` if the link does not use compression.
+    compressor: Option<FrameCompressor>,
 }
 
 pub(super) enum SessionEnd {
@@ -44,7 +47,13 @@ pub(super) enum SessionEnd {
 }
 
 impl SessionSender {
-    pub fn new(number: u32, width: DigestWidth, snapshot: Snapshot, now: Duration) -> Self {
+    pub fn new(
+        number: u32,
+        width: DigestWidth,
+        snapshot: Snapshot,
+        use_compression: bool,
+        now: Duration,
+    ) -> Self {
         Self {
             start: SessionStart { number, tree: snapshot.tree, width },
             started_at: now,
@@ -58,6 +67,7 @@ impl SessionSender {
             requests: VecDeque::new(),
             requestable_keys: 0,
             remainders_match: None,
+            compressor: use_compression.then(FrameCompressor::default),
         }
     }
 
@@ -118,11 +128,11 @@ impl SessionSender {
             self.differing.extend(output.differing.into_iter().map(|(key, _)| key));
         }
         if !self.differing.is_empty() {
-            outbox.send_batch(take_batch(source, &mut self.differing, rules)?);
+            outbox.send_batch(take_batch(source, &mut self.differing, self.compressor.as_mut(), rules)?);
             self.has_sent_entries = true;
         }
         if let Some(keys) = self.requests.front_mut() {
-            outbox.send_batch(take_batch(source, keys, rules)?);
+            outbox.send_batch(take_batch(source, keys, self.compressor.as_mut(), rules)?);
             self.has_sent_entries = true;
             if keys.is_empty() {
                 self.requests.pop_front();

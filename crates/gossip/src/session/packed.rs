@@ -671,9 +671,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
-    use model::{
-        Context, Delta, DeltaSibling, Dot, Entry, EntrySummary, Expiry, Hlc, Key, Sibling, WriterId,
-    };
+    use model::{Context, DeltaSibling, Dot, Entry, EntrySummary, Expiry, Hlc, Key, Sibling, WriterId};
     use proptest::collection::vec;
     use proptest::prelude::*;
 

@@ -103,7 +103,7 @@ pub(crate) fn context_token_header(description: &str) -> Parameter {
 }
 
 /// Describes the headers with which a follower upgrades its connection.
-pub(crate) fn upgrade_headers() -> [Parameter; 2] {
+pub(crate) fn upgrade_headers() -> [Parameter; 3] {
     let required_header = |name, value: &str, description| {
         let schema = string().enum_values(Some([value]));
         parameter(ParameterIn::Header, name, schema, description).required(Required::True).build()
@@ -111,6 +111,11 @@ pub(crate) fn upgrade_headers() -> [Parameter; 2] {
     [
         required_header("Connection", "upgrade", "Asks for a change of protocol."),
         required_header("Upgrade", FOLLOW_PROTOCOL, "The name and version of the protocol."),
+        header(
+            "Mangrove-Follow-Features",
+            string(),
+            "The optional features that the follower accepts, such as `compression`. Unknown ones are ignored.",
+        ),
     ]
 }
 

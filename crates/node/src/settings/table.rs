@@ -573,8 +573,8 @@ define_settings! {
         }
 
         repair_compression: bool {
-            summary: "Compress the data that repair transfers between members",
-            details: "Two members compress only if both have this on. Data that does not shrink is sent as it is.",
+            summary: "Compress the data that repair transfers to members and followers",
+            details: "Two nodes compress only if both have this on. Data that does not shrink is sent as it is.",
             syntax: SWITCH,
             default: true,
         }

@@ -300,7 +300,9 @@ impl World {
             Segment::Request(follower) if self.is_listening(node) => {
                 self.fleet.net.open_ends.insert((node, connection), id);
                 self.send_segment(id.peer(), Segment::Response(Ok(())), Duration::ZERO);
-                Event::Accepted { id: number, access_token: Some(follower.0.to_string()) }
+                // Links with and without compression occur in the same run.
+                let use_compression = number.is_multiple_of(2);
+                Event::Accepted { id: number, access_token: Some(follower.0.to_string()), use_compression }
             }
             Segment::Request(_) => {
                 self.fleet.net.remove_end(id);

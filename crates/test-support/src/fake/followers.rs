@@ -99,7 +99,7 @@ impl FollowerService for FakeService {
             let detail = format!("The access token '{}' is not allowed to follow.", identity.name);
             return Err(AccessError::Forbidden { detail }.into());
         }
-        Ok(Box::new(|connection| {
+        Ok(Box::new(|connection, _| {
             let (mut reader, mut writer) = tokio::io::split(connection);
             tokio::spawn(async move { tokio::io::copy(&mut reader, &mut writer).await });
         }))

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use follow::codec::{self, ENTRIES_BYTES_MAX, FrameReader, MESSAGE_BYTES_MAX};
 use follow::frames::{ChildFrame, UpstreamFrame};
 use follow::{Action, Connection, Event, FleetSummary, FollowerMeta};
+use gossip::session::packed::ValueHashes;
 
 use crate::followers::{
     HEARTBEAT_INTERVAL, MemoryDisk, TestFollower, TestMember, at, fill, key, leaf_config,
@@ -76,7 +77,7 @@ pub fn follower() -> TestFollower {
 pub fn run_upstream(script: &[u8]) -> Vec<UpstreamFrame> {
     let (mut member, mut now, mut sent) = (member(), Duration::ZERO, Vec::new());
     let root = member.store.root();
-    member.handle(Event::Accepted { id: 1, access_token: None }, now);
+    member.handle(Event::Accepted { id: 1, access_token: None, use_compression: true }, now);
     for (pause, bytes) in decode_script(script) {
         now += pause;
         member.handle(Event::Received { connection: Connection::Child(1), bytes }, now);
@@ -161,6 +162,8 @@ pub fn read_upstream_frames(bytes: &[u8]) -> Vec<UpstreamFrame> {
 pub fn encode_upstream_frame(frame: &UpstreamFrame) -> Bytes {
     match frame {
         UpstreamFrame::Control(control) => codec::encode_control(control),
-        UpstreamFrame::Entries { bounds, entries } => codec::encode_entries(*bounds, entries.iter().cloned()),
+        UpstreamFrame::Entries { bounds, entries } => {
+            codec::encode_entries(*bounds, entries.iter().cloned(), ValueHashes::PerValue)
+        }
     }
 }

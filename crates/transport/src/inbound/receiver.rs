@@ -4,13 +4,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use gossip::compression::{decompress, is_compressed};
 use tokio::time::sleep;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
 use super::handshake::InboundConnection;
 use super::links::InboundLink;
 use crate::closer::Closer;
-use crate::compression::decompress;
 use crate::counters::{BadInputKind, increment, increment_by};
 use crate::events::{Direction, DisconnectReason, InboxClosed, TransportEvent};
 use crate::handshake::Hello;
@@ -139,7 +139,9 @@ async fn read_frames(
         };
         increment_by(&shared.counters.bytes_in, frame.len());
         // The inbox limits the memory of received frames, so it must see their full size.
-        let frame = match decompress(frame, shared.limits.frame_bytes_max) {
+        let decompressed =
+            if is_compressed(&frame) { decompress(&frame, shared.limits.frame_bytes_max) } else { Ok(frame) };
+        let frame = match decompressed {
             Ok(frame) => frame,
             Err(error) => {
                 let detail = format!("node {} sent an invalid compressed frame: {error}", link.peer);

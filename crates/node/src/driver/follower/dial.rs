@@ -8,7 +8,7 @@ use bytes::Bytes;
 use client::http::{Http, Response};
 use follow::{Address, DialError};
 use hyper::{Request, StatusCode, header};
-use service::{FOLLOW_PROTOCOL, FollowerConnection};
+use service::{FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowerConnection};
 
 use crate::access_token::AccessToken;
 use crate::driver::security::credentials::{read_setting_file, warn_if_world_accessible};
@@ -27,6 +27,7 @@ pub(super) struct Dialer {
     trusts_authorities: bool,
     token_file: Option<PathBuf>,
     access_token: Option<AccessToken>,
+    accepts_compression: bool,
 }
 
 impl Dialer {
@@ -41,6 +42,7 @@ impl Dialer {
             trusts_authorities: uses_https || ca_pem.is_some(),
             token_file: settings.follow_token_file.clone(),
             access_token: settings.follow_token.clone(),
+            accepts_compression: settings.repair_compression,
         };
         dialer.reload_token().map_err(FatalError::InvalidSettings)?;
         dialer.token_file.iter().for_each(|path| warn_if_world_accessible("follow_token_file", path));
@@ -81,6 +83,9 @@ impl Dialer {
         let mut request = Request::get(format!("{}/v1/follow", address.url))
             .header(header::CONNECTION, "upgrade")
             .header(header::UPGRADE, FOLLOW_PROTOCOL);
+        if self.accepts_compression {
+            request = request.header(FOLLOW_FEATURES_HEADER, FOLLOW_COMPRESSION);
+        }
         if let Some(access_token) = &self.access_token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", access_token.encode()));
         }

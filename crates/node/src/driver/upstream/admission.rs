@@ -63,6 +63,8 @@ pub struct Admission {
     inputs: InputSender,
     /// The `require_token` setting.
     requires_token: bool,
+    /// The `repair_compression` setting.
+    allows_compression: bool,
     permits: Arc<Semaphore>,
     rejected_tokens: AtomicU64,
 }
@@ -74,6 +76,7 @@ impl Admission {
         Self {
             inputs,
             requires_token: settings.require_token,
+            allows_compression: settings.repair_compression,
             permits: Arc::new(Semaphore::new(settings.follower_slots() + extra)),
             rejected_tokens: AtomicU64::new(0),
         }
@@ -99,7 +102,10 @@ impl Admission {
         let permit = Arc::clone(&self.permits)
             .try_acquire_owned()
             .map_err(|_| ServiceError::NotReady { reason: "too many followers are connecting".into() })?;
-        let inputs = self.inputs.clone();
-        Ok(Box::new(move |stream| drop(inputs.send(Input::Accepted { stream, access_token, permit }))))
+        let (inputs, allows_compression) = (self.inputs.clone(), self.allows_compression);
+        Ok(Box::new(move |stream, features| {
+            let use_compression = allows_compression && features.compression;
+            let _ = inputs.send(Input::Accepted { stream, access_token, use_compression, permit });
+        }))
     }
 }
