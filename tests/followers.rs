@@ -78,27 +78,14 @@ fn follower_serves_reads_listings_and_exports_without_any_member() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn only_a_member_with_much_data_uses_huge_pages() {
-    let uses_huge_pages = |pid: u32| {
-        std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains("THP_enabled:\t1")
-    };
-    let cluster = start_pair(&[]);
-    let member = cluster.nodes[0].pid();
-    assert!(!uses_huge_pages(member));
-    let value = "x".repeat(1 << 20);
-    for number in 0..64 {
-        cluster.api(0).put(&format!("k{number}"), value.clone());
+fn neither_members_nor_followers_use_huge_pages() {
+    for node in &start_pair(&[]).nodes {
+        let read = |file| std::fs::read_to_string(format!("/proc/{}/{file}", node.pid())).unwrap();
+        assert!(!read("status").contains("THP_enabled:\t1"));
+        let memory = read("smaps_rollup");
+        let huge_pages = memory.lines().find_map(|line| line.strip_prefix("AnonHugePages:"));
+        assert_eq!(huge_pages.map(str::trim), Some("0 kB"));
     }
-    wait_until("the member uses huge pages if this process does", WAIT_TIMEOUT, || {
-        (uses_huge_pages(member) == uses_huge_pages(std::process::id()))
-            .then_some(())
-            .ok_or("it does not".to_owned())
-    });
-    let follower = cluster.nodes[1].pid();
-    assert!(!uses_huge_pages(follower));
-    let memory = std::fs::read_to_string(format!("/proc/{follower}/smaps_rollup")).unwrap();
-    let huge_pages = memory.lines().find_map(|line| line.strip_prefix("AnonHugePages:"));
-    assert_eq!(huge_pages.map(str::trim), Some("0 kB"));
 }
 
 #[test]

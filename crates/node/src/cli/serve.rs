@@ -67,14 +67,12 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
     if arguments.print_config {
         return print_config(&loaded, arguments.json);
     }
+    #[cfg(target_os = "linux")]
+    // Settings that came from a pipe cannot be read twice.
+    huge_pages::disable(arguments.config_path().is_none_or(Path::is_file));
     let builder = if loaded.settings.is_follower() {
-        #[cfg(target_os = "linux")]
-        // Settings that came from a pipe cannot be read twice.
-        huge_pages::disable(arguments.config_path().is_none_or(Path::is_file));
         Builder::new_current_thread()
     } else {
-        #[cfg(target_os = "linux")]
-        huge_pages::disable_while_small();
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(cores + 1);
@@ -85,6 +83,8 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
 
 async fn serve(loaded: LoadedSettings, stop_with_stdin: bool) -> Result<(), CliError> {
     let LoadedSettings { settings, warnings, .. } = loaded;
+    // A failed `exec` in `huge_pages` makes SIGPIPE fatal. Tokio's handler stays installed, and undoes that.
+    drop(signal(SignalKind::pipe()));
     logging::init(&settings)?;
     for warning in warnings {
         tracing::warn!("{warning}");
