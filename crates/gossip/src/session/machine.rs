@@ -165,6 +165,11 @@ impl Session {
         Ok((session, vec![SessionAction::Send { frame, required_seq: snapshot_seq }]))
     }
 
+    /// Replaces [`SessionParams::value_hashes`]. This has no effect once the exchange has started.
+    pub fn set_value_hashes(&mut self, value_hashes: ValueHashes) {
+        self.value_hashes = value_hashes;
+    }
+
     /// Starts a session as the responder. Takes a snapshot, and starts a repair if the roots differ.
     ///
     /// Returns `None` if the roots differ and `is_busy` is set. `peer_vector` is the unpacked summary vector

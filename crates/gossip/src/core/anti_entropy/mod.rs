@@ -195,7 +195,12 @@ impl Core {
             }
             self.handle_open_response(from, id, opened, env);
         }
+        let value_hashes = self.value_hashes_for(from);
         let Some(session) = self.repair.session_mut(id) else { return };
+        if is_opening {
+            // The session may have started before the connection, and so before the capabilities were known.
+            session.set_value_hashes(value_hashes);
+        }
         let has_data = body.data_bytes() > 0;
         let actions = session.handle_frame(body, session_env);
         self.run_session_actions(id, actions, env);

@@ -32,18 +32,22 @@ impl Core {
         self.repair.can_start_repair(may_run_concurrently)
     }
 
+    /// Returns the format of the data frames for a peer. The peer may restart as an older release, but it then
+    /// ignores the frames of earlier sessions.
+    pub(super) fn value_hashes_for(&self, peer: NodeId) -> ValueHashes {
+        match self.peers.capabilities(peer).contains(Capabilities::FRAME_HASH) {
+            true => ValueHashes::PerFrame,
+            false => ValueHashes::PerValue,
+        }
+    }
+
     fn session_params(&mut self, peer: NodeId) -> SessionParams {
         let (membership_version, diff_preference) =
             (self.node.membership_version, self.node.config.sessions.diff_preference);
         let stability = self.gc.build_stability_info(peer, &mut self.node, &self.peers);
-        // The peer may restart as an older release, but it then ignores the frames of this session.
-        let value_hashes = match self.peers.capabilities(peer).contains(Capabilities::FRAME_HASH) {
-            true => ValueHashes::PerFrame,
-            false => ValueHashes::PerValue,
-        };
         SessionParams {
             peer,
-            value_hashes,
+            value_hashes: self.value_hashes_for(peer),
             membership_version,
             behind: !self.node.meta.caught_up,
             diff_preference,
