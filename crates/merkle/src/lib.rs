@@ -32,8 +32,8 @@ pub use diff::{
 };
 pub use estimator::DiffEstimator;
 pub use sketch::{
-    DecodeStatus, SketchCells, SketchDecoder, SketchField, SnapshotCells, pack_cells, sketch_cell_count,
-    unpack_cells,
+    DecodeStatus, DigestUpdate, SketchCells, SketchDecoder, SketchField, SnapshotCells, pack_cells,
+    sketch_cell_count, unpack_cells,
 };
 pub use snapshot::{ChangedKey, SnapshotEntry, SnapshotError, SnapshotReader, SpanVisitor, TreeSnapshot};
 pub use tree::{KEYS_PER_LEAF_MAX, LEAF_BITS_MAX, LEAF_BITS_MIN, RangeDigest, Tree};

@@ -133,14 +133,50 @@ impl<const P: u64> Contribution<P> {
         while self.indices.index() < start {
             self.indices.advance();
         }
-        while let Some(cell) = chunk.cells.get_mut((self.indices.index() - start) as usize) {
-            for (element, moment) in cell.iter_mut().zip(self.moments) {
-                *element = add::<P>(*element, moment);
+        while self.add_to_next_cell(chunk) {}
+    }
+
+    /// Adds the contribution to the current cell and moves on. Returns false if that cell is not in `chunk`.
+    #[inline]
+    fn add_to_next_cell(&mut self, chunk: &mut SketchCells) -> bool {
+        let Some(cell) = chunk.cells.get_mut((self.indices.index() - chunk.start as u64) as usize) else {
+            return false;
+        };
+        for (element, moment) in cell.iter_mut().zip(self.moments) {
+            *element = add::<P>(*element, moment);
+        }
+        self.indices.advance();
+        true
+    }
+
+    /// Calls [`Contribution::add_to`] for each contribution. All earlier chunks must already have been passed.
+    ///
+    /// Each index of a sequence takes several square roots and depends on the previous one. Advancing all sequences
+    /// in rounds lets the processor overlap their arithmetic and their cache misses.
+    fn add_all_to(mut contributions: &mut [Self], chunk: &mut SketchCells) {
+        let end = chunk.end() as u64;
+        while !contributions.is_empty() {
+            // Move the unfinished sequences to the front, without a branch that would often be mispredicted.
+            let mut unfinished = 0;
+            for position in 0..contributions.len() {
+                let is_unfinished =
+                    contributions.get(position).is_some_and(|next| next.indices.index() < end);
+                contributions.swap(unfinished, position);
+                unfinished += usize::from(is_unfinished);
             }
-            self.indices.advance();
+            contributions = contributions.split_at_mut(unfinished).0;
+            for contribution in &mut *contributions {
+                contribution.add_to_next_cell(chunk);
+            }
         }
     }
 }
+
+/// A change of the digest of a key: its token, the old digest and the new one. `None` means that there is no entry.
+pub type DigestUpdate = (u64, Option<u128>, Option<u128>);
+
+/// The number of updates whose sequences are advanced together. Their state fits in the L1 cache.
+const INTERLEAVED_UPDATES: usize = 256;
 
 /// All cells of a tree's sketch, stored as consecutive *chunks*. When the tree grows, the sketch appends a
 /// chunk, so it never copies existing cells.
@@ -193,6 +229,30 @@ impl Sketch {
     ) {
         let Some(mut contribution) = contribution else { return };
         self.chunks.iter_mut().chain(new_chunk).for_each(|chunk| contribution.add_to(chunk));
+    }
+
+    /// Records many changed digests, while the tree is not being resized.
+    pub(crate) fn update_many(&mut self, updates: &[DigestUpdate]) {
+        for updates in updates.chunks(INTERLEAVED_UPDATES) {
+            match self.field {
+                SketchField::Small => self.apply_interleaved::<P24>(updates),
+                SketchField::Large => self.apply_interleaved::<P30>(updates),
+            }
+        }
+    }
+
+    fn apply_interleaved<const P: u64>(&mut self, updates: &[DigestUpdate]) {
+        let to_contribution = |(token, old, new): &DigestUpdate| {
+            Contribution::<P>::from_update(token_to_unit(*token, self.field), *old, *new)
+        };
+        // The two kinds of sequences take different branches, which are predictable only if they are kept apart.
+        let (dense, sparse): (Vec<_>, Vec<_>) = updates
+            .iter()
+            .filter_map(to_contribution)
+            .partition(|contribution| contribution.indices.is_dense());
+        for mut contributions in [dense, sparse] {
+            self.chunks.iter_mut().for_each(|chunk| Contribution::add_all_to(&mut contributions, chunk));
+        }
     }
 
     /// Returns the empty chunk to fill when the tree grows to `leaf_bits`. It covers only the additional

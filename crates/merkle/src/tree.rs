@@ -8,13 +8,15 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::estimator::DiffEstimator;
-use crate::sketch::{Sketch, SketchCells};
+use crate::sketch::{DigestUpdate, Sketch, SketchCells};
 use crate::snapshot::{SnapshotError, TreeSummary};
 
 /// The minimum prefix length of the leaves.
 pub const LEAF_BITS_MIN: u8 = 4;
 /// The maximum prefix length of the leaves, which is enough for 50 billion keys.
 pub const LEAF_BITS_MAX: u8 = 32;
+/// Fewer updates than this are faster one by one.
+const BATCHED_UPDATES_MIN: usize = 8;
 /// A tree should grow when its leaves average more than this many keys. Growing halves that average.
 pub const KEYS_PER_LEAF_MAX: u64 = 12;
 
@@ -117,14 +119,30 @@ impl Tree {
         if delta.is_zero() {
             return;
         }
+        self.update_digests(token, old, new);
+        let new_cells = self.resize.as_mut().and_then(|resize| resize.update(token, delta));
+        self.sketch.update(token, old, new, new_cells);
+    }
+
+    /// Calls [`Tree::update`] for each token with its old and new digest. This is faster than separate calls.
+    pub fn update_many(&mut self, updates: impl ExactSizeIterator<Item = DigestUpdate>) {
+        if self.resize.is_some() || updates.len() < BATCHED_UPDATES_MIN {
+            return updates.for_each(|(token, old, new)| self.update(token, old, new));
+        }
+        let updates: Vec<DigestUpdate> = updates.collect();
+        updates.iter().for_each(|(token, old, new)| self.update_digests(*token, *old, *new));
+        self.sketch.update_many(&updates);
+    }
+
+    /// Updates everything except the sketch and a resize in progress.
+    fn update_digests(&mut self, token: u64, old: Option<u128>, new: Option<u128>) {
+        let delta = RangeDigest::delta(old, new);
         self.root = self.root.add(delta);
         self.estimator.update(token, old, new);
         for level in &mut self.inner_levels {
             level.add(token, delta);
         }
         self.leaves.add(token, delta);
-        let new_cells = self.resize.as_mut().and_then(|resize| resize.update(token, delta));
-        self.sketch.update(token, old, new, new_cells);
     }
 
     /// Returns the digest of all entries.

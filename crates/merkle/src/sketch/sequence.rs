@@ -46,6 +46,10 @@ impl IndexSequence {
         self.index
     }
 
+    pub(super) fn is_dense(&self) -> bool {
+        self.is_dense
+    }
+
     /// Moves to the next index.
     #[inline]
     pub(super) fn advance(&mut self) {

@@ -291,3 +291,39 @@ fn resize_rejects_out_of_order_or_drifted_batches() {
     assert_eq!(resized_tree.leaf_bits(), 5);
     resized_tree.verify().unwrap();
 }
+
+#[test]
+fn batched_updates_equal_single_updates() {
+    // The sketches have a single short chunk, several chunks, a resize in progress, and the large field.
+    let grown = |finished_resizes: usize, is_resizing: bool| {
+        let mut tree = Tree::new();
+        for _ in 0..finished_resizes {
+            tree.start_growing();
+            assert!(tree.resize_step([], None).unwrap());
+        }
+        if is_resizing {
+            tree.start_growing();
+            assert!(!tree.resize_step([], Some(u64::MAX / 2)).unwrap());
+        }
+        tree
+    };
+    for mut batched in [grown(0, false), grown(5, false), grown(2, true), Tree::with_capacity(4_000_000)] {
+        let mut single = batched.clone();
+        let inserts =
+            (0..700_u64).map(|n| (token(&n.to_be_bytes()), None, Some(digest(&n.to_be_bytes(), 0))));
+        let changes = (0..300_u64).map(|n| {
+            (
+                token(&n.to_be_bytes()),
+                Some(digest(&n.to_be_bytes(), 0)),
+                (n % 3 > 0).then(|| digest(&n.to_be_bytes(), n % 2)),
+            )
+        });
+        let updates: Vec<_> = inserts.chain(changes).collect();
+        batched.update_many(updates.iter().copied());
+        updates.into_iter().for_each(|(token, old, new)| single.update(token, old, new));
+        assert!(batched.cells(0, usize::MAX) == single.cells(0, usize::MAX));
+        assert_eq!(batched.tree_summary(), single.tree_summary());
+        assert_eq!(batched.root().count, 600);
+        batched.verify().unwrap();
+    }
+}
