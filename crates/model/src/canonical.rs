@@ -34,7 +34,10 @@ pub fn write_context(out: &mut Vec<u8>, context: &Context) {
 /// value. An absent content type is encoded as the byte 0. A present one is encoded as the byte 1, its length
 /// (4) and its bytes. The value comes last and has no length prefix.
 pub fn sibling_hash(dot: Dot, value: &[u8], content_type: Option<&str>, expiry: Expiry) -> Hash {
-    let mut header = Vec::with_capacity(64);
+    // One call for a contiguous input is faster than two updates of a hasher, so a small value is copied.
+    const COPIED_VALUE_BYTES_MAX: usize = 512;
+    let copied_value = Some(value).filter(|value| value.len() <= COPIED_VALUE_BYTES_MAX);
+    let mut header = Vec::with_capacity(64 + copied_value.map_or(0, <[u8]>::len));
     header.push(VERSION);
     write_dot(&mut header, dot);
     header.extend_from_slice(&expiry.as_u64().to_be_bytes());
@@ -46,6 +49,10 @@ pub fn sibling_hash(dot: Dot, value: &[u8], content_type: Option<&str>, expiry: 
             header.extend_from_slice(text.as_bytes());
         }
     }
+    if let Some(value) = copied_value {
+        header.extend_from_slice(value);
+        return Hash(*blake3::hash(&header).as_bytes());
+    }
     let mut hasher = blake3::Hasher::new();
     hasher.update(&header);
     hasher.update(value);
@@ -55,7 +62,7 @@ pub fn sibling_hash(dot: Dot, value: &[u8], content_type: Option<&str>, expiry: 
 /// Encodes an entry with its key: the version (1), key length (2), key, context, maximum expiry (8), number
 /// of siblings (4), and the dot (16) and hash (32) of each sibling, sorted by dot.
 pub fn encode_entry(key: &Key, entry: &Entry) -> Vec<u8> {
-    let mut out = Vec::with_capacity(64 + key.as_bytes().len() + 48 * entry.siblings().len());
+    let mut out = Vec::with_capacity(80 + key.as_bytes().len() + 48 * entry.siblings().len());
     out.push(VERSION);
     out.extend_from_slice(&(key.as_bytes().len() as u16).to_be_bytes());
     out.extend_from_slice(key.as_bytes());
