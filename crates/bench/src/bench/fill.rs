@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use client::{Client, Operation, PutOptions};
 use command::progress::Progress;
 use futures_util::future::try_join_all;
+use model::Key;
 use tokio::time::sleep;
 
 use super::super::error::CliError;
@@ -17,6 +19,10 @@ use super::dataset::Dataset;
 /// because a repeated write only replaces the value with an identical one.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The limits on the keys and values of one batch request.
+const BATCH_BYTES: usize = 256 << 10;
+const BATCH_WRITES_MAX: usize = 512;
+const CONCURRENT_BATCHES_MAX: usize = 4;
 
 /// A single write: the target node, the key and the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +55,68 @@ pub(crate) async fn put_keys(
     progress: &Progress,
 ) -> Result<(), CliError> {
     apply_to_keys(hosts, dataset, write_count, KeyAction::Put, nth_write, clients, progress).await
+}
+
+/// Like `put_keys`, but sends small values in batch requests, which is faster.
+pub(crate) async fn put_keys_in_batches(
+    hosts: &[Arc<Host>],
+    dataset: Dataset,
+    write_count: u64,
+    nth_write: &(dyn Fn(u64) -> WriteSpec + Sync),
+    clients: usize,
+    progress: &Progress,
+) -> Result<(), CliError> {
+    let batch_len =
+        (BATCH_BYTES / (dataset.key_bytes + dataset.value_bytes).max(BATCH_BYTES / BATCH_WRITES_MAX)) as u64;
+    if batch_len < 2 {
+        return put_keys(hosts, dataset, write_count, nth_write, clients, progress).await;
+    }
+    let host_clients = hosts.iter().map(|host| host.control_client()).collect::<Result<Vec<_>, _>>()?;
+    let next_write_number = AtomicU64::new(0);
+    let run_client = |_| async {
+        loop {
+            let first = next_write_number.fetch_add(batch_len, Ordering::Relaxed);
+            let writes: Vec<WriteSpec> = (first..write_count.min(first + batch_len)).map(nth_write).collect();
+            if writes.is_empty() {
+                return Ok::<_, CliError>(());
+            }
+            for (node_index, client) in host_clients.iter().enumerate() {
+                let node_writes = writes.iter().filter(|spec| spec.node_index == node_index);
+                send_batch_with_retry(client, dataset, node_writes).await?;
+            }
+            progress.add(writes.len() as u64);
+        }
+    };
+    try_join_all((0..clients.clamp(1, CONCURRENT_BATCHES_MAX)).map(run_client)).await?;
+    Ok(())
+}
+
+async fn send_batch_with_retry(
+    client: &Client,
+    dataset: Dataset,
+    writes: impl Iterator<Item = &WriteSpec>,
+) -> Result<(), CliError> {
+    let to_operation = |spec: &WriteSpec| {
+        let mut value = Vec::new();
+        dataset.generate_value(spec.key_number, spec.value_version, &mut value);
+        let key =
+            Key::new(dataset.key(spec.key_number)).map_err(|error| CliError::Failed(error.to_string()))?;
+        Ok(Operation::Put { key, value: value.into(), options: PutOptions::default() })
+    };
+    let operations: Vec<Operation> = writes.map(to_operation).collect::<Result<_, CliError>>()?;
+    let mut last_error = None;
+    for _ in (0..ATTEMPTS_MAX).take_while(|_| !operations.is_empty()) {
+        last_error = match client.batch(&operations).await {
+            Ok(results) => results.into_iter().find_map(Result::err).map(|problem| problem.to_string()),
+            Err(error) => Some(error.to_string()),
+        };
+        if last_error.is_none() {
+            break;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+    last_error
+        .map_or(Ok(()), |error| Err(CliError::Failed(format!("failed to write a key: {}", sanitize(&error)))))
 }
 
 /// Like `put_keys`, but applies `action` to each key.

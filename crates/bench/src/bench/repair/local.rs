@@ -12,7 +12,7 @@ use super::args::{BenchPlan, Method};
 use super::divergence::{DivergencePattern, KeySet};
 use super::results::{BenchCase, CaseResult, Sample};
 use super::session::{SessionTotals, repair_with_peer};
-use crate::bench::fill::{WriteSpec, put_keys};
+use crate::bench::fill::{WriteSpec, put_keys_in_batches};
 use crate::bench::key_count_if_converged;
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
@@ -26,6 +26,9 @@ const MEMBERS_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The delay between writing and measuring, which lets background work from the writes finish.
 const SETTLE_DELAY: Duration = Duration::from_millis(1_500);
+/// The delay after at most `FEW_WRITES` writes, which leave little background work.
+const SHORT_SETTLE_DELAY: Duration = Duration::from_millis(250);
+const FEW_WRITES: usize = 1_000;
 
 /// Runs all cases on local nodes. A case combines a repair method, a round-trip time, a number of differing
 /// keys and a divergence pattern (which keys differ, and on which node).
@@ -53,6 +56,7 @@ pub(super) async fn run_on_local_cluster(
             }
             needs_initial_fill = false;
             let control_clients = wait_all_ready(nodes, plan).await?;
+            sleep(SETTLE_DELAY).await;
             for pattern in &plan.divergence_patterns {
                 for differing_count in &plan.differing_counts {
                     let case = local_case(plan, *differing_count, pattern.as_str(), *method, *rtt);
@@ -106,7 +110,15 @@ async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<(), 
     nodes.wait_ready(0).await?;
     let progress = Progress::new("writing keys", plan.key_count);
     let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, value_version: 0 };
-    put_keys(&[nodes.host(0)?], plan.dataset, plan.key_count, &nth_write, plan.client_count, &progress).await
+    put_keys_in_batches(
+        &[nodes.host(0)?],
+        plan.dataset,
+        plan.key_count,
+        &nth_write,
+        plan.client_count,
+        &progress,
+    )
+    .await
 }
 
 /// Restarts node 0 and starts the other nodes, which are empty and copy all keys from it. Returns the cost of
@@ -200,12 +212,20 @@ async fn measure_case(
         let keys_before_run = key_set.count();
         let writes = key_set.diverge(differing_count, pattern, plan.node_count)?;
         let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
-        // `put_keys` never asks for an index beyond `writes`, so this fallback is never used.
+        // `put_keys_in_batches` never asks for an index beyond `writes`, so this fallback is never used.
         let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };
         let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
-        put_keys(&hosts, plan.dataset, writes.len() as u64, &nth_write, plan.client_count, &progress).await?;
+        put_keys_in_batches(
+            &hosts,
+            plan.dataset,
+            writes.len() as u64,
+            &nth_write,
+            plan.client_count,
+            &progress,
+        )
+        .await?;
         drop(progress);
-        sleep(SETTLE_DELAY).await;
+        sleep(if writes.len() <= FEW_WRITES { SHORT_SETTLE_DELAY } else { SETTLE_DELAY }).await;
         let cpu_before = nodes.sample_cpu();
         let totals = repair_until_converged(nodes, plan, control_clients).await?;
         let cpu_time = nodes.cpu_time_since(&cpu_before);
