@@ -326,8 +326,10 @@ impl World {
         let (deadline, data_loss_count) = (self.now + request_timeout(options), self.ledger.data_loss_count);
         let replication = needs_replication
             .then(|| Box::new(ReplicationRequirement { quorum, deadline, entry, data_loss_count }));
-        let waiter =
-            Waiter::Client { write_id: self.last_write_id, dot, key: key.clone(), changed, replication };
+        if changed && !needs_replication {
+            self.queue_written_key(host, key.clone());
+        }
+        let waiter = Waiter::Client { write_id: self.last_write_id, dot, key: key.clone(), replication };
         self.await_durable(host, seq, waiter);
         OpResult::Written(dot)
     }

@@ -367,12 +367,7 @@ impl World {
                 self.acknowledge(id, write_id, dot);
                 self.start_replication(id, key, dot, *replication, context_token);
             }
-            Waiter::Client { write_id, dot, key, changed, .. } => {
-                self.acknowledge(id, write_id, dot);
-                if changed {
-                    self.queue_written_key(id, key);
-                }
-            }
+            Waiter::Client { write_id, dot, .. } => self.acknowledge(id, write_id, dot),
         }
     }
 

@@ -169,16 +169,10 @@ pub(crate) enum Waiter {
     Core(u64),
     /// The response to a peer's digest read (the fast path of a quorum read).
     DigestResponse(Box<DigestRpc>),
-    /// A client write. `dot` is the ID that the store assigned to the write, if it assigned one. `changed` is
-    /// true if the write changed the entry. `replication` is set if other members must also store the write
+    /// A client write. `dot` is the ID that the store assigned to the write, if it assigned one. `replication` is
+    /// set if other members must also store the write
     /// before the client gets its response.
-    Client {
-        write_id: u64,
-        dot: Option<Dot>,
-        key: Key,
-        changed: bool,
-        replication: Option<Box<ReplicationRequirement>>,
-    },
+    Client { write_id: u64, dot: Option<Dot>, key: Key, replication: Option<Box<ReplicationRequirement>> },
 }
 
 /// The send queue and the outbound connection for one peer.

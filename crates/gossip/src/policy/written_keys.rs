@@ -22,7 +22,7 @@ const BATCH_KEYS_MAX: usize = 1_024;
 pub struct WrittenKeys(Vec<Key>);
 
 impl WrittenKeys {
-    /// Queues a key whose write has reached the durability that the client requested. Returns `true` if the
+    /// Queues a written key. Its rumor leaves the send queue once the write is durable. Returns `true` if the
     /// queue was empty.
     pub fn push(&mut self, key: Key) -> bool {
         if self.0.len() < QUEUED_KEYS_MAX {

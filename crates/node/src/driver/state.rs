@@ -75,7 +75,7 @@ pub struct ActiveMember {
 /// finish.
 #[derive(Debug, Default)]
 pub struct WriteGate {
-    in_flight: AtomicUsize,
+    in_flight: Arc<AtomicUsize>,
     closed: AtomicBool,
     /// Only the writer that holds this lock waits for the disk on a blocking thread. Other writers queue on
     /// the lock and occupy no thread.
@@ -84,15 +84,15 @@ pub struct WriteGate {
 
 /// A guard that counts one write as in flight until it is dropped.
 #[derive(Debug)]
-pub struct WritePermit<'a>(&'a WriteGate);
+pub struct WritePermit(Arc<AtomicUsize>);
 
 impl WriteGate {
     /// Registers a write, or returns `None` if the gate is closed.
-    pub fn enter(&self) -> Option<WritePermit<'_>> {
+    pub fn enter(&self) -> Option<WritePermit> {
         // The increment precedes the check, so either `close` sees this write or this write sees the closed
         // gate.
         self.in_flight.fetch_add(1, Ordering::SeqCst);
-        let permit = WritePermit(self);
+        let permit = WritePermit(Arc::clone(&self.in_flight));
         (!self.closed.load(Ordering::SeqCst)).then_some(permit)
     }
 
@@ -110,9 +110,9 @@ impl WriteGate {
     }
 }
 
-impl Drop for WritePermit<'_> {
+impl Drop for WritePermit {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::SeqCst);
+        self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 

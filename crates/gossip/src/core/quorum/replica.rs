@@ -3,6 +3,7 @@
 //! A *rumor* spreads a new write by gossip. A `Rule` is a safety rule that only the simulator can disable.
 
 use model::{Key, NodeId, Sibling};
+use storage::Seq;
 
 use super::QuorumContext;
 use crate::core::local::LocalNode;
@@ -11,6 +12,10 @@ use crate::core::{Action, Env, PendingOp, ingest};
 use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, entry_digest};
 use crate::rules::Rule;
 use crate::wire::Frame;
+
+/// While more writes than this await a flush, acknowledgements wait outside the send queue, which would drop them
+/// once it is half full.
+const QUEUED_ACKS_MAX: u64 = 128;
 
 /// Handles a coordinator's read or write. A node that is *behind* (it may lack data) rejects both. For a
 /// read, it could return incomplete data (`Rule::BehindNodeRejectsClients`). For a write, it could mistake a
@@ -103,12 +108,18 @@ pub(in crate::core) fn handle_write_stored(
         // Spread the write as a rumor, but skip the members that already have it.
         cx.rumors.enqueue(cx.env.now.mono, key, informed_members.into_iter().chain([from]));
     }
-    if !cx.node.config.rules.is_enabled(Rule::AckWriteOnlyDurable) {
-        send_key_response(from, request_id, KeyResponse::Stored, cx.node);
-    } else if request_id != 0 {
-        let op = cx.node.register_op(PendingOp::ReplicaWriteFlush { from, request_id });
-        cx.node.emit(Action::AwaitDurable { op, seq: cx.env.store.last_assigned_seq() });
+    if request_id == 0 {
+        return;
     }
+    let waits_for_flush = cx.node.config.rules.is_enabled(Rule::AckWriteOnlyDurable);
+    let seq = if waits_for_flush { cx.env.store.last_assigned_seq() } else { Seq::default() };
+    if seq.0.saturating_sub(cx.env.store.durable_seq().0) > QUEUED_ACKS_MAX {
+        let op = cx.node.register_op(PendingOp::ReplicaWriteFlush { from, request_id });
+        return cx.node.emit(Action::AwaitDurable { op, seq });
+    }
+    // The acknowledgement waits in the send queue, so the flush releases it without waking this thread.
+    let (watermark, response) = (cx.node.meta.stability.watermark, KeyResponse::Stored);
+    cx.node.send_when_durable(from, Frame::KeyResponse { request_id, watermark, response }, seq);
 }
 
 /// Sends a response, unless `request_id` is zero, which means that no response is wanted.

@@ -53,6 +53,18 @@ impl PendingRequests {
         time_limit: Duration,
         build_event: impl FnOnce(ReplyId) -> Event,
     ) -> Result<CoreResponse, NoResponseError> {
+        let submit = async |reply_id| events.send(build_event(reply_id)).await.is_ok();
+        self.request_with(events, time_limit, submit).await
+    }
+
+    /// Like [`PendingRequests::request`], but `submit` arranges for the event to be sent. It returns false if it
+    /// cannot, and it is not called if too many requests are pending.
+    pub async fn request_with(
+        &self,
+        events: &mpsc::Sender<Event>,
+        time_limit: Duration,
+        submit: impl AsyncFnOnce(ReplyId) -> bool,
+    ) -> Result<CoreResponse, NoResponseError> {
         let reply_id = self.next_id();
         let (reply_tx, reply_rx) = oneshot::channel();
         {
@@ -64,7 +76,9 @@ impl PendingRequests {
         }
         let _cancel_on_drop = CancelOnDrop { pending: self, events, reply_id };
         let response = timeout(time_limit, async {
-            events.send(build_event(reply_id)).await.map_err(|_| NoResponseError::NotSubmitted)?;
+            if !submit(reply_id).await {
+                return Err(NoResponseError::NotSubmitted);
+            }
             reply_rx.await.map_err(|_| NoResponseError::TimedOut)
         });
         response.await.unwrap_or(Err(NoResponseError::TimedOut))

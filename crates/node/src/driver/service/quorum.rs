@@ -8,15 +8,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use gossip::core::{CoreResponse, Event, QuorumRead, QuorumWrite};
+use gossip::core::{CoreResponse, Event, QuorumRead, QuorumWrite, ReplyId};
 use gossip::membership::MembershipVersion;
 use gossip::policy::digest_reads::{DigestRead, DigestReadProgress, DigestResponder};
 use gossip::policy::requests::{TooFewMembers, required_members};
 use gossip::quorum::{DigestCheck, QuorumError, entry_digest};
 use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
 use service::ServiceError;
-use storage::Seq;
+use storage::{Seq, StoreError, UpdateOutcome};
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio::sync::mpsc::error::TrySendError;
 use transport::{RpcHandler, RpcReply};
 
 use crate::driver::replica::Replica;
@@ -52,6 +54,11 @@ impl Quorum {
 
     fn remaining_time(&self) -> Duration {
         self.timeout.saturating_sub(self.started_at.elapsed())
+    }
+
+    fn write_event(&self, reply: ReplyId, key: Key, entry: Entry) -> Event {
+        let (quorum, timeout, trace) = (self.consistency_level, self.remaining_time(), self.trace);
+        Event::QuorumWrite(Box::new(QuorumWrite { reply, key, entry, quorum, timeout, trace }))
     }
 }
 
@@ -95,27 +102,74 @@ impl ActiveMember {
     /// # Errors
     /// Returns [`ServiceError::TooFewCopies`] if too few members confirm the write in time.
     pub async fn replicate_write(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
-        let (consistency_level, timeout, trace) =
-            (quorum.consistency_level, quorum.remaining_time(), quorum.trace);
-        let rumor_key = key.clone();
-        let request = |reply| {
-            Event::QuorumWrite(Box::new(QuorumWrite {
-                reply,
-                key,
-                entry,
-                quorum: consistency_level,
-                timeout,
-                trace,
-            }))
+        let request = |reply| quorum.write_event(reply, key.clone(), entry);
+        let response = self
+            .pending_requests
+            .request(&self.events, quorum.remaining_time() + TIMEOUT_MARGIN, request)
+            .await;
+        self.finish_replication(quorum, key, response)
+    }
+
+    /// Like [`ActiveMember::replicate_write`], but starts once the write `seq` is durable on this node.
+    /// `local_write` is dropped at that time.
+    ///
+    /// The flusher's thread passes the write to the protocol itself, so the calling task is woken only once, by
+    /// the result.
+    ///
+    /// # Errors
+    /// Also returns an error if the write cannot be made durable.
+    pub async fn replicate_when_durable(
+        self: &Arc<Self>,
+        quorum: Quorum,
+        key: &Key,
+        UpdateOutcome { entry, seq, .. }: &UpdateOutcome,
+        local_write: impl Send + 'static,
+    ) -> Result<(), ServiceError> {
+        let (member, runtime) = (Arc::downgrade(self), Handle::current());
+        let (events, written_key, entry) = (self.events.clone(), key.clone(), entry.clone());
+        let submit = async |reply| {
+            let on_durable = move |result: Result<(), StoreError>| {
+                drop(local_write);
+                let is_submitted = result.is_ok()
+                    && match events.try_send(quorum.write_event(reply, written_key, entry)) {
+                        Ok(()) => true,
+                        Err(TrySendError::Full(event)) => {
+                            runtime.spawn(async move { events.send(event).await.is_ok() });
+                            true
+                        }
+                        Err(TrySendError::Closed(_)) => false,
+                    };
+                if !is_submitted && let Some(member) = member.upgrade() {
+                    member
+                        .pending_requests
+                        .complete(reply, CoreResponse::Write(Err(QuorumError::Unavailable)));
+                }
+            };
+            self.replica.flusher.on_durable(*seq, Box::new(on_durable));
+            true
         };
-        let response = self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await;
+        let time_limit = quorum.remaining_time() + TIMEOUT_MARGIN;
+        let response = self.pending_requests.request_with(&self.events, time_limit, submit).await;
+        // Even an error reports the local copy as stored, so it must be durable.
+        if self.replica.store.durable_seq() < *seq {
+            self.replica.flusher.wait_durable(*seq).await.map_err(|error| self.handle_write_error(&error))?;
+        }
+        self.finish_replication(quorum, key.clone(), response)
+    }
+
+    fn finish_replication(
+        &self,
+        quorum: Quorum,
+        key: Key,
+        response: Result<CoreResponse, NoResponseError>,
+    ) -> Result<(), ServiceError> {
         let stored_copies = match response {
             Ok(CoreResponse::Write(Ok(()))) => return Ok(()),
             Ok(CoreResponse::Write(Err(QuorumError::TooFewResponses(stored_copies)))) => stored_copies,
             _ => {
                 // The protocol may not have received the write, so queue the key to be gossiped as a rumor.
                 // Only the local copy is known to exist.
-                self.written_keys.push(rumor_key);
+                self.written_keys.push(key);
                 1
             }
         };

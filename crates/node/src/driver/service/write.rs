@@ -1,9 +1,10 @@
 //! Executes a client's put or delete.
 //!
-//! A write is applied under the store's write lock, acknowledged once it is durable, and then passed to the
-//! gossip protocol, which pushes it to the other members as a *rumor*.
+//! A write is applied under the store's write lock. Once it is durable, it is acknowledged, and the gossip protocol
+//! pushes it to the other members as a *rumor*.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use gossip::clock::ReservationRequired;
 use gossip::coordinator::WriteLimitError;
@@ -14,7 +15,23 @@ use service::{PutRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 
 use super::{NodeService, ServingMember, to_service_error};
-use crate::driver::state::ActiveMember;
+use crate::driver::state::{ActiveMember, NodeState, WritePermit};
+
+/// The local part of a quorum write, which ends when this guard is dropped. The wait for the replicas does not count
+/// as in flight. It does not count as latency either, because the node throttles repairs only for local load.
+struct LocalWrite {
+    node_state: Weak<NodeState>,
+    started_at: Instant,
+    _in_flight_guard: WritePermit,
+}
+
+impl Drop for LocalWrite {
+    fn drop(&mut self) {
+        if let Some(node_state) = self.node_state.upgrade() {
+            node_state.latency.record(self.started_at.elapsed());
+        }
+    }
+}
 
 impl NodeService {
     /// Applies a client's write if its preconditions hold, and waits until it is durable on as many members
@@ -45,26 +62,26 @@ impl NodeService {
         let in_flight_guard = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let (created, updated) =
             apply_write(&serving_member, key, context_token, &options.conditions, op).await?;
-        // With `--durability interval`, a local-only write (`w=1`) is acknowledged before it is on disk. A
-        // quorum write must always be on the local disk before it is replicated.
-        let result = match quorum.is_local_only() {
-            true => member.wait_until_acknowledgeable(updated.seq).await,
-            false => member.replica.flusher.wait_durable(updated.seq).await,
-        };
-        result.map_err(|error| member.handle_write_error(&error))?;
-        if updated.changed && quorum.is_local_only() {
-            // The gossip protocol spreads the queued keys as rumors. A quorum write is sent to the replicas
-            // below instead.
-            member.written_keys.push(key.clone());
-        }
-        // The local write is complete. Stop counting it as in flight before waiting for the replicas. Also
-        // stop the timer, because the node throttles repairs when the measured latency is high, and waiting
-        // for replicas is not local load.
-        drop((in_flight_guard, latency_timer));
         // Deleting an absent key yields a blank entry (no siblings and no context), which needs no
         // replication.
-        if !quorum.is_local_only() && !updated.entry.is_blank() {
-            member.replicate_write(quorum, key.clone(), updated.entry.clone()).await?;
+        if quorum.is_local_only() || updated.entry.is_blank() {
+            if updated.changed {
+                // The rumor is prepared during the flush, and leaves the send queue once the write is durable.
+                member.written_keys.push(key.clone());
+            }
+            // With `--durability interval`, a local-only write (`w=1`) is acknowledged before it is on disk.
+            let result = match quorum.is_local_only() {
+                true => member.wait_until_acknowledgeable(updated.seq).await,
+                false => member.replica.flusher.wait_durable(updated.seq).await,
+            };
+            result.map_err(|error| member.handle_write_error(&error))?;
+        } else {
+            let local_write = LocalWrite {
+                node_state: Arc::downgrade(&self.node_state),
+                started_at: latency_timer.into_start_time(),
+                _in_flight_guard: in_flight_guard,
+            };
+            member.replicate_when_durable(quorum, key, &updated, local_write).await?;
         }
         Ok((serving_member.0, created, updated.entry))
     }

@@ -45,7 +45,8 @@ impl LatencyTracker {
         RequestTimer { tracker: self, started_at: Instant::now() }
     }
 
-    fn record(&self, latency: Duration) {
+    /// Records the latency of a request that has no [`RequestTimer`].
+    pub fn record(&self, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).min(MICROS_MAX);
         if let Some(count) = self.buckets.get(bucket_index(micros)) {
             count.fetch_add(1, Ordering::Relaxed);
@@ -76,6 +77,13 @@ impl LatencyTracker {
             cumulative > requests_above_p99
         });
         ForegroundLoad { requests, p99_us: index.map_or(0, bucket_upper_bound) }
+    }
+}
+
+impl RequestTimer<'_> {
+    /// Returns the start time without recording anything, so that another thread can record the latency.
+    pub fn into_start_time(self) -> Instant {
+        std::mem::ManuallyDrop::new(self).started_at
     }
 }
 
