@@ -5,6 +5,7 @@
 //! `cargo test -p mangrove --test system containers:: -- --ignored --test-threads=1`
 
 mod cluster;
+mod memory;
 mod wait;
 
 use crate::support::{Api, WAIT_TIMEOUT, wait_until};

@@ -20,6 +20,18 @@ impl ExtraContainer {
     pub fn wait_exit(&self) -> String {
         docker(&["wait", &self.container])
     }
+
+    pub fn kill_and_start(&self) {
+        docker(&["kill", &self.container]);
+        docker(&["start", &self.container]);
+    }
+
+    /// Returns the highest resident memory that the node has had since its start, in MiB.
+    pub fn peak_memory_mib(&self) -> u64 {
+        let statuses = docker(&["exec", &self.container, "sh", "-c", "cat /proc/[0-9]*/status || true"]);
+        let kib = statuses.lines().filter_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
+        kib.map(|kib| kib.parse::<u64>().unwrap()).max().unwrap() / 1024
+    }
 }
 
 impl Drop for ExtraContainer {
@@ -196,6 +208,21 @@ impl Drop for ComposeCluster {
             eprintln!("the cluster could not be taken down: {error}");
         }
     }
+}
+
+/// Builds the image if necessary, and starts a single node in a control group that has `memory_mib` MiB and no swap.
+pub fn start_with_memory_limit(engine: &str, memory_mib: u64) -> (ExtraContainer, Api) {
+    if std::env::var_os("IMAGE_IS_BUILT").is_none() {
+        let root = repo_root().display().to_string();
+        docker(&["build", "--tag", "mangrove:local", "--file", &format!("{root}/deploy/Dockerfile"), &root]);
+    }
+    let (container, [port, ..]) = (format!("mangrove-memory-{engine}-{}", std::process::id()), free_ports());
+    let (limit, ports) = (format!("{memory_mib}m"), format!("127.0.0.1:{port}:7710"));
+    let mut arguments = vec!["run", "-d", "--name", &container, "--memory", &limit, "--memory-swap", &limit];
+    arguments.extend(["--publish", &ports, "mangrove:local", "serve", "--insecure", "--engine", engine]);
+    arguments.extend(["--advertise", "127.0.0.1:7711"]);
+    docker(&arguments);
+    (ExtraContainer { container }, Api { address: ([127, 0, 0, 1], port).into() })
 }
 
 fn wait_container_healthy(name: &str, container: &str, timeout: Duration) {

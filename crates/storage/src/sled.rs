@@ -336,7 +336,8 @@ impl DiskEngine for SledEngine {
         let config = ::sled::Config::new()
             .path(dir)
             .segment_size(SEGMENT_BYTES)
-            .cache_capacity(cache_bytes)
+            // The other half covers the pages that sled has not counted yet, and the allocator's rounding.
+            .cache_capacity(cache_bytes / 2)
             .flush_every_ms(None);
         let open = || {
             let db = config.open()?;

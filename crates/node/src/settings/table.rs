@@ -524,7 +524,7 @@ define_settings! {
 
         cache_memory: u64 {
             summary: "Memory for the cache of the storage engine",
-            details: "The node's total memory use is about twice this size.",
+            details: "A node with a million keys needs up to 192MiB in addition.",
             syntax: SIZE,
             range: CACHE_BYTES_MIN..=1 << 40,
             expected: "a size from 8MiB to 1024GiB, like 64MiB",

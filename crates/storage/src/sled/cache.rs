@@ -17,7 +17,7 @@ const VALUES_PER_LEAF: usize = 16;
 ///
 /// To force earlier updates, this type follows each read or write with extra lookups of the same key. Each
 /// lookup counts as an access. The number of lookups is proportional to the bytes loaded, so the memory that
-/// sled has not yet counted stays at about the configured cache size.
+/// sled has not yet counted is at most the configured cache size, and about a third of it on average.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CacheAccounting {
     /// The number of loaded bytes that triggers one extra lookup.
