@@ -12,10 +12,9 @@ use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
-use gossip::session::packed::ValueHashes;
 use gossip::session::{
     RepairBudget, Session, SessionAction, SessionEnv, SessionFrame, SessionId, SessionOutcome, SessionParams,
-    StabilityInfo,
+    StabilityInfo, TransferOptions,
 };
 use gossip::wire::{self, Frame};
 use mangrove_benches::{fill, key, open_store, overwrite, value};
@@ -47,12 +46,16 @@ impl<'a> SessionDriver<'a> {
     }
 
     fn session_env(&self) -> SessionEnv<'a> {
-        SessionEnv { now: NOW, store: self.store, budget: RepairBudget::UNLIMITED }
+        SessionEnv {
+            now: NOW,
+            store: self.store,
+            budget: RepairBudget::UNLIMITED,
+            options: TransferOptions::ALL,
+        }
     }
 
     fn session_params(&self) -> SessionParams {
         SessionParams {
-            value_hashes: ValueHashes::PerFrame,
             peer: self.peer,
             membership_version: MembershipVersion([0; 16]),
             behind: false,
@@ -88,7 +91,12 @@ impl<'a> SessionDriver<'a> {
             }
             (Some(Frame::Session { body, .. }), Some(session)) => session.handle_frame(
                 body,
-                SessionEnv { now: NOW, store: self.store, budget: RepairBudget::UNLIMITED },
+                SessionEnv {
+                    now: NOW,
+                    store: self.store,
+                    budget: RepairBudget::UNLIMITED,
+                    options: TransferOptions::ALL,
+                },
             ),
             (frame, _) => panic!("unexpected frame: {frame:?}"),
         };
@@ -98,7 +106,12 @@ impl<'a> SessionDriver<'a> {
     fn execute(&mut self, actions: Vec<SessionAction>, outgoing: &mut VecDeque<Bytes>) {
         let mut actions = VecDeque::from(actions);
         let session_env = self.session_env();
-        while let Some(action) = actions.pop_front() {
+        loop {
+            let Some(action) = actions.pop_front() else {
+                let Some(polled) = self.session.as_mut().unwrap().poll(session_env) else { return };
+                actions.extend(polled);
+                continue;
+            };
             let follow_up = match action {
                 SessionAction::Send { frame, required_seq: after } => {
                     // A frame may be sent only after the writes that it depends on are durable.
@@ -109,12 +122,19 @@ impl<'a> SessionDriver<'a> {
                         .push_back(wire::encode(&Frame::Session { id: SESSION_ID, body: frame }).unwrap());
                     Vec::new()
                 }
-                SessionAction::Merge(entries) => {
-                    self.store.merge(&entries).unwrap();
-                    self.session.as_mut().unwrap().handle_stored(session_env)
+                SessionAction::RunStep(step) => {
+                    self.session.as_mut().unwrap().handle_step(step.run(self.store), NOW.mono)
+                }
+                SessionAction::Load(input) => {
+                    self.store.load(&input.into_entries()).unwrap();
+                    self.session.as_mut().unwrap().handle_stored(NOW.mono);
+                    Vec::new()
                 }
                 SessionAction::Quarantine(entries) => panic!("{} entries", entries.len()),
-                SessionAction::ScheduleResume => self.session.as_mut().unwrap().resume(session_env),
+                SessionAction::ScheduleResume => {
+                    self.session.as_mut().unwrap().resume(NOW.mono);
+                    Vec::new()
+                }
                 SessionAction::Flush(seq) => {
                     self.store.flush().unwrap();
                     self.session.as_mut().unwrap().handle_flushed(seq, session_env)

@@ -19,9 +19,16 @@ impl Capabilities {
     pub const COMPRESSION: Self = Self(4);
     /// The node can decode data frames with [`crate::session::packed::ValueHashes::PerFrame`].
     pub const FRAME_HASH: Self = Self(8);
+    /// The node can decode record frames, and [`crate::session::SessionFrame::ResumeLoad`].
+    pub const BULK_LOAD: Self = Self(16);
     /// Every capability of this version.
-    pub const ALL: Self =
-        Self(Self::MEMBER_GC.0 | Self::FLEET_SUMMARY.0 | Self::COMPRESSION.0 | Self::FRAME_HASH.0);
+    pub const ALL: Self = Self(
+        Self::MEMBER_GC.0
+            | Self::FLEET_SUMMARY.0
+            | Self::COMPRESSION.0
+            | Self::FRAME_HASH.0
+            | Self::BULK_LOAD.0,
+    );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.
     pub fn from_bits(bits: u64) -> Self {

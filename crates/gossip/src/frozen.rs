@@ -13,6 +13,7 @@
 //! replication progress, and a node is *behind* if it may lack data.
 
 use std::num::{NonZeroU64, NonZeroU128};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use merkle::{DiffEstimator, DiffMessage, RangeDigest, TokenPrefix, TreeSummary};
@@ -20,6 +21,7 @@ use model::{
     ClusterId, Context, Delta, DigestKey, Dot, Entry, EntrySummary, Expiry, Hlc, Key, NodeId, Sibling,
     SpanRef, WriterId,
 };
+use storage::{GcBounds, MemoryEngine, Store};
 use test_support::golden::{GoldenFile, each};
 
 use crate::bootstrap::{ClusterSummary, JoinRejection, JoinRequest, JoinResponse, WireVersions};
@@ -28,6 +30,7 @@ use crate::meta::Meta;
 use crate::promise::{PromiseDecision, PromiseRejection, PromiseRequest, PromiseResponse, Promises};
 use crate::quorum::{self, DigestCheck, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
+use crate::session::packed::records::{RecordFrame, pack_records};
 use crate::session::packed::{
     DataItem, EntryRequest, KeyRef, Offer, ValueHashes, pack_data, pack_offers, pack_requests,
 };
@@ -134,6 +137,17 @@ fn tree_summary() -> Box<TreeSummary> {
     Box::new(TreeSummary { root: RangeDigest { count: 300, sum: u128::MAX / 3 }, leaf_bits: 12, estimator })
 }
 
+fn record_frame() -> Bytes {
+    let store =
+        Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
+            .unwrap();
+    store.merge(&[(key("a"), entry()), (key("b"), tombstone())]).unwrap();
+    let page = store.snapshot(store.take_snapshot().unwrap().0).read_page(0, usize::MAX).unwrap();
+    let (frame, _) = pack_records(&page.unverified_records().unwrap());
+    assert_eq!(RecordFrame::unpack(&frame, &store).unwrap().unwrap().batch.len(), 2);
+    frame
+}
+
 fn session_frames() -> Vec<(&'static str, SessionFrame)> {
     let offers = [
         Offer { key: key("a"), summary: entry().summary() },
@@ -170,8 +184,10 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         Offers "SessionFrame::Offers" =
             SessionFrame::Offers(Offers { packed: pack_offers(&offers), is_last: true, truncated: false }),
         Requests "SessionFrame::Requests" = SessionFrame::Requests(pack_requests(&requests)),
-        Data "SessionFrame::Data" = SessionFrame::Data(pack_data(&data, ValueHashes::PerValue).0.into()),
-        Data "SessionFrame::Data with a frame hash" = SessionFrame::Data(pack_data(&data, ValueHashes::PerFrame).0.into()),
+        Data "SessionFrame::Data" = SessionFrame::Data(pack_data(&data, ValueHashes::PerValue).0),
+        Data "SessionFrame::Data with a frame hash" = SessionFrame::Data(pack_data(&data, ValueHashes::PerFrame).0),
+        Data "SessionFrame::Data with records" = SessionFrame::Data(record_frame()),
+        ResumeLoad "SessionFrame::ResumeLoad" = SessionFrame::ResumeLoad { first_token: 3 << 56 },
         Chunk "SessionFrame::Chunk" =
             SessionFrame::Chunk { remaining: 70_000, bytes: Bytes::from_static(b"piece") },
         Credit "SessionFrame::Credit" = SessionFrame::Credit { offer_frames: 3, data_bytes: 1 << 20 },

@@ -20,14 +20,6 @@ pub const WIRE_VERSION: u8 = 5;
 /// The maximum size of a frame, in bytes. Larger entries are sent in chunks.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum size of a data frame that is unpacked as soon as it arrives. A *data frame* carries the packed
-/// entries of an anti-entropy session, and *unpacking* decodes them.
-///
-/// Unpacked data can take forty times as much memory, so a larger frame stays packed until a session has
-/// accepted it. The limit is twice the amount of data that a sender batches into one frame, so only a frame
-/// with a single large value exceeds it.
-pub const EAGER_UNPACK_BYTES_MAX: usize = 256 << 10;
-
 /// A message between two members.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Frame {
@@ -85,25 +77,13 @@ pub enum Frame {
 }
 
 impl Frame {
-    /// Unpacks the payload of a data frame if it is small enough. The code that receives frames calls this,
-    /// so that the single-threaded protocol core does not have to do that work.
-    #[must_use]
-    pub fn into_unpacked(mut self) -> Self {
-        if let Self::Session { body, .. } = &mut self
-            && body.data_bytes() <= EAGER_UNPACK_BYTES_MAX as u64
-            && let SessionFrame::Data(data) = body
-        {
-            data.unpack();
-        }
-        self
-    }
-
     /// Returns the capabilities (optional protocol features) that a peer needs in order to decode this frame.
     ///
     /// The send queue drops the frame if the peer lacks any of them. A sender that depends on delivery, such
     /// as a session, must check the peer's capabilities first.
     pub fn required_capabilities(&self) -> Capabilities {
         match self {
+            Self::Session { body: SessionFrame::ResumeLoad { .. }, .. } => Capabilities::BULK_LOAD,
             // Every peer that speaks `WIRE_VERSION` can decode these frames.
             Self::Membership(_)
             | Self::Rumor(_)
@@ -221,18 +201,6 @@ pub fn decode(bytes: &[u8]) -> Result<Frame, WireError> {
 mod tests {
     use super::*;
     use crate::session::AbortReason;
-
-    #[test]
-    fn unpacks_small_data_eagerly_without_changing_encoding() {
-        for (bytes, is_unpacked) in [(EAGER_UNPACK_BYTES_MAX, true), (EAGER_UNPACK_BYTES_MAX + 1, false)] {
-            let body = SessionFrame::Data(Bytes::from(vec![0; bytes]).into());
-            let frame = Frame::Session { id: SessionId { initiator: NodeId(1), number: 7 }, body };
-            let unpacked = frame.clone().into_unpacked();
-            // Unpacking caches the decoded items in the frame, so an unpacked frame compares unequal.
-            assert_eq!(unpacked != frame, is_unpacked, "{bytes} bytes");
-            assert_eq!(encode(&unpacked), encode(&frame));
-        }
-    }
 
     #[test]
     fn session_frame_len_matches_encoded_length() {

@@ -4,6 +4,7 @@
 
 mod auto_eviction;
 mod backup_restore;
+mod bulk_transfer;
 mod convergence;
 mod cost;
 mod digest_reads;

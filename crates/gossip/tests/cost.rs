@@ -19,7 +19,7 @@ fn nth_key(i: usize) -> Key {
 }
 
 /// Returns entries with 20-byte keys, all written by one incarnation within an hour.
-fn sample_entries(count: usize, value: &str) -> Vec<(Key, Entry)> {
+pub fn sample_entries(count: usize, value: &str) -> Vec<(Key, Entry)> {
     let build_entry = |i: usize| {
         let dot = Dot { hlc: Hlc::new(START_MS + i as u64 * 37_337 % 3_600_000, 0), writer: WriterId(77) };
         let mut entry = Entry::default();
@@ -31,7 +31,7 @@ fn sample_entries(count: usize, value: &str) -> Vec<(Key, Entry)> {
 }
 
 /// Starts two members. The first has all of `entries`, and the second has the first `second_count` of them.
-fn two_member_cluster(entries: &[(Key, Entry)], second_count: usize) -> TestCluster {
+pub fn two_member_cluster(entries: &[(Key, Entry)], second_count: usize) -> TestCluster {
     let mut cluster = TestCluster::new(2, 7, sessions_only());
     cluster.run_for(Duration::from_secs(6));
     for (member, member_entries) in [(1, entries), (2, &entries[..second_count])] {

@@ -44,7 +44,7 @@ fn data_item(key_ref: KeyRef) -> DataItem {
 }
 
 fn data_frame(items: &[DataItem]) -> SessionFrame {
-    SessionFrame::Data(pack_data(items, ValueHashes::PerFrame).0.into())
+    SessionFrame::Data(pack_data(items, ValueHashes::PerFrame).0)
 }
 
 fn keyed_data_frame(indexes: impl IntoIterator<Item = usize>) -> SessionFrame {
@@ -179,7 +179,7 @@ fn rejects_protocol_violations_by_requester() {
             pack_data(&[data_item(KeyRef::Explicit(foreign_entry(0).0))], ValueHashes::PerValue).0.to_vec();
         let offset = bytes.windows(7).rposition(|window| window == b"strange").unwrap();
         bytes[offset] ^= 1;
-        SessionFrame::Data(Bytes::from(bytes).into())
+        SessionFrame::Data(Bytes::from(bytes))
     };
     let cases: Vec<(&str, Vec<SessionFrame>)> = vec![
         ("request for a nonexistent offer", vec![requests_frame(2)]),
@@ -191,7 +191,7 @@ fn rejects_protocol_violations_by_requester() {
         ("offers from the requester", vec![offers_frame(&[1], true)]),
         ("more entries than claimed", vec![keyed_data_frame(0..129)]),
         ("value that does not match its hash", vec![wrong_hash]),
-        ("malformed data", vec![SessionFrame::Data(Bytes::from_static(&[7; 40]).into())]),
+        ("malformed data", vec![SessionFrame::Data(Bytes::from_static(&[7; 40]))]),
         ("malformed requests", vec![SessionFrame::Requests(Bytes::from_static(&[0xff; 40]))]),
         ("credit for unsent frames", vec![SessionFrame::Credit { offer_frames: 9, data_bytes: 0 }]),
         ("credit beyond the window", vec![SessionFrame::Credit { offer_frames: 0, data_bytes: 4 << 20 }]),

@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
-use gossip::session::packed::ValueHashes;
 use gossip::session::{
     RepairBudget, Session, SessionAction, SessionEnv, SessionFrame, SessionId, SessionOutcome, SessionParams,
+    TransferOptions,
 };
 use merkle::MethodPreference;
 use model::{DigestKey, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, WriterId};
@@ -43,7 +44,6 @@ fn session_params(peer: u64) -> SessionParams {
     let membership_version = MembershipVersion::default();
     let (stability, rules) = Default::default();
     SessionParams {
-        value_hashes: ValueHashes::PerFrame,
         peer: NodeId(peer),
         membership_version,
         behind: false,
@@ -54,8 +54,8 @@ fn session_params(peer: u64) -> SessionParams {
 }
 
 fn session_env(store: &Store) -> SessionEnv<'_> {
-    let now = Now { mono: std::time::Duration::ZERO, wall_ms: 0 };
-    SessionEnv { now, store, budget: RepairBudget::UNLIMITED }
+    let now = Now { mono: Duration::ZERO, wall_ms: 0 };
+    SessionEnv { now, store, budget: RepairBudget::UNLIMITED, options: TransferOptions::ALL }
 }
 
 /// A record of the frames sent in a session.
@@ -65,6 +65,22 @@ struct SendLog {
     frames: [Vec<(&'static str, Seq)>; 2],
     /// The side and index of each frame that carried the tracked write.
     tracked_frames: Vec<(usize, usize)>,
+}
+
+/// Lets a session handle its queued events, and runs its steps immediately. Returns all other actions.
+fn run_steps(session: &mut Session, store: &Store) -> Vec<SessionAction> {
+    let mut actions = Vec::new();
+    while let Some(polled) = session.poll(session_env(store)) {
+        for action in polled {
+            match action {
+                SessionAction::RunStep(step) => {
+                    actions.extend(session.handle_step(step.run(store), Duration::ZERO))
+                }
+                action => actions.push(action),
+            }
+        }
+    }
+    actions
 }
 
 fn frame_kind(frame: &SessionFrame) -> &'static str {
@@ -92,41 +108,48 @@ fn run_session(stores: &[Store; 2], tracked_dot: Option<Dot>, after_snapshots: i
             .unwrap();
     after_snapshots();
     let mut sides = [initiator, responder];
-    let mut queue: VecDeque<(usize, SessionAction)> = actions.into_iter().map(|action| (1, action)).collect();
+    let mut queues = [VecDeque::new(), VecDeque::from(actions)];
+    queues[1].extend(run_steps(&mut sides[1], &stores[1]));
     let (mut send_log, mut finished) = (SendLog::default(), 0);
-    while let Some((side, action)) = queue.pop_front() {
-        let new_actions = match action {
+    // Loads come first, so a frame's entries are loaded before the next frame arrives.
+    let has_load =
+        |queue: &VecDeque<SessionAction>| queue.iter().any(|action| matches!(action, SessionAction::Load(_)));
+    let mut last_sent = [0; 2];
+    while let Some(side) =
+        queues.iter().position(has_load).or(queues.iter().position(|queue| !queue.is_empty()))
+    {
+        let queue = &mut queues[side];
+        let index = queue.iter().position(|action| matches!(action, SessionAction::Load(_))).unwrap_or(0);
+        let (mut target, mut new_actions) = (side, Vec::new());
+        match queue.remove(index).unwrap() {
             SessionAction::Send { frame, required_seq } => {
+                last_sent[side] = send_log.frames[side].len();
                 send_log.frames[side].push((frame_kind(&frame), required_seq));
-                let peer_side = 1 - side;
-                let actions = sides[peer_side].handle_frame(frame, session_env(&stores[peer_side]));
-                let has_tracked_dot = |(_, entry): &(Key, Entry)| {
-                    entry.siblings().iter().any(|sibling| Some(sibling.dot()) == tracked_dot)
-                };
-                if actions.iter().any(|action| matches!(action, SessionAction::Merge(entries) if entries.iter().any(has_tracked_dot))) {
-                    let frame_index = send_log.frames[side].len() - 1;
-                    send_log.tracked_frames.push((side, frame_index));
+                target = 1 - side;
+                new_actions = sides[target].handle_frame(frame, session_env(&stores[target]));
+            }
+            SessionAction::Load(input) => {
+                let entries = input.into_entries();
+                let mut siblings = entries.iter().flat_map(|(_, entry)| entry.siblings());
+                if siblings.any(|sibling| Some(sibling.dot()) == tracked_dot) {
+                    send_log.tracked_frames.push((1 - side, last_sent[1 - side]));
                 }
-                queue.extend(actions.into_iter().map(|action| (peer_side, action)));
-                continue;
+                stores[side].load(&entries).unwrap();
+                sides[side].handle_stored(Duration::ZERO);
             }
-            SessionAction::Merge(entries) => {
-                stores[side].merge(&entries).unwrap();
-                sides[side].handle_stored(session_env(&stores[side]))
-            }
-            SessionAction::Quarantine(entries) => panic!("{entries:?}"),
-            SessionAction::ScheduleResume => sides[side].resume(session_env(&stores[side])),
+            SessionAction::ScheduleResume => sides[side].resume(Duration::ZERO),
             SessionAction::Flush(seq) => {
                 stores[side].flush().unwrap();
-                sides[side].handle_flushed(seq, session_env(&stores[side]))
+                new_actions = sides[side].handle_flushed(seq, session_env(&stores[side]));
             }
-            SessionAction::End(outcome) => {
-                assert!(matches!(outcome, SessionOutcome::Identical), "{outcome:?}");
+            SessionAction::End(SessionOutcome::Identical) => {
                 finished += 1;
                 continue;
             }
-        };
-        queue.extend(new_actions.into_iter().map(|action| (side, action)));
+            action => panic!("{action:?}"),
+        }
+        queues[target].extend(new_actions);
+        queues[target].extend(run_steps(&mut sides[target], &stores[target]));
     }
     assert_eq!(finished, 2);
     send_log
@@ -182,4 +205,16 @@ fn write_after_snapshot_is_sent_only_once_durable() {
             );
         }
     }
+}
+
+#[test]
+fn record_frame_with_a_write_after_the_snapshot_is_sent_only_once_durable() {
+    let stores = [filled_store((0..3_000).map(|n| (n, 1))), filled_store(std::iter::empty())];
+    let (snapshot_seq, newer) = (stores[0].last_seq(), entry(7, 9));
+    let send_log = run_session(&stores, Some(newer.siblings()[0].dot()), || {
+        drop(stores[0].merge(&[(key(7), newer.clone())]).unwrap())
+    });
+    let [(0, frame_index)] = send_log.tracked_frames[..] else { panic!("{:?}", send_log.tracked_frames) };
+    assert!(send_log.frames[0][frame_index].1 > snapshot_seq, "{:?}", send_log.frames[0]);
+    assert_eq!(stores[0].root(), stores[1].root());
 }

@@ -56,10 +56,10 @@ impl<'a> Reader<'a> {
         self.0.split_off(..length).ok_or_else(|| corrupt("it is truncated"))
     }
 
-    pub(crate) fn read_content_type(&mut self) -> Result<Option<String>, EntryDecodeError> {
+    pub(crate) fn read_content_type(&mut self) -> Result<Option<&'a str>, EntryDecodeError> {
         match self.read_array()? {
             [0] => Ok(None),
-            [1] => Ok(Some(str::from_utf8(self.read_bytes()?).map_err(corrupt)?.to_owned())),
+            [1] => Ok(Some(str::from_utf8(self.read_bytes()?).map_err(corrupt)?)),
             _ => Err(corrupt("invalid content type flag")),
         }
     }

@@ -128,6 +128,60 @@ pub fn decode_header(bytes: &[u8]) -> Option<Header> {
 
 /// Decodes an entry, and checks that it is consistent with its header.
 pub fn decode(bytes: &[u8]) -> Result<Entry, EntryDecodeError> {
+    let to_sibling = |SiblingFields { dot, value, content_type, expiry }| {
+        Sibling::new(dot, Bytes::copy_from_slice(value), content_type.map(str::to_owned), expiry)
+    };
+    let EntryFields { header, context, siblings, max_expiry } = read_fields(bytes, to_sibling)?;
+    let entry = Entry::from_parts(context, siblings, max_expiry).map_err(corrupt)?;
+    if Header::of(&entry) == header {
+        Ok(entry)
+    } else {
+        Err(corrupt("its header does not match its contents"))
+    }
+}
+
+/// The fields of an encoded entry, which may be inconsistent with each other.
+#[derive(Clone, Debug)]
+pub struct EntryFields<S> {
+    /// The header of the encoding.
+    pub header: Header,
+    /// The causal context.
+    pub context: Context,
+    /// The siblings.
+    pub siblings: Vec<S>,
+    /// The latest expiry of any write that the entry has seen.
+    pub max_expiry: Expiry,
+}
+
+/// The fields of a sibling, without its hash.
+#[derive(Clone, Copy, Debug)]
+pub struct SiblingFields<'a> {
+    /// The ID of the write.
+    pub dot: Dot,
+    /// The value.
+    pub value: &'a [u8],
+    /// The media type that the client supplied, if any.
+    pub content_type: Option<&'a str>,
+    /// The time at which the value expires.
+    pub expiry: Expiry,
+}
+
+impl<'a> From<&'a Sibling> for SiblingFields<'a> {
+    fn from(sibling: &'a Sibling) -> Self {
+        let (dot, expiry) = (sibling.dot(), sibling.expiry());
+        Self { dot, value: sibling.value(), content_type: sibling.content_type(), expiry }
+    }
+}
+
+/// Splits an encoded entry into its fields, without copying or hashing its values.
+pub fn parse(bytes: &[u8]) -> Result<EntryFields<SiblingFields<'_>>, EntryDecodeError> {
+    read_fields(bytes, |fields| fields)
+}
+
+fn read_fields<'a, S>(
+    bytes: &'a [u8],
+    to_sibling: impl Fn(SiblingFields<'a>) -> S,
+) -> Result<EntryFields<S>, EntryDecodeError> {
     let header = decode_header(bytes).ok_or_else(|| corrupt("it has no valid header"))?;
     if header.flags & !KNOWN_FLAGS != 0 {
         return Err(corrupt("it has unknown flags"));
@@ -144,22 +198,18 @@ pub fn decode(bytes: &[u8]) -> Result<Entry, EntryDecodeError> {
     // The count may be corrupt, so preallocate only for the common case of one sibling.
     let mut siblings = Vec::with_capacity(sibling_count.min(1) as usize);
     for _ in 0..sibling_count {
-        siblings.push(read_sibling(&mut reader, header, &context)?);
+        siblings.push(to_sibling(read_sibling(&mut reader, header, &context)?));
     }
-    let entry = Entry::from_parts(context, siblings, header.read_expiry(&mut reader)?).map_err(corrupt)?;
+    let max_expiry = header.read_expiry(&mut reader)?;
     reader.finish()?;
-    if Header::of(&entry) == header {
-        Ok(entry)
-    } else {
-        Err(corrupt("its header does not match its contents"))
-    }
+    Ok(EntryFields { header, context, siblings, max_expiry })
 }
 
-fn read_sibling(
-    reader: &mut Reader<'_>,
+fn read_sibling<'a>(
+    reader: &mut Reader<'a>,
     header: Header,
     context: &Context,
-) -> Result<Sibling, EntryDecodeError> {
+) -> Result<SiblingFields<'a>, EntryDecodeError> {
     let writer_index = usize::try_from(reader.read_varint()?).unwrap_or(usize::MAX);
     let writer = match context.latest_dots().nth(writer_index) {
         Some(latest) => latest.writer,
@@ -168,7 +218,7 @@ fn read_sibling(
     };
     let (dot, expiry) = (Dot { writer, hlc: header.read_age(reader)? }, header.read_expiry(reader)?);
     let content_type = if header.has(HAS_CONTENT_TYPE) { reader.read_content_type()? } else { None };
-    Ok(Sibling::new(dot, Bytes::copy_from_slice(reader.read_bytes()?), content_type, expiry))
+    Ok(SiblingFields { dot, value: reader.read_bytes()?, content_type, expiry })
 }
 
 fn read_u64(reader: &mut Reader<'_>) -> Result<u64, EntryDecodeError> {

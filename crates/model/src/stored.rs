@@ -98,7 +98,7 @@ fn read_sibling(reader: &mut Reader<'_>) -> Result<Sibling, EntryDecodeError> {
     // A dot is the ID of the write that created the sibling.
     let dot = Dot { hlc: reader.read_hlc()?, writer: WriterId(reader.read_varint()?) };
     let value = Bytes::copy_from_slice(reader.read_bytes()?);
-    let content_type = reader.read_content_type()?;
+    let content_type = reader.read_content_type()?.map(str::to_owned);
     Sibling::new_checked(dot, value, content_type, Expiry::at(reader.read_hlc()?), Hash(reader.read_array()?))
         .map_err(corrupt)
 }

@@ -18,6 +18,7 @@ use gossip::policy::outgoing::{OutFrame, QueueFull};
 use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
 use gossip::policy::written_keys::{WRITE_BATCH_INTERVAL, WrittenKeys};
+use gossip::session::{LoadInput, RepairStep};
 use gossip::wire::Frame;
 use model::{Entry, Key, NodeId};
 use rand::RngExt;
@@ -33,6 +34,9 @@ const META_WRITE_MICROS: std::ops::Range<u64> = 200..3_000;
 const FLUSH_MICROS: std::ops::Range<u64> = 60..1_500;
 /// The duration of a merge that runs concurrently with the core.
 const MERGE_MICROS: std::ops::Range<u64> = 1..3_000;
+/// The time before a repair step reads the store, and the time from then until its result arrives. The core may
+/// change the store in between.
+const REPAIR_STEP_MICROS: std::ops::Range<u64> = 1..200;
 /// The longest time that a metadata write takes on a slow disk.
 const META_WRITE_TIME_MAX: Duration = Duration::from_secs(3);
 /// The minimum delay of a timer, even if its deadline has already passed.
@@ -58,11 +62,19 @@ impl Runtime for HostRuntime<'_> {
         Ok(())
     }
 
-    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), RuntimeError> {
-        match concurrent {
-            true => self.world.start_merge(self.id, op, entries),
-            false => self.world.merge(self.id, op, &entries),
-        }
+    fn merge(&mut self, op: u64, entries: &[(Key, Entry)]) {
+        self.world.merge(self.id, entries, |store| store::merge(store, op, entries));
+    }
+
+    fn load(&mut self, op: u64, input: LoadInput) -> Result<(), RuntimeError> {
+        self.world.start_merge(self.id, op, input);
+        Ok(())
+    }
+
+    fn run_repair_step(&mut self, step: Box<RepairStep>) -> Result<(), RuntimeError> {
+        let Self { world, id } = self;
+        let event = SimEvent::RepairStep { host: *id, epoch: world.epoch_of(*id), step };
+        world.event_queue.push(world.now + world.repair_step_delay(*id), event);
         Ok(())
     }
 
@@ -270,13 +282,25 @@ impl World {
         true
     }
 
-    fn start_merge(&mut self, id: HostId, op: u64, entries: Vec<(Key, Entry)>) {
+    fn repair_step_delay(&self, id: HostId) -> Duration {
+        let mut rng = self.rng_source.derive("repair step", [u64::from(id.0), self.now.as_micros() as u64]);
+        Duration::from_micros(rng.random_range(REPAIR_STEP_MICROS))
+    }
+
+    pub(crate) fn run_repair_step(&mut self, id: HostId, step: RepairStep) {
+        let Some(member) = self.hosts.get(&id).and_then(|h| h.member()) else { return };
+        let event = Box::new(Event::RepairStepFinished(Box::new(step.run(&member.store))));
+        let event = SimEvent::CoreEvent { host: id, epoch: self.epoch_of(id), event };
+        self.event_queue.push(self.now + self.repair_step_delay(id), event);
+    }
+
+    fn start_merge(&mut self, id: HostId, op: u64, input: LoadInput) {
         let epoch = self.epoch_of(id);
         // A separate generator is used so that the number of merges does not change the host's random disk
         // latencies.
         let mut rng = self.rng_source.derive("merge", [u64::from(id.0), op]);
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        member.pending_merges.insert(rng.random_range(0..=member.pending_merges.len()), (op, entries));
+        member.pending_merges.insert(rng.random_range(0..=member.pending_merges.len()), (op, input));
         let duration = Duration::from_micros(rng.random_range(MERGE_MICROS));
         self.event_queue
             .push(self.now + duration, SimEvent::MergeCompleted { host: id, epoch, merge_id: op });
@@ -286,22 +310,27 @@ impl World {
     pub(crate) fn finish_merge(&mut self, id: HostId, op: u64) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         let Some(index) = member.pending_merges.iter().position(|(other, _)| *other == op) else { return };
-        let (_, entries) = member.pending_merges.remove(index);
-        self.merge(id, op, &entries);
+        let (_, input) = member.pending_merges.remove(index);
+        self.load(id, op, &input);
     }
 
     /// Completes all pending merges, in the random order that `start_merge` chose.
     fn finish_all_merges(&mut self, id: HostId) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        for (op, entries) in std::mem::take(&mut member.pending_merges) {
-            self.merge(id, op, &entries);
+        for (op, input) in std::mem::take(&mut member.pending_merges) {
+            self.load(id, op, &input);
         }
     }
 
-    pub(crate) fn merge(&mut self, id: HostId, op: u64, entries: &[(Key, Entry)]) {
+    pub(crate) fn load(&mut self, id: HostId, op: u64, input: &LoadInput) {
+        self.merge(id, &input.clone().into_entries(), |store| store::load(store, op, input));
+    }
+
+    /// Runs `write`, which merges `entries` into the store, and checks its effects.
+    fn merge(&mut self, id: HostId, entries: &[(Key, Entry)], write: impl FnOnce(&Store) -> (Event, usize)) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        let (event, dot_collisions) = store::merge(&member.store, op, entries);
+        let (event, dot_collisions) = write(&member.store);
         if dot_collisions > 0 {
             self.report_dot_conflict(id);
         }
@@ -490,6 +519,7 @@ fn event_kind(event: &Event) -> &'static str {
         Event::Disconnected { .. } => "disconnected",
         Event::LocalWrites { .. } => "local writes",
         Event::Stored { .. } => "stored",
+        Event::RepairStepFinished(_) => "repair step finished",
         Event::GcAdvanced { .. } => "gc advanced",
         Event::Purged { .. } => "purged",
         Event::Durable { .. } => "durable",

@@ -30,7 +30,7 @@
 //! |---|---|
 //! | `lifecycle`, `seeds` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `startup/bootstrap.rs` contacts the seeds |
 //! | `driver` | `crates/node/src/driver/runtime/protocol.rs`, which implements [`gossip::policy::runtime::Runtime`] for real nodes |
-//! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives; `crates/node/src/driver/runtime/inbound.rs` decodes |
+//! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives |
 //! | `client`, `reads`, `digest_reads`, `quorum` | `crates/node/src/driver/service/`, which serves writes and reads |
 //! | `fleet` | the code in `crates/node/src/driver/` that drives [`follow::Upstream`] and [`follow::Follower`] |
 //!

@@ -114,6 +114,7 @@ pub(crate) enum SimEvent {
     FlushCompleted { host: HostId, epoch: u64 },
     BackgroundFlush { host: HostId, epoch: u64 },
     MergeCompleted { host: HostId, epoch: u64, merge_id: u64 },
+    RepairStep { host: HostId, epoch: u64, step: Box<gossip::session::RepairStep> },
     WriteNotification { host: HostId, epoch: u64 },
     Dial { host: HostId, epoch: u64, peer: NodeId },
     DialFailed { host: HostId, epoch: u64, peer: NodeId, refused: bool },
@@ -323,6 +324,7 @@ impl World {
             | SimEvent::CoreEvent { host, .. }
             | SimEvent::BackgroundFlush { host, .. }
             | SimEvent::MergeCompleted { host, .. }
+            | SimEvent::RepairStep { host, .. }
             | SimEvent::WriteNotification { host, .. }
             | SimEvent::Dial { host, .. }
             | SimEvent::DialFailed { host, .. }
@@ -363,6 +365,9 @@ impl World {
             }
             SimEvent::MergeCompleted { host, epoch, merge_id } if epoch == self.epoch_of(host) => {
                 self.finish_merge(host, merge_id)
+            }
+            SimEvent::RepairStep { host, epoch, step } if epoch == self.epoch_of(host) => {
+                self.run_repair_step(host, *step)
             }
             SimEvent::WriteNotification { host, epoch } if epoch == self.epoch_of(host) => {
                 self.deliver_written_keys(host, WrittenKeys::take_oldest)

@@ -6,8 +6,13 @@
 //! active batches have accumulated, they are joined into one sealed batch. A flush also seals the active
 //! batches. It then applies the sealed batches itself, instead of waking the background thread.
 //!
+//! The batches of a bulk load may stay sealed for longer, until they are worth a file (see `ingestion`).
+//!
 //! Reads check the buffered batches first and then the engine. A batch leaves the buffer only after it has
 //! been applied to the engine, so no read misses it. A *space* is one of the engine's keyspaces.
+
+mod ingestion;
+mod sealed;
 
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow, RangeBounds};
@@ -17,6 +22,8 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 
+use self::ingestion::IngestionPolicy;
+use self::sealed::{BufferedValue, OverlayCursor, SealedBatch};
 use crate::checksum;
 use crate::engine::{
     Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyRange, KeyVisitor, MaintenanceContext, Space,
@@ -31,7 +38,8 @@ const SEAL_BYTES_MIN: usize = 64 << 10;
 /// bytes. Once a limit is reached, writers block until the backlog is below half of every limit. Without this
 /// hysteresis, a repair would take all freed capacity before other writers got any.
 ///
-/// The limits also bound how long a flush waits for earlier writes, typically to a few milliseconds.
+/// The limits also bound how long a flush waits for earlier writes, typically to a few milliseconds. Batches that
+/// wait to be ingested have their own, larger limit.
 const SEALED_BATCHES_MAX: usize = 64;
 const SEALED_WRITES_MAX: usize = 1024;
 const SEALED_BYTES_MAX: usize = 4 << 20;
@@ -56,6 +64,7 @@ struct Shared<E> {
     work_available: Condvar,
     /// Notified when a sealed batch has been applied or the engine has failed.
     batch_applied: Condvar,
+    ingestion_policy: IngestionPolicy,
     /// Preallocated disk space that can be released if the disk is full.
     reserve: OnceLock<Arc<Reserve>>,
 }
@@ -88,6 +97,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
     /// Creates a buffer without starting its background thread.
     fn new(engine: E) -> WriteBuffer<E> {
         let shared = Arc::new(Shared {
+            ingestion_policy: IngestionPolicy::new(&engine),
             engine,
             state: Mutex::default(),
             buffered_spaces: AtomicU8::new(0),
@@ -127,21 +137,21 @@ impl BufferState {
         }
     }
 
-    fn backlog_reaches_limit(&self) -> bool {
-        self.backlog_reaches_limit_divided_by(1)
-    }
-
-    fn backlog_reaches_half_limit(&self) -> bool {
-        self.backlog_reaches_limit_divided_by(2)
-    }
-
     /// Returns whether the backlog has reached `1 / divisor` of any backpressure limit.
     fn backlog_reaches_limit_divided_by(&self, divisor: usize) -> bool {
-        let writes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.batch.writes().len()).sum();
-        let bytes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.bytes).sum();
-        self.sealed.len() * divisor >= SEALED_BATCHES_MAX
+        let backlog = self.sealed.iter().filter(|sealed_batch| sealed_batch.ingestion_bytes.is_none());
+        let writes: usize = backlog.clone().map(|sealed_batch| sealed_batch.batch.writes().len()).sum();
+        let bytes: usize = backlog.clone().map(|sealed_batch| sealed_batch.bytes).sum();
+        backlog.count() * divisor >= SEALED_BATCHES_MAX
             || writes * divisor >= SEALED_WRITES_MAX
             || bytes * divisor >= SEALED_BYTES_MAX
+    }
+
+    /// Returns the oldest sealed batches that can be applied together: either one ordinary batch, or up to `limit`
+    /// batches that wait to be ingested.
+    fn oldest_run(&self, limit: u64) -> Vec<Arc<SealedBatch>> {
+        let run_len = self.sealed.iter().take_while(|batch| batch.ingestion_bytes.is_some()).count();
+        self.sealed.iter().take(limit.min(run_len.max(1) as u64) as usize).cloned().collect()
     }
 
     /// Returns the mask of the spaces that have buffered writes.
@@ -174,9 +184,15 @@ impl<E: Engine> Shared<E> {
         self.batch_applied.wait_while(self.lock(), is_full).unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns whether the backlog has reached `1 / divisor` of the point at which writers block.
+    fn is_backlogged(&self, state: &BufferState, divisor: usize) -> bool {
+        state.backlog_reaches_limit_divided_by(divisor) || self.ingestion_policy.is_full(&state.sealed)
+    }
+
     fn run(&self) {
         loop {
-            let is_idle = |state: &mut BufferState| state.sealed.is_empty() && !state.shutdown;
+            let is_idle =
+                |state: &mut BufferState| !self.ingestion_policy.is_due(&state.sealed) && !state.shutdown;
             let state =
                 self.work_available.wait_while(self.lock(), is_idle).unwrap_or_else(PoisonError::into_inner);
             let (up_to, shutdown) = (state.sealed_count, state.shutdown);
@@ -194,7 +210,7 @@ impl<E: Engine> Shared<E> {
         Ok(())
     }
 
-    /// Applies the oldest sealed batch, unless `target_count` batches have already been applied in total.
+    /// Applies the oldest run of sealed batches, unless `target_count` batches have already been applied in total.
     /// Returns whether it applied a batch.
     fn apply_oldest(&self, target_count: u64) -> Result<bool, EngineError> {
         let another_thread_is_applying =
@@ -204,23 +220,24 @@ impl<E: Engine> Shared<E> {
             .wait_while(self.lock(), another_thread_is_applying)
             .unwrap_or_else(PoisonError::into_inner);
         state.ensure_not_failed()?;
-        let Some(sealed_batch) =
-            state.sealed.front().filter(|_| state.applied_count() < target_count).cloned()
-        else {
+        let run = state.oldest_run(target_count.saturating_sub(state.applied_count()));
+        if run.is_empty() {
             return Ok(false);
-        };
+        }
         state.is_applying = true;
         drop(state);
-        self.release_reserve_if_needed(sealed_batch.bytes);
-        let result = catch_panic("write", || self.engine.apply(&sealed_batch.batch));
+        self.release_reserve_if_needed(
+            run.iter().map(|batch| batch.ingestion_bytes.unwrap_or(batch.bytes)).sum(),
+        );
+        let result = catch_panic("write", || ingestion::apply_run(&self.engine, &run));
         let mut state = self.lock();
         state.is_applying = false;
         match &result {
             Ok(()) => {
-                state.sealed.pop_front();
+                state.sealed.drain(..run.len());
                 self.buffered_spaces.store(state.buffered_spaces(), Ordering::Release);
                 // Blocked writers resume once the backlog is below half of every limit.
-                self.full.fetch_and(state.backlog_reaches_half_limit(), Ordering::Relaxed);
+                self.full.fetch_and(self.is_backlogged(&state, 2), Ordering::Relaxed);
                 drop(state);
                 self.batch_applied.notify_all();
             }
@@ -278,7 +295,7 @@ impl<E: Engine> Shared<E> {
             .map(SealedBatch::new)
             .map(Arc::new)
             .into_iter()
-            .chain(state.sealed.iter().rev().cloned())
+            .chain(state.sealed.iter().rev().filter(|batch| batch.may_overlap(space, range)).cloned())
             .collect()
     }
 
@@ -352,8 +369,14 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
         let bytes = value_bytes(batch);
-        let sealed_batch =
-            is_large_enough_to_seal(batch.writes().len(), bytes).then(|| SealedBatch::new(batch.clone()));
+        let ingestion_bytes = self.shared.ingestion_policy.admit(batch);
+        let sealed_batch = (ingestion_bytes.is_some()
+            || is_large_enough_to_seal(batch.writes().len(), bytes))
+        .then(|| SealedBatch::new(batch.clone()))
+        .map(|mut sealed_batch| {
+            sealed_batch.ingestion_bytes = ingestion_bytes;
+            sealed_batch
+        });
         let mut state = self.shared.lock_when_not_full();
         state.ensure_not_failed()?;
         if batch.is_empty() {
@@ -366,9 +389,12 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         }
         state.seal_active();
         sealed_batch.into_iter().for_each(|sealed_batch| state.push_sealed(sealed_batch));
-        self.shared.full.store(state.backlog_reaches_limit(), Ordering::Relaxed);
+        self.shared.full.store(self.shared.is_backlogged(&state, 1), Ordering::Relaxed);
+        let is_due = self.shared.ingestion_policy.is_due(&state.sealed);
         drop(state);
-        self.shared.work_available.notify_one();
+        if is_due {
+            self.shared.work_available.notify_one();
+        }
         Ok(())
     }
 
@@ -414,7 +440,10 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     }
 
     fn disk_usage(&self) -> DiskUsage {
-        self.shared.engine.disk_usage()
+        // The batches that wait to be ingested may need space in both the journal and a table.
+        let waiting_bytes = ingestion::waiting_bytes(&self.shared.lock().sealed) as u64;
+        let usage = self.shared.engine.disk_usage();
+        DiskUsage { headroom: usage.headroom + 2 * waiting_bytes, ..usage }
     }
 
     fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
@@ -496,86 +525,6 @@ impl ActiveBatches {
     }
 }
 
-/// An immutable batch that supports lookups and range reads by key.
-struct SealedBatch {
-    batch: Batch,
-    /// For each space, the position in the batch of the last write to each key, sorted by key.
-    sorted_positions: [Vec<u32>; Space::ALL.len()],
-    bytes: usize,
-}
-
-/// The value of a buffered write, or `None` for a removal.
-type BufferedValue<'a> = Option<&'a Bytes>;
-
-impl SealedBatch {
-    fn new(batch: Batch) -> SealedBatch {
-        let writes = batch.writes();
-        let write = |position: &u32| writes.get(*position as usize).map(WriteOp::as_parts);
-        let sorted_positions = Space::ALL.map(|space| {
-            let is_in_space =
-                |position: &u32| write(position).is_some_and(|(write_space, ..)| write_space == space);
-            let mut positions: Vec<u32> = (0..writes.len() as u32).rev().filter(is_in_space).collect();
-            let key = |position: &u32| write(position).map(|(_, key, _)| key);
-            // The positions are in reverse order and the sort is stable, so deduplication keeps the last
-            // write to each key.
-            positions.sort_by(|a, b| key(a).cmp(&key(b)));
-            positions.dedup_by(|a, b| key(a) == key(b));
-            positions
-        });
-        let bytes = value_bytes(&batch);
-        SealedBatch { batch, sorted_positions, bytes }
-    }
-
-    fn positions(&self, space: Space) -> &[u32] {
-        self.sorted_positions.get(space.index()).map_or(&[], Vec::as_slice)
-    }
-
-    fn get_write(&self, position: u32) -> Option<(&[u8], BufferedValue<'_>)> {
-        self.batch.writes().get(position as usize).map(WriteOp::as_parts).map(|(_, key, value)| (key, value))
-    }
-
-    fn get(&self, space: Space, key: &[u8]) -> Option<BufferedValue<'_>> {
-        let positions = self.positions(space);
-        // A repair reads keys in ascending order as it stores a peer's entries, so the requested key is
-        // usually greater than all buffered keys.
-        let (last_key, _) = self.get_write(*positions.last()?)?;
-        if last_key < key {
-            return None;
-        }
-        let search_result = positions.binary_search_by(|position| {
-            self.get_write(*position).map(|(write_key, _)| write_key).cmp(&Some(key))
-        });
-        self.get_write(*positions.get(search_result.ok()?)?).map(|(_, value)| value)
-    }
-
-    /// Returns the positions of the writes to keys between the bounds, sorted by key.
-    fn positions_in_range(&self, space: Space, range: KeyRange<'_>) -> &[u32] {
-        let (from, to) = range;
-        let positions = self.positions(space);
-        let lower_bound = |key: &[u8]| {
-            positions.partition_point(|position| {
-                self.get_write(*position).is_some_and(|(write_key, _)| write_key < key)
-            })
-        };
-        let upper_bound = |key: &[u8]| {
-            positions.partition_point(|position| {
-                self.get_write(*position).is_some_and(|(write_key, _)| write_key <= key)
-            })
-        };
-        let start = match from {
-            Bound::Unbounded => 0,
-            Bound::Included(key) => lower_bound(key),
-            Bound::Excluded(key) => upper_bound(key),
-        };
-        let end = match to {
-            Bound::Unbounded => positions.len(),
-            Bound::Included(key) => upper_bound(key),
-            Bound::Excluded(key) => lower_bound(key),
-        };
-        positions.get(start..end).unwrap_or_default()
-    }
-}
-
 fn space_bit(space: Space) -> u8 {
     1 << space.index()
 }
@@ -588,83 +537,6 @@ fn space_mask<'a>(writes: impl Iterator<Item = &'a WriteOp>) -> u8 {
 /// Returns the total size of the values in a batch.
 fn value_bytes(batch: &Batch) -> usize {
     batch.writes().iter().map(|write| write.as_parts().2.map_or(0, Bytes::len)).sum()
-}
-
-/// A merging cursor over sealed batches, which yields the newest write to each key in ascending or descending
-/// key order.
-struct OverlayCursor<'a> {
-    /// Each batch and the positions of its remaining writes, newest batch first.
-    batches: Vec<(&'a SealedBatch, &'a [u32])>,
-    reverse: bool,
-}
-
-impl<'a> OverlayCursor<'a> {
-    fn new(
-        sealed: &'a [Arc<SealedBatch>],
-        space: Space,
-        range: KeyRange<'_>,
-        reverse: bool,
-    ) -> OverlayCursor<'a> {
-        let batches = sealed
-            .iter()
-            .map(|sealed_batch| (&**sealed_batch, sealed_batch.positions_in_range(space, range)));
-        OverlayCursor { batches: batches.filter(|(_, positions)| !positions.is_empty()).collect(), reverse }
-    }
-
-    fn peek_batch(
-        &self,
-        sealed_batch: &'a SealedBatch,
-        positions: &[u32],
-    ) -> Option<(&'a [u8], BufferedValue<'a>)> {
-        let position = if self.reverse { positions.last() } else { positions.first() };
-        sealed_batch.get_write(*position?)
-    }
-
-    /// Returns the next key and its newest write.
-    fn peek(&self) -> Option<(&'a [u8], BufferedValue<'a>)> {
-        let candidates = self
-            .batches
-            .iter()
-            .filter_map(|(sealed_batch, positions)| self.peek_batch(sealed_batch, positions));
-        candidates
-            .reduce(|earliest, other| if self.is_before(other.0, earliest.0) { other } else { earliest })
-    }
-
-    fn is_before(&self, key: &[u8], other: &[u8]) -> bool {
-        if self.reverse { key > other } else { key < other }
-    }
-
-    /// Consumes and returns the newest write to `key`, if there is one. All earlier keys must already have
-    /// been consumed.
-    fn take_if_next(&mut self, key: &[u8]) -> Option<BufferedValue<'a>> {
-        let (next_key, value) = self.peek()?;
-        (next_key == key).then(|| {
-            self.skip(key);
-            value
-        })
-    }
-
-    fn skip(&mut self, key: &[u8]) {
-        let mut batches = std::mem::take(&mut self.batches);
-        for (sealed_batch, positions) in &mut batches {
-            if self.peek_batch(sealed_batch, positions).is_some_and(|(next_key, _)| next_key == key) {
-                let rest = if self.reverse { positions.split_last() } else { positions.split_first() };
-                *positions = rest.map_or(&[], |(_, rest)| rest);
-            }
-        }
-        self.batches = batches;
-    }
-
-    /// Visits the buffered values that precede `key`, or all remaining values if `key` is `None`.
-    fn visit_before(&mut self, key: Option<&[u8]>, visit: Visitor<'_>) -> ControlFlow<()> {
-        while let Some((next_key, value)) = self.peek()
-            && key.is_none_or(|key| self.is_before(next_key, key))
-        {
-            self.skip(next_key);
-            value.map_or(ControlFlow::Continue(()), |value| visit(next_key, value))?;
-        }
-        ControlFlow::Continue(())
-    }
 }
 
 #[cfg(test)]

@@ -90,6 +90,19 @@ pub(crate) fn join_batches(batches: impl ExactSizeIterator<Item = Batch>) -> Bat
     writes.into()
 }
 
+/// Returns whether `write` stores a checkpoint.
+pub(crate) fn is_checkpoint(write: &WriteOp) -> bool {
+    matches!(write.as_parts(), (Space::Metadata, CHECKSUM_KEY, Some(_)))
+}
+
+/// Returns the checkpoint for consecutive batches whose records are written atomically, given their first and last
+/// checkpoint. It lists only the sum before the first batch and the sum after the last.
+pub(crate) fn span_checkpoints(first: &WriteOp, last: &WriteOp) -> Option<WriteOp> {
+    let counter_and_first_sum = first.as_parts().2?.get(..COUNTER_BYTES + SUM_BYTES)?;
+    let value = [counter_and_first_sum, last.as_parts().2?.last_chunk::<SUM_BYTES>()?].concat().into();
+    Some(WriteOp::Put { space: Space::Metadata, key: CHECKSUM_KEY.into(), value })
+}
+
 /// Returns whether `sum` is one of the sums that a crash could have left. Any sum is valid if there is no
 /// checkpoint.
 pub(crate) fn matches_checkpoint(engine: &dyn Engine, sum: u64) -> Result<bool, EngineError> {

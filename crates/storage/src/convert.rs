@@ -96,6 +96,9 @@ fn copy_rows(
             for (key, value) in rows {
                 batch.put(space, key, value);
             }
+            if space == Space::Entries {
+                batch.mark_as_load();
+            }
             target.wait_for_write_capacity();
             target.apply(&batch)?;
             progress(totals);

@@ -104,6 +104,8 @@ impl WriteOp {
 pub struct Batch {
     /// Reference-counted so that the write buffer can retain the batch without copying it.
     writes: Arc<Vec<WriteOp>>,
+    /// Whether the batch is part of a bulk load, for which throughput matters more than latency.
+    is_load: bool,
 }
 
 impl Batch {
@@ -116,7 +118,17 @@ impl Batch {
     /// Creates an empty batch that can hold `capacity` writes without reallocating.
     #[must_use]
     pub fn with_capacity(capacity: usize) -> Batch {
-        Batch { writes: Arc::new(Vec::with_capacity(capacity)) }
+        Vec::with_capacity(capacity).into()
+    }
+
+    /// Marks the batch as part of a bulk load. An engine may then write its records together with those of
+    /// adjacent such batches (see [`Ingest`]). After a crash, their index rows may exist without the records.
+    pub fn mark_as_load(&mut self) {
+        self.is_load = true;
+    }
+
+    pub(crate) fn is_load(&self) -> bool {
+        self.is_load
     }
 
     /// Appends a put.
@@ -154,7 +166,7 @@ impl Batch {
 
 impl From<Vec<WriteOp>> for Batch {
     fn from(writes: Vec<WriteOp>) -> Batch {
-        Batch { writes: Arc::new(writes) }
+        Batch { writes: Arc::new(writes), is_load: false }
     }
 }
 
@@ -199,6 +211,19 @@ pub struct MaintenanceContext<'a> {
     pub may_rewrite_data: bool,
     /// A cancellation check. Long-running work calls it periodically and stops early if it returns false.
     pub should_continue: &'a dyn Fn() -> bool,
+}
+
+/// An engine's way of writing many sorted records directly to their final files, without logging them first.
+pub trait Ingest {
+    /// Returns the preferred amount of memory for the records of one call, in bytes.
+    fn batch_bytes(&self) -> usize;
+
+    /// Writes rows of [`Space::Entries`], whose keys are strictly ascending and whose values are small enough to
+    /// be stored inline. A crash leaves either none of them, or all of them and all earlier writes.
+    ///
+    /// # Errors
+    /// See [`Engine::apply`].
+    fn ingest(&self, records: &[(&[u8], &Bytes)]) -> Result<(), EngineError>;
 }
 
 /// An ordered key-value store of bytes.
@@ -259,6 +284,11 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// Returns an error if durability cannot be confirmed. The caller must not write to this engine again.
     fn flush(&self) -> Result<(), EngineError>;
+
+    /// Returns the engine's interface for bulk loads, if it has a faster one than [`Engine::apply`].
+    fn as_ingest(&self) -> Option<&dyn Ingest> {
+        None
+    }
 
     /// Reads all data, and returns up to `limit` of the pages that cause [`EngineError::DamagedPage`].
     ///

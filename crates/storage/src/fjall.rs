@@ -21,12 +21,14 @@
 //! - fjall frees disk space and drops LSM tombstones only in response to writes (see `compaction`).
 //! - A failed merge stops fjall permanently (see `gate`, which pauses merges, and `salvage`).
 //! - Closing the database is the only way to cancel a merge or free the journal (see `offline` and `reopen`).
+//! - An ingested table is durable at once, even if earlier writes to other trees are not (see `ingest`).
 //! - fjall panics on some corrupt data, so every call catches panics.
 
 mod check;
 mod compaction;
 mod directory;
 mod gate;
+mod ingest;
 mod live_size;
 mod offline;
 mod pacer;

@@ -12,9 +12,8 @@ use tokio::sync::oneshot;
 
 use crate::store::{Seq, Store, StoreError};
 
-/// Roughly how long a write may stay unflushed if no caller waits for it. When the store merges a large
-/// batch of entries from a peer, it defers the updates of its key index. In that case, the delay starts only
-/// after [`Store::maintain`] has written those updates.
+/// Roughly how long a write may stay unflushed if no caller waits for it. A bulk load defers the updates of the
+/// key index. In that case, the delay starts only after [`Store::maintain`] has written those updates.
 pub const FLUSH_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A callback that runs when a write is durable, or when its durability can no longer be confirmed.

@@ -71,8 +71,8 @@ pub use data_dir::{find_missing_data_marker, write_location_markers};
 pub use disk_engine::EngineKind;
 pub use disk_engine::{EngineOptions, EngineProfile, OpenedEngine};
 pub use engine::{
-    Batch, DamagedPage, DiskUsage, Engine, EngineError, INLINE_PREFIX_BYTES, KeyVisitor, MaintenanceContext,
-    Space, ValuePart, Visitor, WriteOp,
+    Batch, DamagedPage, DiskUsage, Engine, EngineError, INLINE_PREFIX_BYTES, Ingest, KeyVisitor,
+    MaintenanceContext, Space, ValuePart, Visitor, WriteOp,
 };
 pub use fjall::FjallEngine;
 pub use flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX, Flusher};
@@ -88,9 +88,10 @@ pub use store::{
     BatchMergeOutcome, CompactionScheduler, DAMAGED_RECORDS_MAX, DEFERRED_INDEX_BYTES_MAX, DamagedRecord,
     DamagedRecordInfo, DataLoss, DiskState, EntryCounts, FlushCallback, FlushEvent, GapStatus, GcBounds,
     GcProgress, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow,
-    LossHandler, LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure, ReplicationLog,
-    SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq, SnapshotId, SnapshotRow, Store, StoreError,
-    StoreSnapshot, StoredEntry, TombstoneStats, UpdateError, UpdateOutcome, read_all,
+    LossHandler, LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure, RecordBatch,
+    RecordBatchBuilder, ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq, SnapshotId,
+    SnapshotPage, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry, TombstoneStats,
+    UnverifiedRecord, UpdateError, UpdateOutcome, read_all,
 };
 
 pub use crate::damaged_file::{DAMAGED_FILE_BYTES_MAX, save_damaged_records};

@@ -199,7 +199,7 @@ impl SledEngine {
 
     /// Applies writes to one space whose keys are strictly ascending. New chunks are written before the rows,
     /// and replaced chunks are removed afterwards, so a crash can leave only orphaned chunks.
-    fn write_run(&self, run: &[WriteOp]) -> Result<(), EngineError> {
+    fn write_run(&self, run: &[WriteOp], page_weight_max: usize) -> Result<(), EngineError> {
         let Some((space, ..)) = run.first().map(WriteOp::as_parts) else { return Ok(()) };
         let (mut writes, mut replaced_ids, mut growth) = (Vec::with_capacity(run.len()), Vec::new(), 0);
         for (_, key, value) in run.iter().map(WriteOp::as_parts) {
@@ -208,7 +208,7 @@ impl SledEngine {
             growth += value.as_deref().map_or(0, |encoded| live_bytes(key, encoded));
             writes.push(RowWrite { key, value });
         }
-        self.table(space).write(&writes, &self.log, &mut |key, encoded| {
+        self.table(space).write(&writes, page_weight_max, &self.log, &mut |key, encoded| {
             growth -= live_bytes(key, encoded);
             replaced_ids.extend(large_value_id(encoded));
         })?;
@@ -431,7 +431,11 @@ impl Engine for SledEngine {
                 let ((a_space, a_key, _), (b_space, b_key, _)) = (a.as_parts(), b.as_parts());
                 a_space == b_space && a_key < b_key
             };
-            let result = batch.writes().chunk_by(is_ascending).try_for_each(|run| self.write_run(run));
+            let page_weight_max = if batch.is_load() { page::LOAD_WEIGHT_MAX } else { page::WEIGHT_MAX };
+            let result = batch
+                .writes()
+                .chunk_by(is_ascending)
+                .try_for_each(|run| self.write_run(run, page_weight_max));
             result.inspect_err(|_| drop(self.failure_flag.set()))
         })
     }
@@ -655,7 +659,7 @@ mod tests {
         engine.chunks.insert(&key, &chunk).unwrap();
         assert!(engine.get(Space::Entries, b"k").unwrap().is_some());
         let invalid = [RowWrite { key: b"k", value: Some(vec![9, 9]) }];
-        engine.table(Space::Entries).write(&invalid, &engine.log, &mut |_, _| {}).unwrap();
+        engine.table(Space::Entries).write(&invalid, page::WEIGHT_MAX, &engine.log, &mut |_, _| {}).unwrap();
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
     }
 

@@ -21,6 +21,7 @@ mod interrupted_open;
 mod journals;
 mod key_index;
 mod listing;
+mod load;
 mod merge;
 mod power_cuts;
 mod recovery;

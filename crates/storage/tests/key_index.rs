@@ -147,7 +147,7 @@ fn deferred_index_keys_stay_consistent_across_deletes_and_restarts() {
             let first = rng.random_range(0..2_000);
             let (batch, dot) = (sample_entries(first..first + 300, 6), dot(10_000 + step, 1));
             match rng.random_range(0..10) {
-                0..3 => drop(store.merge(&batch).unwrap()),
+                0..3 => drop(store.load(&batch).unwrap()),
                 3..5 => batch.iter().step_by(7).for_each(|(key, _)| drop(delete(&store, key, dot))),
                 5 => batch.iter().step_by(5).for_each(|(key, _)| drop(put(&store, key, dot, b"again"))),
                 6..8 => drop(store.maintain().unwrap()),
@@ -177,7 +177,7 @@ fn deferred_index_keys_stay_consistent_across_deletes_and_restarts() {
 #[test]
 fn listing_misses_no_key_while_deferred_keys_are_written() {
     let store = open_store(Arc::new(MemoryEngine::new()));
-    store.merge(&sample_entries(0..10_000, 6)).unwrap();
+    store.load(&sample_entries(0..10_000, 6)).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| while store.maintain().unwrap() {});
         for reverse in [false, true, false] {
@@ -190,7 +190,7 @@ fn listing_misses_no_key_while_deferred_keys_are_written() {
 fn deferred_index_keys_are_bounded_in_bytes() {
     let engine = Arc::new(MemoryEngine::new());
     let store = open_store(engine.clone());
-    store.merge(&sample_entries(0..20_000, 1_000)).unwrap();
+    store.load(&sample_entries(0..20_000, 1_000)).unwrap();
     let deferred_bytes = (20_000 - read_key_index(&engine).len()) * 1_000;
     assert!(
         (DEFERRED_INDEX_BYTES_MAX / 2..DEFERRED_INDEX_BYTES_MAX).contains(&deferred_bytes),

@@ -222,17 +222,17 @@ fn corrupt_record_stops_merge_before_any_write() {
     assert!(store.stop_reason().is_some());
 }
 
-/// A merge scans ahead to skip reads of absent keys, which is useless when no more keys follow.
+/// A load scans its token range to skip the reads of absent keys. A merge reads only its own keys.
 #[test]
-fn single_entry_merge_does_no_range_scan() {
+fn merge_does_no_range_scan() {
     let engine = Arc::new(MemoryEngine::new());
     let store = open_store(engine.clone());
     let scans_at_open = engine.range_read_count();
     (0..20).for_each(|n| assert_eq!(store.merge(&[entry_version(n, 1, 8)]).unwrap().changed, [true]));
     assert_eq!(engine.range_read_count(), scans_at_open);
     let many: Vec<(Key, Entry)> = (20..60).map(|n| entry_version(n, 1, 8)).collect();
-    store.merge(&many).unwrap();
-    assert!(engine.range_read_count() > scans_at_open, "a large batch should scan ahead");
+    store.load(&many).unwrap();
+    assert!(engine.range_read_count() > scans_at_open, "a load should scan ahead");
 }
 
 /// A tree that is not presized has to scan the stored entries each time it grows.

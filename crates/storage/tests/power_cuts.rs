@@ -17,6 +17,22 @@ use crate::disk::{ChildProcess, assert_durable_writes_survive, parse_last_durabl
 /// Traces `write_count` writes, spread over `run_count` child processes, and simulates a power cut at
 /// `cut_count` random points of the trace.
 fn run_power_cuts(kind: EngineKind, write_count: u64, run_count: u64, cut_count: usize, seed: u64) {
+    let child = |data_dir: &Path| ChildProcess::new(kind, data_dir, write_count / run_count);
+    let check = |dir: &Path, last_durable, context: &str| {
+        assert_durable_writes_survive(kind, dir, last_durable, context)
+    };
+    cut_power(&child, run_count, cut_count, seed, &check);
+}
+
+/// Traces `run_count` child processes, and calls `check` after each of `cut_count` power cuts. `check` receives the
+/// remaining directory and the last number that a child had reported as durable, and returns what survived.
+pub fn cut_power(
+    child: &dyn Fn(&Path) -> ChildProcess,
+    run_count: u64,
+    cut_count: usize,
+    seed: u64,
+    check: &dyn Fn(&Path, u64, &str) -> u64,
+) {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let temp_dir = temp_dir_in_memory();
@@ -24,11 +40,7 @@ fn run_power_cuts(kind: EngineKind, write_count: u64, run_count: u64, cut_count:
         (temp_dir.path().canonicalize().unwrap().join("data"), temp_dir.path().join("record"));
     std::fs::create_dir(&data_dir).unwrap();
     for _ in 0..run_count {
-        let output = ChildProcess::new(kind, &data_dir, write_count / run_count)
-            .with_trace(&data_dir, &trace_path)
-            .into_command()
-            .output()
-            .unwrap();
+        let output = child(&data_dir).with_trace(&data_dir, &trace_path).into_command().output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
     let trace = std::fs::read(trace_path).unwrap();
@@ -39,15 +51,11 @@ fn run_power_cuts(kind: EngineKind, write_count: u64, run_count: u64, cut_count:
     for (event_index, event) in events.iter().enumerate() {
         while cut_points.first() == Some(&event_index) {
             cut_points.remove(0);
-            check_power_cut(
-                kind,
-                &disk,
-                &trace,
-                &data_dir,
-                parse_last_durable(&stdout),
-                event_index,
-                &mut rng,
-            );
+            let (crashed_dir, last_durable) = (temp_dir_in_memory(), parse_last_durable(&stdout));
+            let description = disk.simulate_power_cut(&trace, &data_dir, crashed_dir.path(), &mut rng);
+            let context = format!("event {event_index}: {description}");
+            let survived = check(crashed_dir.path(), last_durable, &context);
+            println!("{context}: {last_durable} durable, {survived} survived");
         }
         disk.apply_event(event, &trace);
         if let TraceEvent::Stdout(text) = event {
@@ -61,26 +69,6 @@ fn run_power_cuts(kind: EngineKind, write_count: u64, run_count: u64, cut_count:
 fn temp_dir_in_memory() -> tempfile::TempDir {
     let shm = Path::new("/dev/shm");
     if shm.is_dir() { tempfile::tempdir_in(shm).unwrap() } else { tempfile::tempdir().unwrap() }
-}
-
-fn check_power_cut(
-    kind: EngineKind,
-    disk: &DiskModel,
-    trace: &[u8],
-    data_dir: &Path,
-    last_durable: u64,
-    event_index: usize,
-    rng: &mut StdRng,
-) {
-    let crashed_dir = temp_dir_in_memory();
-    let description = disk.simulate_power_cut(trace, data_dir, crashed_dir.path(), rng);
-    let last_write = assert_durable_writes_survive(
-        kind,
-        crashed_dir.path(),
-        last_durable,
-        &format!("event {event_index}: {description}"),
-    );
-    println!("event {event_index}: {description}: {last_durable} durable, {last_write} survived");
 }
 
 on_each_engine! {

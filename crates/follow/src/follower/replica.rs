@@ -252,11 +252,15 @@ impl Replica {
         let has_omissions = entries.len() < received_count;
         let reconciler = Reconciler { watermark, horizon: self.meta.bounds.horizon, rules: self.rules };
         let mut is_exact = !has_omissions;
-        self.store.update_many(&entries, |local, upstream| {
+        let mut resolve = |local, upstream: &Entry| {
             let (entry, is_equal) = reconciler.reconcile(local, upstream);
             is_exact &= is_equal;
             entry
-        })?;
+        };
+        match self.is_filled() {
+            true => self.store.update_many(&entries, resolve)?,
+            false => self.store.load_with(&entries, |_, local, upstream| resolve(local, upstream))?,
+        }
         // A tombstone may arrive that is already below the watermark.
         if entries.iter().any(|(_, entry)| entry.is_tombstone()) {
             self.cleaned_up_to = None;
@@ -272,10 +276,16 @@ impl Replica {
         GcBounds { watermark: self.vouched_watermark(), horizon }
     }
 
-    /// Does one step of removing expired values and tombstones, and returns whether more work remains.
+    /// Does one step of completing the key index after the initial sync, or of removing expired values and
+    /// tombstones. Returns whether more work remains.
     ///
     /// A follower needs no grace period for tombstones, because it accepts no round with a lower watermark.
     pub fn collect_garbage(&mut self, wall_ms: u64, disk: &mut dyn Disk) -> Result<bool, FailureKind> {
+        if self.store.has_deferred_index_keys() {
+            // Without capacity, the step would do nothing and be repeated immediately.
+            self.store.wait_for_write_capacity();
+            return Ok(self.store.maintain()?);
+        }
         let bounds = self.gc_bounds(wall_ms);
         if self.cleaned_up_to == Some(bounds) {
             return Ok(false);

@@ -18,7 +18,7 @@ use crate::membership::Membership;
 use crate::meta::Meta;
 use crate::quorum::QuorumError;
 use crate::ranges::{RangeQuery, RangeSummary};
-use crate::session::SessionId;
+use crate::session::{FinishedStep, LoadInput, RepairStep, SessionId};
 use crate::wire::Frame;
 
 use super::{EvictError, EvictionResult, LeaveError, Status};
@@ -78,14 +78,16 @@ pub enum Event {
         /// The keys that were written.
         keys: Vec<Key>,
     },
-    /// The store has applied an [`Action::Merge`] or an [`Action::Quarantine`]. The result may not be durable
-    /// yet.
+    /// The store has applied an [`Action::Merge`], an [`Action::Load`] or an [`Action::Quarantine`]. The result
+    /// may not be durable yet.
     Stored {
         /// The ID of the action.
         op: u64,
         /// For each entry of the action, whether it changed the stored entry.
         changed: Vec<bool>,
     },
+    /// An [`Action::RunRepairStep`] has completed.
+    RepairStepFinished(Box<FinishedStep>),
     /// One step of an [`Action::AdvanceGc`] has completed.
     GcAdvanced {
         /// The ID of the action.
@@ -273,10 +275,17 @@ pub enum Action {
         op: u64,
         /// The entries to merge.
         entries: Vec<(Key, Entry)>,
-        /// Whether the merge may run concurrently with the core ([`crate::policy::merges`]). Otherwise it
-        /// runs synchronously.
-        concurrent: bool,
     },
+    /// Merges the entries of a repair into the store, concurrently with the core ([`crate::policy::merges`]). Then
+    /// reports [`Event::Stored`].
+    Load {
+        /// The ID to return in the event.
+        op: u64,
+        /// The entries to merge.
+        input: LoadInput,
+    },
+    /// Runs a step of a repair concurrently with the core, then reports [`Event::RepairStepFinished`].
+    RunRepairStep(Box<RepairStep>),
     /// Moves siblings from the store to the quarantine file, from which an operator can recover them. Then
     /// reports [`Event::Stored`]. The file is synced before the siblings are removed. Each stored entry keeps
     /// the dots (write IDs) of the removed siblings in its context (version vector).

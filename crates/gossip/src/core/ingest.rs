@@ -14,7 +14,7 @@ use super::peers::Peers;
 use super::{Action, Env, PendingOp};
 use crate::coordinator::WriteLimits;
 use crate::rules::Rule;
-use crate::session::SessionId;
+use crate::session::{LoadInput, SessionId};
 use crate::stability::{FilteredRumor, filter_rumor};
 
 /// Removes replaced and deleted values from a rumor's entry, so that they are not resurrected
@@ -53,16 +53,53 @@ pub(super) fn merge_entries(
     env: Env<'_>,
 ) {
     record_handover_if_leaving(from, node, env);
-    for (_, entry) in &mut entries {
+    observe_entries(from, &mut entries, node, peers, env);
+    let op = node.register_op(op);
+    node.emit(Action::Merge { op, entries });
+}
+
+/// Issues an action that loads the entries of a session.
+pub(super) fn load(
+    from: NodeId,
+    session_id: SessionId,
+    input: LoadInput,
+    node: &mut LocalNode,
+    peers: &mut Peers,
+    env: Env<'_>,
+) {
+    record_handover_if_leaving(from, node, env);
+    let input = match input {
+        // If the clock accepts the newest timestamp, the entries need not be examined one by one.
+        LoadInput::Records(batch)
+            if node.config.rules.is_enabled(Rule::MergeAcceptsAnySize)
+                && !env.clock.observe(batch.newest_timestamp(), env.now.wall_ms).too_far_ahead =>
+        {
+            LoadInput::Records(batch)
+        }
+        input => {
+            let mut entries = input.into_entries();
+            observe_entries(from, &mut entries, node, peers, env);
+            LoadInput::Entries(entries)
+        }
+    };
+    let op = node.register_op(PendingOp::Session(session_id));
+    node.emit(Action::Load { op, input });
+}
+
+/// Advances the clock to the entries' timestamps, and records any skew.
+fn observe_entries(
+    from: NodeId,
+    entries: &mut [(Key, Entry)],
+    node: &LocalNode,
+    peers: &mut Peers,
+    env: Env<'_>,
+) {
+    for (_, entry) in entries {
         let too_far_ahead = peers.observe_timestamps(from, entry, node, env);
         if should_drop_entry(entry, too_far_ahead, node) {
             *entry = Entry::default();
         }
     }
-    // `concurrent` lets the merge run on another thread, which is allowed only for a session's entries.
-    let concurrent = matches!(op, PendingOp::Session(_));
-    let op = node.register_op(op);
-    node.emit(Action::Merge { op, entries, concurrent });
 }
 
 /// If the sender `from` is leaving the cluster, records that this node has just received data from a leaving

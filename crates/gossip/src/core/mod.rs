@@ -2,8 +2,8 @@
 //!
 //! [`Core::handle`] is the only entry point. It takes an event, the current time, the store and the hybrid
 //! logical clock, and returns actions. The caller, or *driver*, must execute them in order. The core does no
-//! I/O except reading the store; it writes only through actions. The same code therefore runs under Tokio and
-//! in the simulator.
+//! I/O except small reads of the store. It writes, and reads for repairs, only through actions. The same code
+//! therefore runs under Tokio and in the simulator.
 //!
 //! This module uses these terms:
 //!
@@ -83,6 +83,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use storage::{Seq, Store};
 
+use self::anti_entropy::TransferPolicy;
 use self::auto_eviction::AutoEviction;
 use self::eviction::Evictions;
 use self::gc::GarbageCollector;
@@ -214,7 +215,7 @@ pub struct Env<'a> {
 ///         match action {
 ///             Action::Persist(meta) => { /* Write `meta` to disk before the next action. */ }
 ///             Action::Send { to, frame, required_seq } => { /* Send once `required_seq` is durable. */ }
-///             Action::Merge { op, entries, .. } => { /* Merge, then queue `Event::Stored`. */ }
+///             Action::Merge { op, entries } => { /* Merge, then queue `Event::Stored`. */ }
 ///             _ => { /* A real driver executes every action. */ }
 ///         }
 ///     }
@@ -231,6 +232,7 @@ pub struct Core {
     unreplicated_scan: UnreplicatedScan,
     gc: GarbageCollector,
     repair: RepairScheduler,
+    transfer_policy: TransferPolicy,
     rumors: Rumors,
     quorums: QuorumCoordinator,
     range_requests: RangeRequests,
@@ -275,6 +277,7 @@ impl Core {
             unreplicated_scan: UnreplicatedScan::default(),
             gc: GarbageCollector::new(&node.meta.membership, env.now.mono),
             repair,
+            transfer_policy: TransferPolicy::default(),
             rumors: Rumors::new(node.meta.node, node.config.fanout),
             quorums: QuorumCoordinator::new(contact.stamp),
             range_requests: RangeRequests::new(contact.stamp.as_u64()),
@@ -318,6 +321,7 @@ impl Core {
                 keys.into_iter().for_each(|key| self.rumors.enqueue(env.now.mono, key, []));
             }
             Event::Stored { op, changed } => self.handle_stored(op, &changed, env),
+            Event::RepairStepFinished(step) => self.handle_repair_step(*step, env),
             Event::Durable { op } => self.handle_durable(op, env),
             Event::GcAdvanced { op, done } => {
                 self.gc.handle_gc_advanced(op, done, &mut self.node, &self.peers, &mut self.repair, env)

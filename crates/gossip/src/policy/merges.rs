@@ -3,11 +3,11 @@
 //!
 //! In the *exchange* phase of an anti-entropy session, two nodes send each other the entries that differ. The
 //! merges of those entries may finish in any order, because merging is commutative and the Merkle tree's
-//! hashes are sums. The core therefore handles further exchange frames without waiting. Most other events and
-//! actions wait until the merges are in the store. Examples are closing the session, handling a rumor (a
-//! gossiped write) and advancing garbage collection.
+//! hashes are sums. The core therefore handles further exchange frames, heartbeats and timers without
+//! waiting. Most other events and actions wait until the merges are in the store. Examples are closing the
+//! session, handling a rumor (a gossiped write) and advancing garbage collection.
 //!
-//! During the exchange, the core may read the store before a requested merge has been applied. This is safe
+//! During the exchange, a repair may read the store before a requested merge has been applied. This is safe
 //! because the core relies on merged entries only after [`Event::Stored`].
 
 use crate::core::{Action, Event};
@@ -18,7 +18,12 @@ use crate::wire::Frame;
 pub fn event_waits_for_merges(event: &Event) -> bool {
     match event {
         Event::Frame { frame, .. } => !is_exchange_frame(frame),
-        Event::Stored { .. } | Event::PartialFrame { .. } => false,
+        Event::Stored { .. }
+        | Event::RepairStepFinished(_)
+        | Event::PartialFrame { .. }
+        | Event::Heartbeat { .. }
+        | Event::ForegroundLoad(_)
+        | Event::Wake => false,
         _ => true,
     }
 }
@@ -26,9 +31,11 @@ pub fn event_waits_for_merges(event: &Event) -> bool {
 /// Returns whether the merges in progress must finish before `action` is executed.
 pub fn action_waits_for_merges(action: &Action) -> bool {
     match action {
-        Action::Merge { concurrent, .. } => !concurrent,
         Action::Send { frame, .. } => !is_exchange_frame(frame),
-        Action::SendHeartbeat { .. } | Action::UpdateStatus(_) => false,
+        Action::Load { .. }
+        | Action::RunRepairStep(_)
+        | Action::SendHeartbeat { .. }
+        | Action::UpdateStatus(_) => false,
         _ => true,
     }
 }

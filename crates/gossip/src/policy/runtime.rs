@@ -13,13 +13,14 @@ use super::outgoing::{OutFrame, QueueFull};
 use super::store;
 use crate::core::{Action, CoreResponse, Event, ReplyId, Status};
 use crate::meta::Meta;
+use crate::session::{LoadInput, RepairStep};
 use crate::wire::{self, Frame};
 
 /// A failure after which the node must exit.
 #[derive(Debug, Error)]
 pub enum RuntimeError {
-    #[error("a merge thread exited")]
-    MergeThreadExited,
+    #[error("a repair thread exited")]
+    RepairThreadExited,
     #[error("cannot write the node's metadata: {0}")]
     SaveMeta(io::Error),
 }
@@ -30,12 +31,15 @@ pub enum RuntimeError {
 /// If a method produces an [`Event`], the driver must deliver it to the core later, never during the call. A
 /// parameter named `op` is an operation ID. The resulting event carries the same ID.
 pub trait Runtime {
-    /// Blocks until every call of [`Runtime::merge`] has been applied to the store. An error is fatal to the
+    /// Blocks until every call of [`Runtime::load`] has been applied to the store. An error is fatal to the
     /// node.
     fn wait_for_merges(&mut self) -> Result<(), RuntimeError>;
-    /// Merges entries into the store. See [`Action::Merge`] and [`store::merge`]. An error is fatal to the
-    /// node.
-    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), RuntimeError>;
+    /// Merges entries into the store before it returns. See [`Action::Merge`] and [`store::merge`].
+    fn merge(&mut self, op: u64, entries: &[(Key, Entry)]);
+    /// Starts to load entries. See [`Action::Load`] and [`store::load`]. An error is fatal to the node.
+    fn load(&mut self, op: u64, input: LoadInput) -> Result<(), RuntimeError>;
+    /// Starts a step of a repair. See [`Action::RunRepairStep`]. An error is fatal to the node.
+    fn run_repair_step(&mut self, step: Box<RepairStep>) -> Result<(), RuntimeError>;
     /// Moves entries from the store to the quarantine file, where an operator can inspect them. See
     /// [`Action::Quarantine`] and [`store::remove_quarantined`].
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]);
@@ -78,7 +82,9 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
         runtime.wait_for_merges()?;
     }
     match action {
-        Action::Merge { op, entries, concurrent } => runtime.merge(op, entries, concurrent)?,
+        Action::Merge { op, entries } => runtime.merge(op, &entries),
+        Action::Load { op, input } => runtime.load(op, input)?,
+        Action::RunRepairStep(step) => runtime.run_repair_step(step)?,
         Action::Quarantine { op, entries } => runtime.quarantine(op, &entries),
         // Garbage collection has two stages. `AdvanceGc` marks old tombstones as collected, and `Purge` later
         // deletes them from disk.

@@ -2,15 +2,29 @@
 //! results into events. `op` is the action's operation ID, which the event repeats.
 
 use model::{Entry, Hlc, Key};
-use storage::{GcBounds, Store, StoreError};
+use storage::{BatchMergeOutcome, GcBounds, Store, StoreError};
 
 use crate::core::Event;
+use crate::session::LoadInput;
 use crate::stability::remove_siblings;
 
 /// Merges entries into the store. Also returns the number of dot collisions: different values with the same
 /// dot (write ID). A collision indicates a faulty disk or a cloned node.
 pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)]) -> (Event, usize) {
-    match store.merge(entries) {
+    to_stored_event(op, store.merge(entries))
+}
+
+/// Like [`merge`], but for the entries of a repair.
+pub fn load(store: &Store, op: u64, input: &LoadInput) -> (Event, usize) {
+    let result = match input {
+        LoadInput::Entries(entries) => store.load(entries),
+        LoadInput::Records(batch) => store.load_records(batch),
+    };
+    to_stored_event(op, result)
+}
+
+fn to_stored_event(op: u64, result: Result<BatchMergeOutcome, StoreError>) -> (Event, usize) {
+    match result {
         Ok(merged) => (Event::Stored { op, changed: merged.changed }, merged.dot_collisions),
         Err(error) => (store_stopped_event(error), 0),
     }
@@ -19,8 +33,8 @@ pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)]) -> (Event, usize)
 /// Removes siblings from the store after they were copied to the quarantine file, where an operator can
 /// inspect them. The copies must already be durable, or a crash would lose the siblings.
 pub fn remove_quarantined(store: &Store, op: u64, entries: &[(Key, Entry)]) -> Event {
-    let to_stored_event = |()| Event::Stored { op, changed: vec![true; entries.len()] };
-    remove_siblings(store, entries).map_or_else(store_stopped_event, to_stored_event)
+    let to_event = |()| Event::Stored { op, changed: vec![true; entries.len()] };
+    remove_siblings(store, entries).map_or_else(store_stopped_event, to_event)
 }
 
 /// Performs one step of garbage-collecting tombstones and expired values, up to the times in `gc_bounds`.

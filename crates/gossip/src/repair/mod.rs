@@ -469,7 +469,7 @@ impl RepairScheduler {
     /// Updates the throughput of each session. The caller does this before and after each batch of work.
     pub fn sample_throughput(&mut self, now: Duration) {
         for (id, slot) in &mut self.slots {
-            slot.throughput.sample(now, slot.session.has_pending_merges() || self.runnable.contains(id));
+            slot.throughput.sample(now, slot.session.is_busy() || self.runnable.contains(id));
         }
     }
 

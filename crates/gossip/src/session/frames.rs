@@ -16,7 +16,6 @@ use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use storage::GcBounds;
 
-use super::packed::{DataItem, UnpackError, unpack_data};
 use crate::membership::{Membership, MembershipVersion};
 use crate::stability::{PackedPublication, PackedVector, as_step_number};
 
@@ -42,7 +41,7 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// A session's messages, in the order in which they first occur.
+/// A session's messages. The order of the variants is part of the wire format.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SessionFrame {
     /// The initiator's request to open a session.
@@ -55,8 +54,8 @@ pub enum SessionFrame {
     Offers(Offers),
     /// Requests for offered keys whose data the sender lacks. The `packed` module defines the encoding.
     Requests(Bytes),
-    /// Data that the receiver lacks.
-    Data(DataFrame),
+    /// Data that the receiver lacks, in the encoding of the `packed` module.
+    Data(Bytes),
     /// A part of a [`SessionFrame::Data`] that is too large for one frame.
     Chunk {
         /// The number of bytes that follow in later chunks.
@@ -85,6 +84,9 @@ pub enum SessionFrame {
     },
     /// The sender has aborted the session.
     Abort(AbortReason),
+    /// Replaces the diff with a bulk transfer of the tokens from `first_token` on, of which the sender has almost
+    /// none. The sender sends this in place of its first diff message.
+    ResumeLoad { first_token: u64 },
 }
 
 impl SessionFrame {
@@ -94,36 +96,9 @@ impl SessionFrame {
     /// Returns the number of bytes that count against the data credit, which is 0 for frames without data.
     pub fn data_bytes(&self) -> u64 {
         match self {
-            Self::Data(DataFrame { bytes, .. }) | Self::Chunk { bytes, .. } => bytes.len() as u64,
+            Self::Data(bytes) | Self::Chunk { bytes, .. } => bytes.len() as u64,
             _ => 0,
         }
-    }
-}
-
-/// Data items in the encoding of the `packed` module. Decoding verifies the hash of every value, which is
-/// costly. The frame therefore caches the decoded items, so that another thread can decode them in advance.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct DataFrame {
-    bytes: Bytes,
-    #[serde(skip)]
-    items: Option<Result<Vec<DataItem>, UnpackError>>,
-}
-
-impl From<Bytes> for DataFrame {
-    fn from(bytes: Bytes) -> Self {
-        Self { bytes, items: None }
-    }
-}
-
-impl DataFrame {
-    /// Decodes the items and caches the result for [`DataFrame::into_items`].
-    pub(crate) fn unpack(&mut self) {
-        self.items = Some(unpack_data(self.bytes.clone()));
-    }
-
-    pub(super) fn into_items(self) -> Result<Vec<DataItem>, UnpackError> {
-        self.items.unwrap_or_else(|| unpack_data(self.bytes))
     }
 }
 

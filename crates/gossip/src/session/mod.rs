@@ -9,6 +9,8 @@
 //! R  Opened    If the roots are equal, the session ends after this round trip. Otherwise the diff starts.
 //!              If the memberships or the GC bounds differ, the sides merge them and the session restarts.
 //! *  Diff      The messages of the diff, until both sides know which keys differ.
+//! O  ResumeLoad
+//!              Replaces the diff if a bulk transfer was interrupted. It names the token at which to continue.
 //! O  Offers    The differing keys, each with a summary of the offerer's entry.
 //! Q  Requests  The offered keys for which the requester lacks data.
 //! *  Data      The data that the other side lacks, in both directions concurrently.
@@ -29,6 +31,9 @@
 //! |---|---|
 //! | `frames` | The protocol messages |
 //! | `machine` | The state machine of one side, which consumes frames and returns actions |
+//! | `repair` | The part of that state machine that runs if the roots differ |
+//! | `steps` | The queue that runs a repair outside the protocol's thread |
+//! | `bulk` | The choice of a bulk transfer, which replaces the diff |
 //! | `exchange` | The phase after the diff: offers, requests and data |
 //! | `packed` | The encoding of offers, requests and data |
 //! | `flow` | Credit-based flow control |
@@ -51,29 +56,67 @@
 //! A session sends only durable data. It waits once for its snapshot to be durable. After that, a frame waits
 //! for a flush only if it contains an entry that has changed since the snapshot.
 
+mod bulk;
 mod exchange;
 mod flow;
 mod frames;
 mod incoming;
 mod machine;
 pub mod packed;
+mod repair;
 mod report;
+mod steps;
 
 use model::{Entry, Key};
-use storage::{Seq, StoreError};
+use storage::{RecordBatch, Seq, StoreError};
 use thiserror::Error;
 
+use self::packed::ValueHashes;
 use crate::membership::Membership;
 pub use crate::repair::SessionConfig;
 
 pub use flow::RepairBudget;
 pub use frames::{
-    AbortReason, CloseFrame, DataFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId,
-    StabilityInfo,
+    AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
 };
 pub use machine::{Session, SessionEnv, SessionParams};
 pub use merkle::MethodPreference;
 pub use report::{Direction, SessionReporter};
+pub use steps::{FinishedStep, RepairStep};
+
+/// The optional features that one side of a repair uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TransferOptions {
+    /// The format of ordinary data frames.
+    pub value_hashes: ValueHashes,
+    /// Whether a bulk transfer may use record frames, which only the receiver verifies.
+    pub sends_records: bool,
+    /// Whether this side may send [`SessionFrame::ResumeLoad`].
+    pub may_resume_load: bool,
+}
+
+impl TransferOptions {
+    /// Every feature of this version.
+    pub const ALL: Self =
+        Self { value_hashes: ValueHashes::PerFrame, sends_records: true, may_resume_load: true };
+}
+
+/// Entries that a repair has received.
+#[derive(Clone, Debug)]
+pub enum LoadInput {
+    Entries(Vec<(Key, Entry)>),
+    /// The contents of a record frame.
+    Records(RecordBatch),
+}
+
+impl LoadInput {
+    pub fn into_entries(self) -> Vec<(Key, Entry)> {
+        match self {
+            Self::Entries(entries) => entries,
+            Self::Records(batch) => batch.to_entries(),
+        }
+    }
+}
 
 /// An entry in the local snapshot that differs from the peer's, or that the peer lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,8 +145,10 @@ pub enum SessionAction {
         /// The frame must not be sent until the store is durable up to this sequence number.
         required_seq: Seq,
     },
+    /// Run this step on another thread, then call [`Session::handle_step`].
+    RunStep(Box<RepairStep>),
     /// Merge these entries into the store, then call [`Session::handle_stored`].
-    Merge(Vec<(Key, Entry)>),
+    Load(LoadInput),
     /// Move these siblings (concurrent values) from the store to the quarantine file, where an operator can
     /// inspect them. Then call [`Session::handle_stored`].
     Quarantine(Vec<(Key, Entry)>),
@@ -174,6 +219,15 @@ pub enum SessionError {
 }
 
 impl SessionError {
+    /// Returns the actions that notify the peer and end the session with this error.
+    pub fn into_actions(self) -> Vec<SessionAction> {
+        let abort = SessionAction::Send {
+            frame: SessionFrame::Abort(self.abort_reason()),
+            required_seq: Seq::default(),
+        };
+        vec![abort, SessionAction::End(SessionOutcome::Failed(self))]
+    }
+
     fn abort_reason(&self) -> AbortReason {
         match self {
             Self::SnapshotLost | Self::Diff(merkle::DiffError::Snapshot(_)) => AbortReason::SnapshotLost,
@@ -212,6 +266,8 @@ pub struct SessionCounters {
     pub differing_keys: u64,
     /// The number of entries sent.
     pub entries_sent: u64,
+    /// How many of those were sent in record frames, without being verified.
+    pub unverified_entries_sent: u64,
     /// The number of entries received.
     pub entries_received: u64,
     /// The size of the keys and encoded siblings that either side lacked. This is the transfer size without

@@ -35,6 +35,7 @@
 //!
 //! The items of a data frame may be preceded by the byte 0xC0, which is no valid shape, and a frame hash (32).
 //! That is the BLAKE3 hash of the hashes of all full siblings, in order. The siblings then omit their own.
+//! In a *record frame*, the byte 0xC1 and a digest sum (16) take that place (see the `records` module).
 //!
 //! IMPLICIT_CONTEXT       The context has no floor and consists only of the siblings' dots.
 //! HAS_EXPIRY             The header and each full sibling have an expiry (8). Otherwise nothing expires.
@@ -45,9 +46,12 @@
 //! Varints are unsigned LEB128. Malformed input ends the session with an error. Decoding never panics, and
 //! allocates at most a small multiple of the frame size.
 
+pub mod records;
+
 use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
+use model::compact::SiblingFields;
 use model::{Context, Delta, DeltaSibling, Dot, EntrySummary, Expiry, Hash, Hlc, Key, Sibling, WriterId};
 use thiserror::Error;
 
@@ -146,19 +150,26 @@ pub fn unpack_data(frame: Bytes) -> Result<Vec<DataItem>, UnpackError> {
     } else {
         (ValueHashes::PerValue, None)
     };
-    let (mut items, mut siblings_left) = (Vec::new(), SIBLINGS_PER_FRAME_MAX);
-    while !unpacker.is_empty() {
-        if items.len() >= ITEMS_PER_FRAME_MAX {
-            return Err(UnpackError::TooManyItems);
-        }
-        let shape = unpack_shape(&mut unpacker)?;
-        siblings_left = siblings_left.checked_sub(shape.sibling_count()).ok_or(UnpackError::TooManyItems)?;
-        items.push(unpack_item(shape, hashes, &mut unpacker)?);
-    }
+    let items: Vec<DataItem> = unpack_items(unpacker, hashes).collect::<Result<_, _>>()?;
     if expected_frame_hash.is_some_and(|expected| expected != frame_hash(&items)) {
         return Err(UnpackError::HashMismatch);
     }
     Ok(items)
+}
+
+/// Decodes the items of a data frame one by one. The caller must stop at the first error.
+fn unpack_items(
+    mut unpacker: Unpacker,
+    hashes: ValueHashes,
+) -> impl Iterator<Item = Result<DataItem, UnpackError>> {
+    let (mut items_left, mut siblings_left) = (ITEMS_PER_FRAME_MAX, SIBLINGS_PER_FRAME_MAX);
+    let mut unpack_next = move |unpacker: &mut Unpacker| {
+        items_left = items_left.checked_sub(1).ok_or(UnpackError::TooManyItems)?;
+        let shape = unpack_shape(unpacker)?;
+        siblings_left = siblings_left.checked_sub(shape.sibling_count()).ok_or(UnpackError::TooManyItems)?;
+        unpack_item(shape, hashes, unpacker)
+    };
+    std::iter::from_fn(move || (!unpacker.is_empty()).then(|| unpack_next(&mut unpacker)))
 }
 
 fn pack_item(item: &DataItem, hashes: ValueHashes, packer: &mut Packer) -> usize {
@@ -168,9 +179,7 @@ fn pack_item(item: &DataItem, hashes: ValueHashes, packer: &mut Packer) -> usize
     let full_siblings = || delta.siblings.iter().filter_map(DeltaSibling::as_full);
     let mut flags = header.flags(&dots);
     if !header.is_blank(&dots) {
-        let expires = full_siblings().any(|s| s.expiry() != Expiry::NEVER);
-        flags |= u8::from(expires) * HAS_EXPIRY;
-        flags |= u8::from(full_siblings().any(|s| s.content_type().is_some())) * HAS_CONTENT_TYPE;
+        flags |= sibling_flags(full_siblings().map(SiblingFields::from));
         flags |= u8::from(delta.has_sibling_references()) * HAS_DOT_ONLY_SIBLINGS;
     }
     let key_ref_tag = match &item.key_ref {
@@ -180,7 +189,7 @@ fn pack_item(item: &DataItem, hashes: ValueHashes, packer: &mut Packer) -> usize
     };
     pack_shape(flags, key_ref_tag, dots.len(), packer);
     match &item.key_ref {
-        KeyRef::Explicit(key) => packer.put_key(key),
+        KeyRef::Explicit(key) => packer.put_key(key.as_bytes()),
         KeyRef::Offered(skipped_offers) => packer.put_varint(*skipped_offers),
         KeyRef::NextRequested => {}
     }
@@ -191,26 +200,42 @@ fn pack_item(item: &DataItem, hashes: ValueHashes, packer: &mut Packer) -> usize
     delta.siblings.iter().map(|sibling| pack_sibling(sibling, flags, hashes, packer)).sum()
 }
 
+/// Returns the flags that these full siblings require.
+fn sibling_flags<'a>(siblings: impl Iterator<Item = SiblingFields<'a>>) -> u8 {
+    siblings.fold(0, |flags, sibling| {
+        flags
+            | (u8::from(sibling.expiry != Expiry::NEVER) * HAS_EXPIRY)
+            | (u8::from(sibling.content_type.is_some()) * HAS_CONTENT_TYPE)
+    })
+}
+
 fn pack_sibling(sibling: &DeltaSibling, flags: u8, hashes: ValueHashes, packer: &mut Packer) -> usize {
     if flags & HAS_DOT_ONLY_SIBLINGS != 0 {
         packer.body.push(u8::from(sibling.as_full().is_some()));
     }
     let start = packer.body.len();
-    packer.put_dot(sibling.dot());
-    let Some(full) = sibling.as_full() else { return 0 };
-    if flags & HAS_EXPIRY != 0 {
-        pack_expiry(full.expiry(), packer);
-    }
-    if flags & HAS_CONTENT_TYPE != 0 {
-        packer.put_varint(full.content_type().map_or(0, |text| text.len() as u64 + 1));
-        packer.put_bytes(full.content_type().unwrap_or_default().as_bytes());
-    }
-    packer.put_varint(full.value().len() as u64);
-    packer.put_bytes(full.value());
+    let Some(full) = sibling.as_full() else {
+        packer.put_dot(sibling.dot());
+        return 0;
+    };
+    pack_sibling_fields(full.into(), flags, packer);
     if hashes == ValueHashes::PerValue {
         packer.put_bytes(&full.hash().0);
     }
     packer.body.len() - start
+}
+
+fn pack_sibling_fields(sibling: SiblingFields<'_>, flags: u8, packer: &mut Packer) {
+    packer.put_dot(sibling.dot);
+    if flags & HAS_EXPIRY != 0 {
+        pack_expiry(sibling.expiry, packer);
+    }
+    if flags & HAS_CONTENT_TYPE != 0 {
+        packer.put_varint(sibling.content_type.map_or(0, |text| text.len() as u64 + 1));
+        packer.put_bytes(sibling.content_type.unwrap_or_default().as_bytes());
+    }
+    packer.put_varint(sibling.value.len() as u64);
+    packer.put_bytes(sibling.value);
 }
 
 fn unpack_item(
@@ -261,10 +286,13 @@ fn unpack_sibling(
     };
     let length = unpacker.read_varint()?;
     let value = unpacker.read_bytes(length)?;
-    let sibling = Sibling::new(dot, value, content_type, expiry);
-    if hashes == ValueHashes::PerValue && *sibling.hash() != Hash(unpacker.read_array()?) {
-        return Err(UnpackError::HashMismatch);
-    }
+    let sibling = match hashes {
+        ValueHashes::PerFrame => Sibling::new(dot, value, content_type, expiry),
+        ValueHashes::PerValue => {
+            Sibling::new_checked(dot, value, content_type, expiry, Hash(unpacker.read_array()?))
+                .map_err(|_| UnpackError::HashMismatch)?
+        }
+    };
     Ok((DeltaSibling::Full(sibling), remaining_before - unpacker.remaining()))
 }
 
@@ -337,7 +365,7 @@ fn pack_summary(summary: &EntrySummary, key: Option<&Key>, packer: &mut Packer) 
     let flags = header.flags(&dots);
     pack_shape(flags, 0, dots.len(), packer);
     if let Some(key) = key {
-        packer.put_key(key);
+        packer.put_key(key.as_bytes());
     }
     if header.is_blank(&dots) {
         return;
@@ -399,9 +427,9 @@ impl Packer {
         self.body.extend_from_slice(bytes);
     }
 
-    pub(crate) fn put_key(&mut self, key: &Key) {
-        self.put_varint(key.as_bytes().len() as u64);
-        self.put_bytes(key.as_bytes());
+    pub(crate) fn put_key(&mut self, key: &[u8]) {
+        self.put_varint(key.len() as u64);
+        self.put_bytes(key);
     }
 
     pub(crate) fn put_time(&mut self, time: Hlc) {
@@ -438,7 +466,7 @@ impl Packer {
 }
 
 /// Decodes the items of a frame.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Unpacker {
     newest_ms: u64,
     writers: Vec<WriterId>,

@@ -89,7 +89,10 @@ impl SessionReporter {
             Direction::Received => report.bytes_received += bytes,
         }
         match frame {
-            SessionFrame::Open(_) | SessionFrame::Opened(_) | SessionFrame::Diff(_) => {
+            SessionFrame::Open(_)
+            | SessionFrame::Opened(_)
+            | SessionFrame::Diff(_)
+            | SessionFrame::ResumeLoad { .. } => {
                 report.bytes_find += bytes;
                 if self.last_diff_direction.replace(direction) != Some(direction) {
                     self.diff_direction_changes += 1;

@@ -19,7 +19,7 @@ use std::fmt;
 
 use model::{Delta, DeltaSibling, Dot, Entry, EntrySummary, Hlc, Key, NodeId, Sibling};
 use serde::{Deserialize, Serialize};
-use storage::{Store, StoreError, UpdateError};
+use storage::{RecordBatch, Store, StoreError, UpdateError};
 
 use super::StabilityState;
 use crate::membership::Membership;
@@ -135,6 +135,15 @@ impl MergeFilter {
                 is_context_stable || delta.siblings.iter().any(|sibling| self.is_stable(sibling.dot()))
             }
             MergeMode::AllBehind | MergeMode::Behind => false,
+        }
+    }
+
+    /// Returns whether [`MergeFilter::decide`] would accept every entry of a batch as it is.
+    pub fn accepts_all(&self, batch: &RecordBatch) -> bool {
+        match self.mode {
+            MergeMode::UpToDate => !batch.has_tombstone_up_to(self.watermark),
+            MergeMode::Authority | MergeMode::NoAuthority => false,
+            MergeMode::AllBehind | MergeMode::Behind => true,
         }
     }
 

@@ -269,7 +269,13 @@ impl TestCluster {
                 Action::Send { to, frame, required_seq } => {
                     node.pending_frames.push_back((to, frame, required_seq))
                 }
-                Action::Merge { op, entries, .. } => {
+                Action::Load { op, input } => {
+                    follow_up_events.push(gossip::policy::store::load(&node.store, op, &input).0)
+                }
+                Action::RunRepairStep(step) => {
+                    follow_up_events.push(Event::RepairStepFinished(Box::new(step.run(&node.store))))
+                }
+                Action::Merge { op, entries } => {
                     let outcome = node.store.merge(&entries).unwrap();
                     follow_up_events.push(Event::Stored { op, changed: outcome.changed });
                 }
@@ -311,7 +317,8 @@ impl TestCluster {
     /// frames and notifies the waiters.
     fn flush_and_send(&mut self, node_id: NodeId) {
         let node = self.nodes.get_mut(&node_id).unwrap();
-        if !node.pending_frames.is_empty() || !node.durability_waiters.is_empty() {
+        let is_awaited = !node.pending_frames.is_empty() || !node.durability_waiters.is_empty();
+        if is_awaited && node.store.stop_reason().is_none() {
             node.store.flush().unwrap();
         }
         let (incarnation, pending_frames, durability_waiters) = (
@@ -357,8 +364,7 @@ impl TestCluster {
     /// Delivers a frame immediately, as if `from` had sent it.
     pub fn inject_frame(&mut self, from: NodeId, to: NodeId, frame: Frame) {
         let bytes = wire::encode(&frame).unwrap();
-        let (incarnation, frame) =
-            (self.nodes[&from].incarnation, wire::decode(&bytes).unwrap().into_unpacked());
+        let (incarnation, frame) = (self.nodes[&from].incarnation, wire::decode(&bytes).unwrap());
         self.handle_event(to, Event::Frame { from, incarnation, frame });
     }
 
@@ -423,7 +429,7 @@ impl TestCluster {
                 match packet {
                     Packet::Heartbeat(bytes) => self.handle_event(to, Event::Heartbeat { bytes }),
                     Packet::Frame { from, incarnation, bytes } => {
-                        match wire::decode(&bytes).map(wire::Frame::into_unpacked) {
+                        match wire::decode(&bytes) {
                             Ok(frame) => self.handle_event(to, Event::Frame { from, incarnation, frame }),
                             // Like the real driver, close the connection on both sides.
                             Err(_) => {

@@ -171,7 +171,8 @@ mod tests {
         let mut world = two_member_world();
         let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
         assert_eq!(violation_text(&world), "");
-        world.merge(HOST, /* op */ 1, &[(key(1), entry_with_value(dot, "another"))]);
+        let entries = vec![(key(1), entry_with_value(dot, "another"))];
+        world.load(HOST, /* op */ 1, &gossip::session::LoadInput::Entries(entries));
         assert!(violation_text(&world).contains("different value"), "{}", violation_text(&world));
     }
 

@@ -211,7 +211,7 @@ impl World {
             return;
         }
         self.stats.frames += 1;
-        match wire::decode(&bytes).map(Frame::into_unpacked) {
+        match wire::decode(&bytes) {
             Ok(frame) => {
                 self.trace.hash_message(now, to, "frame", &bytes);
                 if let Some(monitor) = self.monitor.as_mut().filter(|_| matches!(frame, Frame::Rumor(_))) {

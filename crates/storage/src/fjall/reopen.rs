@@ -10,10 +10,10 @@ use std::{fmt, io, thread};
 use bytes::Bytes;
 
 use super::directory::{self, WorkerThreads};
-use super::{OpenDatabase, check, offline, salvage, to_engine_error};
+use super::{OpenDatabase, check, offline, pacer, salvage, to_engine_error};
 use crate::disk_engine::{self, DiskEngine, EngineKind, EngineOptions, OpenError, OpenedEngine};
 use crate::engine::{
-    Batch, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor,
+    Batch, DiskUsage, Engine, EngineError, Ingest, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor,
     catch_panic, damaged_error,
 };
 
@@ -22,6 +22,8 @@ const REOPEN_OPERATION: &str = "reopen the engine";
 /// progress.
 const LOCK_ATTEMPTS_MAX: u32 = 5_000;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
+/// The size of one ingestion. A flush waits for at most two of them.
+const INGESTION_BYTES_MAX: u64 = 16 << 20;
 
 /// A disk engine that is backed by a fjall database.
 pub struct FjallEngine {
@@ -107,7 +109,22 @@ impl DiskEngine for FjallEngine {
     }
 }
 
+impl Ingest for FjallEngine {
+    /// The records take the place of a memtable.
+    fn batch_bytes(&self) -> usize {
+        pacer::memtable_size_limit(self.options.cache_bytes).min(INGESTION_BYTES_MAX) as usize
+    }
+
+    fn ingest(&self, records: &[(&[u8], &Bytes)]) -> Result<(), EngineError> {
+        self.with_database(|database| database.ingest(records))
+    }
+}
+
 impl Engine for FjallEngine {
+    fn as_ingest(&self) -> Option<&dyn Ingest> {
+        Some(self)
+    }
+
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.with_database(|database| database.get(space, key))
     }

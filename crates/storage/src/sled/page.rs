@@ -16,7 +16,9 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The maximum weight of a page with several rows. Each write of a row rewrites its page, so larger pages slow
 /// down random writes, whereas smaller ones slow down bulk writes and take more space.
 pub(super) const WEIGHT_MAX: usize = 1 << 10;
-/// The maximum number of rows in a page. It bounds the linear search within a page of index rows.
+/// The maximum weight of a page that a bulk load writes. The next ordinary write splits such a page.
+pub(super) const LOAD_WEIGHT_MAX: usize = 2 * WEIGHT_MAX;
+/// The maximum number of rows in a page of `WEIGHT_MAX`. It bounds the linear search within a page of index rows.
 const ROWS_MAX: usize = 24;
 const CHECKSUM_BYTES: usize = 4;
 
@@ -41,12 +43,12 @@ pub(super) fn total_weight(rows: &[Row<'_>]) -> usize {
 }
 
 /// Divides rows into pages of about equal weight. There is always at least one page.
-pub(super) fn split_evenly(rows: &[Row<'_>]) -> Vec<Range<usize>> {
+pub(super) fn split_evenly(rows: &[Row<'_>], weight_max: usize) -> Vec<Range<usize>> {
     let (mut pages, mut start, mut page_weight) = (Vec::new(), 0, 0);
     let mut remaining_weight = total_weight(rows);
     for (index, row) in rows.iter().enumerate() {
-        let target_weight = remaining_weight.div_ceil(remaining_weight.div_ceil(WEIGHT_MAX));
-        if index > start && (page_weight >= target_weight || page_weight + row.weight() > WEIGHT_MAX) {
+        let target_weight = remaining_weight.div_ceil(remaining_weight.div_ceil(weight_max));
+        if index > start && (page_weight >= target_weight || page_weight + row.weight() > weight_max) {
             pages.push(start..index);
             (start, remaining_weight, page_weight) = (index, remaining_weight - page_weight, 0);
         }
@@ -200,7 +202,7 @@ mod tests {
         ) {
             let value = [0; 3_000];
             let rows: Vec<_> = lengths.iter().map(|len| Row { key: KeyBuf::new(), value: &value[..*len] }).collect();
-            let pages = split_evenly(&rows);
+            let pages = split_evenly(&rows, WEIGHT_MAX);
             prop_assert!(pages.iter().cloned().flatten().eq(0..rows.len()));
             prop_assert_eq!(pages.len() == 1, rows.len() <= 1 || total_weight(&rows) <= WEIGHT_MAX);
             for page in pages {

@@ -183,6 +183,7 @@ impl PageWriter<'_> {
     fn update_page(
         &mut self,
         writes: &[RowWrite<'_>],
+        weight_max: usize,
         replaced: ReplacedVisitor<'_>,
     ) -> Result<usize, EngineError> {
         let Some(first) = writes.first() else { return Ok(0) };
@@ -197,12 +198,12 @@ impl PageWriter<'_> {
         let old_weight = page::total_weight(&old_rows);
         let mut rows = merge_writes(old_rows, writes, replaced);
         let weight = page::total_weight(&rows);
-        match recorded_lower.filter(|_| weight <= WEIGHT_MAX || rows.len() == 1) {
+        match recorded_lower.filter(|_| weight <= weight_max || rows.len() == 1) {
             Some(lower) => self.store(lower, upper, &rows)?,
             None => {
                 let lower = self.table.boundary_below(upper)?;
                 rows.retain(|row| row.key >= lower);
-                self.split(&lower, upper, &rows)?;
+                self.split(&lower, upper, &rows, weight_max)?;
             }
         }
         if weight < old_weight.min(JOIN_WEIGHT) {
@@ -215,9 +216,15 @@ impl PageWriter<'_> {
     }
 
     /// Stores the rows in as many pages as they need.
-    fn split(&mut self, lower: &[u8], upper: Option<&[u8]>, rows: &[Row<'_>]) -> Result<(), EngineError> {
+    fn split(
+        &mut self,
+        lower: &[u8],
+        upper: Option<&[u8]>,
+        rows: &[Row<'_>],
+        weight_max: usize,
+    ) -> Result<(), EngineError> {
         let mut page_lower = lower;
-        for range in page::split_evenly(rows) {
+        for range in page::split_evenly(rows, weight_max) {
             let (next_row, page_rows) = (rows.get(range.end), rows.get(range).unwrap_or_default());
             let separator =
                 page_rows.last().zip(next_row).map(|(last, next)| page::separator(&last.key, &next.key));
@@ -322,11 +329,16 @@ impl Table for PagedTable {
     fn write(
         &self,
         mut writes: &[RowWrite<'_>],
+        page_weight_max: usize,
         log: &SledLog,
         replaced: ReplacedVisitor<'_>,
     ) -> Result<(), EngineError> {
         while !writes.is_empty() {
-            let applied = PageWriter { table: self, log, buf: self.lock() }.update_page(writes, replaced)?;
+            let applied = PageWriter { table: self, log, buf: self.lock() }.update_page(
+                writes,
+                page_weight_max,
+                replaced,
+            )?;
             writes = writes.get(applied..).unwrap_or_default();
         }
         Ok(())

@@ -39,6 +39,7 @@ pub(super) trait Table: Debug + Send + Sync {
     fn write(
         &self,
         writes: &[RowWrite<'_>],
+        page_weight_max: usize,
         log: &SledLog,
         replaced: ReplacedVisitor<'_>,
     ) -> Result<(), EngineError>;
@@ -96,6 +97,7 @@ impl Table for PlainTable {
     fn write(
         &self,
         writes: &[RowWrite<'_>],
+        _page_weight_max: usize,
         log: &SledLog,
         replaced: ReplacedVisitor<'_>,
     ) -> Result<(), EngineError> {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use model::{Entry, Key};
 
-use super::Store;
+use super::{RecordBatch, Store};
 
 /// The number of bytes that may still be accepted from peers (other members). Initially there is no limit.
 #[derive(Debug)]
@@ -26,9 +26,18 @@ impl Store {
     /// without siblings) is always admitted.
     #[must_use]
     pub fn admit_from_peer(&self, key: &Key, entry: &Entry) -> bool {
-        let spend =
-            |remaining: u64| remaining.checked_sub((key.as_bytes().len() + entry.estimated_size()) as u64);
         entry.siblings().is_empty()
-            || self.peer_data_budget.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
+            || self.spend_budget((key.as_bytes().len() + entry.estimated_size()) as u64)
+    }
+
+    /// Charges a whole batch from another member to the budget, and returns whether it fits.
+    #[must_use]
+    pub fn admit_batch_from_peer(&self, batch: &RecordBatch) -> bool {
+        self.spend_budget(batch.estimated_bytes())
+    }
+
+    fn spend_budget(&self, bytes: u64) -> bool {
+        let spend = |remaining: u64| remaining.checked_sub(bytes);
+        self.peer_data_budget.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
     }
 }

@@ -3,11 +3,19 @@
 
 use std::ops::{Bound, ControlFlow};
 
+use bytes::Bytes;
 use model::{Entry, Key};
 
 use super::record;
 use crate::engine::{Space, ValuePart};
-use crate::store::{Store, StoreError};
+use crate::store::{Store, StoreError, may_be_large};
+
+/// A scan for a list of keys ends once it has passed more than this many records for each of them. Point reads are
+/// faster from then on.
+const SCANNED_RECORDS_PER_KEY_MAX: usize = 16;
+/// Fewer keys are not worth a scan. A scan also allows for this many more keys than it has passed, because the gaps
+/// between keys vary.
+const SCANNED_KEYS_MIN: usize = 8;
 
 /// A verified entry and its digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,10 +96,17 @@ impl Store {
     /// # Errors
     /// See [`Store::get`].
     pub fn get_many(&self, keys: &[Key], bytes_max: usize) -> Result<Vec<Option<StoredEntry>>, StoreError> {
-        let mut entries = Vec::with_capacity(keys.len());
-        let mut bytes = 0;
-        for key in keys {
-            let loaded = self.read_record(key, &record::engine_key(key.token().0, key.as_bytes()))?;
+        let engine_keys: Vec<_> =
+            keys.iter().map(|key| record::engine_key(key.token().0, key.as_bytes())).collect();
+        let engine_keys: Vec<&[u8]> = engine_keys.iter().map(|engine_key| &**engine_key).collect();
+        let ascending_keys = engine_keys.chunk_by(|a, b| a < b).next().unwrap_or_default();
+        let mut scanned = self.scan_sorted_keys(ascending_keys, bytes_max)?.into_iter();
+        let (mut entries, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        for (key, engine_key) in keys.iter().zip(&engine_keys) {
+            let loaded = match scanned.next().filter(|head| !head.as_deref().is_some_and(may_be_large)) {
+                Some(record) => self.verify_record(key, Ok(record))?,
+                None => self.read_record(key, engine_key)?,
+            };
             let stored = loaded.digest.map(|digest| StoredEntry { digest, entry: loaded.entry });
             bytes += stored.as_ref().map_or(0, |stored| stored.entry.estimated_size());
             entries.push(stored);
@@ -100,6 +115,39 @@ impl Store {
             }
         }
         Ok(entries)
+    }
+
+    /// Looks up strictly ascending engine keys with one range scan, and returns the results for a prefix of them.
+    /// The scan ends if the keys are too far apart, or once it has found `bytes_max` bytes. The records are not
+    /// verified, and a large one may be truncated (see [`ValuePart::InlineOrPrefix`]).
+    pub(super) fn scan_sorted_keys(
+        &self,
+        engine_keys: &[&[u8]],
+        bytes_max: usize,
+    ) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let ([first, .., last], SCANNED_KEYS_MIN..) = (engine_keys, engine_keys.len()) else {
+            return Ok(Vec::new());
+        };
+        let mut records = Vec::with_capacity(engine_keys.len());
+        let (mut scanned_count, mut bytes, mut is_complete) = (0, 0, true);
+        let mut visit = |stored_key: &[u8], record: &[u8]| {
+            while let Some(wanted) = engine_keys.get(records.len()).filter(|wanted| **wanted <= stored_key) {
+                let is_match = *wanted == stored_key;
+                bytes += if is_match { record.len() } else { 0 };
+                records.push(is_match.then(|| Bytes::copy_from_slice(record)));
+            }
+            scanned_count += 1;
+            is_complete = bytes < bytes_max
+                && scanned_count <= (records.len() + SCANNED_KEYS_MIN) * SCANNED_RECORDS_PER_KEY_MAX;
+            if is_complete { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        let (from, to) = (Bound::Included(*first), Bound::Included(*last));
+        let result = self.engine.range(Space::Entries, from, to, ValuePart::InlineOrPrefix, &mut visit);
+        result.map_err(|error| self.fail_read("entries cannot be read", error))?;
+        if is_complete {
+            records.resize(engine_keys.len(), None);
+        }
+        Ok(records)
     }
 
     /// Decodes an engine key from a scan. A damaged key stops the store.

@@ -38,7 +38,7 @@ impl Store {
             // The offset is the write's position in the transaction. It is `None` if the write left the
             // siblings unchanged, and such a write is not logged.
             let offset = change.change_log_offset?;
-            Some((Seq(base_seq + offset + 1), change.key.as_bytes()))
+            Some((Seq(base_seq + offset + 1), change.key))
         });
         self.change_log.append(changed_keys);
     }

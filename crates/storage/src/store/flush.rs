@@ -153,7 +153,7 @@ mod tests {
     use crate::{GcBounds, MemoryEngine};
 
     #[test]
-    fn large_merge_schedules_no_flush_until_its_index_updates_are_written() {
+    fn load_schedules_no_flush_until_its_index_updates_are_written() {
         let store =
             Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
                 .unwrap();
@@ -165,14 +165,14 @@ mod tests {
             Some(model::Sibling::new(dot, "v".into(), None, model::Expiry::NEVER)),
         );
         let rows: Vec<_> = (0..1_000).map(|n| (Key::new(n.to_string()).unwrap(), entry.clone())).collect();
-        // A merge of many entries defers its updates to the key index (the ordered list of keys) and
-        // schedules no flush. A small merge schedules a flush.
-        store.merge(&rows[1..500]).unwrap();
+        // A load of many entries defers its updates to the key index (the ordered list of keys) and
+        // schedules no flush. A small one schedules a flush.
+        store.load(&rows[1..500]).unwrap();
         assert!(store.try_enter_idle() && store.durable_seq() < store.last_seq());
-        store.merge(&rows[..1]).unwrap();
+        store.load(&rows[..1]).unwrap();
         assert!(!store.try_enter_idle());
         store.flush().unwrap();
-        store.merge(&rows[500..]).unwrap();
+        store.load(&rows[500..]).unwrap();
         // Writing the last deferred index key also schedules a flush.
         while store.maintain().unwrap() {}
         assert!(!store.try_enter_idle());

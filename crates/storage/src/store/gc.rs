@@ -260,7 +260,7 @@ impl Store {
                     progress.collected += 1;
                     let new_state = EntryState::Collected { bytes };
                     let change = KeyChange {
-                        key,
+                        key: key.as_bytes(),
                         token: *token,
                         old_state: previous.entry_state,
                         new_state,

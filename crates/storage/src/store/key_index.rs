@@ -3,61 +3,40 @@
 //!
 //! A repair session delivers keys in the order of their tokens (hash positions). The index is sorted by key,
 //! so these inserts are random, and writing an index row costs as much as writing the key's record (its
-//! stored entry). When the store merges many entries from a peer, it therefore defers the index rows: it
-//! buffers their keys in memory, and later writes them in key order. Listings also read this buffer. Flushes
-//! do not wait for deferred keys, because the next start can rebuild them from the records.
+//! stored entry). A bulk load therefore defers the index rows: it buffers their keys in memory, and later
+//! writes them in key order. Listings also read this buffer. Flushes do not wait for deferred keys, because the
+//! next start can rebuild them from the records.
 
-use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use model::{DigestKey, Key};
-use smallvec::SmallVec;
 
+use super::key_buffer::KeyBuffer;
 use super::scan::for_each_key;
 use super::txn::IndexWriter;
 use super::{Store, StoreError, StoreState, record};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, is_empty_range};
 
-/// The approximate memory limit for deferred index keys. A merge that exceeds the limit writes the excess
+/// The approximate memory limit for deferred index keys. A load that exceeds the limit writes the excess
 /// keys to the index.
 pub const DEFERRED_INDEX_BYTES_MAX: usize = 16 << 20;
-/// The number of deferred keys that are written each time the write lock is taken.
-const KEYS_PER_STEP: usize = 256;
 /// The maximum number of buckets in a [`TokenSumDiff`]. Each bucket takes eight bytes.
 const BUCKETS_MAX: u64 = 1 << 20;
-
-/// A deferred key. Most keys fit inline in the B-tree's nodes, so a search does not follow a pointer for each
-/// key.
-type IndexKey = SmallVec<[u8; 32]>;
-
-/// Estimates the memory that a key uses in the set, allowing for partly filled B-tree nodes.
-fn memory_cost(index_key: &[u8]) -> usize {
-    const OVERHEAD_BYTES: usize = 48;
-    OVERHEAD_BYTES + index_key.len()
-}
 
 /// The live keys that have not been written to the key index yet. The set is modified only under the store's
 /// write lock, but is also read without that lock.
 #[derive(Default)]
 pub(super) struct DeferredIndexKeys {
-    set: Mutex<DeferredKeySet>,
+    set: Mutex<KeyBuffer>,
     /// The estimated memory usage of the set. If it is 0, readers skip the lock.
     memory_bytes: AtomicUsize,
 }
 
-#[derive(Default)]
-struct DeferredKeySet {
-    keys: BTreeSet<IndexKey>,
-    /// The last key that was written. Writing continues after this key and wraps around only at the end, so
-    /// that each step writes many adjacent keys.
-    last_written: IndexKey,
-}
-
 impl DeferredIndexKeys {
-    fn lock(&self) -> MutexGuard<'_, DeferredKeySet> {
+    fn lock(&self) -> MutexGuard<'_, KeyBuffer> {
         // Poisoning can be ignored here, because a panic under the store's write lock stops the store.
         self.set.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -66,17 +45,20 @@ impl DeferredIndexKeys {
         self.memory_bytes.load(Ordering::SeqCst)
     }
 
-    pub(super) fn add<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+    fn modify(&self, change: impl FnOnce(&mut KeyBuffer)) {
         let mut set = self.lock();
-        let added = keys.filter(|index_key| set.keys.insert(IndexKey::from_slice(index_key)));
-        self.memory_bytes.fetch_add(added.map(memory_cost).sum(), Ordering::SeqCst);
+        change(&mut set);
+        self.memory_bytes.store(set.memory_bytes(), Ordering::SeqCst);
+    }
+
+    /// Adds keys that have just become live.
+    pub(super) fn add<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.modify(|set| keys.for_each(|key| set.insert(key)));
     }
 
     pub(super) fn remove<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         if self.memory_bytes() > 0 {
-            let mut set = self.lock();
-            let removed = keys.filter(|index_key| set.keys.remove(*index_key));
-            self.memory_bytes.fetch_sub(removed.map(memory_cost).sum(), Ordering::SeqCst);
+            self.modify(|set| keys.for_each(|key| set.remove(key)));
         }
     }
 
@@ -95,21 +77,7 @@ impl DeferredIndexKeys {
             return Vec::new();
         }
         let set = self.lock();
-        let keys =
-            set.keys.range::<[u8], _>((from, to)).filter_map(|index_key| Key::new(index_key.to_vec()).ok());
-        if reverse { keys.rev().take(limit).collect() } else { keys.take(limit).collect() }
-    }
-
-    /// Returns the next keys to write, in ascending order. The result is empty only if the set is empty.
-    fn next_batch(&self) -> Vec<IndexKey> {
-        let DeferredKeySet { keys, last_written } = &mut *self.lock();
-        if keys.last().is_some_and(|greatest| greatest <= last_written) {
-            last_written.clear();
-        }
-        let remaining = keys.range::<[u8], _>((Bound::Excluded(&last_written[..]), Bound::Unbounded));
-        let batch: Vec<IndexKey> = remaining.take(KEYS_PER_STEP).cloned().collect();
-        *last_written = batch.last().cloned().unwrap_or_default();
-        batch
+        set.range((from, to), reverse).take(limit).filter_map(|key| Key::new(key.to_vec()).ok()).collect()
     }
 }
 
@@ -123,24 +91,38 @@ impl Store {
     /// Writes deferred keys until they fit within the memory limit, releasing the write lock between steps.
     pub(super) fn write_excess_index_keys(&self) -> Result<(), StoreError> {
         while self.deferred_index_keys.memory_bytes() > DEFERRED_INDEX_BYTES_MAX {
-            self.write_deferred_index_keys(&mut *self.lock_for_write()?)?;
+            let mut state = self.lock_for_write()?;
+            let mut batch = self.next_index_batch(&mut state);
+            batch.mark_as_load();
+            self.apply_index_batch(&batch)?;
         }
         Ok(())
     }
 
+    /// Writes the next few hundred deferred keys.
     pub(super) fn write_deferred_index_keys(&self, state: &mut StoreState) -> Result<(), StoreError> {
-        let keys = self.deferred_index_keys.next_batch();
+        self.apply_index_batch(&self.next_index_batch(state))
+    }
+
+    fn next_index_batch(&self, state: &mut StoreState) -> Batch {
+        let set = self.deferred_index_keys.lock();
+        let keys = set.peek_next();
         let mut batch = Batch::with_capacity(keys.len() + 1);
         if let Some(checksum) = &mut state.checksum {
             // The store keeps a checksum over all records. Each batch starts with a checkpoint that lists the
             // batch's changes to that checksum. This batch changes no records, so the list is empty.
             checksum.write_checkpoint(&mut batch, std::iter::empty());
         }
-        for index_key in &keys {
-            batch.put(Space::KeyIndex, &index_key[..], Bytes::new());
+        for index_key in keys {
+            batch.put(Space::KeyIndex, index_key, Bytes::new());
         }
-        self.apply(&batch)?;
-        self.deferred_index_keys.remove(keys.iter().map(IndexKey::as_slice));
+        batch
+    }
+
+    /// Applies the result of `next_index_batch`. The caller must hold the write lock across both calls.
+    fn apply_index_batch(&self, batch: &Batch) -> Result<(), StoreError> {
+        self.apply(batch)?;
+        self.deferred_index_keys.modify(KeyBuffer::pop_next);
         if !self.has_deferred_index_keys() {
             // Assigning a sequence number schedules a flush, which makes the index rows durable.
             self.assign_seqs(1);

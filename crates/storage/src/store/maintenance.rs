@@ -36,9 +36,8 @@ impl Store {
     /// A step either resizes the tree or updates the key index. It takes well under a millisecond if the
     /// engine has the data in its cache.
     ///
-    /// When the store merges many entries from a peer, it defers their key index updates to these steps. The
-    /// store flushes the merged entries after the last update, or sooner if another write or a waiting caller
-    /// needs a flush.
+    /// A bulk load defers its key index updates to these steps. The store flushes the loaded entries after the last
+    /// update, or sooner if another write or a waiting caller needs a flush.
     ///
     /// # Errors
     /// Returns an error if the store has stopped (rejects writes after a failure). The step also stops the

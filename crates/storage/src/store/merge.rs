@@ -2,13 +2,11 @@
 //! one transaction, which takes the write lock once.
 
 use std::borrow::Cow;
-use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 use model::{Entry, Hlc, Key, MergeOutcome};
 
 use super::record;
-use crate::engine::{Space, ValuePart};
 use crate::store::txn::{PreviousRecord, WriteTxn};
 use crate::store::{GcCursor, LoadedRecord, Seq, Store, StoreError, WriteCount};
 
@@ -17,11 +15,6 @@ use crate::store::{GcCursor, LoadedRecord, Seq, Store, StoreError, WriteCount};
 const ENTRIES_PER_TXN: usize = 128;
 /// The approximate maximum size of the entries in one transaction. A single entry may exceed it.
 const BYTES_PER_TXN: usize = 256 << 10;
-/// A batch with at least this many entries defers its updates to the ordered index of keys (see the
-/// `key_index` module).
-const DEFER_KEY_INDEX_ENTRIES_MIN: usize = 256;
-/// The maximum number of misses (reads that find no record) that [`Lookahead`] lets pass between two seeks.
-const LOOKAHEAD_BACKOFF_MAX: u32 = 64;
 
 /// The result of merging a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,19 +29,43 @@ pub struct BatchMergeOutcome {
 }
 
 /// An entry of a batch, with the data that can be computed before the lock is taken.
-struct IncomingEntry<'a> {
-    key: &'a Key,
+pub(super) struct IncomingEntry<'a> {
+    pub(super) key: &'a Key,
     entry: &'a Entry,
-    /// The entry's original position in its chunk.
+    /// The entry's position in its batch.
     index: usize,
     /// The key's hash position.
     token: u64,
     /// The key in the storage engine: the token followed by the key.
-    engine_key: Box<[u8]>,
+    pub(super) engine_key: Box<[u8]>,
     /// The entry's digest, or `None` if the entry is blank (it contains no write at all).
     digest: Option<u128>,
     /// The entry's encoding on disk. It is written unchanged if the key has no record yet.
     record: Bytes,
+}
+
+/// The incoming entries for one key, in batch order.
+type KeyGroup<'a, 'b> = &'b [IncomingEntry<'a>];
+
+/// Determines how the chunks of a batch are read and written.
+pub(super) trait ChunkAccess {
+    /// Reads the stored records of the keys, which are in ascending order. A large record is returned as `None`.
+    fn read(store: &Store, keys: &[&IncomingEntry<'_>]) -> Result<Vec<Option<LoadedRecord>>, StoreError>;
+
+    fn begin<'a>(keys: usize) -> WriteTxn<'a>;
+}
+
+/// Reads each record separately, and writes its index rows with it.
+pub(super) struct PointAccess;
+
+impl ChunkAccess for PointAccess {
+    fn read(store: &Store, keys: &[&IncomingEntry<'_>]) -> Result<Vec<Option<LoadedRecord>>, StoreError> {
+        keys.iter().map(|incoming| store.read_small_record(incoming.key, &incoming.engine_key)).collect()
+    }
+
+    fn begin<'a>(keys: usize) -> WriteTxn<'a> {
+        WriteTxn::with_capacity(keys)
+    }
 }
 
 impl IncomingEntry<'_> {
@@ -70,7 +87,7 @@ impl Store {
     ///
     /// The batch is split into chunks of about a hundred entries. Each chunk takes the write lock once, and
     /// is merged in the order of its keys' tokens (hash positions). Entries for the same key are merged in
-    /// batch order. The fastest input is a batch of hundreds of entries in token order.
+    /// batch order. [`Store::load`] is faster for hundreds of entries in token order.
     ///
     /// Two timestamps decide what counts as garbage. The *horizon* is the time up to which the cluster agrees
     /// that values have expired. The *watermark* is the time up to which every member has every write.
@@ -83,20 +100,19 @@ impl Store {
     /// # Errors
     /// Returns an error if the store fails or is closed. Part of the batch may have been merged.
     pub fn merge(&self, batch: &[(Key, Entry)]) -> Result<BatchMergeOutcome, StoreError> {
-        let mut outcome =
-            BatchMergeOutcome { changed: vec![false; batch.len()], dot_collisions: 0, seq: Seq(0) };
-        let (mut rest, mut changed) = (batch, &mut outcome.changed[..]);
-        while !rest.is_empty() {
-            let len = next_chunk_len(rest);
-            let (chunk, tail) = rest.split_at(len);
-            let (chunk_changed, tail_changed) = changed.split_at_mut(len);
-            let incoming = self.prepare_chunk(chunk);
-            outcome.dot_collisions +=
-                self.merge_chunk(&incoming, batch.len() >= DEFER_KEY_INDEX_ENTRIES_MIN, chunk_changed)?;
-            (rest, changed) = (tail, tail_changed);
-        }
-        outcome.seq = self.last_assigned_seq();
-        Ok(outcome)
+        self.merge_with::<PointAccess>(batch)
+    }
+
+    pub(super) fn merge_with<A: ChunkAccess>(
+        &self,
+        batch: &[(Key, Entry)],
+    ) -> Result<BatchMergeOutcome, StoreError> {
+        let (mut changed, mut dot_collisions) = (vec![false; batch.len()], 0);
+        self.write_chunks::<A>(batch, |loaded, group, gc_cursor, txn| {
+            let horizon = self.gc_bounds().horizon;
+            dot_collisions += self.merge_key(loaded, group, horizon, gc_cursor, txn, &mut changed);
+        })?;
+        Ok(BatchMergeOutcome { changed, dot_collisions, seq: self.last_assigned_seq() })
     }
 
     /// Replaces the entry of each key in `batch` with the result of `resolve`, which receives the stored entry
@@ -112,30 +128,21 @@ impl Store {
         batch: &[(Key, Entry)],
         mut resolve: impl FnMut(Entry, &Entry) -> Entry,
     ) -> Result<(), StoreError> {
-        let mut rest = batch;
-        while !rest.is_empty() {
-            let (chunk, tail) = rest.split_at(next_chunk_len(rest));
-            self.update_chunk(&self.prepare_chunk(chunk), &mut resolve)?;
-            rest = tail;
-        }
-        Ok(())
+        self.update_with::<PointAccess>(batch, |_, stored, incoming| resolve(stored, incoming))
     }
 
-    fn update_chunk(
+    /// Like [`Store::update_many`], but also passes each entry's position in the batch to `resolve`.
+    pub(super) fn update_with<A: ChunkAccess>(
         &self,
-        incoming: &[IncomingEntry<'_>],
-        resolve: &mut impl FnMut(Entry, &Entry) -> Entry,
+        batch: &[(Key, Entry)],
+        mut resolve: impl FnMut(usize, Entry, &Entry) -> Entry,
     ) -> Result<(), StoreError> {
-        let mut txn = WriteTxn::with_capacity(incoming.len());
-        let groups: Vec<_> = incoming.chunk_by(|a, b| a.engine_key == b.engine_key).collect();
-        let prefetched = self.prefetch(&groups)?;
-        let mut state = self.lock_for_write()?;
-        for (group, (write_count, prefetched)) in groups.into_iter().zip(prefetched) {
-            let Some(last) = group.last() else { continue };
-            let loaded =
-                self.reload_if_stale(last.key, last.token, &last.engine_key, write_count, prefetched)?;
-            let previous = PreviousRecord::new(&loaded, &last.engine_key, &state.gc_cursor);
-            let entry = group.iter().fold(loaded.entry, |stored, incoming| resolve(stored, incoming.entry));
+        self.write_chunks::<A>(batch, |loaded, group, gc_cursor, txn| {
+            let Some(last) = group.last() else { return };
+            let previous = PreviousRecord::new(&loaded, &last.engine_key, gc_cursor);
+            let entry = group
+                .iter()
+                .fold(loaded.entry, |stored, incoming| resolve(incoming.index, stored, incoming.entry));
             // The result usually is the incoming entry, whose digest and record are already computed.
             let encoded = if entry == *last.entry {
                 last.digest.map(|digest| (digest, last.record.clone()))
@@ -145,19 +152,50 @@ impl Store {
             };
             if encoded.as_ref().map(|(digest, _)| *digest) != previous.digest {
                 let new_record = encoded.map(|(digest, record)| (&entry, digest, record));
-                txn.replace(last.key, last.token, &last.engine_key, previous, new_record, &state.gc_cursor);
+                txn.replace(last.key, last.token, &last.engine_key, previous, new_record, gc_cursor);
             }
-        }
-        if !txn.changes.is_empty() {
-            self.commit(&mut state, txn)?;
+        })
+    }
+
+    /// Splits a batch into chunks, and commits one transaction for each. Calls `write_key` in the critical section
+    /// with the stored record and the incoming entries of each key.
+    fn write_chunks<'a, A: ChunkAccess>(
+        &self,
+        batch: &'a [(Key, Entry)],
+        mut write_key: impl FnMut(LoadedRecord, KeyGroup<'a, '_>, &GcCursor, &mut WriteTxn<'a>),
+    ) -> Result<(), StoreError> {
+        let (mut rest, mut start) = (batch, 0);
+        while !rest.is_empty() {
+            self.ensure_not_stopped()?;
+            let (chunk, tail) = rest.split_at(next_chunk_len(rest));
+            let incoming = self.prepare_chunk(chunk, start);
+            let groups: Vec<_> = incoming.chunk_by(|a, b| a.engine_key == b.engine_key).collect();
+            let keys: Vec<_> = groups.iter().filter_map(|group| group.first()).collect();
+            // The records are read before the lock is taken. A record may be stale if its key's write counter
+            // changes afterwards, so the counters must be loaded first.
+            let write_counts: Vec<WriteCount> =
+                keys.iter().map(|key| self.write_counters.get(key.token)).collect();
+            let prefetched = write_counts.into_iter().zip(A::read(self, &keys)?);
+            let (mut txn, mut state) = (A::begin(keys.len()), self.lock_for_write()?);
+            for ((first, group), (write_count, prefetched)) in keys.iter().zip(groups).zip(prefetched) {
+                let loaded =
+                    self.reload_if_stale(first.key, first.token, &first.engine_key, write_count, prefetched)?;
+                write_key(loaded, group, &state.gc_cursor, &mut txn);
+            }
+            if !txn.changes.is_empty() {
+                self.commit(&mut state, txn)?;
+            }
+            drop(state);
+            self.write_excess_index_keys()?;
+            (rest, start) = (tail, start + chunk.len());
         }
         Ok(())
     }
 
     /// Hashes and encodes the entries of a chunk, and sorts them by engine key. Entries for the same key keep
-    /// their order.
-    fn prepare_chunk<'a>(&self, chunk: &'a [(Key, Entry)]) -> Vec<IncomingEntry<'a>> {
-        let prepared = chunk.iter().enumerate().map(|(index, (key, entry))| {
+    /// their order. `start` is the chunk's position in its batch.
+    fn prepare_chunk<'a>(&self, chunk: &'a [(Key, Entry)], start: usize) -> Vec<IncomingEntry<'a>> {
+        let prepared = (start..).zip(chunk).map(|(index, (key, entry))| {
             let token = key.token().0;
             let digest = (!entry.is_blank()).then(|| entry.digest(key, &self.digest_key));
             let record = digest.map_or(Bytes::new(), |digest| record::encode(entry, digest).into());
@@ -174,61 +212,6 @@ impl Store {
         let mut incoming: Vec<IncomingEntry<'a>> = prepared.collect();
         incoming.sort_by(|a, b| a.engine_key.cmp(&b.engine_key));
         incoming
-    }
-
-    /// Merges one chunk in a single critical section, and returns the number of dot collisions.
-    fn merge_chunk(
-        &self,
-        incoming: &[IncomingEntry<'_>],
-        defer_key_index: bool,
-        changed: &mut [bool],
-    ) -> Result<usize, StoreError> {
-        let mut txn = WriteTxn::with_capacity(incoming.len());
-        txn.defer_key_index = defer_key_index;
-        let groups: Vec<_> = incoming.chunk_by(|a, b| a.engine_key == b.engine_key).collect();
-        let (prefetched, mut dot_collisions) = (self.prefetch(&groups)?, 0);
-        let mut state = self.lock_for_write()?;
-        let horizon = self.gc_bounds().horizon;
-        for (group, (write_count, prefetched)) in groups.into_iter().zip(prefetched) {
-            let Some(first) = group.first() else { continue };
-            let loaded =
-                self.reload_if_stale(first.key, first.token, &first.engine_key, write_count, prefetched)?;
-            dot_collisions += self.merge_key(loaded, group, horizon, &state.gc_cursor, &mut txn, changed);
-        }
-        if txn.changes.is_empty() {
-            return Ok(dot_collisions);
-        }
-        self.commit(&mut state, txn)?;
-        drop(state);
-        // If the deferred updates to the key index exceed their memory limit, write some of them now.
-        self.write_excess_index_keys()?;
-        Ok(dot_collisions)
-    }
-
-    /// Reads the stored record of each key before the lock is taken. `groups` contains the incoming entries,
-    /// grouped by key. Each record comes with the current value of its key's write counter. If the counter
-    /// changes later, the record may be stale. A large record is not read, and is returned as `None`.
-    fn prefetch(
-        &self,
-        groups: &[&[IncomingEntry<'_>]],
-    ) -> Result<Vec<(WriteCount, Option<LoadedRecord>)>, StoreError> {
-        self.ensure_not_stopped()?;
-        let keys = groups.iter().filter_map(|group| group.first());
-        // Each counter must be loaded before its key is read. A seek by `Lookahead` effectively reads many
-        // later keys at once, because it shows that they are absent. All counters are therefore loaded before
-        // the first read.
-        let mut prefetched: Vec<_> =
-            keys.clone().map(|first| (self.write_counters.get(first.token), None)).collect();
-        let mut lookahead = Lookahead::default();
-        for (position, (first, (_, loaded))) in (1..).zip(keys.zip(&mut prefetched)) {
-            *loaded = self.read_with_lookahead(
-                &mut lookahead,
-                first.key,
-                &first.engine_key,
-                position < groups.len(),
-            )?;
-        }
-        Ok(prefetched)
     }
 
     /// Merges all incoming entries for one key into the stored entry, and returns the number of dot
@@ -304,41 +287,6 @@ impl Store {
         let digest = entry.digest(key, &self.digest_key);
         (entry, Some(digest))
     }
-
-    /// Reads a record, or returns `None` if it is large. Uses `lookahead` to skip keys that are known to be
-    /// absent. Keys must be passed in ascending order, and `has_more` indicates that more keys follow.
-    fn read_with_lookahead(
-        &self,
-        lookahead: &mut Lookahead,
-        key: &Key,
-        engine_key: &[u8],
-        has_more: bool,
-    ) -> Result<Option<LoadedRecord>, StoreError> {
-        if lookahead.is_known_absent(engine_key) {
-            return Ok(Some(LoadedRecord::absent()));
-        }
-        let loaded = self.read_small_record(key, engine_key)?;
-        if has_more
-            && loaded.as_ref().is_some_and(|loaded| loaded.digest.is_none())
-            && lookahead.should_seek()
-        {
-            let mut next_key = None;
-            let mut visit = |key: &[u8], _: &[u8]| {
-                next_key = Some(key.into());
-                ControlFlow::Break(())
-            };
-            let result = self.engine.range(
-                Space::Entries,
-                Bound::Excluded(engine_key),
-                Bound::Unbounded,
-                ValuePart::Prefix(0),
-                &mut visit,
-            );
-            result.map_err(|error| self.fail_read("entries cannot be read", error))?;
-            lookahead.next_key = Some(next_key);
-        }
-        Ok(loaded)
-    }
 }
 
 /// Returns the number of entries for the next chunk, which is at least one for a non-empty batch.
@@ -350,42 +298,4 @@ fn next_chunk_len(batch: &[(Key, Entry)]) -> usize {
         bytes_before_entry < BYTES_PER_TXN
     };
     batch.iter().take(ENTRIES_PER_TXN).take_while(fits).count()
-}
-
-/// Avoids reads of absent keys. After a *miss* (a read that finds no record), a seek finds the next stored
-/// key. All keys before that key are then known to be absent. When an empty node is being filled, one seek
-/// saves hundreds of reads. If the seeks save no reads, they back off exponentially.
-#[derive(Default)]
-struct Lookahead {
-    /// The result of the last seek: the next stored engine key, or `Some(None)` if no record follows.
-    next_key: Option<Option<Box<[u8]>>>,
-    /// The number of reads that the last seek has saved.
-    reads_saved: u32,
-    misses_since_seek: u32,
-    misses_to_skip: u32,
-}
-
-impl Lookahead {
-    fn is_known_absent(&mut self, engine_key: &[u8]) -> bool {
-        let absent = self
-            .next_key
-            .as_ref()
-            .is_some_and(|next_key| next_key.as_ref().is_none_or(|next_key| engine_key < &**next_key));
-        self.reads_saved += u32::from(absent);
-        absent
-    }
-
-    /// Records a miss that the lookahead did not predict, and returns whether to seek.
-    fn should_seek(&mut self) -> bool {
-        if self.next_key.take().is_some() {
-            self.misses_to_skip = if self.reads_saved > 1 {
-                0
-            } else {
-                (self.misses_to_skip * 2 + 1).min(LOOKAHEAD_BACKOFF_MAX)
-            };
-            (self.reads_saved, self.misses_since_seek) = (0, 0);
-        }
-        self.misses_since_seek += 1;
-        self.misses_since_seek > self.misses_to_skip
-    }
 }

@@ -16,6 +16,7 @@
 //! |---|---|
 //! | `txn` | write transactions, which update records, indexes, the tree, counters and snapshots together |
 //! | `merge` | merging batches of entries from other nodes |
+//! | `load`, `record_batch` | bulk loads, and their encoded input |
 //! | `write_counters` | detecting whether a record has changed since a writer read it outside the lock |
 //! | `record` | the encoding of entries in the engine |
 //! | `damage` | stopping the store, removing damaged records, and scrubbing |
@@ -27,9 +28,9 @@
 //! | `replication_log` | the log of changed entries, which feeds followers |
 //! | `maintenance` | background work, such as resizing the tree |
 //! | `error` | the error types |
-//! | `snapshot` | point-in-time snapshots |
+//! | `snapshot`, `snapshot_page` | point-in-time snapshots, and reading all of their entries |
 //! | `bulk`, `list` | bulk reads of entries, and listings of live keys |
-//! | `key_index` | deferred writes to the key index, and its repair after a crash |
+//! | `key_index`, `key_buffer` | deferred writes to the key index, and its repair after a crash |
 //! | `gc`, `gc_bounds` | garbage collection of tombstones and expired values |
 //! | `budget` | the limit on data accepted from other members when the disk is nearly full |
 //! | `reclaim` | the scheduling of compactions |
@@ -43,17 +44,21 @@ mod error;
 mod flush;
 mod gc;
 mod gc_bounds;
+mod key_buffer;
 mod key_index;
 mod list;
+mod load;
 mod maintenance;
 mod merge;
 mod open;
 mod open_report;
 mod reclaim;
 mod record;
+mod record_batch;
 mod replication_log;
 mod scan;
 mod snapshot;
+mod snapshot_page;
 mod txn;
 mod write_counters;
 
@@ -80,9 +85,11 @@ use model::{DigestKey, Entry, Key};
 pub use open_report::{DamagedRecordInfo, GapStatus, LISTED_DAMAGED_RECORDS_MAX, OpenReport, ReadFailure};
 use reclaim::ChurnCounters;
 pub use reclaim::{CompactionScheduler, DiskState};
+pub use record_batch::{RecordBatch, RecordBatchBuilder};
 pub use replication_log::ReplicationLog;
 pub use scan::read_all;
-pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, SnapshotRow, StoreSnapshot};
+pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, StoreSnapshot};
+pub use snapshot_page::{SnapshotPage, SnapshotRow, UnverifiedRecord};
 use txn::{EntryStats, PreviousRecord, WriteTxn};
 use write_counters::{StripedWriteCounters, WriteCount};
 
@@ -130,7 +137,7 @@ pub struct UpdateOutcome {
 ///
 /// A write adds its index rows before the record and removes obsolete index rows after the record. A crash
 /// can therefore leave extra index rows, which are harmless, but no row is ever missing. The exception is a
-/// large merge, which writes its key index rows later. After a crash, the next start rebuilds those rows.
+/// bulk load, which writes its key index rows later. After a crash, the next start rebuilds those rows.
 ///
 /// The tree, its sketch (the table that peers use to find differences) and the counts depend only on the
 /// entries and on the progress of [`Store::advance_gc`]. They exclude tombstones that are at or below the
@@ -355,11 +362,7 @@ impl Store {
     /// the lock.
     fn read_small_record(&self, key: &Key, engine_key: &[u8]) -> Result<Option<LoadedRecord>, StoreError> {
         match self.engine.get_value_head(Space::Entries, engine_key) {
-            // For a large record, the engine returns either a prefix of exactly `INLINE_PREFIX_BYTES` or, if
-            // the record is still in memory, all of it.
-            Ok(Some(value)) if value.len() == INLINE_PREFIX_BYTES || value.len() > INLINE_BYTES_MAX => {
-                Ok(None)
-            }
+            Ok(Some(head)) if may_be_large(&head) => Ok(None),
             record => self.verify_record(key, record).map(Some),
         }
     }
@@ -414,6 +417,12 @@ impl Store {
         txn.replace(key, token, engine_key, previous, new_record, &state.gc_cursor);
         self.commit(state, txn).map(Some)
     }
+}
+
+/// Returns whether `head` may belong to a large record. For such a record, an engine returns either a prefix of
+/// exactly `INLINE_PREFIX_BYTES` or, if the record is still in memory, all of it.
+fn may_be_large(head: &[u8]) -> bool {
+    head.len() == INLINE_PREFIX_BYTES || head.len() > INLINE_BYTES_MAX
 }
 
 impl LoadedRecord {

@@ -273,7 +273,7 @@ impl StartupScanResult {
 
     /// Repairs the key index if its fingerprint (a hash of its rows) differs from the fingerprint that is
     /// computed from the records. A crash can leave stale rows in the index. It can also lose rows, because a
-    /// large merge of entries from a peer buffers its index rows in memory.
+    /// bulk load buffers its index rows in memory.
     fn rebuild_key_index_if_needed(
         &mut self,
         engine: &dyn Engine,

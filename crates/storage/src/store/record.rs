@@ -67,9 +67,23 @@ pub(crate) fn split_engine_key(bytes: &[u8]) -> Option<(u64, &[u8])> {
 
 pub(crate) fn encode(entry: &Entry, digest: u128) -> Vec<u8> {
     let mut record = Vec::with_capacity(entry.estimated_size());
-    record.extend_from_slice(&digest.to_be_bytes());
-    compact::encode_into(entry, &mut record);
+    encode_into(entry, digest, &mut record);
     record
+}
+
+pub(super) fn encode_into(entry: &Entry, digest: u128, out: &mut Vec<u8>) {
+    out.extend_from_slice(&digest.to_be_bytes());
+    compact::encode_into(entry, out);
+}
+
+/// Splits a record into its fields without verifying it. Returns `None` if it is incomplete or has format 1.
+pub(super) fn parse(record: &[u8]) -> Option<compact::EntryFields<compact::SiblingFields<'_>>> {
+    compact::parse(record.get(DIGEST_BYTES..)?).ok()
+}
+
+/// Decodes a record that [`encode_into`] has just produced, without verifying its digest.
+pub(super) fn decode_trusted(record: &[u8]) -> Option<Entry> {
+    compact::decode(record.get(DIGEST_BYTES..)?).ok()
 }
 
 /// Decodes only the header of a record.

@@ -23,7 +23,7 @@ impl Store {
     pub(super) fn append_to_replication_log(&self, txn: &WriteTxn<'_>, write_count: u64, last_seq: Seq) {
         let Some(log) = self.replication_log.get().filter(|_| !txn.is_gc) else { return };
         let seqs = (last_seq.0.saturating_sub(write_count) + 1..).map(Seq);
-        log.append(seqs.zip(txn.changes.iter().map(|change| change.key.as_bytes())));
+        log.append(seqs.zip(txn.changes.iter().map(|change| change.key)));
     }
 }
 

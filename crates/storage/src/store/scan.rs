@@ -171,9 +171,7 @@ pub(super) fn scan_all(
 
 impl StartupScanResult {
     fn merge_chunk(&mut self, chunk: &ScanChunk) {
-        for (token, digest) in &chunk.digests {
-            self.tree.update(*token, None, Some(*digest));
-        }
+        self.tree.update_many(chunk.digests.iter().map(|(token, digest)| (*token, None, Some(*digest))));
         self.checksum = self.checksum.wrapping_add(chunk.checksum);
         self.report.intact_record_count += chunk.intact_record_count;
         self.stats.merge(&chunk.stats);

@@ -11,10 +11,9 @@ use merkle::{
     RangeDigest, SketchCells, SnapshotEntry, SnapshotError, SnapshotOverlay, SnapshotReader, SpanVisitor,
     TokenPrefix, TreeSnapshot, TreeSummary,
 };
-use model::Key;
 
-use super::{GcCursor, Seq, Store, StoreError, StoreState, StoredEntry, record};
-use crate::engine::{EngineError, INLINE_PREFIX_BYTES, Space, ValuePart};
+use super::{GcCursor, Seq, Store, StoreError, StoreState, record};
+use crate::engine::{EngineError, Space, ValuePart};
 
 /// The maximum number of open snapshots.
 pub const SNAPSHOTS_MAX: usize = 16;
@@ -31,40 +30,26 @@ pub struct SnapshotId(u64);
 /// released or has overflowed, or once the store has stopped after a failure.
 #[derive(Clone, Copy)]
 pub struct StoreSnapshot<'a> {
-    store: &'a Store,
+    pub(super) store: &'a Store,
     id: SnapshotId,
 }
 
-/// One key of a snapshot, with its digest and, if available, its entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SnapshotRow {
-    /// The key's token.
-    pub token: u64,
-    /// The key.
-    pub key: Key,
-    /// The entry's digest at the time of the snapshot.
-    pub digest: u128,
-    /// The entry, checked against its digest. `None` if the entry has changed since the snapshot, or if it
-    /// may be too large to read under the write lock.
-    pub stored_entry: Option<StoredEntry>,
-}
-
 /// A scanned entry in its current state, which may be newer than the snapshot.
-struct CurrentRow<'a> {
-    token: u64,
-    key: &'a [u8],
-    digest: u128,
-    engine_key: &'a [u8],
+pub(super) struct CurrentRow<'a> {
+    pub token: u64,
+    pub key: &'a [u8],
+    pub digest: u128,
+    pub engine_key: &'a [u8],
     /// The part of the record that the scan requested.
-    record: &'a [u8],
+    pub record: &'a [u8],
 }
 
 /// Limits on the data that is read in one critical section.
 #[derive(Clone, Copy)]
-struct ReadLimits {
-    part: ValuePart,
-    rows_max: usize,
-    bytes_max: usize,
+pub(super) struct ReadLimits {
+    pub part: ValuePart,
+    pub rows_max: usize,
+    pub bytes_max: usize,
 }
 
 impl ReadLimits {
@@ -112,7 +97,7 @@ impl Store {
 
 impl StoreSnapshot<'_> {
     /// Calls `read` under the write lock with the store's current state and the snapshot.
-    fn with_lock<T>(
+    pub(super) fn with_lock<T>(
         &self,
         read: impl FnOnce(&StoreState, &TreeSnapshot) -> Result<T, SnapshotError>,
     ) -> Result<T, SnapshotError> {
@@ -125,89 +110,10 @@ impl StoreSnapshot<'_> {
         read(&state, snapshot)
     }
 
-    /// Reads one page of the snapshot's entries in a single scan, starting at `first_token`. A page is
-    /// limited to about `bytes_max` bytes and about `2 * ROWS_PER_LOCK` rows, and may be empty. Also returns
-    /// the first token of the next page, or `None` at the end.
-    ///
-    /// # Errors
-    /// Returns an error if the snapshot can no longer be read. A damaged record also causes an error, and
-    /// stops the store.
-    pub fn read_rows(
-        &self,
-        first_token: u64,
-        bytes_max: usize,
-    ) -> Result<(Vec<SnapshotRow>, Option<u64>), SnapshotError> {
-        // Records are copied under the lock and verified after it is released.
-        let (mut copied, mut row_layouts) = (Vec::new(), Vec::with_capacity(ROWS_PER_LOCK));
-        let (last_scanned_token, changed_keys) = self.with_lock(|state, snapshot| {
-            // This call only checks that the snapshot is still readable.
-            snapshot.root()?;
-            let mut copy = |row: CurrentRow<'_>| {
-                copied.extend_from_slice(row.engine_key);
-                copied.extend_from_slice(row.record);
-                row_layouts.push((row.token, row.digest, row.engine_key.len(), row.record.len()));
-            };
-            let limits = ReadLimits { part: ValuePart::InlineOrPrefix, rows_max: ROWS_PER_LOCK, bytes_max };
-            // End the page early if many keys have changed, because each changed key also becomes a row.
-            let last_token = snapshot
-                .changed_keys_in(first_token, u64::MAX)
-                .nth(ROWS_PER_LOCK)
-                .map_or(u64::MAX, |change| change.token);
-            let last_scanned_token = self.visit_current_entries(
-                &state.gc_cursor,
-                first_token,
-                last_token,
-                None,
-                limits,
-                &mut copy,
-            )?;
-            let changed_keys = snapshot
-                .changed_keys_in(first_token, last_scanned_token)
-                .map(|change| (change.token, change.key.to_vec(), change.snapshot_digest));
-            Ok((last_scanned_token, changed_keys.collect::<Vec<_>>()))
-        })?;
-        let (mut rows, mut rest) = (Vec::with_capacity(row_layouts.len()), &copied[..]);
-        for (token, digest, key_len, record_len) in row_layouts {
-            let [engine_key, record] =
-                [key_len, record_len].map(|length| rest.split_off(..length).unwrap_or_default());
-            let decoded = match record.len() {
-                // The scan truncates large records to this length, so this record may be incomplete. Decode
-                // only its key.
-                INLINE_PREFIX_BYTES => self.store.decode_scanned_key(engine_key).map(|key| (key, None)),
-                _ => self
-                    .store
-                    .decode_scanned_record(engine_key, record)
-                    .map(|(key, stored)| (key, Some(stored))),
-            };
-            let (key, stored) = decoded.map_err(|error| SnapshotError::Unreadable(error.to_string()))?;
-            // Changed keys are skipped here, and added below with their digests from the snapshot.
-            if changed_keys
-                .binary_search_by(|(changed_token, changed_key, _)| {
-                    (*changed_token, &changed_key[..]).cmp(&(token, key.as_bytes()))
-                })
-                .is_err()
-            {
-                rows.push(SnapshotRow { token, key, digest, stored_entry: stored });
-            }
-        }
-        if !changed_keys.is_empty() {
-            rows.extend(changed_keys.into_iter().filter_map(|(token, key, snapshot_digest)| {
-                Some(SnapshotRow {
-                    token,
-                    key: Key::new(key).ok()?,
-                    digest: snapshot_digest?,
-                    stored_entry: None,
-                })
-            }));
-            rows.sort_by(|a, b| (a.token, &a.key).cmp(&(b.token, &b.key)));
-        }
-        Ok((rows, last_scanned_token.checked_add(1)))
-    }
-
     /// Visits the current entries, except for collected tombstones, until a limit is reached. Returns the
     /// token up to which all keys have been visited. If `after` is set, the scan resumes after that token and
     /// key. The caller must hold the write lock.
-    fn visit_current_entries(
+    pub(super) fn visit_current_entries(
         &self,
         gc_cursor: &GcCursor,
         first_token: u64,
@@ -239,7 +145,7 @@ impl StoreSnapshot<'_> {
                 last_scanned_token = previous_token;
                 return ControlFlow::Break(());
             }
-            (row_count, bytes) = (row_count + 1, bytes + value.len());
+            (row_count, bytes) = (row_count + 1, bytes + engine_key.len() + value.len());
             if !header.is_collected(engine_key, gc_cursor) {
                 visit(CurrentRow { token, key, digest: header.digest, engine_key, record: value });
             }

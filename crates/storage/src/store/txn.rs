@@ -104,7 +104,7 @@ fn hash_siblings(entry: &Entry) -> u64 {
 
 /// The state transition of one key in a transaction.
 pub(super) struct KeyChange<'a> {
-    pub(super) key: &'a Key,
+    pub(super) key: &'a [u8],
     /// The key's hash position.
     pub(super) token: u64,
     pub(super) old_state: EntryState,
@@ -116,6 +116,20 @@ pub(super) struct KeyChange<'a> {
 
 /// The entry, digest and encoded record to store under a key, or `None` to remove the key.
 pub(crate) type NewRecord<'a> = Option<(&'a Entry, u128, Bytes)>;
+
+/// The properties of a new record that determine its index rows and its effect on the tree and the change log.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RecordSummary {
+    digest: u128,
+    pub(super) times: IndexTimes,
+    siblings_hash: u64,
+}
+
+impl RecordSummary {
+    pub(super) fn new(entry: &Entry, digest: u128) -> RecordSummary {
+        RecordSummary { digest, times: IndexTimes::from_entry(entry), siblings_hash: hash_siblings(entry) }
+    }
+}
 
 /// A pending write of a record, or its removal if `record` is `None`.
 struct RecordWrite {
@@ -129,8 +143,9 @@ struct RecordWrite {
 #[derive(Default)]
 pub(super) struct WriteTxn<'a> {
     pub(super) changes: Vec<KeyChange<'a>>,
-    /// Whether new key index rows are buffered in memory instead of being written with the records.
-    pub(super) defer_key_index: bool,
+    /// Whether the transaction is part of a bulk load, whose new key index rows are buffered in memory instead of
+    /// being written with the records.
+    is_load: bool,
     /// Whether the transaction removes garbage. Followers do that themselves, so the replication log omits it.
     pub(super) is_gc: bool,
     records: Vec<RecordWrite>,
@@ -153,6 +168,10 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
+    pub(super) fn for_load(keys: usize) -> WriteTxn<'a> {
+        WriteTxn { is_load: true, ..WriteTxn::with_capacity(keys) }
+    }
+
     pub(super) fn for_gc(keys: usize) -> WriteTxn<'a> {
         WriteTxn { is_gc: true, ..WriteTxn::with_capacity(keys) }
     }
@@ -167,10 +186,24 @@ impl<'a> WriteTxn<'a> {
         new_record: NewRecord<'_>,
         gc_cursor: &GcCursor,
     ) {
-        let times =
-            new_record.as_ref().map_or(IndexTimes::default(), |(entry, ..)| IndexTimes::from_entry(entry));
-        let new_state = new_record.as_ref().map_or(EntryState::Absent, |(_, digest, record)| {
-            EntryState::new(*digest, times.gc_time, engine_key, record.len(), gc_cursor)
+        let new_record =
+            new_record.map(|(entry, digest, record)| (RecordSummary::new(entry, digest), record));
+        self.replace_encoded(key.as_bytes(), token, engine_key, previous, new_record, gc_cursor);
+    }
+
+    /// Like [`WriteTxn::replace`], but needs no decoded entry.
+    pub(super) fn replace_encoded(
+        &mut self,
+        key: &'a [u8],
+        token: u64,
+        engine_key: &[u8],
+        previous: PreviousRecord,
+        new_record: Option<(RecordSummary, Bytes)>,
+        gc_cursor: &GcCursor,
+    ) {
+        let times = new_record.as_ref().map_or(IndexTimes::default(), |(summary, _)| summary.times);
+        let new_state = new_record.as_ref().map_or(EntryState::Absent, |(summary, record)| {
+            EntryState::new(summary.digest, times.gc_time, engine_key, record.len(), gc_cursor)
         });
         for (space, old_time, new_time) in times.old_and_new_times(previous.times) {
             if old_time != new_time {
@@ -181,9 +214,9 @@ impl<'a> WriteTxn<'a> {
                 self.index_deletes.extend(old_time.map(|time| (space, encode_index_row(time, engine_key))));
             }
         }
-        let siblings_hash = new_record.as_ref().map_or(0, |(entry, ..)| hash_siblings(entry));
+        let siblings_hash = new_record.as_ref().map_or(0, |(summary, _)| summary.siblings_hash);
         let change_log_offset = (siblings_hash != previous.siblings_hash).then_some(self.write_count());
-        let (digest, record) = new_record.map(|(_, digest, record)| (digest, record)).unzip();
+        let (digest, record) = new_record.map(|(summary, record)| (summary.digest, record)).unzip();
         let checksum_delta =
             checksum::checksum_term(digest).wrapping_sub(checksum::checksum_term(previous.digest));
         self.written_bytes += record.as_ref().map_or(0, |record| engine_key.len() + record.len());
@@ -213,17 +246,14 @@ impl<'a> WriteTxn<'a> {
         let is_transition = move |change: &&KeyChange<'_>| {
             change.new_state.is_live() == live && change.old_state.is_live() != live
         };
-        self.changes.iter().filter(is_transition).map(|change| change.key.as_bytes())
+        self.changes.iter().filter(is_transition).map(|change| change.key)
     }
 
     /// Builds the engine batch, ordered so that a crash may safely truncate it anywhere (see [`Store`]).
     /// Index rows are sorted, and records keep the order in which they were added.
     fn build_batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
-        let mut added_keys: Vec<_> = if self.defer_key_index {
-            Vec::new()
-        } else {
-            self.keys_whose_live_state_becomes(true).collect()
-        };
+        let mut added_keys: Vec<_> =
+            if self.is_load { Vec::new() } else { self.keys_whose_live_state_becomes(true).collect() };
         let mut removed_keys: Vec<_> = self.keys_whose_live_state_becomes(false).collect();
         added_keys.sort_unstable();
         removed_keys.sort_unstable();
@@ -232,6 +262,9 @@ impl<'a> WriteTxn<'a> {
         let index_writes = self.index_puts.len() + self.index_deletes.len();
         let row_count = added_keys.len() + self.records.len() + removed_keys.len() + index_writes;
         let mut batch = Batch::with_capacity(row_count + 1);
+        if self.is_load {
+            batch.mark_as_load();
+        }
         if let Some(checksum) = checksum.filter(|_| row_count > 0) {
             checksum.write_checkpoint(&mut batch, self.records.iter().map(|record| record.checksum_delta));
         }
@@ -269,7 +302,7 @@ impl Store {
     pub(super) fn commit(&self, state: &mut StoreState, mut txn: WriteTxn<'_>) -> Result<Seq, StoreError> {
         let write_count = txn.write_count();
         let batch = txn.build_batch(state.checksum.as_mut());
-        if txn.defer_key_index {
+        if txn.is_load {
             self.deferred_index_keys.add(txn.keys_whose_live_state_becomes(true));
         }
         if !batch.is_empty() {
@@ -278,28 +311,29 @@ impl Store {
         self.deferred_index_keys.remove(txn.keys_whose_live_state_becomes(false));
         // The churn counters determine when the engine is compacted.
         self.churn.add(txn.written_bytes as u64, txn.replaced_bytes as u64);
+        let to_update = |change: &KeyChange<'_>| {
+            (change.token, change.old_state.tree_digest(), change.new_state.tree_digest())
+        };
+        state.tree.update_many(txn.changes.iter().map(to_update));
         for change in &txn.changes {
             let (old_digest, new_digest) = (change.old_state.tree_digest(), change.new_state.tree_digest());
             // Concurrent writers use these counters to detect that a record may have changed.
             self.write_counters.increment(change.token);
-            state.tree.update(change.token, old_digest, new_digest);
             state.stats.subtract(change.old_state);
             state.stats.add(change.new_state);
             for snapshot in state.snapshots.values_mut() {
-                snapshot.record_change(change.token, change.key.as_bytes(), old_digest, new_digest);
+                snapshot.record_change(change.token, change.key, old_digest, new_digest);
             }
         }
         let seq = match write_count {
             0 => self.last_assigned_seq(),
-            // A large batch from a repair buffers its key index rows in memory. Do not request a flush until
-            // the last of these rows has been written. The delay is safe, because the peer that sent the
-            // entries has them on disk.
+            // A bulk load buffers its key index rows in memory. Do not request a flush until
+            // the last of these rows has been written. The delay is safe, because whoever needs the entries
+            // to be durable requests a flush.
             //
             // Fewer flushes also save work with fjall. Each flush writes a flush counter into fjall's tables,
             // which makes their key ranges overlap. fjall then has to compact those tables repeatedly.
-            _ if txn.defer_key_index && self.has_deferred_index_keys() => {
-                self.assign_seqs_without_flush(write_count)
-            }
+            _ if txn.is_load && self.has_deferred_index_keys() => self.assign_seqs_without_flush(write_count),
             _ => self.assign_seqs(write_count),
         };
         self.append_to_change_log(&txn, write_count, seq);

@@ -43,7 +43,7 @@ impl ChildProcess {
     }
 
     /// Prepares a child that runs the test function named `test`.
-    fn for_test(test: &str, kind: EngineKind, base_dir: &Path) -> ChildProcess {
+    pub fn for_test(test: &str, kind: EngineKind, base_dir: &Path) -> ChildProcess {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", test, "--nocapture", "--test-threads=1"]);
         command

@@ -1,13 +1,20 @@
 //! Fuzzes the decoders of data that comes from a peer, a client or a possibly damaged disk.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use gossip::bootstrap::{JoinRequest, JoinResponse};
 use gossip::meta::Meta;
 use gossip::quorum::DigestCheck;
-use gossip::wire;
+use gossip::session::SessionFrame;
+use gossip::session::packed::records::RecordFrame;
+use gossip::session::packed::unpack_data;
+use gossip::wire::{self, Frame};
 use model::{
     ClientContext, ClusterId, ContextTokenKey, DigestKey, ExportFormatError, ExportItem, ExportReader, Key,
     context_token, stored,
 };
+use storage::{GcBounds, MemoryEngine, Store};
 
 /// The input formats. The first byte of an input is an index into this list, and the remaining bytes are
 /// decoded in that format.
@@ -16,6 +23,18 @@ use model::{
 /// digest check of a quorum read.
 pub const INPUT_KINDS: [&str; 8] =
     ["frame", "join-request", "join-answer", "record", "entry", "token", "alike", "export"];
+
+/// Decodes a data frame in both of its formats. A record frame that is accepted must load completely.
+fn check_data_frame(data: &Bytes) {
+    let _ = unpack_data(data.clone());
+    let store =
+        Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
+            .unwrap();
+    if let Ok(Some(frame)) = RecordFrame::unpack(data, &store) {
+        assert_eq!(store.load_records(&frame.batch).unwrap().changed.len(), frame.batch.len());
+        assert_eq!(frame.batch.len(), frame.into_items().unwrap().len());
+    }
+}
 
 /// The fuzz target `decoders`. Asserts that the input is either rejected, or decodes to a value that is
 /// unchanged after it is encoded and decoded again.
@@ -28,8 +47,9 @@ pub fn decoders(data: &[u8]) {
             // such a frame, so it is skipped.
             let Ok(encoded) = wire::encode(&frame) else { return };
             assert_eq!(wire::decode(&encoded).as_ref(), Ok(&frame));
-            // A receiver may decode a data frame's payload early. That must not change the frame's encoding.
-            assert_eq!(wire::encode(&frame.into_unpacked()), Ok(encoded));
+            if let Frame::Session { body: SessionFrame::Data(data), .. } = frame {
+                check_data_frame(&data);
+            }
         }
         Some("join-request") => {
             let Ok(request) = JoinRequest::decode(bytes) else { return };

@@ -9,20 +9,22 @@
 
 mod opening;
 mod outcome;
+mod transfer;
 
 use std::time::Duration;
 
 use model::NodeId;
 use storage::Seq;
 
+pub(super) use self::transfer::TransferPolicy;
 use super::local::LocalNode;
 use super::timers::Timer;
 use super::{Action, Core, Env, PendingOp, ingest};
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 use crate::session::{
-    AbortReason, Direction, OpenResponse, Session, SessionAction, SessionEnv, SessionError, SessionFrame,
-    SessionId, SessionOutcome,
+    AbortReason, Direction, FinishedStep, OpenResponse, Session, SessionAction, SessionEnv, SessionError,
+    SessionFrame, SessionId, SessionOutcome,
 };
 use crate::wire::Frame;
 
@@ -93,11 +95,10 @@ impl Core {
     /// Gives one turn to each session that has more work, unless repairs are being throttled.
     fn resume_sessions(&mut self, env: Env<'_>) {
         for _ in 0..self.repair.runnable_count() {
-            let session_env = self.session_env(env);
             let Some(id) = self.repair.next_runnable(env.now.mono) else { break };
             let Some(session) = self.repair.session_mut(id) else { continue };
-            let actions = session.resume(session_env);
-            self.run_session_actions(id, actions, env);
+            session.resume(env.now.mono);
+            self.poll_session(id, env);
         }
         for id in self.repair.poll_throttled_keepalives(env.now.mono) {
             self.send_keepalive(id, env);
@@ -142,8 +143,20 @@ impl Core {
         }
     }
 
-    fn session_env<'a>(&self, env: Env<'a>) -> SessionEnv<'a> {
-        SessionEnv { now: env.now, store: env.store, budget: self.repair.budget(env.now.mono) }
+    fn session_env<'a>(&self, peer: NodeId, env: Env<'a>) -> SessionEnv<'a> {
+        let options = self.transfer_policy.options(peer, self.peers.capabilities(peer));
+        SessionEnv { now: env.now, store: env.store, budget: self.repair.budget(env.now.mono), options }
+    }
+
+    /// Calls `handle` with the session, unless it has ended.
+    fn with_session<T>(
+        &mut self,
+        id: SessionId,
+        env: Env<'_>,
+        handle: impl FnOnce(&mut Session, SessionEnv<'_>) -> T,
+    ) -> Option<T> {
+        let session_env = self.session_env(self.repair.session(id)?.peer(), env);
+        Some(handle(self.repair.session_mut(id)?, session_env))
     }
 
     /// Returns whether any session is searching for differences or exchanging data.
@@ -165,7 +178,6 @@ impl Core {
         // keeps tombstones on disk for the sessions that are open, but not for those that have ended. A late
         // frame of an ended session could therefore carry a deleted value whose tombstone is gone, and so
         // resurrect that value (`Rule::PurgeAfterGrace`).
-        let session_env = self.session_env(env);
         let Some(session) = self.repair.session(id).filter(|candidate| candidate.peer() == from) else {
             // The session is unknown here, for example because it has timed out. Send an abort if the peer
             // expects a response, so that the peer does not keep waiting.
@@ -195,35 +207,51 @@ impl Core {
             }
             self.handle_open_response(from, id, opened, env);
         }
-        let value_hashes = self.value_hashes_for(from);
-        let Some(session) = self.repair.session_mut(id) else { return };
-        if is_opening {
-            // The session may have started before the connection, and so before the capabilities were known.
-            session.set_value_hashes(value_hashes);
-        }
         let has_data = body.data_bytes() > 0;
-        let actions = session.handle_frame(body, session_env);
+        let Some(actions) = self.with_session(id, env, |session, env| session.handle_frame(body, env)) else {
+            return;
+        };
         self.run_session_actions(id, actions, env);
         self.record_transfer(from, has_data, env);
     }
 
     pub(super) fn handle_session_entries_stored(&mut self, id: SessionId, env: Env<'_>) {
-        let session_env = self.session_env(env);
         if let Some(session) = self.repair.session_mut(id) {
-            let actions = session.handle_stored(session_env);
-            self.run_session_actions(id, actions, env);
+            session.handle_stored(env.now.mono);
+            self.poll_session(id, env);
         }
     }
 
     pub(super) fn handle_session_flushed(&mut self, id: SessionId, seq: Seq, env: Env<'_>) {
-        let session_env = self.session_env(env);
-        if let Some(session) = self.repair.session_mut(id) {
-            let actions = session.handle_flushed(seq, session_env);
+        if let Some(actions) = self.with_session(id, env, |session, env| session.handle_flushed(seq, env)) {
             self.run_session_actions(id, actions, env);
         }
     }
 
+    /// Executes the actions of a step. They are dropped if the session has ended, for the same reason as a late
+    /// frame.
+    pub(super) fn handle_repair_step(&mut self, step: FinishedStep, env: Env<'_>) {
+        let id = step.session();
+        let Some(session) = self.repair.session_mut(id) else { return };
+        let _guard = session.span().clone().entered();
+        let actions = session.handle_step(step, env.now.mono);
+        self.status_timer.record_session_progress();
+        self.run_session_actions(id, actions, env);
+    }
+
     fn run_session_actions(&mut self, id: SessionId, actions: Vec<SessionAction>, env: Env<'_>) {
+        self.execute_session_actions(id, actions, env);
+        self.poll_session(id, env);
+    }
+
+    /// Lets a session handle its queued events, until it starts a step or must wait.
+    fn poll_session(&mut self, id: SessionId, env: Env<'_>) {
+        while let Some(actions) = self.with_session(id, env, Session::poll).flatten() {
+            self.execute_session_actions(id, actions, env);
+        }
+    }
+
+    fn execute_session_actions(&mut self, id: SessionId, actions: Vec<SessionAction>, env: Env<'_>) {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
         for action in actions {
             match action {
@@ -231,24 +259,17 @@ impl Core {
                     self.repair.record_frame(id, Direction::Sent, &frame, env.now.mono);
                     self.node.send_when_durable(peer, Frame::Session { id, body: frame }, required_seq);
                 }
-                SessionAction::Merge(entries) => ingest::merge_entries(
-                    peer,
-                    PendingOp::Session(id),
-                    entries,
-                    &mut self.node,
-                    &mut self.peers,
-                    env,
-                ),
+                SessionAction::RunStep(step) => self.node.emit(Action::RunRepairStep(step)),
+                SessionAction::Load(input) => {
+                    ingest::load(peer, id, input, &mut self.node, &mut self.peers, env)
+                }
                 // The cluster may have deleted these values, so move them from the store to a file.
                 SessionAction::Quarantine(entries) => ingest::quarantine(peer, id, entries, &mut self.node),
                 SessionAction::ScheduleResume => self.repair.make_runnable(id),
                 // A session normally waits until its data is durable. The simulator can disable that rule,
                 // and the session then continues immediately.
                 SessionAction::Flush(seq) if !self.node.config.rules.is_enabled(Rule::PublishOnlyDurable) => {
-                    let session_env = self.session_env(env);
-                    let Some(session) = self.repair.session_mut(id) else { return };
-                    let actions = session.handle_flushed(seq, session_env);
-                    self.run_session_actions(id, actions, env);
+                    self.handle_session_flushed(id, seq, env)
                 }
                 SessionAction::Flush(seq) => {
                     let op = self.node.register_op(PendingOp::SessionFlush(id, seq));
@@ -260,10 +281,7 @@ impl Core {
     }
 
     fn fail_session(&mut self, id: SessionId, failure: SessionError, env: Env<'_>) {
-        if let Some(session) = self.repair.session_mut(id) {
-            let actions = session.fail(failure);
-            self.run_session_actions(id, actions, env);
-        }
+        self.execute_session_actions(id, failure.into_actions(), env);
     }
 
     /// Aborts a session without counting it as a failure. Both sides retry soon.

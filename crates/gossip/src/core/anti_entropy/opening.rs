@@ -15,9 +15,7 @@
 use model::NodeId;
 use rand::RngExt;
 
-use crate::capabilities::Capabilities;
 use crate::core::{Core, Env};
-use crate::session::packed::ValueHashes;
 use crate::session::{
     AbortReason, Direction, OpenRequest, OpenResponse, Session, SessionError, SessionFrame, SessionId,
     SessionOutcome, SessionParams,
@@ -32,22 +30,12 @@ impl Core {
         self.repair.can_start_repair(may_run_concurrently)
     }
 
-    /// Returns the format of the data frames for a peer. The peer may restart as an older release, but it then
-    /// ignores the frames of earlier sessions.
-    pub(super) fn value_hashes_for(&self, peer: NodeId) -> ValueHashes {
-        match self.peers.capabilities(peer).contains(Capabilities::FRAME_HASH) {
-            true => ValueHashes::PerFrame,
-            false => ValueHashes::PerValue,
-        }
-    }
-
     fn session_params(&mut self, peer: NodeId) -> SessionParams {
         let (membership_version, diff_preference) =
             (self.node.membership_version, self.node.config.sessions.diff_preference);
         let stability = self.gc.build_stability_info(peer, &mut self.node, &self.peers);
         SessionParams {
             peer,
-            value_hashes: self.value_hashes_for(peer),
             membership_version,
             behind: !self.node.meta.caught_up,
             diff_preference,
@@ -60,7 +48,7 @@ impl Core {
         self.peers.ensure_membership_sent(peer, &mut self.node);
         let id = SessionId { initiator: self.node.meta.node, number: self.node.rng.random() };
         let params = self.session_params(peer);
-        match Session::initiate(id, params, self.session_env(env)) {
+        match Session::initiate(id, params, self.session_env(peer, env)) {
             Ok((session, actions)) => {
                 self.repair.insert(session, env.now.mono);
                 self.node.status_dirty = true;
@@ -150,7 +138,8 @@ impl Core {
         self.peers.record_root(from, request.behind, request.tree.root, &mut self.node);
         let decline_repair = self.should_decline_repair(from, request.behind, env);
         let params = self.session_params(from);
-        match Session::respond(id, params, request, peer_vector, decline_repair, self.session_env(env)) {
+        match Session::respond(id, params, request, peer_vector, decline_repair, self.session_env(from, env))
+        {
             Ok(Some((session, actions))) => {
                 self.repair.insert(session, env.now.mono);
                 self.repair.record_frame(

@@ -67,6 +67,7 @@ impl Core {
             self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
         }
         self.handle_session_outcome(&session, outcome, env);
+        self.transfer_policy.record_outcome(peer, &session, outcome);
         self.repair.record_outcome(&session, outcome, env.now.mono);
         if matches!(outcome, SessionOutcome::Identical) {
             let change = self.leave_state.remove_self_if_handed_over(&session, &mut self.node, &self.gc, env);
@@ -107,8 +108,8 @@ impl Core {
                 }
                 self.handle_verified_in_sync(session, env);
             }
-            // More keys differ than one session can handle, so another session follows immediately ("going
-            // on" in the message, which the docs quote).
+            // The session covered only some of the differing keys, because they were too many or because it
+            // resumed a bulk transfer. Another session follows immediately.
             SessionOutcome::Partial => {
                 tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired in part, going on");
                 self.repair.schedule_session(peer, env.now.mono);

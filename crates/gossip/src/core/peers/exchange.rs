@@ -115,11 +115,7 @@ impl Peers {
         // again. A peer that is down could come back with an older release that lacks this feature.
         let supports_gc = |id| {
             let is_down = self.liveness.state(id) == LivenessState::Down;
-            !is_down
-                && self
-                    .peer_states
-                    .get(&id)
-                    .is_some_and(|peer_state| peer_state.capabilities.contains(Capabilities::MEMBER_GC))
+            !is_down && self.capabilities(id).contains(Capabilities::MEMBER_GC)
         };
         // With the rule disabled, the time of this node's last progress report replaces the watermark,
         // although it is not a safe cutoff.

@@ -31,13 +31,14 @@ use bytes::Bytes;
 use model::{Delta, Entry, EntrySummary, Key};
 pub use offerer::Offerer;
 pub use requester::Requester;
-use storage::{SnapshotRow, Store, StoreSnapshot, StoredEntry};
+use storage::{SnapshotRow, Store, StoreSnapshot, StoredEntry, UnverifiedRecord};
 
 use super::flow::FlowControl;
 use super::frames::{CloseFrame, Offers, SessionFrame};
 use super::packed::{DataItem, EntryRequest};
-use super::{DiffEntry, SessionCounters, SessionError};
-use crate::session::packed::{KeyRef, ValueHashes, pack_data};
+use super::{DiffEntry, SessionCounters, SessionError, TransferOptions};
+use crate::session::packed::records::pack_records;
+use crate::session::packed::{KeyRef, pack_data};
 use crate::stability::{MergeFilter, split_siblings};
 
 /// The number of offers or requests sent per frame.
@@ -61,8 +62,7 @@ pub struct ExchangeEnv<'a> {
     pub outgoing: Vec<SessionFrame>,
     /// The number of entries that can still be read in this step.
     pub entry_budget: usize,
-    /// The approximate number of entries in the store.
-    pub store_entry_count: u64,
+    pub options: TransferOptions,
     /// Whether this step read an entry that is newer than the snapshot, and so may not be durable yet.
     pub has_read_newer_entry: bool,
     /// Decides which siblings are merged, and which are orphans.
@@ -113,7 +113,7 @@ impl<'a> ExchangeEnv<'a> {
         flow: &'a mut FlowControl,
         counters: &'a mut SessionCounters,
         byte_budget: u64,
-        store_entry_count: u64,
+        options: TransferOptions,
         merge_filter: MergeFilter,
     ) -> Self {
         Self {
@@ -125,7 +125,7 @@ impl<'a> ExchangeEnv<'a> {
             initial_byte_budget: byte_budget,
             outgoing: Vec::new(),
             entry_budget: ENTRIES_PER_STEP,
-            store_entry_count,
+            options,
             has_read_newer_entry: false,
             merge_filter,
             orphans: Vec::new(),
@@ -134,6 +134,12 @@ impl<'a> ExchangeEnv<'a> {
 }
 
 impl ExchangeEnv<'_> {
+    /// Returns the target size of a data frame.
+    fn frame_bytes(&self) -> usize {
+        let limit = usize::try_from(self.flow.last_grant_bytes().min(self.initial_byte_budget));
+        limit.unwrap_or(usize::MAX).clamp(FRAME_BYTES_MIN, FRAME_BYTES)
+    }
+
     /// Extracts the `Entry` from `current`, which was read from the store. Sets `has_read_newer_entry` if the
     /// entry has changed since the snapshot. An unchanged entry is durable, because the session waited for
     /// the snapshot to be durable.
@@ -255,7 +261,6 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// Buffers outgoing data items and packs them into frames.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    value_hashes: ValueHashes,
     items: Vec<DataItem>,
     /// The estimated encoded size of `items`.
     buffered_bytes: usize,
@@ -265,10 +270,6 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    pub fn new(value_hashes: ValueHashes) -> Self {
-        Self { value_hashes, ..Self::default() }
-    }
-
     pub fn is_empty(&self) -> bool {
         self.items.is_empty() && self.frames.is_empty()
     }
@@ -290,11 +291,8 @@ impl Outbox {
         let delta = delta.unwrap_or_default();
         let item_bytes = delta.estimated_size() + key_bytes;
         env.counters.entries_sent += u64::from(has_delta);
-        let frame_limit =
-            usize::try_from(env.flow.last_grant_bytes().min(env.initial_byte_budget)).unwrap_or(usize::MAX);
-        let frame_limit = frame_limit.clamp(FRAME_BYTES_MIN, FRAME_BYTES);
         if item_bytes > CHUNK_BYTES
-            || self.buffered_bytes + item_bytes > frame_limit
+            || self.buffered_bytes + item_bytes > env.frame_bytes()
             || self.items.len() >= FRAME_ITEMS_MAX
         {
             self.finish_frame(env);
@@ -308,17 +306,30 @@ impl Outbox {
         }
     }
 
+    /// Adds a record frame, after any buffered items.
+    pub fn push_records(&mut self, records: &[UnverifiedRecord<'_>], env: &mut ExchangeEnv<'_>) {
+        if records.is_empty() {
+            return;
+        }
+        self.finish_frame(env);
+        let (bytes, payload_bytes) = pack_records(records);
+        env.counters.entries_sent += records.len() as u64;
+        env.counters.unverified_entries_sent += records.len() as u64;
+        env.counters.ideal_bytes += payload_bytes as u64;
+        self.frames.push_back(SessionFrame::Data(bytes));
+    }
+
     /// Packs the buffered items into a frame, or into chunks if they are too large for one frame.
     pub fn finish_frame(&mut self, env: &mut ExchangeEnv<'_>) {
         if self.items.is_empty() {
             return;
         }
-        let (bytes, sibling_bytes) = pack_data(&self.items, self.value_hashes);
+        let (bytes, sibling_bytes) = pack_data(&self.items, env.options.value_hashes);
         self.items.clear();
         env.counters.ideal_bytes += (sibling_bytes + std::mem::take(&mut self.key_bytes)) as u64;
         self.buffered_bytes = 0;
         if bytes.len() <= CHUNK_BYTES + FRAME_BYTES {
-            return self.frames.push_back(SessionFrame::Data(bytes.into()));
+            return self.frames.push_back(SessionFrame::Data(bytes));
         }
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -360,9 +371,9 @@ pub enum LocalEntries {
 }
 
 impl LocalEntries {
-    /// Creates a scan of a snapshot that has `count` entries.
-    pub fn full_scan(count: u64) -> Self {
-        Self::FullScan { page: VecDeque::new(), next_token: (count > 0).then_some(0), remaining: count }
+    /// Creates a scan of the approximately `count` entries from `first_token` on.
+    pub fn full_scan(first_token: u64, count: u64) -> Self {
+        Self::FullScan { page: VecDeque::new(), next_token: Some(first_token), remaining: count }
     }
 
     pub fn is_truncated(&self) -> bool {
@@ -376,28 +387,32 @@ impl LocalEntries {
         }
     }
 
-    /// Returns whether the next `peek` will load another page.
-    pub fn needs_next_page(&self) -> bool {
-        matches!(self, Self::FullScan { page, next_token: Some(_), .. } if page.is_empty())
-    }
-
-    /// Returns the token and key of the next entry, loading a page if necessary.
-    pub fn peek(&mut self, snapshot: &StoreSnapshot<'_>) -> Result<Option<(u64, &Key)>, SessionError> {
+    /// Returns the token at which the next page starts, if that page must be read before the next `peek`.
+    pub fn unread_page_start(&self) -> Option<u64> {
         match self {
-            Self::Diff { entries, .. } => Ok(entries.front().map(|entry| (entry.token, &entry.key))),
-            Self::FullScan { page, next_token, .. } => {
-                while let Some(first_token) = next_token.filter(|_| page.is_empty()) {
-                    let (rows, continuation) = snapshot
-                        .read_rows(first_token, BYTES_PER_READ)
-                        .map_err(|_| SessionError::SnapshotLost)?;
-                    (*page, *next_token) = (rows.into(), continuation);
-                }
-                Ok(page.front().map(|row| (row.token, &row.key)))
-            }
+            Self::FullScan { page, next_token, .. } if page.is_empty() => *next_token,
+            _ => None,
         }
     }
 
-    /// Removes and returns the next entry. Call `peek` first, because this does not load pages.
+    /// Continues a scan with the page that ends at `last_token`. It has `rows` to process, and `sent_count` more
+    /// entries that were already sent.
+    pub fn push_page(&mut self, last_token: u64, rows: Vec<SnapshotRow>, sent_count: u64) {
+        if let Self::FullScan { page, next_token, remaining } = self {
+            (*page, *next_token) = (rows.into(), last_token.checked_add(1));
+            *remaining = remaining.saturating_sub(sent_count);
+        }
+    }
+
+    /// Returns the token and key of the next entry.
+    pub fn peek(&self) -> Option<(u64, &Key)> {
+        match self {
+            Self::Diff { entries, .. } => entries.front().map(|entry| (entry.token, &entry.key)),
+            Self::FullScan { page, .. } => page.front().map(|row| (row.token, &row.key)),
+        }
+    }
+
+    /// Removes and returns the next entry.
     pub fn pop(&mut self) -> Option<SnapshotRow> {
         match self {
             Self::Diff { entries, .. } => entries.pop_front().map(|DiffEntry { token, key, digest }| {
@@ -411,126 +426,14 @@ impl LocalEntries {
     }
 }
 
-// Batched reads, which use a range scan for dense keys and point reads for sparse keys.
-
 /// The approximate size limit of one batched read.
 const BYTES_PER_READ: usize = 512 << 10;
-/// A range scan is used if it is expected to read at most this many entries per requested key.
-const RANGE_READ_AMPLIFICATION_MAX: u64 = 3;
-/// Batches with fewer keys always use point reads.
-const RANGE_READ_KEYS_MIN: usize = 16;
 
-/// Reads the entries for the keys in `positions`, in order, and stops at a size limit. Unless `positions` is
-/// empty, at least one key is read.
-///
-/// This is fastest if `positions` is sorted. `entry_count` is the approximate number of entries in the store.
-pub fn read_entries(
+/// Reads the entries of the keys, in order, and stops at a size limit. Unless `keys` is empty, at least one key is
+/// read.
+pub fn read_entries<'a>(
     store: &Store,
-    positions: &[(u64, Key)],
-    entry_count: u64,
+    keys: impl Iterator<Item = &'a Key>,
 ) -> Result<Vec<Option<StoredEntry>>, SessionError> {
-    let (Some((first_token, _)), Some((last_token, _))) = (positions.first(), positions.last()) else {
-        return Ok(Vec::new());
-    };
-    let key_count = positions.len() as u64;
-    // Tokens are uniform over 2^64 values, so the width of the range predicts its number of entries.
-    let estimated_rows =
-        (u128::from(last_token.saturating_sub(*first_token)) * u128::from(entry_count)) >> 64;
-    if positions.len() >= RANGE_READ_KEYS_MIN
-        && positions.is_sorted()
-        && estimated_rows <= u128::from(key_count * RANGE_READ_AMPLIFICATION_MAX)
-    {
-        let entries = read_by_range(store, positions, *first_token, *last_token)?;
-        if !entries.is_empty() {
-            return Ok(entries);
-        }
-    }
-    let keys: Vec<Key> = positions.iter().map(|(_, key)| key.clone()).collect();
-    store.get_many(&keys, BYTES_PER_READ).map_err(SessionError::Store)
-}
-
-fn read_by_range(
-    store: &Store,
-    positions: &[(u64, Key)],
-    first_token: u64,
-    last_token: u64,
-) -> Result<Vec<Option<StoredEntry>>, SessionError> {
-    let rows_max = positions.len() * (RANGE_READ_AMPLIFICATION_MAX as usize + 1);
-    let range = store
-        .read_range(None, first_token, last_token, BYTES_PER_READ, rows_max)
-        .map_err(SessionError::Store)?;
-    let mut rows = range.rows.into_iter().map(|(key, stored)| (key.token().0, key, stored)).peekable();
-    let mut entries = Vec::with_capacity(positions.len());
-    for (token, key) in positions {
-        while rows.next_if(|(row_token, row_key, _)| (*row_token, row_key) < (*token, key)).is_some() {}
-        match rows.peek() {
-            Some((_, row_key, _)) if row_key == key => entries.push(rows.next().map(|(_, _, stored)| stored)),
-            Some(_) => entries.push(None),
-            // The scan stopped at its size limit, so the remaining keys were not read.
-            None if range.has_more => break,
-            None => entries.push(None),
-        }
-    }
-    Ok(entries)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use bytes::Bytes;
-    use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
-    use storage::{GcBounds, MemoryEngine};
-
-    use super::*;
-
-    #[test]
-    fn reads_unsorted_keys() {
-        let store =
-            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
-                .unwrap();
-        let mut entry = Entry::default();
-        entry.write(&Context::default(), Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) }, None);
-        let mut positions = Vec::new();
-        for n in 0..100 {
-            let key = Key::new(format!("key {n}")).unwrap();
-            store.merge(&[(key.clone(), entry.clone())]).unwrap();
-            positions.push((key.token().0, key));
-        }
-        positions.sort();
-        positions.reverse();
-        assert!(read_entries(&store, &positions, 0).unwrap().iter().all(Option::is_some));
-    }
-
-    #[test]
-    fn range_and_point_reads_agree() {
-        let store =
-            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
-                .unwrap();
-        let mut all_positions: Vec<(u64, Key)> =
-            (0..600).map(|n| Key::new(format!("key {n}")).unwrap()).map(|key| (key.token().0, key)).collect();
-        all_positions.sort();
-        for (n, (_, key)) in all_positions.iter().enumerate().filter(|(n, _)| n % 7 != 0) {
-            let dot = Dot { hlc: Hlc::new(n as u64 + 1, 0), writer: WriterId(1) };
-            let mut entry = Entry::default();
-            let value = Bytes::from(vec![n as u8; n * 5]);
-            entry.write(&Context::default(), dot, Some(Sibling::new(dot, value, None, Expiry::NEVER)));
-            store.merge(&[(key.clone(), entry)]).unwrap();
-        }
-        let point_reads: Vec<Option<Entry>> =
-            all_positions.iter().map(|(_, key)| store.get(key).unwrap()).collect();
-        for step in [1, 2, 5] {
-            let positions: Vec<(u64, Key)> = all_positions.iter().step_by(step).cloned().collect();
-            let expected: Vec<Option<Entry>> = point_reads.iter().step_by(step).cloned().collect();
-            for entry_count in [0, 512, u64::MAX] {
-                let mut actual = Vec::new();
-                while actual.len() < positions.len() {
-                    let batch = read_entries(&store, &positions[actual.len()..], entry_count).unwrap();
-                    assert!(!batch.is_empty());
-                    actual.extend(batch.into_iter().map(|stored| stored.map(|stored| stored.entry)));
-                }
-                assert_eq!(actual, expected, "step {step}, entry count {entry_count}");
-            }
-        }
-    }
+    store.get_many(&keys.cloned().collect::<Vec<_>>(), BYTES_PER_READ).map_err(SessionError::Store)
 }

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use merkle::{RangeDigest, RootRemainder, SnapshotReader};
 use model::{Delta, Entry, EntrySummary, Key};
-use storage::StoreSnapshot;
+use storage::{RecordBatch, StoreSnapshot};
 
 use super::super::frames::{CloseFrame, Offers, SessionFrame};
 use super::super::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_offers};
@@ -26,8 +26,6 @@ const PENDING_REPLIES_MAX: usize = 8 * OFFERS_PER_FRAME;
 /// A key for which the offerer still has to send data to the requester.
 #[derive(Debug)]
 struct PendingReply {
-    /// The key's hash position.
-    token: u64,
     key: Key,
     /// The entry's digest in the snapshot, or `None` if the snapshot lacks the key.
     digest: Option<u128>,
@@ -43,9 +41,10 @@ struct PendingReply {
 #[derive(Debug)]
 pub struct Offerer {
     entries: Vec<DiffEntry>,
-    has_more_differences: bool,
-    /// Whether `entries` is the whole snapshot. If so, the snapshot is not read again and can be released.
-    holds_whole_snapshot: bool,
+    is_truncated: bool,
+    /// Whether this node receives a bulk transfer. If so, `entries` has all of the snapshot's keys that the peer may
+    /// send, and the snapshot is not read again.
+    is_bulk_receiver: bool,
     offered_count: usize,
     all_offers_sent: bool,
     offer_batch: Vec<Offer>,
@@ -68,19 +67,18 @@ pub struct Offerer {
 
 impl Offerer {
     /// Creates an offerer for `entries`, which must be sorted by token (key hash) and key.
-    /// `has_more_differences` means that more keys differ than `entries` holds. If the snapshot is empty, no
+    /// `is_truncated` means that keys other than `entries` may differ too. If the snapshot is empty, no
     /// offer frame is sent.
     pub fn new(
         entries: Vec<DiffEntry>,
-        has_more_differences: bool,
+        is_truncated: bool,
         snapshot_root: RangeDigest,
         remote_entry_count: u64,
-        outbox: Outbox,
     ) -> Self {
         Self {
             entries,
-            has_more_differences,
-            holds_whole_snapshot: false,
+            is_truncated,
+            is_bulk_receiver: false,
             offered_count: 0,
             all_offers_sent: snapshot_root.is_zero(),
             offer_batch: Vec::new(),
@@ -89,7 +87,7 @@ impl Offerer {
             data_cursor: 0,
             last_received_position: None,
             unoffered_keys_left: remote_entry_count,
-            outbox,
+            outbox: Outbox::default(),
             remainder: RootRemainder::new(snapshot_root),
             peer_closed: false,
             closed: false,
@@ -97,25 +95,22 @@ impl Offerer {
     }
 
     /// Creates an offerer for a node whose store is nearly empty and is about to receive a bulk transfer.
-    /// `entries` is the whole snapshot. The offerer never reads the snapshot again, because the transfer
-    /// makes more changes than a snapshot can track.
-    pub fn from_full_snapshot(
+    /// `entries` is the whole snapshot from `first_token` on. The offerer never reads the snapshot again, because
+    /// the transfer makes more changes than a snapshot can track.
+    pub fn for_bulk_transfer(
         entries: Vec<DiffEntry>,
+        first_token: u64,
         snapshot_root: RangeDigest,
         remote_entry_count: u64,
-        outbox: Outbox,
     ) -> Self {
         Self {
-            holds_whole_snapshot: true,
-            ..Self::new(entries, false, snapshot_root, remote_entry_count, outbox)
+            is_bulk_receiver: true,
+            ..Self::new(entries, first_token > 0, snapshot_root, remote_entry_count)
         }
     }
 
     pub fn close_frame(&self) -> Option<CloseFrame> {
-        self.closed.then_some(CloseFrame {
-            remainder: self.remainder.digest(),
-            truncated: self.has_more_differences,
-        })
+        self.closed.then_some(CloseFrame { remainder: self.remainder.digest(), truncated: self.is_truncated })
     }
 
     /// Returns the number of entries that are still to be sent, or `None` while the peer can still request
@@ -140,7 +135,6 @@ impl Offerer {
                     .ok_or(SessionError::Protocol("request for an unknown offer"))?;
             self.request_cursor = index + 1;
             self.pending_replies.push_back(PendingReply {
-                token: diff_entry.token,
                 key: diff_entry.key.clone(),
                 digest: Some(diff_entry.digest),
                 key_ref: KeyRef::NextRequested,
@@ -188,6 +182,26 @@ impl Offerer {
         Ok(received)
     }
 
+    /// Accepts a whole record frame if none of its keys needs a reply or a lookup, and if `admit` agrees. Otherwise
+    /// returns false, and the caller must pass its items to [`Offerer::handle_data`].
+    pub fn try_accept_records(&mut self, batch: &RecordBatch, admit: impl FnOnce() -> bool) -> bool {
+        let Some([first, last]) = batch.bounds() else { return false };
+        let next_offer = self.entries.partition_point(|entry| (entry.token, entry.key.as_bytes()) < first);
+        let is_accepted = self.is_bulk_receiver
+            && self
+                .last_received_position
+                .as_ref()
+                .is_none_or(|(token, key)| (*token, key.as_bytes()) < first)
+            && self.entries.get(next_offer).is_none_or(|entry| last < (entry.token, entry.key.as_bytes()))
+            && batch.len() as u64 <= self.unoffered_keys_left
+            && admit();
+        if is_accepted {
+            self.unoffered_keys_left -= batch.len() as u64;
+            self.last_received_position = Key::new(last.1.to_vec()).ok().map(|key| (last.0, key));
+        }
+        is_accepted
+    }
+
     /// Handles data for a key that only the requester found to differ.
     fn handle_unoffered_key(
         &mut self,
@@ -208,10 +222,10 @@ impl Offerer {
             .checked_sub(1)
             .ok_or(SessionError::Protocol("more entries than announced"))?;
         let needs_whole_entry = merge_filter.needs_whole_entry_reply(delta);
-        if self.holds_whole_snapshot && !needs_whole_entry {
+        if self.is_bulk_receiver && !needs_whole_entry {
             return Ok(());
         }
-        let digest = match self.holds_whole_snapshot {
+        let digest = match self.is_bulk_receiver {
             true => None,
             false => snapshot.entry_digest(token, key.as_bytes()).map_err(|_| SessionError::SnapshotLost)?,
         };
@@ -222,7 +236,6 @@ impl Offerer {
             let remote_summary = delta.summary(&Entry::default());
             let (key, key_ref) = (key.clone(), KeyRef::Explicit(key.clone()));
             self.pending_replies.push_back(PendingReply {
-                token,
                 key,
                 digest,
                 key_ref,
@@ -276,9 +289,7 @@ impl Offerer {
                 .len()
                 .min(start + (OFFERS_PER_FRAME - self.offer_batch.len()).min(ENTRIES_PER_READ));
             let batch = self.entries.get(start..end).into_iter().flatten();
-            let positions: Vec<(u64, Key)> =
-                batch.clone().map(|diff_entry| (diff_entry.token, diff_entry.key.clone())).collect();
-            let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
+            let stored_entries = read_entries(env.store, batch.clone().map(|diff_entry| &diff_entry.key))?;
             env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len().max(1));
             for (diff_entry, stored) in batch.zip(stored_entries) {
                 // `extract_entry` also records whether the entry has changed since the snapshot. If it has,
@@ -303,7 +314,7 @@ impl Offerer {
             env.outgoing.push(SessionFrame::Offers(Offers {
                 packed,
                 is_last,
-                truncated: is_last && self.has_more_differences,
+                truncated: is_last && self.is_truncated,
             }));
         }
         Ok(())
@@ -311,8 +322,7 @@ impl Offerer {
 
     fn send_replies(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         let batch = self.pending_replies.iter().take(ENTRIES_PER_READ.min(env.entry_budget));
-        let positions: Vec<(u64, Key)> = batch.map(|reply| (reply.token, reply.key.clone())).collect();
-        let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
+        let stored_entries = read_entries(env.store, batch.map(|reply| &reply.key))?;
         env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len());
         for stored in stored_entries {
             let Some(reply) = self.pending_replies.pop_front() else { break };

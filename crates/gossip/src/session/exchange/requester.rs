@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use merkle::{RangeDigest, RootRemainder, SnapshotReader};
 use model::{EntrySummary, Key};
-use storage::{StoreSnapshot, StoredEntry};
+use storage::{StoreSnapshot, StoredEntry, UnverifiedRecord};
 
 use super::super::SessionError;
 use super::super::flow::FlowControl;
@@ -19,12 +19,15 @@ use super::{
     DeltaCoverage, ENTRIES_PER_READ, ExchangeEnv, ExchangePoll, LocalEntries, OFFERS_PER_FRAME, Outbox,
     ReceivedDelta, read_entries,
 };
+use crate::stability::MergeMode;
+
+/// A page with fewer stored bytes than this shares a frame with other pages. After a mass delete, pages hold few
+/// records, and one frame for each would fill the send queue before flow control stops the sender.
+const RECORD_FRAME_BYTES_MIN: usize = 32 << 10;
 
 /// A result row of the merge join: a key that the local diff reported, that the peer offered, or both.
 #[derive(Debug)]
 struct JoinedKey {
-    /// The key's hash position.
-    token: u64,
     key: Key,
     /// The entry's digest in the snapshot, or `None` if the snapshot lacks the key.
     snapshot_digest: Option<u128>,
@@ -70,12 +73,7 @@ pub struct Requester {
 impl Requester {
     /// Creates a requester. `expects_offers` is false if the peer's snapshot is empty, because such a peer
     /// sends no offer frame.
-    pub fn new(
-        local_entries: LocalEntries,
-        snapshot_root: RangeDigest,
-        expects_offers: bool,
-        outbox: Outbox,
-    ) -> Self {
+    pub fn new(local_entries: LocalEntries, snapshot_root: RangeDigest, expects_offers: bool) -> Self {
         Self {
             local_entries,
             offers: VecDeque::new(),
@@ -90,7 +88,7 @@ impl Requester {
             unsent_requests: Vec::new(),
             pending_requests: VecDeque::new(),
             unrequested_replies_allowed: 0,
-            outbox,
+            outbox: Outbox::default(),
             remainder: RootRemainder::new(snapshot_root),
             is_finished: false,
         }
@@ -185,8 +183,14 @@ impl Requester {
             && env.entry_budget > 0
             && !join_yielded_no_keys
         {
+            if let Some(first_token) =
+                self.local_entries.unread_page_start().filter(|_| self.joined_keys.is_empty())
+            {
+                self.read_page(first_token, env)?;
+            }
             self.join_keys(env)?;
-            join_yielded_no_keys = self.joined_keys.is_empty();
+            join_yielded_no_keys =
+                self.joined_keys.is_empty() && self.local_entries.unread_page_start().is_none();
             self.process_joined_keys(env)?;
             self.outbox.send(env);
         }
@@ -198,24 +202,62 @@ impl Requester {
         if is_out_of_keys || self.unsent_requests.len() >= OFFERS_PER_FRAME {
             self.send_requests(env);
         }
-        let all_keys_joined = self.all_offers_received
-            && self.offers.is_empty()
-            && self.local_entries.peek(&env.snapshot)?.is_none();
+        let all_keys_joined =
+            self.all_offers_received && self.offers.is_empty() && self.local_entries.peek().is_none();
         self.is_finished |= all_keys_joined && is_out_of_keys && self.outbox.is_empty();
         let has_work =
             !self.is_finished && (!is_out_of_keys || !self.outbox.is_empty()) && env.flow.can_send_data();
         Ok(if has_work { ExchangePoll::MoreWork } else { ExchangePoll::WaitingForPeer })
     }
 
+    /// Reads the next page of a bulk transfer. If the peer has none of its keys, sends it as a record frame.
+    /// Otherwise its entries are verified, and then joined with the offers.
+    fn read_page(&mut self, first_token: u64, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+        let page =
+            env.snapshot.read_page(first_token, env.frame_bytes()).map_err(|_| SessionError::SnapshotLost)?;
+        let last_token = page.last_token();
+        let has_no_offers =
+            self.offers.front().map_or(self.all_offers_received, |(token, _)| *token > last_token);
+        // A node that is behind does not send whole entries.
+        let may_send_records =
+            has_no_offers && env.options.sends_records && env.merge_filter.mode != MergeMode::Behind;
+        let bytes_min = RECORD_FRAME_BYTES_MIN.min(env.frame_bytes() / 2);
+        let fills_frame = |records: &Vec<UnverifiedRecord<'_>>| {
+            last_token == u64::MAX
+                || records.iter().map(|record| record.stored_len).sum::<usize>() >= bytes_min
+        };
+        let records = may_send_records.then(|| page.unverified_records()).flatten();
+        let Some(records) = records.filter(fills_frame) else {
+            self.local_entries.push_page(
+                last_token,
+                page.verify().map_err(|_| SessionError::SnapshotLost)?,
+                0,
+            );
+            env.entry_budget =
+                env.entry_budget.saturating_sub(usize::from(self.local_entries.peek().is_none()));
+            return Ok(());
+        };
+        for record in &records {
+            self.remainder.exclude(Some(record.snapshot_digest));
+            env.has_read_newer_entry |= record.digest != record.snapshot_digest;
+        }
+        let count = records.len() as u64;
+        env.entry_budget = env.entry_budget.saturating_sub(records.len().max(1));
+        env.counters.differing_keys += count;
+        self.unrequested_replies_allowed += count;
+        self.outbox.push_records(&records, env);
+        self.local_entries.push_page(last_token, Vec::new(), count);
+        Ok(())
+    }
+
     /// Merge-joins the local entries with the offers received so far.
     fn join_keys(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         while self.joined_keys.len() < ENTRIES_PER_READ {
-            // Finish the joined keys before loading more local entries, so that only one page is in memory
-            // at a time.
-            if self.local_entries.needs_next_page() && !self.joined_keys.is_empty() {
+            // The next page is read once the joined keys are finished, so that only one is in memory at a time.
+            if self.local_entries.unread_page_start().is_some() {
                 break;
             }
-            let local_entry = self.local_entries.peek(&env.snapshot)?;
+            let local_entry = self.local_entries.peek();
             let offer = self.offers.front();
             let order = match (local_entry, offer) {
                 (None, None) => return Ok(()),
@@ -230,7 +272,6 @@ impl Requester {
             if let Some(row) = local_entry {
                 let offer = offer.map(|(_, offer)| (self.consume_offer(env.flow), offer.summary));
                 self.joined_keys.push_back(JoinedKey {
-                    token: row.token,
                     key: row.key,
                     snapshot_digest: Some(row.digest),
                     // An offered key is read again, so that the offer is compared with the current entry.
@@ -246,7 +287,6 @@ impl Requester {
                     .map_err(|_| SessionError::SnapshotLost)?;
                 let offer_index = self.consume_offer(env.flow);
                 self.joined_keys.push_back(JoinedKey {
-                    token,
                     key: offer.key,
                     snapshot_digest: digest,
                     offer: Some((offer_index, offer.summary)),
@@ -278,13 +318,11 @@ impl Requester {
             .iter()
             .take(env.entry_budget)
             .filter(|joined_key| joined_key.stored_entry.is_none());
-        let positions: Vec<(u64, Key)> =
-            unread.map(|joined_key| (joined_key.token, joined_key.key.clone())).collect();
-        let mut entries = read_entries(env.store, &positions, env.store_entry_count)?.into_iter();
+        let mut entries = read_entries(env.store, unread.map(|joined_key| &joined_key.key))?.into_iter();
         while env.entry_budget > 0
             && self.joined_keys.front().is_some_and(|next| next.stored_entry.is_some() || entries.len() > 0)
         {
-            let Some(JoinedKey { key, snapshot_digest: digest, offer, stored_entry: stored, .. }) =
+            let Some(JoinedKey { key, snapshot_digest: digest, offer, stored_entry: stored }) =
                 self.joined_keys.pop_front()
             else {
                 break;

@@ -23,17 +23,26 @@ pub enum DiskOperation {
     Flush,
     ClockSave,
     ProtocolStep,
+    RepairRead,
+    RepairWrite,
     DataDirOpen,
 }
 
 impl DiskOperation {
-    const ALL: [Self; 4] = [Self::Flush, Self::ClockSave, Self::ProtocolStep, Self::DataDirOpen];
+    const ALL: [Self; 6] = [
+        Self::Flush,
+        Self::ClockSave,
+        Self::ProtocolStep,
+        Self::RepairRead,
+        Self::RepairWrite,
+        Self::DataDirOpen,
+    ];
 
     fn description(self) -> &'static str {
         match self {
             Self::Flush => "a flush of the store",
             Self::ClockSave => "a write to the clock file",
-            Self::ProtocolStep => "a read or write for replication",
+            Self::ProtocolStep | Self::RepairRead | Self::RepairWrite => "a read or write for replication",
             Self::DataDirOpen => "the opening of the data directory",
         }
     }

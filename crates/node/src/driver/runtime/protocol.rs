@@ -1,9 +1,9 @@
 //! The event loop of the protocol thread. It passes events to the protocol state machine (`Core`) one at a
-//! time and executes the resulting actions in order. Only merges run concurrently, on other threads. A
-//! *merge* stores the entries received in a repair session.
+//! time and executes the resulting actions in order. The reads and writes of repairs run concurrently, on
+//! other threads (see `repair_pool`).
 //!
-//! The protocol has a dedicated thread because `Core` reads from and merges into the store, which may block
-//! on the disk. Client requests are served in the meantime.
+//! The protocol has a dedicated thread because `Core` reads and merges single keys for rumors and quorum
+//! requests, which may block on the disk. Client requests are served in the meantime.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,16 +18,16 @@ use gossip::policy::outgoing::QueueFull;
 use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
 use gossip::policy::written_keys::WRITE_BATCH_INTERVAL;
-use gossip::wire::Frame;
-use model::{Entry, Key, NodeId};
+use gossip::session::{LoadInput, RepairStep};
+use gossip::wire::{self, Frame};
+use model::{Entry, Key, NodeId, WriterId};
 use storage::{Seq, Store, StoreError};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use transport::{Direction, Inbox, JoinReply, OutFrame, RefusalCode, SendError, Transport, TransportEvent};
 
-use super::inbound::{InboundDecoder, InboundMessage};
-use super::merge_pool::MergePool;
+use super::repair_pool::{RepairPool, log_dot_collisions};
 use crate::driver::disk::files::NodeFiles;
 use crate::driver::disk::watchdog::{DiskOperation, OperationTracker};
 use crate::driver::state::{ActiveMember, NodeState};
@@ -68,7 +68,7 @@ pub struct ProtocolOutput {
 /// The state for work that finishes asynchronously, such as merges and flushes. `completion_tx` carries the
 /// completion events back to `Core`.
 struct BackgroundWork {
-    merge_pool: MergePool,
+    repair_pool: RepairPool,
     completion_tx: mpsc::UnboundedSender<Event>,
     /// Reports each step of the protocol to the watchdog, which measures how long the step takes. A step
     /// blocks only on the disk, so a step that hangs indicates a hung disk.
@@ -85,16 +85,21 @@ impl ProtocolDriver {
     pub async fn run(
         mut self,
         initial_actions: Vec<Action>,
-        inbox: Inbox,
+        mut inbox: Inbox,
         mut events: mpsc::Receiver<Event>,
         stop: CancellationToken,
     ) -> Result<ProtocolOutput, String> {
         let (completion_tx, mut completion_rx) = mpsc::unbounded_channel();
         let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-        let merge_pool =
-            MergePool::start(Arc::clone(&self.member.replica.store), completion_tx.clone(), cpu_count);
+        let repair_pool = RepairPool::start(
+            &self.member.replica.store,
+            &completion_tx,
+            &self.node_state.watchdog,
+            cpu_count,
+        )
+        .map_err(|error| format!("cannot start the repair threads: {error}"))?;
         let mut background = BackgroundWork {
-            merge_pool,
+            repair_pool,
             completion_tx,
             tracker: self.node_state.watchdog.tracker(DiskOperation::ProtocolStep),
         };
@@ -102,7 +107,6 @@ impl ProtocolDriver {
         let mut latency_window_end = Instant::now() + LATENCY_WINDOW;
         let member = Arc::clone(&self.member);
         let mut next_key_batch_at = Instant::now();
-        let mut inbound = InboundDecoder::new(inbox);
         let mut connectivity_logger = ConnectivityLogger::default();
         while !self.has_left {
             let deadline =
@@ -127,7 +131,7 @@ impl ProtocolDriver {
                     latency_window_end = Instant::now() + window_count * LATENCY_WINDOW;
                     Event::ForegroundLoad(window)
                 }
-                message = inbound.next() => match self.handle_inbound(message?) {
+                message = inbox.recv() => match self.handle_transport_event(message.ok_or("the transport stopped")?) {
                     Some(event) => event,
                     None => continue,
                 },
@@ -143,13 +147,13 @@ impl ProtocolDriver {
         }
         self.handle(Event::LocalWrites { keys: member.written_keys.take_final_batch() }, &mut background)?;
         self.handle(Event::Stop, &mut background)?;
-        Ok(ProtocolOutput { inbox: inbound.into_inbox(), has_left: self.has_left })
+        Ok(ProtocolOutput { inbox, has_left: self.has_left })
     }
 
     fn handle(&mut self, event: Event, background: &mut BackgroundWork) -> Result<(), String> {
         background.tracker.clone().track(|| {
             if event_waits_for_merges(&event) {
-                background.merge_pool.wait().map_err(|error| error.to_string())?;
+                background.repair_pool.wait_for_loads().map_err(|error| error.to_string())?;
             }
             let env = Env {
                 now: self.member.monotonic_clock.now(),
@@ -167,10 +171,9 @@ impl ProtocolDriver {
         result.map_err(|error| error.to_string())
     }
 
-    /// Converts a message from the transport into an event for `Core`, if it needs one.
-    fn handle_inbound(&mut self, message: InboundMessage) -> Option<Event> {
-        match message {
-            InboundMessage::Frame { peer, frame: Ok(Frame::FleetSummary(bytes)), .. } => {
+    fn handle_frame(&mut self, peer: NodeId, incarnation: WriterId, bytes: &[u8]) -> Option<Event> {
+        match wire::decode(bytes) {
+            Ok(Frame::FleetSummary(bytes)) => {
                 match FleetSummary::decode(&bytes) {
                     Ok(summary) if self.core.meta().membership.contains(peer) => {
                         self.node_state.fleet.record_peer_summary(peer, summary);
@@ -180,20 +183,20 @@ impl ProtocolDriver {
                 }
                 None
             }
-            InboundMessage::Frame { peer, incarnation, frame: Ok(frame) } => {
+            Ok(frame) => {
                 if let Some(tracer) = &self.node_state.tracer {
                     self.replica_spans.handle_request(peer, &frame, tracer);
                 }
                 Some(Event::Frame { from: peer, incarnation, frame })
             }
-            InboundMessage::Frame { peer, frame: Err(error), .. } => {
+            Err(error) => {
                 self.transport.report_bad_frame(peer, &error.to_string());
                 None
             }
-            InboundMessage::Other(transport_event) => self.handle_transport_event(transport_event),
         }
     }
 
+    /// Converts a message from the transport into an event for `Core`, if it needs one.
     fn handle_transport_event(&mut self, transport_event: TransportEvent) -> Option<Event> {
         match transport_event {
             TransportEvent::Accepted { peer, incarnation, contact, capabilities, .. } => {
@@ -203,8 +206,9 @@ impl ProtocolDriver {
                 self.member.peer_refusals.clear_refusal(peer);
                 Some(Event::Connected { peer, incarnation, address: None, capabilities })
             }
-            // `InboundDecoder` delivers frames as `InboundMessage::Frame`, so they never reach this arm.
-            TransportEvent::Frame { .. } => None,
+            TransportEvent::Frame { peer, incarnation, bytes } => {
+                self.handle_frame(peer, incarnation, &bytes)
+            }
             TransportEvent::PartialFrame { peer, bytes } => Some(Event::PartialFrame { peer, bytes }),
             TransportEvent::Disconnected { peer, direction, reason, .. } => {
                 tracing::debug!(%peer, ?direction, %reason, "connection ended");
@@ -242,11 +246,19 @@ struct NodeRuntime<'a> {
 
 impl Runtime for NodeRuntime<'_> {
     fn wait_for_merges(&mut self) -> Result<(), RuntimeError> {
-        self.background.merge_pool.wait()
+        self.background.repair_pool.wait_for_loads()
     }
 
-    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), RuntimeError> {
-        self.background.merge_pool.merge(op, entries, concurrent)
+    fn merge(&mut self, op: u64, entries: &[(Key, Entry)]) {
+        self.run_store_step(|store| Some(log_dot_collisions(store::merge(store, op, entries))));
+    }
+
+    fn load(&mut self, op: u64, input: LoadInput) -> Result<(), RuntimeError> {
+        self.background.repair_pool.load(op, input)
+    }
+
+    fn run_repair_step(&mut self, step: Box<RepairStep>) -> Result<(), RuntimeError> {
+        self.background.repair_pool.run_step(step)
     }
 
     /// Moves entries from the store to the quarantine file, where an operator can inspect them. They are
@@ -351,6 +363,9 @@ impl Runtime for NodeRuntime<'_> {
 
 /// Returns the next batch of keys written by clients, no earlier than `not_before`.
 async fn next_written_keys(member: &ActiveMember, not_before: Instant) -> Vec<Key> {
-    sleep_until(not_before).await;
+    // A timer would round a deadline that has just passed up to the next millisecond.
+    if Instant::now() < not_before {
+        sleep_until(not_before).await;
+    }
     member.written_keys.next_batch().await
 }

@@ -13,7 +13,7 @@ use model::{
     Context, Dot, EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Hlc, Key, Sibling,
 };
 use service::{ExportStream, ImportRequest, ServiceError};
-use storage::{GcBounds, ListingQuery, ListingRow, Seq, Store, StoreError, UpdateError};
+use storage::{GcBounds, ListingQuery, ListingRow, Seq, Store, StoreError};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::to_service_error;
@@ -29,6 +29,8 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 /// A chunk ends once it reaches `CHUNK_BYTES` or `CHUNK_ROWS`.
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_ROWS: usize = 2_048;
+/// The number of entries that an import loads before it yields, unless they reach `CHUNK_BYTES` first.
+const IMPORT_CHUNK_ROWS: usize = 512;
 
 /// Streams the entries whose keys start with `prefix`, except tombstones.
 ///
@@ -165,7 +167,7 @@ impl<'a> Exporter<'a> {
     }
 }
 
-/// Imports exported entries one by one, not atomically. Returns once the writes meet the node's durability
+/// Imports exported entries as a bulk load, not atomically. Returns once the writes meet the node's durability
 /// setting.
 ///
 /// `watermark` is the time up to which every member has every write.
@@ -185,18 +187,31 @@ pub async fn import(
         last_seq: Seq(0),
         changed_keys: Vec::new(),
     };
-    for exported in &request.entries {
-        if let Err(error) = importer.import_entry(exported).await {
+    let mut entries = request.entries.into_iter().peekable();
+    while entries.peek().is_some() {
+        let chunk = importer.verify_chunk(&mut entries);
+        if let Err(error) = importer.import_chunk(chunk).await {
             return Err(importer.partial_import_error(error));
         }
         // An import can have thousands of entries, and must not starve other tasks.
         tokio::task::yield_now().await;
     }
+    // A bulk load schedules no flush of its own.
+    drop(member.replica.flusher.wait_durable(importer.last_seq));
     if let Err(error) = member.wait_until_acknowledgeable(importer.last_seq).await {
         return Err(importer.partial_import_error(member.handle_write_error(&error)));
     }
     importer.changed_keys.into_iter().for_each(|key| member.written_keys.push(key));
     Ok(importer.report)
+}
+
+type EntryResult = Result<EntryOutcome, ImportWriteError>;
+
+/// What an import did with one exported entry.
+struct EntryOutcome {
+    /// The status of each exported sibling.
+    statuses: Vec<ImportStatus>,
+    is_changed: bool,
 }
 
 enum ImportWriteError {
@@ -253,62 +268,101 @@ struct Importer<'a> {
 }
 
 impl Importer<'_> {
-    async fn import_entry(&mut self, exported: &ExportEntry) -> Result<(), ServiceError> {
-        let ExportEntry { key, entry, hash } = exported;
-        let member = self.member;
+    /// Takes the next chunk of entries, and reports those that are invalid.
+    fn verify_chunk(&mut self, entries: impl Iterator<Item = ExportEntry>) -> Vec<(Key, Entry)> {
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        for exported in entries.take(IMPORT_CHUNK_ROWS) {
+            bytes += exported.entry.estimated_size();
+            match self.verify(&exported) {
+                Ok(()) => chunk.push((exported.key, exported.entry)),
+                Err(reason) => self.reject(&exported.key, reason.to_owned()),
+            }
+            if bytes >= CHUNK_BYTES {
+                break;
+            }
+        }
+        chunk
+    }
+
+    fn verify(&self, ExportEntry { key, entry, hash }: &ExportEntry) -> Result<(), &'static str> {
         // If the export comes from this cluster, the import adds the entry's original dots (write IDs) to the
         // key's causal context, which marks those writes as seen. A forged dot could thus make an unrelated
         // write count as replaced, so the entry's keyed hash is verified first.
-        if self.is_same_cluster
-            && entry_hash(entry.digest(key, &member.replica.digest_key), &member.replica.digest_key.0)
-                != *hash
-        {
-            self.reject(
-                key,
-                "the entry claims to come from this cluster, but its hash is not valid".to_owned(),
-            );
-            return Ok(());
+        let digest_key = &self.member.replica.digest_key;
+        if self.is_same_cluster && entry_hash(entry.digest(key, digest_key), &digest_key.0) != *hash {
+            return Err("the entry claims to come from this cluster, but its hash is not valid");
         }
         // Content types are returned in a header, so they must pass the same check as in a PUT.
         let is_printable = |content_type: &str| content_type.bytes().all(|byte| matches!(byte, b' '..=b'~'));
-        if !entry.siblings().iter().filter_map(Sibling::content_type).all(is_printable) {
-            self.reject(key, "a content type is not printable ASCII".to_owned());
-            return Ok(());
+        match entry.siblings().iter().filter_map(Sibling::content_type).all(is_printable) {
+            true => Ok(()),
+            false => Err("a content type is not printable ASCII"),
         }
-        let mut statuses = Vec::new();
-        loop {
+    }
+
+    async fn import_chunk(&mut self, mut chunk: Vec<(Key, Entry)>) -> Result<(), ServiceError> {
+        let member = self.member;
+        while !chunk.is_empty() {
             member.wait_for_write_capacity().await;
-            let update = || {
-                member
-                    .replica
-                    .store
-                    .update(key, |stored_entry| self.merge_exported(stored_entry, entry, &mut statuses))
-            };
-            match member.replica.blocking_limiter.run_write(update).await {
-                Ok(updated) => {
-                    self.last_seq = self.last_seq.max(updated.seq);
-                    self.changed_keys.extend(updated.changed.then(|| key.clone()));
-                    statuses.iter().for_each(|status| self.count_sibling(*status));
-                    self.record_dry_run_change(key, &statuses);
-                    return Ok(());
+            let (outcomes, result) = member.replica.blocking_limiter.run_write(|| self.load(&chunk)).await;
+            let (mut retries, mut reservation) = (Vec::new(), None);
+            for ((key, exported), outcome) in chunk.into_iter().zip(outcomes) {
+                match outcome {
+                    Some(Ok(EntryOutcome { statuses, is_changed })) => {
+                        statuses.iter().for_each(|status| self.count_sibling(*status));
+                        self.record_dry_run_change(&key, &statuses);
+                        self.changed_keys.extend(is_changed.then_some(key));
+                    }
+                    Some(Err(ImportWriteError::LimitExceeded(limit_error))) => {
+                        self.reject(&key, limit_error.to_string())
+                    }
+                    Some(Err(ImportWriteError::ReservationNeeded(required))) => {
+                        reservation = Some(required);
+                        retries.push((key, exported));
+                    }
+                    None => retries.push((key, exported)),
                 }
-                Err(UpdateError::Rejected(ImportWriteError::ReservationNeeded(reservation))) => {
-                    reserve_clock(member, reservation).await?
-                }
-                Err(UpdateError::Rejected(ImportWriteError::LimitExceeded(limit_error))) => {
-                    self.reject(key, limit_error.to_string());
-                    return Ok(());
-                }
-                Err(UpdateError::Store(error)) => return Err(member.handle_write_error(&error)),
             }
+            self.last_seq = result.map_err(|error| member.handle_write_error(&error))?;
+            if let Some(reservation) = reservation {
+                reserve_clock(member, reservation).await?;
+            }
+            chunk = retries;
         }
+        Ok(())
+    }
+
+    /// Loads a chunk, and returns each entry's outcome and the sequence number that covers them. The load skips all
+    /// entries after the first that needs a clock reservation, so that writes to the same key keep their order.
+    fn load(&self, chunk: &[(Key, Entry)]) -> (Vec<Option<EntryResult>>, Result<Seq, StoreError>) {
+        let store = &self.member.replica.store;
+        let mut outcomes: Vec<_> = chunk.iter().map(|_| None).collect();
+        let mut needs_reservation = false;
+        let result = store.load_with(chunk, |index, stored_entry, exported| {
+            let Some(outcome) = outcomes.get_mut(index).filter(|_| !needs_reservation) else {
+                return stored_entry;
+            };
+            let mut statuses = Vec::new();
+            match self.merge_exported(&stored_entry, exported, &mut statuses) {
+                Ok(new_entry) => {
+                    *outcome = Some(Ok(EntryOutcome { statuses, is_changed: new_entry.is_some() }));
+                    new_entry.unwrap_or(stored_entry)
+                }
+                Err(error) => {
+                    needs_reservation = matches!(error, ImportWriteError::ReservationNeeded(_));
+                    *outcome = Some(Err(error));
+                    stored_entry
+                }
+            }
+        });
+        (outcomes, result.map(|()| store.last_seq()))
     }
 
     /// Returns the stored entry with the imported values added, or `None` if there is nothing to write.
     /// Stores the status of each exported sibling in `statuses`.
     fn merge_exported(
         &self,
-        stored_entry: Entry,
+        stored_entry: &Entry,
         exported: &Entry,
         statuses: &mut Vec<ImportStatus>,
     ) -> Result<Option<Entry>, ImportWriteError> {
@@ -322,8 +376,8 @@ impl Importer<'_> {
             now_ms: member.replica.now_for_expiry().now_ms,
         };
         *statuses = match self.restore {
-            true => import::classify_for_restore(&stored_entry, exported, import_params),
-            false => import::classify(&stored_entry, exported, import_params),
+            true => import::classify_for_restore(stored_entry, exported, import_params),
+            false => import::classify(stored_entry, exported, import_params),
         };
         let pairs = exported.siblings().iter().zip(statuses.iter());
         let to_import: Vec<&Sibling> =
@@ -331,8 +385,13 @@ impl Importer<'_> {
         if to_import.is_empty() || self.dry_run {
             return Ok(None);
         }
-        let mut entry =
-            write_siblings(member, self.watermark, stored_entry, to_import.iter().copied(), self.restore)?;
+        let mut entry = write_siblings(
+            member,
+            self.watermark,
+            stored_entry.clone(),
+            to_import.iter().copied(),
+            self.restore,
+        )?;
         if self.is_same_cluster {
             entry = import::with_imported_dots(entry, exported, to_import.into_iter());
         }
@@ -391,8 +450,8 @@ impl Importer<'_> {
         }
         let stored_count = self.changed_keys.len();
         let reason = format!(
-            "the import failed after storing {stored_count} entries: {error}; repeating the import is safe \
-             and stores no duplicates"
+            "the import failed after storing up to {stored_count} entries: {error}; repeating the import is \
+             safe and stores no duplicates"
         );
         ServiceError::Timeout { reason }
     }

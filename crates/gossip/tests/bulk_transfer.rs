@@ -1,0 +1,121 @@
+//! Tests bulk transfers: their record frames, how they resume, and what happens if a record is damaged.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{RepairMethod, RepairOutcome, RepairSession};
+use gossip::capabilities::Capabilities;
+use model::{Entry, Key};
+use storage::{Engine, MemoryEngine, Space};
+
+use crate::cost::{sample_entries, two_member_cluster};
+use crate::support::{TestCluster, id, key};
+
+const KEY_COUNT: usize = 20_000;
+
+fn entries_in_token_order() -> Vec<(Key, Entry)> {
+    let mut entries = sample_entries(KEY_COUNT, &"v".repeat(64));
+    entries.sort_by_cached_key(|(key, _)| key.token());
+    entries
+}
+
+/// Returns two members that know each other's capabilities. The second has the first `second_count` entries.
+fn connected_cluster(entries: &[(Key, Entry)], second_count: usize) -> TestCluster {
+    let mut cluster = two_member_cluster(entries, second_count);
+    cluster.connect(id(1), id(2));
+    cluster
+}
+
+/// Returns the repairs that member 2 has finished, oldest first.
+fn finished_repairs(cluster: &TestCluster) -> Vec<RepairSession> {
+    let mut repairs = cluster.nodes[&id(2)].status.clone().unwrap().repairs;
+    repairs.retain(|repair| repair.outcome.is_some());
+    repairs.sort_by_key(|repair| repair.started_ms);
+    repairs
+}
+
+#[test]
+fn interrupted_transfer_resumes_without_sending_entries_twice() {
+    for received_count in [1_000, 9_000, 15_000] {
+        let mut cluster = connected_cluster(&entries_in_token_order(), received_count);
+        // Both members have also taken writes all over the token range.
+        for number in 0..20 {
+            cluster.put_without_rumor(id(1 + number % 2), &key(&format!("new {number}")), "v", None);
+        }
+        cluster.run_for(Duration::from_secs(10));
+        cluster.assert_converged();
+        let repairs = finished_repairs(&cluster);
+        let [resumed, rest] = &repairs[..] else { panic!("{repairs:#?}") };
+        assert_eq!((resumed.method, resumed.outcome), (Some(RepairMethod::Bulk), Some(RepairOutcome::More)));
+        assert_eq!(rest.outcome, Some(RepairOutcome::Identical));
+        assert_eq!(resumed.received + rest.received, (KEY_COUNT - received_count + 10) as u64);
+        assert_eq!(resumed.sent + rest.sent, 10);
+        assert!(rest.received < 300, "the diff had to find {} entries", rest.received);
+    }
+}
+
+#[test]
+fn transfer_with_an_older_release_resumes_through_the_diff() {
+    let mut cluster = connected_cluster(&entries_in_token_order(), 9_000);
+    cluster.capabilities = Capabilities::ALL.without(Capabilities::BULK_LOAD);
+    cluster.connect(id(1), id(2));
+    cluster.run_for(Duration::from_secs(10));
+    cluster.assert_converged();
+    let repairs = finished_repairs(&cluster);
+    assert!(
+        matches!(&repairs[..], [only] if only.method != Some(RepairMethod::Bulk) && only.received == 11_000)
+    );
+}
+
+/// A resumed transfer that stores nothing must not keep the rest of the token range from being repaired.
+#[test]
+fn deletes_reach_a_member_whose_disk_filled_up_during_a_transfer() {
+    let entries = entries_in_token_order();
+    let mut cluster = connected_cluster(&entries, 9_000);
+    cluster.nodes[&id(2)].store.set_peer_budget(0);
+    cluster.delete(id(1), &entries[0].0);
+    cluster.run_for(Duration::from_secs(40));
+    assert!(cluster.values(id(2), &entries[0].0).is_empty());
+    assert_eq!(cluster.nodes[&id(2)].store.counts().keys, 8_999);
+}
+
+/// Until the tombstones are purged, each page of the sender's store holds few live records.
+#[test]
+fn sparse_pages_share_a_frame() {
+    let entries = entries_in_token_order();
+    let mut cluster = connected_cluster(&entries, KEY_COUNT);
+    for (_, (key, _)) in entries.iter().enumerate().filter(|(index, _)| index % 100 != 0) {
+        cluster.delete(id(1), key);
+    }
+    cluster.run_for(Duration::from_secs(120));
+    assert_eq!(cluster.nodes[&id(1)].store.counts().tombstones, 0);
+    assert!(cluster.get(id(1), &entries[1].0).is_some(), "the tombstones were purged too early");
+
+    let mut meta = cluster.nodes.remove(&id(2)).unwrap().meta;
+    meta.caught_up = false;
+    cluster.start(meta, Arc::new(MemoryEngine::new()));
+    cluster.connect(id(1), id(2));
+    cluster.run_for(Duration::from_secs(10));
+    cluster.assert_converged();
+    let refill = finished_repairs(&cluster).into_iter().find(|repair| repair.received > 0).unwrap();
+    assert_eq!((refill.method, refill.received), (Some(RepairMethod::Bulk), KEY_COUNT as u64 / 100));
+    assert!(refill.frames < 16, "{} frames", refill.frames);
+}
+
+#[test]
+fn damaged_record_is_rejected_by_the_receiver_and_then_found_by_the_sender() {
+    let entries = entries_in_token_order();
+    let mut cluster = connected_cluster(&entries, 0);
+    let (damaged_key, engine) = (&entries[100].0, &cluster.nodes[&id(1)].engine);
+    let engine_key = [&damaged_key.token().0.to_be_bytes()[..], damaged_key.as_bytes()].concat();
+    let mut record = engine.get(Space::Entries, &engine_key).unwrap().unwrap().to_vec();
+    *record.last_mut().unwrap() ^= 1;
+    engine.corrupt(Space::Entries, &engine_key, Some(record.into()));
+    while cluster.nodes[&id(1)].store.stop_reason().is_none() {
+        assert!(cluster.now < Duration::from_secs(60), "the sender did not find the damage");
+        cluster.run_for(Duration::from_micros(100));
+    }
+    let first_failure = finished_repairs(&cluster).into_iter().find_map(|repair| repair.failure).unwrap();
+    assert!(first_failure.contains("does not match its hash"), "{first_failure}");
+    assert_eq!(cluster.get(id(2), damaged_key), None);
+}

@@ -1,0 +1,113 @@
+//! Collects the batches of a bulk load for an engine that can ingest sorted records (see [`crate::Ingest`]).
+//!
+//! An ingestion creates a file and takes several syncs, so it pays off only for megabytes of records. A later write
+//! is not durable until those records are. Batches are therefore collected only while nothing else writes records.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::sealed::SealedBatch;
+use crate::checksum;
+use crate::chunks::INLINE_BYTES_MAX;
+use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
+
+/// Batches are collected once no ordinary batch has written a record for this long.
+const QUIET_PERIOD: Duration = Duration::from_secs(10);
+/// The approximate memory that a buffered write takes in addition to its key and value.
+const WRITE_OVERHEAD_BYTES: usize = 72;
+/// A flush may cut a run of batches short. A run that takes less memory than this is not worth a file.
+const RUN_BYTES_MIN: usize = 1 << 20;
+
+/// Decides which batches wait to be ingested, and for how long.
+pub(super) struct IngestionPolicy {
+    /// The memory that a run of batches should reach, or `None` if the engine cannot ingest records.
+    run_bytes: Option<usize>,
+    last_ordinary_write: Mutex<Option<Instant>>,
+}
+
+impl IngestionPolicy {
+    pub fn new(engine: &impl Engine) -> Self {
+        let run_bytes = engine.as_ingest().map(|ingest| ingest.batch_bytes());
+        Self { run_bytes, last_ordinary_write: Mutex::default() }
+    }
+
+    /// Returns the memory that `batch` occupies if it should wait to be ingested. Must be called for every batch.
+    pub fn admit(&self, batch: &Batch) -> Option<usize> {
+        self.run_bytes?;
+        let mut last_ordinary_write = self.last_ordinary_write.lock().unwrap_or_else(PoisonError::into_inner);
+        if !batch.is_load() {
+            if batch.writes().iter().any(is_record) {
+                *last_ordinary_write = Some(Instant::now());
+            }
+            return None;
+        }
+        if last_ordinary_write.is_some_and(|written_at| written_at.elapsed() < QUIET_PERIOD) {
+            return None;
+        }
+        // An ingestion writes its records after all other rows. A batch with a removal or a large value depends on
+        // the order of its writes, so it is not ingested.
+        let memory_bytes = |write: &WriteOp| {
+            let (_, key, value) = write.as_parts();
+            let value = value.filter(|value| value.len() <= INLINE_BYTES_MAX)?;
+            Some(WRITE_OVERHEAD_BYTES + key.len() + value.len())
+        };
+        batch.writes().iter().map(memory_bytes).sum()
+    }
+
+    /// Returns whether the background thread should apply the sealed batches now.
+    pub fn is_due(&self, sealed: &VecDeque<Arc<SealedBatch>>) -> bool {
+        sealed.iter().any(|batch| batch.ingestion_bytes.is_none())
+            || self.run_bytes.is_some_and(|run_bytes| waiting_bytes(sealed) >= run_bytes)
+    }
+
+    /// Returns whether writers must wait. The next run may fill while the previous one is written.
+    pub fn is_full(&self, sealed: &VecDeque<Arc<SealedBatch>>) -> bool {
+        self.run_bytes.is_some_and(|run_bytes| waiting_bytes(sealed) >= 2 * run_bytes)
+    }
+}
+
+pub(super) fn waiting_bytes<'a>(batches: impl IntoIterator<Item = &'a Arc<SealedBatch>>) -> usize {
+    batches.into_iter().filter_map(|batch| batch.ingestion_bytes).sum()
+}
+
+fn is_record(write: &WriteOp) -> bool {
+    write.as_parts().0 == Space::Entries
+}
+
+/// Applies consecutive batches. If they are ingested, their index rows and their checkpoint are written first, so
+/// a crash can leave only stale index rows, which are harmless.
+pub(super) fn apply_run(engine: &impl Engine, run: &[Arc<SealedBatch>]) -> Result<(), EngineError> {
+    let Some(ingest) = engine.as_ingest().filter(|_| waiting_bytes(run) >= RUN_BYTES_MIN) else {
+        return run.iter().try_for_each(|sealed_batch| engine.apply(&sealed_batch.batch));
+    };
+    let (mut records, mut checkpoints) = (Vec::new(), Vec::new());
+    for sealed_batch in run {
+        let mut index_rows = Vec::new();
+        for write in sealed_batch.batch.writes() {
+            match write.as_parts() {
+                (Space::Entries, key, Some(record)) => records.push((key, record)),
+                _ if checksum::is_checkpoint(write) => checkpoints.push(write),
+                _ => index_rows.push(write.clone()),
+            }
+        }
+        if !index_rows.is_empty() {
+            engine.apply(&index_rows.into())?;
+        }
+    }
+    let first_and_last = checkpoints.first().zip(checkpoints.last());
+    if let Some(checkpoint) = first_and_last.and_then(|(first, last)| checksum::span_checkpoints(first, last))
+    {
+        engine.apply(&vec![checkpoint].into())?;
+    }
+    // The sort is stable, so the last write to a key wins.
+    records.sort_by_key(|(key, _)| *key);
+    records.dedup_by(|later, kept| {
+        let is_same_key = later.0 == kept.0;
+        if is_same_key {
+            *kept = *later;
+        }
+        is_same_key
+    });
+    ingest.ingest(&records)
+}

@@ -1,0 +1,124 @@
+//! Bulk loads, which write many entries that arrive in token order. Refills, large repairs, the initial sync of a
+//! follower and imports use them.
+//!
+//! A load has the same result as a merge, but does less work for each entry:
+//!
+//! - One range scan finds the stored records of a whole chunk.
+//! - The key index is written later, in key order (see `key_index`).
+//! - The engine may write the records without logging them (see [`crate::Ingest`]).
+//!
+//! A load keeps no state of its own. Each chunk is an ordinary transaction, so reads and writes continue during a
+//! load, and an interrupted load leaves a valid store that lacks only the remaining entries.
+
+use std::ops::{Bound, ControlFlow};
+
+use model::{Entry, Key};
+
+use super::merge::{ChunkAccess, IncomingEntry, PointAccess};
+use super::record_batch::{BatchRow, RecordBatch};
+use super::txn::{PreviousRecord, WriteTxn};
+use super::{BatchMergeOutcome, LoadedRecord, Store, StoreError, may_be_large};
+use crate::engine::{Space, ValuePart};
+
+/// A smaller batch is merged instead, because its index rows are not worth deferring.
+const LOAD_ENTRIES_MIN: usize = 256;
+/// The number of encoded records per transaction. They hold the lock for about as long as a chunk of a merge.
+const RECORDS_PER_TXN: usize = 256;
+/// Limits the stored records that one range scan copies.
+const PREFETCH_BYTES_MAX: usize = 2 << 20;
+
+/// Reads a chunk's records with a range scan, and defers its index rows.
+struct LoadAccess;
+
+impl ChunkAccess for LoadAccess {
+    fn read(store: &Store, keys: &[&IncomingEntry<'_>]) -> Result<Vec<Option<LoadedRecord>>, StoreError> {
+        let engine_keys: Vec<&[u8]> = keys.iter().map(|incoming| &*incoming.engine_key).collect();
+        let mut scanned = store.scan_sorted_keys(&engine_keys, PREFETCH_BYTES_MAX)?.into_iter();
+        let read = |incoming: &&IncomingEntry<'_>| match scanned.next() {
+            Some(Some(head)) if may_be_large(&head) => Ok(None),
+            Some(record) => store.verify_record(incoming.key, Ok(record)).map(Some),
+            None => store.read_small_record(incoming.key, &incoming.engine_key),
+        };
+        keys.iter().map(read).collect()
+    }
+
+    fn begin<'a>(keys: usize) -> WriteTxn<'a> {
+        WriteTxn::for_load(keys)
+    }
+}
+
+impl Store {
+    /// Loads entries, with the same result as [`Store::merge`]. They should be in token order.
+    ///
+    /// A load schedules no flush until [`Store::maintain`] has written its index rows.
+    ///
+    /// # Errors
+    /// See [`Store::merge`].
+    pub fn load(&self, batch: &[(Key, Entry)]) -> Result<BatchMergeOutcome, StoreError> {
+        if batch.len() < LOAD_ENTRIES_MIN { self.merge(batch) } else { self.merge_with::<LoadAccess>(batch) }
+    }
+
+    /// Loads entries as [`Store::load`] does, but with the same result as [`Store::update_many`]. `resolve` also
+    /// receives the entry's position in the batch.
+    ///
+    /// # Errors
+    /// See [`Store::update_many`].
+    pub fn load_with(
+        &self,
+        batch: &[(Key, Entry)],
+        resolve: impl FnMut(usize, Entry, &Entry) -> Entry,
+    ) -> Result<(), StoreError> {
+        match batch.len() < LOAD_ENTRIES_MIN {
+            true => self.update_with::<PointAccess>(batch, resolve),
+            false => self.update_with::<LoadAccess>(batch, resolve),
+        }
+    }
+
+    /// Loads entries that are already hashed and encoded, with the same result as [`Store::load`]. Where the store
+    /// has no keys yet, the records are written as they are.
+    ///
+    /// # Errors
+    /// See [`Store::merge`].
+    pub fn load_records(&self, batch: &RecordBatch) -> Result<BatchMergeOutcome, StoreError> {
+        let (mut changed, mut dot_collisions) = (Vec::with_capacity(batch.len()), 0);
+        for rows in batch.rows().chunks(RECORDS_PER_TXN) {
+            if self.try_insert_records(batch, rows)? {
+                changed.extend(rows.iter().map(|_| true));
+                self.write_excess_index_keys()?;
+            } else {
+                let merged = self.merge_with::<LoadAccess>(&batch.decode(rows))?;
+                changed.extend(merged.changed);
+                dot_collisions += merged.dot_collisions;
+            }
+        }
+        Ok(BatchMergeOutcome { changed, dot_collisions, seq: self.last_assigned_seq() })
+    }
+
+    /// Writes the rows in one transaction. Returns false, and writes nothing, if they may need to be merged:
+    /// either the store has a key in their range, or a value has expired.
+    fn try_insert_records(&self, batch: &RecordBatch, rows: &[BatchRow]) -> Result<bool, StoreError> {
+        let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return Ok(true) };
+        let (mut txn, mut state) = (WriteTxn::for_load(rows.len()), self.lock_for_write()?);
+        let horizon = self.gc_bounds().horizon;
+        if rows.iter().any(|row| row.summary.times.expiry.is_some_and(|expiry| expiry <= horizon))
+            || self.has_records_between(batch.engine_key(first), batch.engine_key(last))?
+        {
+            return Ok(false);
+        }
+        let absent = PreviousRecord::new(&LoadedRecord::absent(), &[], &state.gc_cursor);
+        for row in rows {
+            let (engine_key, record) = (batch.engine_key(row), Some((row.summary, batch.record(row))));
+            txn.replace_encoded(batch.key(row), row.token, engine_key, absent, record, &state.gc_cursor);
+        }
+        self.commit(&mut state, txn).map(|_| true)
+    }
+
+    fn has_records_between(&self, first: &[u8], last: &[u8]) -> Result<bool, StoreError> {
+        let (from, to, mut has_records) = (Bound::Included(first), Bound::Included(last), false);
+        let result = self.engine.range(Space::Entries, from, to, ValuePart::Prefix(0), &mut |_, _| {
+            has_records = true;
+            ControlFlow::Break(())
+        });
+        result.map(|()| has_records).map_err(|error| self.fail_read("entries cannot be read", error))
+    }
+}
