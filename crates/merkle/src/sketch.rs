@@ -133,19 +133,20 @@ impl<const P: u64> Contribution<P> {
         while self.indices.index() < start {
             self.indices.advance();
         }
-        while self.add_to_next_cell(chunk) {}
+        while self.add_to_current_cell(chunk) {
+            self.indices.advance();
+        }
     }
 
-    /// Adds the contribution to the current cell and moves on. Returns false if that cell is not in `chunk`.
+    /// Adds the contribution to the current cell. Returns false if that cell is not in `chunk`.
     #[inline]
-    fn add_to_next_cell(&mut self, chunk: &mut SketchCells) -> bool {
+    fn add_to_current_cell(&self, chunk: &mut SketchCells) -> bool {
         let Some(cell) = chunk.cells.get_mut((self.indices.index() - chunk.start as u64) as usize) else {
             return false;
         };
         for (element, moment) in cell.iter_mut().zip(self.moments) {
             *element = add::<P>(*element, moment);
         }
-        self.indices.advance();
         true
     }
 
@@ -165,9 +166,11 @@ impl<const P: u64> Contribution<P> {
                 unfinished += usize::from(is_unfinished);
             }
             contributions = contributions.split_at_mut(unfinished).0;
-            for contribution in &mut *contributions {
-                contribution.add_to_next_cell(chunk);
+            // The additions have a loop of their own, because more cache misses overlap in a short loop.
+            for contribution in &*contributions {
+                contribution.add_to_current_cell(chunk);
             }
+            contributions.iter_mut().for_each(|contribution| contribution.indices.advance());
         }
     }
 }
