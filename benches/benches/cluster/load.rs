@@ -6,13 +6,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use command::cluster::NodeSlot;
-use tokio::time::timeout_at;
+use tokio::time::timeout;
 
 use crate::options::Options;
 use crate::system::{Acks, Client, System};
 
-/// Limits both the duration of a write phase and the wait for its final responses.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(180);
+/// A write phase fails if no request starts for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Writes rows, starting at number `first`, until `count` rows are written or `duration` has elapsed. Each
 /// connection has one request in flight. Returns the number of rows written and the elapsed time.
@@ -43,9 +43,15 @@ pub async fn write_rows<S: System>(
             })
         })
         .collect();
-    let deadline = started_at + duration.min(WRITE_TIMEOUT) + WRITE_TIMEOUT;
-    for writer in writers {
-        timeout_at(deadline.into(), writer).await???;
+    for mut writer in writers {
+        loop {
+            let rows_before = next.get();
+            match timeout(STALL_TIMEOUT, &mut writer).await {
+                Ok(result) => break result??,
+                Err(elapsed) if next.get() == rows_before => return Err(elapsed.into()),
+                Err(_) => {}
+            }
+        }
     }
     Ok((next.get(), started_at.elapsed()))
 }

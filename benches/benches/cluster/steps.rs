@@ -174,7 +174,7 @@ impl<S: System> Cluster<'_, S> {
         let disk_before = disk_bytes(&self.nodes);
         self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
         let (slot, acks) = (&self.nodes.slots()[self.leader], self.system.ack_levels(self.durability)[0]);
-        write_rows(self.system, slot, acks, options, 0, options.rows, WAIT_TIMEOUT).await?;
+        write_rows(self.system, slot, acks, options, 0, options.rows, Duration::MAX).await?;
         let expected = self.system.state_fingerprint(&self.nodes.slots()[self.leader]).await?;
         sleep(SETTLE_DELAY).await;
         let _link_limit = options.link_megabits.map(LinkLimit::apply).transpose()?;
