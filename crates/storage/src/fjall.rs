@@ -495,8 +495,8 @@ impl Engine for OpenDatabase {
     fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
         const OPERATION: &str = "maintain the tables";
         self.panic_guard.run(OPERATION, || {
-            if self.profile == EngineProfile::Follower {
-                let rotated = self.pacer.rotate_if_idle(&self.journal, &self.trees);
+            if !maintenance.disk_is_low {
+                let rotated = self.pacer.rotate_if_idle(self.profile, &self.journal, &self.trees);
                 rotated.map_err(|error| self.record_failure(OPERATION, error.into()))?;
             }
             self.maintain_tables(maintenance).map_err(|e| self.record_failure(OPERATION, e))

@@ -18,6 +18,7 @@ use fjall::{AbstractTree, Database, Keyspace, PersistMode};
 
 use super::Trees;
 use super::gate::{FREE_BYTES_MIN, MergeGate};
+use crate::disk_engine::EngineProfile;
 use crate::marker::WriteFailureFlag;
 use crate::reserve::free_bytes;
 use crate::sync_thread::SyncThread;
@@ -28,10 +29,12 @@ const SYNC_WINDOW_BYTES: i64 = 4 << 20;
 const MEMTABLE_BYTES_RANGE: std::ops::RangeInclusive<u64> = (4 << 20)..=(64 << 20);
 /// The size of a memtable is the cache size divided by this number, clamped to `MEMTABLE_BYTES_RANGE`.
 const MEMTABLE_CACHE_DIVISOR: u64 = 16;
-/// An idle follower writes a memtable of this size to disk, to free its memory.
+/// An idle engine writes a memtable of this size to disk, to free its memory.
 const IDLE_MEMTABLE_BYTES_MAX: u64 = 512 << 10;
-/// An engine is idle after this many maintenance steps without a write, which take about a second.
-const IDLE_CHECKS: u32 = 4;
+/// A follower is idle after this many maintenance steps without a write, which take about a second.
+const FOLLOWER_IDLE_CHECKS: u32 = 4;
+/// A member waits about ten seconds, because a client's write would wait while a table is added.
+const MEMBER_IDLE_CHECKS: u32 = 40;
 /// Rotation waits while a tree has this many sealed memtables. fjall itself stalls writes at four.
 const SEALED_MEMTABLES_MAX: usize = 2;
 /// Rotation waits while level 0 of a tree has this many sorted runs. fjall itself stalls writes at twenty.
@@ -93,14 +96,23 @@ impl WritePacer {
         }
     }
 
-    /// Rotates the memtables that occupy significant memory, once `IDLE_CHECKS` calls have seen no write.
-    pub(super) fn rotate_if_idle(&self, journal: &Journal, trees: &Trees) -> io::Result<()> {
+    /// Rotates the memtables that occupy significant memory, once enough calls in a row have seen no write.
+    pub(super) fn rotate_if_idle(
+        &self,
+        profile: EngineProfile,
+        journal: &Journal,
+        trees: &Trees,
+    ) -> io::Result<()> {
         let bytes_written = self.bytes_written.load(Ordering::Relaxed);
         let mut idle_checks = self.idle_checks.lock().unwrap_or_else(PoisonError::into_inner);
         let count = if idle_checks.0 == bytes_written { idle_checks.1.saturating_add(1) } else { 0 };
         *idle_checks = (bytes_written, count);
         let is_large = |tree: &Keyspace| tree.tree.active_memtable().size() >= IDLE_MEMTABLE_BYTES_MAX;
-        if count != IDLE_CHECKS || !trees.all().into_iter().any(is_large) {
+        let idle_count = match profile {
+            EngineProfile::Follower => FOLLOWER_IDLE_CHECKS,
+            EngineProfile::Member => MEMBER_IDLE_CHECKS,
+        };
+        if count != idle_count || !trees.all().into_iter().any(is_large) {
             return Ok(());
         }
         journal.sync().map_err(to_io_error)?;
@@ -255,14 +267,16 @@ pub(super) fn journal_numbers(dir: &Path) -> io::Result<Vec<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::EngineOptions;
     use crate::engine::{Batch, Engine, MaintenanceContext, Space};
     use crate::fjall::OpenDatabase;
     use crate::fjall::directory::WorkerThreads;
-    use crate::{EngineOptions, EngineProfile};
 
     #[test]
-    fn only_an_idle_follower_frees_its_memtable() {
-        for (profile, is_freed) in [(EngineProfile::Follower, true), (EngineProfile::Member, false)] {
+    fn idle_engine_frees_its_memtable() {
+        for (profile, idle_checks) in
+            [(EngineProfile::Follower, FOLLOWER_IDLE_CHECKS), (EngineProfile::Member, MEMBER_IDLE_CHECKS)]
+        {
             let (dir, options) =
                 (tempfile::tempdir().unwrap(), EngineOptions { profile, ..EngineOptions::default() });
             let (database, _) =
@@ -283,8 +297,8 @@ mod tests {
                 database.run_maintenance(&context).unwrap();
                 database.trees.entries.tree.active_memtable().size() == 0
             };
-            assert!((0..IDLE_CHECKS).all(|_| !is_empty_after_maintenance()));
-            assert_eq!(is_empty_after_maintenance(), is_freed);
+            assert!((0..idle_checks).all(|_| !is_empty_after_maintenance()));
+            assert!(is_empty_after_maintenance());
             assert!(database.get(Space::Entries, &7_u64.to_be_bytes()).unwrap().is_some());
         }
     }
