@@ -230,7 +230,7 @@ fn merge_does_no_range_scan() {
     let scans_at_open = engine.range_read_count();
     (0..20).for_each(|n| assert_eq!(store.merge(&[entry_version(n, 1, 8)]).unwrap().changed, [true]));
     assert_eq!(engine.range_read_count(), scans_at_open);
-    let many: Vec<(Key, Entry)> = (20..60).map(|n| entry_version(n, 1, 8)).collect();
+    let many: Vec<(Key, Entry)> = (20..400).map(|n| entry_version(n, 1, 8)).collect();
     store.load(&many).unwrap();
     assert!(engine.range_read_count() > scans_at_open, "a load should scan ahead");
 }
