@@ -369,7 +369,8 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
         let bytes = value_bytes(batch);
-        let ingestion_bytes = self.shared.ingestion_policy.admit(batch);
+        let ingestion_bytes =
+            self.shared.ingestion_policy.admit(batch, self.shared.reserve.get().map(Arc::as_ref));
         let sealed_batch = (ingestion_bytes.is_some()
             || is_large_enough_to_seal(batch.writes().len(), bytes))
         .then(|| SealedBatch::new(batch.clone()))

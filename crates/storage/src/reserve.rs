@@ -57,6 +57,11 @@ impl Reserve {
         reserve
     }
 
+    /// Returns whether the disk has so little free space that the node keeps a reserve on it.
+    pub(crate) fn is_needed(&self) -> bool {
+        free_bytes(&self.dir) < CREATE_THRESHOLD_BYTES
+    }
+
     /// Releases half of the reserve if the disk is full, or refills the reserve once there is enough free
     /// space. Call this periodically.
     pub fn release_or_refill(&self) {

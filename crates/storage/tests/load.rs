@@ -2,12 +2,14 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use model::{Context, Entry, Expiry, Hlc, Key, Sibling};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use storage::{EngineKind, EngineOptions, GcBounds, MemoryEngine, RecordBatch, Store};
+use storage::{EngineKind, EngineOptions, GcBounds, MemoryEngine, RecordBatch, Reserve, Store};
+use test_support::small_disk::SmallDisk;
 
 use crate::common::*;
 use crate::disk::{ChildProcess, child_config};
@@ -157,6 +159,26 @@ fn load_is_readable_at_once_and_after_a_restart(kind: EngineKind) {
         assert!(logged_bytes < LOADED_ENTRIES * 800 / 4, "{logged_bytes} bytes went through the journal");
     }
     assert_contents(&open_on_disk(kind, temp_dir.path(), ""), &expected);
+}
+
+/// Records that wait to be ingested would not fit in the reserve if another process filled the disk.
+#[test]
+fn load_does_not_wait_in_memory_on_a_small_disk() {
+    let Some(disk) = SmallDisk::with_size(64) else {
+        return println!("SKIPPED: mounting is not allowed here");
+    };
+    let opened = EngineKind::Fjall.open(&disk.path().join("engine"), &EngineOptions::default()).unwrap();
+    let (store, reserve) = (open_store(opened.engine), Arc::new(Reserve::open(disk.path())));
+    reserve.release_or_refill();
+    store.set_reserve(reserve);
+    for batch in loaded_entries().chunks(ENTRIES_PER_BATCH) {
+        store.load_records(&to_record_batch(&store, batch)).unwrap();
+    }
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while store.disk_usage().stored < LOADED_ENTRIES as u64 * 400 {
+        assert!(Instant::now() < deadline, "the records are still waiting in memory");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 fn writes_during_a_load_are_kept(kind: EngineKind) {

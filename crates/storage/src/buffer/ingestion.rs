@@ -11,6 +11,7 @@ use super::sealed::SealedBatch;
 use crate::checksum;
 use crate::chunks::INLINE_BYTES_MAX;
 use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
+use crate::reserve::Reserve;
 
 /// Batches are collected once no ordinary batch has written a record for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ impl IngestionPolicy {
     }
 
     /// Returns the memory that `batch` occupies if it should wait to be ingested. Must be called for every batch.
-    pub fn admit(&self, batch: &Batch) -> Option<usize> {
+    pub fn admit(&self, batch: &Batch, reserve: Option<&Reserve>) -> Option<usize> {
         self.run_bytes?;
         let mut last_ordinary_write = self.last_ordinary_write.lock().unwrap_or_else(PoisonError::into_inner);
         if !batch.is_load() {
@@ -43,6 +44,10 @@ impl IngestionPolicy {
             return None;
         }
         if last_ordinary_write.is_some_and(|written_at| written_at.elapsed() < QUIET_PERIOD) {
+            return None;
+        }
+        // If another process fills the disk, the buffered batches must fit in the reserve.
+        if reserve.is_some_and(Reserve::is_needed) {
             return None;
         }
         // An ingestion writes its records after all other rows. A batch with a removal or a large value depends on
