@@ -296,7 +296,7 @@ fn run_compaction_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>
 fn log_low_space_transition(space: &DiskSpace) {
     let (free, threshold) = (space.free.load(Ordering::Relaxed), space.threshold.load(Ordering::Relaxed));
     if space.check_free_space().is_ok() {
-        tracing::info!(free, threshold, "the disk has free space again: client writes are accepted");
+        tracing::info!(free, threshold, "the disk has free space again");
     } else {
         tracing::error!(
             free,
