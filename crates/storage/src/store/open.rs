@@ -284,11 +284,10 @@ impl StartupScanResult {
         }
         (self.report.key_index_rows_removed, self.report.key_index_rows_added) =
             key_index::rebuild_key_index(engine, digest_key, self.report.intact_record_count)?;
-        // The runbook quotes this message. It reports that the key index was repaired.
-        tracing::warn!(
+        tracing::info!(
             removed = self.report.key_index_rows_removed,
             added = self.report.key_index_rows_added,
-            "names were put right"
+            "rebuilt the key index"
         );
         Ok(())
     }
@@ -305,8 +304,7 @@ impl StartupScanResult {
         }
         let (removed, added) = txn::rebuild_time_indexes(engine, digest_key)?;
         (self.report.time_index_rows_removed, self.report.time_index_rows_added) = (removed, added);
-        // The runbook quotes this message. It reports that the time indexes were repaired.
-        tracing::warn!(removed, added, "the indexes by time were put right");
+        tracing::info!(removed, added, "rebuilt the expiry and tombstone indexes");
         Ok(())
     }
 }
