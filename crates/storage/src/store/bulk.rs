@@ -12,7 +12,7 @@ use crate::store::{Store, StoreError, may_be_large};
 
 /// A scan for a list of keys ends once it has passed more than this many records for each of them. Point reads are
 /// faster from then on.
-const SCANNED_RECORDS_PER_KEY_MAX: usize = 16;
+const SCANNED_RECORDS_PER_KEY_MAX: usize = 6;
 /// Fewer keys are not worth a scan. A scan also allows for this many more keys than it has passed, because the gaps
 /// between keys vary.
 const SCANNED_KEYS_MIN: usize = 8;
