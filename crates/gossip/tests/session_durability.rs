@@ -96,6 +96,16 @@ fn frame_kind(frame: &SessionFrame) -> &'static str {
 /// Runs a session between two stores and records which frames carry the write `tracked_dot`. Calls
 /// `after_snapshots` once both sides have taken their snapshots.
 fn run_session(stores: &[Store; 2], tracked_dot: Option<Dot>, after_snapshots: impl FnOnce()) -> SendLog {
+    run_session_with_hooks(stores, tracked_dot, after_snapshots, |_| {})
+}
+
+/// Like `run_session`, but also calls `before_delivery` with the kind of each frame.
+fn run_session_with_hooks(
+    stores: &[Store; 2],
+    tracked_dot: Option<Dot>,
+    after_snapshots: impl FnOnce(),
+    mut before_delivery: impl FnMut(&str),
+) -> SendLog {
     let id = SessionId { initiator: NodeId(0), number: 1 };
     let (initiator, open_actions) =
         Session::initiate(id, session_params(1), session_env(&stores[0])).unwrap();
@@ -125,6 +135,7 @@ fn run_session(stores: &[Store; 2], tracked_dot: Option<Dot>, after_snapshots: i
             SessionAction::Send { frame, required_seq } => {
                 last_sent[side] = send_log.frames[side].len();
                 send_log.frames[side].push((frame_kind(&frame), required_seq));
+                before_delivery(frame_kind(&frame));
                 target = 1 - side;
                 new_actions = sides[target].handle_frame(frame, session_env(&stores[target]));
             }
@@ -204,6 +215,26 @@ fn write_after_snapshot_is_sent_only_once_durable() {
                 "side {side}, key {n}: {later_frames:?}"
             );
         }
+    }
+}
+
+/// A session keeps the entries that it has scanned. It must not send one that has been overwritten since.
+#[test]
+fn write_after_unit_scan_replaces_the_scanned_entry() {
+    for (side, n) in [(0, 500), (1, 501)] {
+        // So few keys differ that the session uses the sketch.
+        let stores = [0, 1].map(|side| filled_store((0..3_000).map(|n| (n, 1 + u64::from(n % 100 == side)))));
+        let (snapshot_seq, newer) = (stores[side].last_seq(), entry(n, 9));
+        let write_during_offers = |kind: &str| {
+            if kind == "offers" {
+                stores[side].merge(&[(key(n), newer.clone())]).unwrap();
+            }
+        };
+        let send_log =
+            run_session_with_hooks(&stores, Some(newer.siblings()[0].dot()), || {}, write_during_offers);
+        assert_eq!(stores[0].root(), stores[1].root(), "side {side}");
+        let [(_, frame_index)] = send_log.tracked_frames[..] else { panic!("{:?}", send_log.tracked_frames) };
+        assert!(send_log.frames[side][frame_index].1 > snapshot_seq, "side {side}");
     }
 }
 

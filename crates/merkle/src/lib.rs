@@ -27,8 +27,8 @@ mod tests;
 mod tree;
 
 pub use diff::{
-    ChoiceReason, DiffError, DiffMessage, DiffMethod, DiffSearch, DiffStep, DigestWidth, MESSAGE_BYTES_MAX,
-    MethodChoice, MethodPreference, NextAction,
+    ChoiceReason, DiffError, DiffMessage, DiffMethod, DiffSearch, DiffStep, DifferingUnits, DigestWidth,
+    MESSAGE_BYTES_MAX, MethodChoice, MethodPreference, NextAction,
 };
 pub use estimator::DiffEstimator;
 pub use sketch::{

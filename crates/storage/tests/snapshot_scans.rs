@@ -50,6 +50,29 @@ fn read_spans_individually(
     rows.collect()
 }
 
+/// Reads all entries of the spans with `read_spans`, and checks each value against the store.
+fn read_span_pages(
+    store: &Store,
+    snapshot: &StoreSnapshot<'_>,
+    spans: &[(u64, u64)],
+    bytes_max: usize,
+) -> Vec<SnapshotEntry> {
+    let (mut entries, mut spans) = (Vec::new(), spans.to_vec());
+    while !spans.is_empty() {
+        let page = snapshot.read_spans(&spans, bytes_max).unwrap();
+        spans.retain(|(_, last)| *last > page.last_token());
+        spans.iter_mut().for_each(|(first, _)| *first = (*first).max(page.last_token() + 1));
+        for row in page.verify().unwrap() {
+            let current = store.get_many(std::slice::from_ref(&row.key), 1).unwrap().remove(0);
+            let unchanged = current.filter(|stored| stored.digest == row.digest);
+            assert_eq!(snapshot.are_unchanged(&[(row.token, row.key.as_bytes())]), [unchanged.is_some()]);
+            assert_eq!(row.stored_entry, unchanged);
+            entries.push((row.token, row.key.as_bytes().into(), row.digest));
+        }
+    }
+    entries
+}
+
 /// Builds ascending, disjoint spans from unsorted bounds. If `dense` is set, the spans are packed into a
 /// small part of the token space.
 fn spans_from_bounds(mut bounds: Vec<u64>, dense: bool) -> Vec<(u64, u64)> {
@@ -95,6 +118,10 @@ proptest! {
         writes.into_iter().for_each(|(n, kind)| apply_write(&store, n, kind));
         prop_assert_eq!(&read_spans_batched(&snapshot, &spans, limit), &expected);
         prop_assert_eq!(&read_spans_individually(&snapshot, &spans), &expected);
+        let expected: Vec<_> = expected.into_iter().map(|(_, entry)| entry).collect();
+        prop_assert_eq!(read_span_pages(&store, &snapshot, &spans, limit * 100), expected);
+        store.release_snapshot(id);
+        prop_assert_eq!(snapshot.are_unchanged(&[(0, b"key")]), [false]);
     }
 }
 

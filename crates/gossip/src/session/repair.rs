@@ -15,7 +15,10 @@ use model::{Entry, Key, NodeId};
 use storage::{Seq, SnapshotId, Store, StoreSnapshot};
 
 use super::bulk;
-use super::exchange::{Exchange, ExchangeEnv, ExchangePoll, LocalEntries, Offerer, ReceivedDelta, Requester};
+use super::exchange::{
+    DIFF_ENTRIES_MAX, Exchange, ExchangeEnv, ExchangePoll, LocalEntries, Offerer, ReceivedDelta, Requester,
+    UnitScan,
+};
 use super::flow::{FlowControl, RepairBudget};
 use super::frames::{CloseFrame, SessionFrame};
 use super::incoming::DeltaReceiver;
@@ -27,9 +30,6 @@ use super::{
 use crate::rules::{Rule, Rules};
 use crate::stability::MergeFilter;
 
-/// The maximum number of differing keys that one side handles per session. The next session, which starts
-/// immediately, handles the rest. This bounds a session's memory to tens of megabytes.
-const DIFF_ENTRIES_MAX: usize = 125_000;
 /// The number of diff steps after which the repair yields to other sessions and to the governor.
 const DIFF_STEPS_PER_POLL: u32 = 8;
 
@@ -329,7 +329,7 @@ impl Repair {
                 self.params.diff_preference,
             )
         };
-        self.phase = Phase::Diffing(Box::new(search));
+        self.phase = Phase::Diffing(Box::new(search.without_unit_scan()));
         self.advance_diff(DiffInput::Start, env)
     }
 
@@ -375,6 +375,8 @@ impl Repair {
             };
             self.method = Some((method, choice.reason.to_string(), choice.estimate));
         }
+        let unit_scan =
+            (next == NextAction::Done).then(|| search.take_differing_units()).flatten().map(UnitScan::new);
         let mut actions = self.build_send_actions(frames);
         match next {
             NextAction::Wait => return Ok(actions),
@@ -387,21 +389,17 @@ impl Repair {
         }
         let diff_entries = std::mem::take(&mut self.diff_entries);
         let truncated = std::mem::take(&mut self.has_more_differences);
+        let (root, remote_count) = (self.params.local_tree.root, self.params.remote_tree.root.count);
         self.phase = Phase::Exchanging(if self.is_offerer() {
-            Exchange::Offerer(Box::new(Offerer::new(
-                diff_entries,
-                truncated,
-                self.params.local_tree.root,
-                self.params.remote_tree.root.count,
-            )))
+            Exchange::Offerer(Box::new(match unit_scan {
+                Some(scan) => Offerer::for_units(scan, root, remote_count),
+                None => Offerer::new(diff_entries, truncated, root, remote_count),
+            }))
         } else {
-            let local_entries = LocalEntries::Diff { entries: diff_entries.into(), truncated };
+            let local_entries = unit_scan
+                .map_or_else(|| LocalEntries::listed(diff_entries, truncated), LocalEntries::in_units);
             let expects_offers = true;
-            Exchange::Requester(Box::new(Requester::new(
-                local_entries,
-                self.params.local_tree.root,
-                expects_offers,
-            )))
+            Exchange::Requester(Box::new(Requester::new(local_entries, root, expects_offers)))
         });
         actions.extend(self.poll_exchange(env)?);
         Ok(actions)

@@ -41,6 +41,7 @@ mod tree_walk;
 
 pub use self::message::{DiffError, DiffMessage};
 pub use self::search::{DiffSearch, DiffStep, NextAction};
+pub use self::sketch_exchange::DifferingUnits;
 
 pub use crate::diff::message::MESSAGE_BYTES_MAX;
 pub use crate::diff::plan::{ChoiceReason, DiffMethod, DigestWidth, MethodChoice, MethodPreference};

@@ -22,7 +22,7 @@ use super::message::{
     READS_PER_STEP, SPANS_PER_PAGE,
 };
 use super::plan::{DiffMethod, DigestWidth, MethodChoice, MethodPreference, SearchPlan, initial_cell_count};
-use super::sketch_exchange::{ScanUnitsJob, SketchReceiver, SketchSender};
+use super::sketch_exchange::{DifferingUnits, ScanUnitsJob, SketchReceiver, SketchSender};
 use crate::sketch::{SketchField, sketch_cell_count};
 use crate::snapshot::{SnapshotEntry, SnapshotError, SnapshotReader, TreeSummary};
 use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, TokenPrefix};
@@ -73,6 +73,9 @@ pub struct DiffSearch {
     /// entries.
     pub(super) fingerprints_remaining: u64,
     pub(super) remote_entry_count: u64,
+    /// Whether the caller reads the differing units itself. See [`DiffSearch::without_unit_scan`].
+    pub(super) defers_unit_scan: bool,
+    pub(super) differing_units: Option<DifferingUnits>,
 }
 
 /// This side's role in the current diff method. An initiator starts in `TreeWalk`, and switches to
@@ -168,6 +171,19 @@ impl DiffSearch {
         search
     }
 
+    /// Makes the sketch method report no entries. The caller gets their token ranges from
+    /// [`DiffSearch::take_differing_units`] instead, and can then read the values in the same pass as the keys.
+    #[must_use]
+    pub fn without_unit_scan(self) -> DiffSearch {
+        DiffSearch { defers_unit_scan: true, ..self }
+    }
+
+    /// Returns the units that the caller must scan after the search. Returns `None` if the search has reported
+    /// the entries itself.
+    pub fn take_differing_units(&mut self) -> Option<DifferingUnits> {
+        self.differing_units.take()
+    }
+
     /// Returns the diff method and the reason why it was chosen, or `None` if nothing differs. On the
     /// initiator, this is also `None` until the first message arrives. If the sketch cannot be decoded, the
     /// search switches to the tree method.
@@ -212,6 +228,8 @@ impl DiffSearch {
             tree_messages_received: 0,
             fingerprints_remaining: remote.root.count,
             remote_entry_count: remote.root.count,
+            defers_unit_scan: false,
+            differing_units: None,
         }
     }
 

@@ -187,7 +187,8 @@ impl DiffSearch {
                     receiver.reply = SketchReply::SendUnits(units, next_index);
                     self.state = TurnState::Sending { messages_in_turn: messages_in_turn + 1 };
                 } else {
-                    self.jobs.push_back(ScanJob::ScanUnits(ScanUnitsJob::new(receiver.field, units)));
+                    let field = receiver.field;
+                    self.report_units(field, units);
                     self.state = TurnState::Finishing;
                 }
                 Ok(DiffMessage(MessageBody::Units { has_more, units: Blob(bytes) }))
@@ -310,7 +311,8 @@ impl DiffSearch {
             }
             MessageBody::Units { has_more, units } => {
                 let units = sender.handle_units(&units, has_more)?;
-                self.jobs.push_back(ScanJob::ScanUnits(ScanUnitsJob::new(sender.field, units)));
+                let field = sender.field;
+                self.report_units(field, units);
                 // `messages_in_turn` can stay 0, because `handle_units` already bounds the number of these
                 // messages.
                 if has_more { TurnState::Receiving { messages_in_turn: 0 } } else { TurnState::Finishing }
@@ -322,6 +324,18 @@ impl DiffSearch {
             _ => return Err(DiffError::UnexpectedMessage),
         };
         Ok(())
+    }
+
+    /// Schedules a scan of the units, or saves them for the caller.
+    fn report_units(&mut self, field: SketchField, units: Vec<u32>) {
+        if self.defers_unit_scan {
+            self.differing_units
+                .get_or_insert(DifferingUnits { field, units: Vec::new() })
+                .units
+                .extend(units);
+        } else {
+            self.jobs.push_back(ScanJob::ScanUnits(ScanUnitsJob::new(field, units)));
+        }
     }
 
     /// Restarts the search with the tree method.
@@ -376,6 +390,24 @@ fn decode_units(bytes: &[u8], mut min_unit: u64, unit_limit: u64) -> Option<Vec<
         }
     }
     (shift == 0).then_some(units)
+}
+
+/// The units in which two snapshots differ, in ascending order.
+#[derive(Debug)]
+pub struct DifferingUnits {
+    field: SketchField,
+    units: Vec<u32>,
+}
+
+impl DifferingUnits {
+    /// Returns the inclusive token ranges of the units, without any tokens below `first_token`.
+    pub fn spans_from(&self, first_token: u64) -> impl ExactSizeIterator<Item = (u64, u64)> {
+        let start = self.units.partition_point(|unit| unit_token_range(*unit, self.field).1 < first_token);
+        self.units.iter().skip(start).map(move |unit| {
+            let (first, last) = unit_token_range(*unit, self.field);
+            (first.max(first_token), last)
+        })
+    }
 }
 
 /// Reports all local entries in the given units.

@@ -60,6 +60,15 @@ impl ReadLimits {
             bytes_max: usize::MAX,
         }
     }
+
+    pub fn subtract(&mut self, rows: usize, bytes: usize) {
+        (self.rows_max, self.bytes_max) =
+            (self.rows_max.saturating_sub(rows), self.bytes_max.saturating_sub(bytes));
+    }
+
+    pub fn is_reached(&self) -> bool {
+        self.rows_max == 0 || self.bytes_max == 0
+    }
 }
 
 impl Store {
@@ -112,17 +121,17 @@ impl StoreSnapshot<'_> {
 
     /// Visits the current entries, except for collected tombstones, until a limit is reached. Returns the
     /// token up to which all keys have been visited. If `after` is set, the scan resumes after that token and
-    /// key. The caller must hold the write lock.
+    /// key. The rows that were read are subtracted from `limits`. The caller must hold the write lock.
     pub(super) fn visit_current_entries(
         &self,
         gc_cursor: &GcCursor,
         first_token: u64,
         last_token: u64,
         after: Option<(u64, &[u8])>,
-        ReadLimits { part, rows_max, bytes_max }: ReadLimits,
+        limits: &mut ReadLimits,
         visit: &mut dyn FnMut(CurrentRow<'_>),
     ) -> Result<u64, SnapshotError> {
-        let (mut row_count, mut bytes) = (0, 0);
+        let part = limits.part;
         let (mut current_token, mut last_scanned_token) = (None, last_token);
         let mut found_truncated_record = false;
         let after_key = after.map(|(token, key)| record::engine_key(token, key));
@@ -139,13 +148,13 @@ impl StoreSnapshot<'_> {
             };
             // A page never ends between two keys that have the same token.
             if let Some(previous_token) = current_token.replace(token)
-                && (row_count >= rows_max || bytes >= bytes_max)
+                && limits.is_reached()
                 && previous_token != token
             {
                 last_scanned_token = previous_token;
                 return ControlFlow::Break(());
             }
-            (row_count, bytes) = (row_count + 1, bytes + engine_key.len() + value.len());
+            limits.subtract(1, engine_key.len() + value.len());
             if !header.is_collected(engine_key, gc_cursor) {
                 visit(CurrentRow { token, key, digest: header.digest, engine_key, record: value });
             }
@@ -157,6 +166,26 @@ impl StoreSnapshot<'_> {
             Ok(()) => Err(self.stop_on_truncated_record()),
             Err(error) => Err(self.stop_on_read_error(&error)),
         }
+    }
+
+    /// Returns the longest gap between two token ranges that is cheaper to read through than to skip with a seek.
+    pub(super) fn token_gap_max(&self, state: &StoreState) -> u64 {
+        let tokens_per_row = u64::MAX / state.tree.root().count.max(1);
+        tokens_per_row.saturating_mul(self.store.engine.seek_cost_in_rows())
+    }
+
+    /// Returns whether each key, given with its token, has the same entry as in the snapshot. No key counts as
+    /// unchanged if the snapshot can no longer be read.
+    pub fn are_unchanged(&self, keys: &[(u64, &[u8])]) -> Vec<bool> {
+        let result = self.with_lock(|_, snapshot| {
+            // This call only checks that the snapshot is still readable.
+            snapshot.root()?;
+            let is_unchanged = |(token, key): &(u64, &[u8])| {
+                snapshot.changed_keys_in(*token, *token).all(|change| change.key != *key)
+            };
+            Ok(keys.iter().map(is_unchanged).collect())
+        });
+        result.unwrap_or_else(|_| vec![false; keys.len()])
     }
 
     /// Stops the store because a record is shorter than its header.
@@ -212,7 +241,7 @@ impl SnapshotReader for StoreSnapshot<'_> {
                     first,
                     last,
                     after,
-                    ReadLimits::headers_only(remaining),
+                    &mut ReadLimits::headers_only(remaining),
                     &mut collect,
                 )?;
                 let mut overlay =
@@ -263,7 +292,7 @@ impl SnapshotReader for StoreSnapshot<'_> {
                     first,
                     last,
                     after,
-                    ReadLimits::headers_only(limit),
+                    &mut ReadLimits::headers_only(limit),
                     &mut visit_limited,
                 )
                 .map(Some)
@@ -392,11 +421,7 @@ impl StoreSnapshot<'_> {
         state: &StoreState,
         snapshot: &TreeSnapshot,
     ) -> Result<bool, SnapshotError> {
-        // Reading through a short gap between two spans is cheaper than a new seek. A seek costs as much as
-        // reading `seek_cost_in_rows` rows. Multiplying by the average token distance between rows gives the
-        // longest gap that is worth reading through.
-        let token_gap_max =
-            (u64::MAX / state.tree.root().count.max(1)).saturating_mul(self.store.engine.seek_cost_in_rows());
+        let token_gap_max = self.token_gap_max(state);
         let batch_end = span_scan.spans.len().min(span_scan.cursor.span_index + SPANS_PER_LOCK);
         while span_scan.cursor.span_index < batch_end && span_scan.visits_left > 0 && span_scan.rows_left > 0
         {

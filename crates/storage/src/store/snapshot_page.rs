@@ -1,4 +1,5 @@
-//! Reads all entries of a snapshot, one page at a time, for a bulk transfer.
+//! Reads the entries of a snapshot with their values, one page at a time: all of them for a bulk transfer, or those
+//! in the token ranges that a diff has found.
 //!
 //! A page holds copies of the stored records. The caller either verifies them, or passes them on with their digests
 //! to a peer, which must hash them anyway.
@@ -16,6 +17,8 @@ use crate::engine::{INLINE_PREFIX_BYTES, ValuePart};
 
 /// The maximum number of records in a page, and of changed keys. A page is copied in one critical section.
 const ROWS_PER_PAGE: usize = 1_024;
+/// The number of rows that each seek counts as, so that a page of distant ranges holds the lock no longer than others.
+const ROWS_PER_SEEK: usize = 3;
 
 /// One key of a snapshot, with its digest and, if available, its entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +49,7 @@ pub struct UnverifiedRecord<'a> {
     pub stored_len: usize,
 }
 
-/// The records of a snapshot in one token range. A page may be empty.
+/// The records of a snapshot in some token ranges. A page may be empty.
 pub struct SnapshotPage<'a> {
     store: &'a Store,
     bytes: Vec<u8>,
@@ -69,37 +72,67 @@ impl<'a> StoreSnapshot<'a> {
     /// # Errors
     /// Returns an error if the snapshot can no longer be read.
     pub fn read_page(&self, first_token: u64, bytes_max: usize) -> Result<SnapshotPage<'a>, SnapshotError> {
-        let (mut bytes, mut rows) = (Vec::new(), Vec::with_capacity(ROWS_PER_PAGE));
+        self.read_spans(&[(first_token, u64::MAX)], bytes_max)
+    }
+
+    /// Reads a page of the entries in `spans`, which are inclusive token ranges in ascending order. The page covers
+    /// them up to [`SnapshotPage::last_token`], and always includes their first token.
+    ///
+    /// # Errors
+    /// Returns an error if the snapshot can no longer be read.
+    pub fn read_spans(
+        &self,
+        spans: &[(u64, u64)],
+        bytes_max: usize,
+    ) -> Result<SnapshotPage<'a>, SnapshotError> {
+        let (bytes, rows, changed_keys) = (Vec::new(), Vec::with_capacity(ROWS_PER_PAGE), Vec::new());
+        let mut page = SnapshotPage { store: self.store, bytes, rows, changed_keys, last_token: u64::MAX };
+        let mut limits = ReadLimits { part: ValuePart::InlineOrPrefix, rows_max: ROWS_PER_PAGE, bytes_max };
         self.with_lock(|state, snapshot| {
             // This call only checks that the snapshot is still readable.
             snapshot.root()?;
-            let mut copy = |row: CurrentRow<'_>| {
-                let [engine_key, record] = [row.engine_key, row.record].map(|part| {
-                    bytes.extend_from_slice(part);
-                    bytes.len() - part.len()..bytes.len()
-                });
-                rows.push(CopiedRow { token: row.token, digest: row.digest, engine_key, record });
-            };
-            let limits = ReadLimits { part: ValuePart::InlineOrPrefix, rows_max: ROWS_PER_PAGE, bytes_max };
-            // End the page early if many keys have changed, because each changed key also becomes a row.
-            let token_limit = snapshot
-                .changed_keys_in(first_token, u64::MAX)
-                .nth(ROWS_PER_PAGE)
-                .map_or(u64::MAX, |change| change.token);
-            let last_token = self.visit_current_entries(
-                &state.gc_cursor,
-                first_token,
-                token_limit,
-                None,
-                limits,
-                &mut copy,
-            )?;
-            let changed_keys = snapshot
-                .changed_keys_in(first_token, last_token)
-                .map(|change| (change.token, change.key.to_vec(), change.snapshot_digest))
-                .collect();
-            Ok(SnapshotPage { store: self.store, bytes, rows, changed_keys, last_token })
-        })
+            let gap_max = self.token_gap_max(state);
+            for nearby_spans in spans.chunk_by(|(_, last), (first, _)| first.saturating_sub(*last) <= gap_max)
+            {
+                let (Some((first, _)), Some((_, last))) = (nearby_spans.first(), nearby_spans.last()) else {
+                    break;
+                };
+                let is_in_span = |token: u64| {
+                    let index = nearby_spans.partition_point(|(_, last)| *last < token);
+                    nearby_spans.get(index).is_some_and(|(first, _)| *first <= token)
+                };
+                // End the page early if many keys have changed, because each changed key also becomes a row.
+                let token_limit = snapshot
+                    .changed_keys_in(*first, *last)
+                    .nth(limits.rows_max)
+                    .map_or(*last, |change| change.token);
+                let mut copy = |row: CurrentRow<'_>| {
+                    if is_in_span(row.token) {
+                        page.push(&row);
+                    }
+                };
+                page.last_token = self.visit_current_entries(
+                    &state.gc_cursor,
+                    *first,
+                    token_limit,
+                    None,
+                    &mut limits,
+                    &mut copy,
+                )?;
+                for change in snapshot.changed_keys_in(*first, page.last_token) {
+                    limits.subtract(1, 0);
+                    if is_in_span(change.token) {
+                        page.changed_keys.push((change.token, change.key.to_vec(), change.snapshot_digest));
+                    }
+                }
+                limits.subtract(ROWS_PER_SEEK, 0);
+                if page.last_token < *last || limits.is_reached() {
+                    break;
+                }
+            }
+            Ok(())
+        })?;
+        Ok(page)
     }
 }
 
@@ -108,6 +141,14 @@ impl SnapshotPage<'_> {
     #[must_use]
     pub fn last_token(&self) -> u64 {
         self.last_token
+    }
+
+    fn push(&mut self, row: &CurrentRow<'_>) {
+        let [engine_key, record] = [row.engine_key, row.record].map(|part| {
+            self.bytes.extend_from_slice(part);
+            self.bytes.len() - part.len()..self.bytes.len()
+        });
+        self.rows.push(CopiedRow { token: row.token, digest: row.digest, engine_key, record });
     }
 
     fn slice(&self, range: &Range<usize>) -> &[u8] {

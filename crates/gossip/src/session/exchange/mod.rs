@@ -17,26 +17,31 @@
 //! |---|---|
 //! | `offerer` | The side that sends offers and answers requests |
 //! | `requester` | The side that receives offers and sends requests |
-//! | This module | Shared code: framing data, iterating over local entries, and batched reads |
+//! | `local_entries` | Iterates over the local entries that take part in the exchange |
+//! | `entry_cache` | Keeps the offered entries until they are requested |
+//! | This module | Shared code: framing data and batched reads |
 //!
 //! Only one side sends offers, to save traffic. With 128-byte values, offers from both sides would add 50% to
 //! the size of the data.
 
+mod entry_cache;
+mod local_entries;
 mod offerer;
 mod requester;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+pub use local_entries::{DIFF_ENTRIES_MAX, LocalEntries, UnitScan};
 use model::{Delta, Entry, EntrySummary, Key};
 pub use offerer::Offerer;
 pub use requester::Requester;
-use storage::{SnapshotRow, Store, StoreSnapshot, StoredEntry, UnverifiedRecord};
+use storage::{Store, StoreSnapshot, StoredEntry, UnverifiedRecord};
 
 use super::flow::FlowControl;
 use super::frames::{CloseFrame, Offers, SessionFrame};
 use super::packed::{DataItem, EntryRequest};
-use super::{DiffEntry, SessionCounters, SessionError, TransferOptions};
+use super::{SessionCounters, SessionError, TransferOptions};
 use crate::session::packed::records::pack_records;
 use crate::session::packed::{KeyRef, pack_data};
 use crate::stability::{MergeFilter, split_siblings};
@@ -47,6 +52,16 @@ const OFFERS_PER_FRAME: usize = 1_024;
 const ENTRIES_PER_READ: usize = 512;
 /// The maximum number of entries read in one step, so that the node's other work is not delayed for long.
 const ENTRIES_PER_STEP: usize = 1_024;
+
+/// The approximate size limit of one batched read.
+const BYTES_PER_READ: usize = 512 << 10;
+
+/// A key whose current entry is needed.
+struct EntryLookup<'a> {
+    key: &'a Key,
+    /// The key's token, and its entry if a scan of the snapshot has already read it.
+    scanned: Option<(u64, &'a StoredEntry)>,
+}
 
 /// The inputs and outputs of one step of an exchange.
 pub struct ExchangeEnv<'a> {
@@ -138,6 +153,35 @@ impl ExchangeEnv<'_> {
     fn frame_bytes(&self) -> usize {
         let limit = usize::try_from(self.flow.last_grant_bytes().min(self.initial_byte_budget));
         limit.unwrap_or(usize::MAX).clamp(FRAME_BYTES_MIN, FRAME_BYTES)
+    }
+
+    /// Returns the current entries of the keys, in order, and stops at a size limit. Unless `lookups` is empty,
+    /// there is at least one result. An entry is read only if no scan has read it, or if it has changed since.
+    fn current_entries(&self, lookups: &[EntryLookup<'_>]) -> Result<Vec<Option<StoredEntry>>, SessionError> {
+        let scanned_keys: Vec<(u64, &[u8])> =
+            lookups.iter().filter_map(|lookup| Some((lookup.scanned?.0, lookup.key.as_bytes()))).collect();
+        let mut unchanged = match scanned_keys.is_empty() {
+            true => Vec::new().into_iter(),
+            false => self.snapshot.are_unchanged(&scanned_keys).into_iter(),
+        };
+        let reusable: Vec<Option<&StoredEntry>> = lookups
+            .iter()
+            .map(|lookup| lookup.scanned.filter(|_| unchanged.next() == Some(true)).map(|(_, entry)| entry))
+            .collect();
+        let unread = lookups.iter().zip(&reusable).filter(|(_, entry)| entry.is_none());
+        let unread_keys: Vec<Key> = unread.map(|(lookup, _)| lookup.key.clone()).collect();
+        let mut read =
+            self.store.get_many(&unread_keys, BYTES_PER_READ).map_err(SessionError::Store)?.into_iter();
+        let mut bytes = 0;
+        let next_entry = |reusable: Option<&StoredEntry>| {
+            if bytes >= BYTES_PER_READ {
+                return None;
+            }
+            let stored = reusable.map_or_else(|| read.next(), |stored| Some(Some(stored.clone())))?;
+            bytes += stored.as_ref().map_or(0, |stored| stored.entry.estimated_size());
+            Some(stored)
+        };
+        Ok(reusable.into_iter().map_while(next_entry).collect())
     }
 
     /// Extracts the `Entry` from `current`, which was read from the store. Sets `has_read_newer_entry` if the
@@ -347,93 +391,4 @@ impl Outbox {
             env.outgoing.push(frame);
         }
     }
-}
-
-// Iteration over local entries.
-
-/// The local entries that take part in an exchange, in order of token and key.
-#[derive(Debug)]
-pub enum LocalEntries {
-    /// The entries that the diff found.
-    Diff {
-        entries: VecDeque<DiffEntry>,
-        /// Whether the diff found more entries than a session can handle.
-        truncated: bool,
-    },
-    /// All entries of the snapshot, for a bulk transfer. They are read one page at a time, with their values.
-    FullScan {
-        page: VecDeque<SnapshotRow>,
-        /// The token at which the next page starts, or `None` after the last page.
-        next_token: Option<u64>,
-        /// The number of entries left, including those in `page`.
-        remaining: u64,
-    },
-}
-
-impl LocalEntries {
-    /// Creates a scan of the approximately `count` entries from `first_token` on.
-    pub fn full_scan(first_token: u64, count: u64) -> Self {
-        Self::FullScan { page: VecDeque::new(), next_token: Some(first_token), remaining: count }
-    }
-
-    pub fn is_truncated(&self) -> bool {
-        matches!(self, Self::Diff { truncated: true, .. })
-    }
-
-    pub fn remaining(&self) -> u64 {
-        match self {
-            Self::Diff { entries, .. } => entries.len() as u64,
-            Self::FullScan { remaining, .. } => *remaining,
-        }
-    }
-
-    /// Returns the token at which the next page starts, if that page must be read before the next `peek`.
-    pub fn unread_page_start(&self) -> Option<u64> {
-        match self {
-            Self::FullScan { page, next_token, .. } if page.is_empty() => *next_token,
-            _ => None,
-        }
-    }
-
-    /// Continues a scan with the page that ends at `last_token`. It has `rows` to process, and `sent_count` more
-    /// entries that were already sent.
-    pub fn push_page(&mut self, last_token: u64, rows: Vec<SnapshotRow>, sent_count: u64) {
-        if let Self::FullScan { page, next_token, remaining } = self {
-            (*page, *next_token) = (rows.into(), last_token.checked_add(1));
-            *remaining = remaining.saturating_sub(sent_count);
-        }
-    }
-
-    /// Returns the token and key of the next entry.
-    pub fn peek(&self) -> Option<(u64, &Key)> {
-        match self {
-            Self::Diff { entries, .. } => entries.front().map(|entry| (entry.token, &entry.key)),
-            Self::FullScan { page, .. } => page.front().map(|row| (row.token, &row.key)),
-        }
-    }
-
-    /// Removes and returns the next entry.
-    pub fn pop(&mut self) -> Option<SnapshotRow> {
-        match self {
-            Self::Diff { entries, .. } => entries.pop_front().map(|DiffEntry { token, key, digest }| {
-                SnapshotRow { token, key, digest, stored_entry: None }
-            }),
-            Self::FullScan { page, remaining, .. } => {
-                *remaining = remaining.saturating_sub(1);
-                page.pop_front()
-            }
-        }
-    }
-}
-
-/// The approximate size limit of one batched read.
-const BYTES_PER_READ: usize = 512 << 10;
-
-/// Reads the entries of the keys, in order, and stops at a size limit. Unless `keys` is empty, at least one key is
-/// read.
-pub fn read_entries<'a>(
-    store: &Store,
-    keys: impl Iterator<Item = &'a Key>,
-) -> Result<Vec<Option<StoredEntry>>, SessionError> {
-    store.get_many(&keys.cloned().collect::<Vec<_>>(), BYTES_PER_READ).map_err(SessionError::Store)
 }

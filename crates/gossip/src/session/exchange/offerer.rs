@@ -9,14 +9,15 @@ use std::collections::VecDeque;
 
 use merkle::{RangeDigest, RootRemainder, SnapshotReader};
 use model::{Delta, Entry, EntrySummary, Key};
-use storage::{RecordBatch, StoreSnapshot};
+use storage::{RecordBatch, SnapshotRow, StoreSnapshot};
 
 use super::super::frames::{CloseFrame, Offers, SessionFrame};
 use super::super::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_offers};
 use super::super::{DiffEntry, SessionCounters, SessionError};
+use super::entry_cache::EntryCache;
 use super::{
-    DeltaCoverage, ENTRIES_PER_READ, ExchangeEnv, ExchangePoll, OFFERS_PER_FRAME, Outbox, ReceivedDelta,
-    read_entries,
+    DeltaCoverage, ENTRIES_PER_READ, EntryLookup, ExchangeEnv, ExchangePoll, OFFERS_PER_FRAME, Outbox,
+    ReceivedDelta, UnitScan,
 };
 use crate::stability::MergeFilter;
 
@@ -27,6 +28,8 @@ const PENDING_REPLIES_MAX: usize = 8 * OFFERS_PER_FRAME;
 #[derive(Debug)]
 struct PendingReply {
     key: Key,
+    /// The index of the key's offer, if it was offered.
+    offer_index: Option<usize>,
     /// The entry's digest in the snapshot, or `None` if the snapshot lacks the key.
     digest: Option<u128>,
     /// How the reply identifies the key on the wire.
@@ -40,7 +43,11 @@ struct PendingReply {
 /// The state of the side that sends offers.
 #[derive(Debug)]
 pub struct Offerer {
+    /// The differing keys that are known so far.
     entries: Vec<DiffEntry>,
+    /// The scan that adds to `entries`, until it is finished.
+    unit_scan: Option<UnitScan>,
+    scanned_entries: EntryCache,
     is_truncated: bool,
     /// Whether this node receives a bulk transfer. If so, `entries` has all of the snapshot's keys that the peer may
     /// send, and the snapshot is not read again.
@@ -77,6 +84,8 @@ impl Offerer {
     ) -> Self {
         Self {
             entries,
+            unit_scan: None,
+            scanned_entries: EntryCache::default(),
             is_truncated,
             is_bulk_receiver: false,
             offered_count: 0,
@@ -92,6 +101,11 @@ impl Offerer {
             peer_closed: false,
             closed: false,
         }
+    }
+
+    /// Creates an offerer for the entries that `scan` will find.
+    pub fn for_units(scan: UnitScan, snapshot_root: RangeDigest, remote_entry_count: u64) -> Self {
+        Self { unit_scan: Some(scan), ..Self::new(Vec::new(), false, snapshot_root, remote_entry_count) }
     }
 
     /// Creates an offerer for a node whose store is nearly empty and is about to receive a bulk transfer.
@@ -136,6 +150,7 @@ impl Offerer {
             self.request_cursor = index + 1;
             self.pending_replies.push_back(PendingReply {
                 key: diff_entry.key.clone(),
+                offer_index: Some(index),
                 digest: Some(diff_entry.digest),
                 key_ref: KeyRef::NextRequested,
                 remote_summary,
@@ -217,6 +232,9 @@ impl Offerer {
         if offer_index.is_ok() {
             return Err(SessionError::Protocol("explicit key for an offered entry"));
         }
+        if self.unit_scan.is_some() && offer_index == Err(self.entries.len()) {
+            return Err(SessionError::Protocol("explicit key ahead of the offers"));
+        }
         self.unoffered_keys_left = self
             .unoffered_keys_left
             .checked_sub(1)
@@ -237,6 +255,7 @@ impl Offerer {
             let (key, key_ref) = (key.clone(), KeyRef::Explicit(key.clone()));
             self.pending_replies.push_back(PendingReply {
                 key,
+                offer_index: None,
                 digest,
                 key_ref,
                 remote_summary,
@@ -284,12 +303,17 @@ impl Offerer {
             && self.pending_replies.len() < PENDING_REPLIES_MAX
         {
             let start = self.offered_count + self.offer_batch.len();
+            if start == self.entries.len() {
+                self.scan_next_page(env)?;
+            }
             let end = self
                 .entries
                 .len()
                 .min(start + (OFFERS_PER_FRAME - self.offer_batch.len()).min(ENTRIES_PER_READ));
             let batch = self.entries.get(start..end).into_iter().flatten();
-            let stored_entries = read_entries(env.store, batch.clone().map(|diff_entry| &diff_entry.key))?;
+            let lookups =
+                batch.clone().zip(start..).map(|(entry, index)| self.lookup(&entry.key, Some(index)));
+            let stored_entries = env.current_entries(&lookups.collect::<Vec<_>>())?;
             env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len().max(1));
             for (diff_entry, stored) in batch.zip(stored_entries) {
                 // `extract_entry` also records whether the entry has changed since the snapshot. If it has,
@@ -298,7 +322,8 @@ impl Offerer {
                 let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
                 self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });
             }
-            let is_last = self.offered_count + self.offer_batch.len() >= self.entries.len();
+            let is_last =
+                self.unit_scan.is_none() && self.offered_count + self.offer_batch.len() >= self.entries.len();
             if !is_last && self.offer_batch.len() < OFFERS_PER_FRAME {
                 continue;
             }
@@ -320,9 +345,27 @@ impl Offerer {
         Ok(())
     }
 
+    /// Adds the next page of the unit scan, if there is one, to the differing keys.
+    fn scan_next_page(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+        let Some(scan) = &mut self.unit_scan else { return Ok(()) };
+        for SnapshotRow { token, key, digest, stored_entry } in scan.read_page(env)? {
+            self.entries.push(DiffEntry { token, key, digest });
+            self.scanned_entries.push(stored_entry);
+        }
+        self.is_truncated = scan.is_truncated();
+        self.unit_scan.take_if(|scan| scan.is_finished());
+        Ok(())
+    }
+
+    fn lookup<'a>(&'a self, key: &'a Key, offer_index: Option<usize>) -> EntryLookup<'a> {
+        let scanned = |index: usize| Some((self.entries.get(index)?.token, self.scanned_entries.get(index)?));
+        EntryLookup { key, scanned: offer_index.and_then(scanned) }
+    }
+
     fn send_replies(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         let batch = self.pending_replies.iter().take(ENTRIES_PER_READ.min(env.entry_budget));
-        let stored_entries = read_entries(env.store, batch.map(|reply| &reply.key))?;
+        let lookups: Vec<_> = batch.map(|reply| self.lookup(&reply.key, reply.offer_index)).collect();
+        let stored_entries = env.current_entries(&lookups)?;
         env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len());
         for stored in stored_entries {
             let Some(reply) = self.pending_replies.pop_front() else { break };

@@ -15,9 +15,10 @@ use super::super::SessionError;
 use super::super::flow::FlowControl;
 use super::super::frames::{CloseFrame, Offers, SessionFrame};
 use super::super::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_requests, unpack_offers};
+use super::local_entries::EntrySource;
 use super::{
-    DeltaCoverage, ENTRIES_PER_READ, ExchangeEnv, ExchangePoll, LocalEntries, OFFERS_PER_FRAME, Outbox,
-    ReceivedDelta, read_entries,
+    DeltaCoverage, ENTRIES_PER_READ, EntryLookup, ExchangeEnv, ExchangePoll, LocalEntries, OFFERS_PER_FRAME,
+    Outbox, ReceivedDelta,
 };
 use crate::stability::MergeMode;
 
@@ -28,12 +29,13 @@ const RECORD_FRAME_BYTES_MIN: usize = 32 << 10;
 /// A result row of the merge join: a key that the local diff reported, that the peer offered, or both.
 #[derive(Debug)]
 struct JoinedKey {
+    token: u64,
     key: Key,
     /// The entry's digest in the snapshot, or `None` if the snapshot lacks the key.
     snapshot_digest: Option<u128>,
     /// The index of the offer and the summary of the offerer's entry, or `None` if the key was not offered.
     offer: Option<(u64, EntrySummary)>,
-    /// The entry, if it has already been read.
+    /// The entry in the snapshot, if the scan has read it.
     stored_entry: Option<StoredEntry>,
 }
 
@@ -183,14 +185,11 @@ impl Requester {
             && env.entry_budget > 0
             && !join_yielded_no_keys
         {
-            if let Some(first_token) =
-                self.local_entries.unread_page_start().filter(|_| self.joined_keys.is_empty())
-            {
-                self.read_page(first_token, env)?;
+            if self.local_entries.needs_page() && self.joined_keys.is_empty() {
+                self.read_page(env)?;
             }
             self.join_keys(env)?;
-            join_yielded_no_keys =
-                self.joined_keys.is_empty() && self.local_entries.unread_page_start().is_none();
+            join_yielded_no_keys = self.joined_keys.is_empty() && !self.local_entries.needs_page();
             self.process_joined_keys(env)?;
             self.outbox.send(env);
         }
@@ -210,9 +209,21 @@ impl Requester {
         Ok(if has_work { ExchangePoll::MoreWork } else { ExchangePoll::WaitingForPeer })
     }
 
+    fn read_page(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+        match self.local_entries.source {
+            EntrySource::Units(ref mut scan) => {
+                scan.read_page(env).map(|rows| self.local_entries.set_page(rows))
+            }
+            EntrySource::FullScan { next_token: Some(first_token), .. } => {
+                self.read_bulk_page(first_token, env)
+            }
+            EntrySource::FullScan { next_token: None, .. } | EntrySource::Listed { .. } => Ok(()),
+        }
+    }
+
     /// Reads the next page of a bulk transfer. If the peer has none of its keys, sends it as a record frame.
     /// Otherwise its entries are verified, and then joined with the offers.
-    fn read_page(&mut self, first_token: u64, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+    fn read_bulk_page(&mut self, first_token: u64, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         let page =
             env.snapshot.read_page(first_token, env.frame_bytes()).map_err(|_| SessionError::SnapshotLost)?;
         let last_token = page.last_token();
@@ -228,7 +239,7 @@ impl Requester {
         };
         let records = may_send_records.then(|| page.unverified_records()).flatten();
         let Some(records) = records.filter(fills_frame) else {
-            self.local_entries.push_page(
+            self.local_entries.continue_full_scan(
                 last_token,
                 page.verify().map_err(|_| SessionError::SnapshotLost)?,
                 0,
@@ -246,7 +257,7 @@ impl Requester {
         env.counters.differing_keys += count;
         self.unrequested_replies_allowed += count;
         self.outbox.push_records(&records, env);
-        self.local_entries.push_page(last_token, Vec::new(), count);
+        self.local_entries.continue_full_scan(last_token, Vec::new(), count);
         Ok(())
     }
 
@@ -254,7 +265,7 @@ impl Requester {
     fn join_keys(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         while self.joined_keys.len() < ENTRIES_PER_READ {
             // The next page is read once the joined keys are finished, so that only one is in memory at a time.
-            if self.local_entries.unread_page_start().is_some() {
+            if self.local_entries.needs_page() {
                 break;
             }
             let local_entry = self.local_entries.peek();
@@ -272,10 +283,10 @@ impl Requester {
             if let Some(row) = local_entry {
                 let offer = offer.map(|(_, offer)| (self.consume_offer(env.flow), offer.summary));
                 self.joined_keys.push_back(JoinedKey {
+                    token: row.token,
                     key: row.key,
                     snapshot_digest: Some(row.digest),
-                    // An offered key is read again, so that the offer is compared with the current entry.
-                    stored_entry: row.stored_entry.filter(|_| offer.is_none()),
+                    stored_entry: row.stored_entry,
                     offer,
                 });
             } else if let Some((token, offer)) = offer {
@@ -287,6 +298,7 @@ impl Requester {
                     .map_err(|_| SessionError::SnapshotLost)?;
                 let offer_index = self.consume_offer(env.flow);
                 self.joined_keys.push_back(JoinedKey {
+                    token,
                     key: offer.key,
                     snapshot_digest: digest,
                     offer: Some((offer_index, offer.summary)),
@@ -313,21 +325,17 @@ impl Requester {
 
     /// Reads the entries of the joined keys, and queues the data and requests that each key needs.
     fn process_joined_keys(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
-        let unread = self
-            .joined_keys
-            .iter()
-            .take(env.entry_budget)
-            .filter(|joined_key| joined_key.stored_entry.is_none());
-        let mut entries = read_entries(env.store, unread.map(|joined_key| &joined_key.key))?.into_iter();
-        while env.entry_budget > 0
-            && self.joined_keys.front().is_some_and(|next| next.stored_entry.is_some() || entries.len() > 0)
-        {
-            let Some(JoinedKey { key, snapshot_digest: digest, offer, stored_entry: stored }) =
-                self.joined_keys.pop_front()
+        let lookups: Vec<_> = (self.joined_keys.iter().take(env.entry_budget))
+            .map(|JoinedKey { token, key, stored_entry, .. }| EntryLookup {
+                key,
+                scanned: stored_entry.as_ref().map(|stored| (*token, stored)),
+            })
+            .collect();
+        for current_entry in env.current_entries(&lookups)? {
+            let Some(JoinedKey { key, snapshot_digest: digest, offer, .. }) = self.joined_keys.pop_front()
             else {
                 break;
             };
-            let current_entry = stored.or_else(|| entries.next().flatten());
             env.entry_budget -= 1;
             self.remainder.exclude(digest);
             env.counters.differing_keys += 1;
