@@ -96,12 +96,13 @@ fn frame_kind(frame: &SessionFrame) -> &'static str {
 /// Runs a session between two stores and records which frames carry the write `tracked_dot`. Calls
 /// `after_snapshots` once both sides have taken their snapshots.
 fn run_session(stores: &[Store; 2], tracked_dot: Option<Dot>, after_snapshots: impl FnOnce()) -> SendLog {
-    run_session_with_hooks(stores, tracked_dot, after_snapshots, |_| {})
+    run_session_with_hooks(stores, MethodPreference::Auto, tracked_dot, after_snapshots, |_| {})
 }
 
 /// Like `run_session`, but also calls `before_delivery` with the kind of each frame.
 fn run_session_with_hooks(
     stores: &[Store; 2],
+    diff_preference: MethodPreference,
     tracked_dot: Option<Dot>,
     after_snapshots: impl FnOnce(),
     mut before_delivery: impl FnMut(&str),
@@ -112,10 +113,16 @@ fn run_session_with_hooks(
     let Some(SessionAction::Send { frame: SessionFrame::Open(request), .. }) = open_actions.first() else {
         panic!("{open_actions:?}");
     };
-    let (responder, actions) =
-        Session::respond(id, session_params(0), request, None, false, session_env(&stores[1]))
-            .unwrap()
-            .unwrap();
+    let (responder, actions) = Session::respond(
+        id,
+        SessionParams { diff_preference, ..session_params(0) },
+        request,
+        None,
+        false,
+        session_env(&stores[1]),
+    )
+    .unwrap()
+    .unwrap();
     after_snapshots();
     let mut sides = [initiator, responder];
     let mut queues = [VecDeque::new(), VecDeque::from(actions)];
@@ -222,7 +229,6 @@ fn write_after_snapshot_is_sent_only_once_durable() {
 #[test]
 fn write_after_unit_scan_replaces_the_scanned_entry() {
     for (side, n) in [(0, 500), (1, 501)] {
-        // So few keys differ that the session uses the sketch.
         let stores = [0, 1].map(|side| filled_store((0..3_000).map(|n| (n, 1 + u64::from(n % 100 == side)))));
         let (snapshot_seq, newer) = (stores[side].last_seq(), entry(n, 9));
         let write_during_offers = |kind: &str| {
@@ -230,11 +236,33 @@ fn write_after_unit_scan_replaces_the_scanned_entry() {
                 stores[side].merge(&[(key(n), newer.clone())]).unwrap();
             }
         };
-        let send_log =
-            run_session_with_hooks(&stores, Some(newer.siblings()[0].dot()), || {}, write_during_offers);
+        let send_log = run_session_with_hooks(
+            &stores,
+            MethodPreference::Sketch,
+            Some(newer.siblings()[0].dot()),
+            || {},
+            write_during_offers,
+        );
         assert_eq!(stores[0].root(), stores[1].root(), "side {side}");
         let [(_, frame_index)] = send_log.tracked_frames[..] else { panic!("{:?}", send_log.tracked_frames) };
         assert!(send_log.frames[side][frame_index].1 > snapshot_seq, "side {side}");
+    }
+}
+
+/// The session's own merges overflow the receiver's snapshot, because the keys have more than 16 MiB in total.
+#[test]
+fn unit_scan_finishes_before_the_snapshot_overflows() {
+    for outdated_side in 0..2 {
+        let stores = [0, 1].map(|side| {
+            let store = filled_store((0..70_000).map(|n| (n, 1)));
+            let version = if side == outdated_side { 1 } else { 2 };
+            let entries = (0..30_000).map(|n| (Key::new(format!("{n:01000}")).unwrap(), entry(n, version)));
+            store.merge(&entries.collect::<Vec<_>>()).unwrap();
+            while store.maintain().unwrap() {}
+            store
+        });
+        run_session_with_hooks(&stores, MethodPreference::Sketch, None, || {}, |_| {});
+        assert_eq!(stores[0].root(), stores[1].root());
     }
 }
 

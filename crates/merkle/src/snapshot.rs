@@ -238,12 +238,21 @@ impl TreeSnapshot {
                 }
             }
         }
-        let key_bytes_max =
-            self.changes_max.saturating_mul(KEY_BYTES_PER_CHANGE).saturating_add(KEY_BYTES_SLACK);
-        if self.change_count > self.changes_max || self.key_bytes > key_bytes_max {
+        if self.exceeds_limits_divided_by(1) {
             self.overflowed = true;
             self.changes = BTreeMap::new();
         }
+    }
+
+    fn exceeds_limits_divided_by(&self, divisor: usize) -> bool {
+        let key_bytes_max =
+            self.changes_max.saturating_mul(KEY_BYTES_PER_CHANGE).saturating_add(KEY_BYTES_SLACK);
+        self.change_count > self.changes_max / divisor || self.key_bytes > key_bytes_max / divisor
+    }
+
+    /// Returns whether the snapshot has used more than half of its capacity for changes.
+    pub fn is_half_full(&self) -> bool {
+        self.exceeds_limits_divided_by(2)
     }
 
     /// Returns the number of keys that differ from the snapshot, or 0 if the snapshot has overflowed.

@@ -8,7 +8,7 @@
 //! I  Open      The membership version and the root of the initiator's snapshot.
 //! R  Opened    If the roots are equal, the session ends after this round trip. Otherwise the diff starts.
 //!              If the memberships or the GC bounds differ, the sides merge them and the session restarts.
-//! *  Diff      The messages of the diff, until both sides know which keys differ.
+//! *  Diff      The messages of the diff, until both sides know which keys or token ranges differ.
 //! O  ResumeLoad
 //!              Replaces the diff if a bulk transfer was interrupted. It names the token at which to continue.
 //! O  Offers    The differing keys, each with a summary of the offerer's entry.

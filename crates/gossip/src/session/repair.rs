@@ -375,8 +375,10 @@ impl Repair {
             };
             self.method = Some((method, choice.reason.to_string(), choice.estimate));
         }
-        let unit_scan =
-            (next == NextAction::Done).then(|| search.take_differing_units()).flatten().map(UnitScan::new);
+        let unit_scan = (next == NextAction::Done)
+            .then(|| search.take_differing_units())
+            .flatten()
+            .map(|units| UnitScan::new(units, DIFF_ENTRIES_MAX));
         let mut actions = self.build_send_actions(frames);
         match next {
             NextAction::Wait => return Ok(actions),

@@ -36,7 +36,7 @@ use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, TokenPrefix};
 ///
 /// Each side reports its own entries that are missing or different on the peer, in (token, key) order. The
 /// sketch method reports all entries in the differing units, so the peer may already have a few of the
-/// reported entries.
+/// reported entries. A caller can also read those units itself: see [`DiffSearch::without_unit_scan`].
 ///
 /// Regardless of what the peer sends, memory use is bounded. A search holds the messages of at most a few
 /// turns, with up to 4 MiB per turn. It also needs some memory per leaf of the local tree: about 30 bytes

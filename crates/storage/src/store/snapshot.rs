@@ -174,6 +174,11 @@ impl StoreSnapshot<'_> {
         tokens_per_row.saturating_mul(self.store.engine.seek_cost_in_rows())
     }
 
+    /// Returns whether the snapshot is more than halfway to overflowing.
+    pub fn is_half_full(&self) -> bool {
+        self.with_lock(|_, snapshot| Ok(snapshot.is_half_full())).unwrap_or(true)
+    }
+
     /// Returns whether each key, given with its token, has the same entry as in the snapshot. No key counts as
     /// unchanged if the snapshot can no longer be read.
     pub fn are_unchanged(&self, keys: &[(u64, &[u8])]) -> Vec<bool> {

@@ -17,7 +17,7 @@ use crate::engine::{INLINE_PREFIX_BYTES, ValuePart};
 
 /// The maximum number of records in a page, and of changed keys. A page is copied in one critical section.
 const ROWS_PER_PAGE: usize = 1_024;
-/// The number of rows that each seek counts as, so that a page of distant ranges holds the lock no longer than others.
+/// The number of rows that each seek counts as. With the row that it finds, this limits a page to about 256 seeks.
 const ROWS_PER_SEEK: usize = 3;
 
 /// One key of a snapshot, with its digest and, if available, its entry.

@@ -7,34 +7,43 @@ use storage::StoredEntry;
 /// The approximate size limit of the cache. It fits a full window of offers with small values.
 const BYTES_MAX: usize = 4 << 20;
 
-/// The most recently scanned entries, by the index of their offer.
+/// Scanned entries with the indexes of their offers, in ascending order.
 #[derive(Debug, Default)]
 pub struct EntryCache {
-    first_index: usize,
-    entries: VecDeque<Option<StoredEntry>>,
+    entries: VecDeque<(usize, StoredEntry)>,
     bytes: usize,
 }
 
 impl EntryCache {
-    /// Adds the entry of the next offer, and evicts the oldest entries if the cache is full.
-    pub fn push(&mut self, entry: Option<StoredEntry>) {
-        self.bytes += slot_bytes(entry.as_ref());
-        self.entries.push_back(entry);
+    /// Adds an entry, even if the cache is full.
+    pub fn push(&mut self, index: usize, stored: StoredEntry) {
+        self.bytes += slot_bytes(&stored);
+        self.entries.push_back((index, stored));
+    }
+
+    /// Enforces the size limit. It evicts the newest entries, because the oldest are requested first.
+    pub fn trim(&mut self) {
         while self.bytes > BYTES_MAX
-            && let Some(evicted) = self.entries.pop_front()
+            && let Some((_, evicted)) = self.entries.pop_back()
         {
-            self.bytes -= slot_bytes(evicted.as_ref());
-            self.first_index += 1;
+            self.bytes -= slot_bytes(&evicted);
         }
     }
 
+    /// Removes the entries up to and including `index`, which the peer can no longer request.
+    pub fn release_up_to(&mut self, index: usize) {
+        let count = self.entries.partition_point(|(cached_index, _)| *cached_index <= index);
+        self.bytes -= self.entries.drain(..count).map(|(_, stored)| slot_bytes(&stored)).sum::<usize>();
+    }
+
     pub fn get(&self, index: usize) -> Option<&StoredEntry> {
-        self.entries.get(index.checked_sub(self.first_index)?)?.as_ref()
+        let position = self.entries.binary_search_by_key(&index, |(cached_index, _)| *cached_index).ok()?;
+        self.entries.get(position).map(|(_, stored)| stored)
     }
 }
 
-fn slot_bytes(entry: Option<&StoredEntry>) -> usize {
-    size_of::<Option<StoredEntry>>() + entry.map_or(0, |stored| stored.entry.estimated_size())
+fn slot_bytes(stored: &StoredEntry) -> usize {
+    size_of::<(usize, StoredEntry)>() + stored.entry.estimated_size()
 }
 
 #[cfg(test)]
@@ -44,15 +53,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_the_newest_entries_under_their_indexes() {
+    fn keeps_the_oldest_entries_until_they_are_released() {
         let (mut entry, dot) = (Entry::default(), Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) });
         let value = vec![0; BYTES_MAX / 4].into();
         entry.write(&Context::default(), dot, Some(Sibling::new(dot, value, None, Expiry::NEVER)));
         let mut cache = EntryCache::default();
-        (0..7).for_each(|digest| {
-            cache.push((digest != 5).then(|| StoredEntry { digest, entry: entry.clone() }))
-        });
-        let digests: Vec<_> = (0..8).map(|index| cache.get(index).map(|stored| stored.digest)).collect();
-        assert_eq!(digests, [None, None, None, Some(3), Some(4), None, Some(6), None]);
+        let add = |cache: &mut EntryCache, indexes: std::ops::Range<usize>| {
+            indexes.for_each(|index| {
+                cache.push(index, StoredEntry { digest: index as u128, entry: entry.clone() })
+            });
+            cache.trim();
+            (0..10).filter_map(|index| Some(cache.get(index)?.digest)).collect::<Vec<_>>()
+        };
+        assert_eq!(add(&mut cache, 0..5), [0, 1, 2]);
+        cache.release_up_to(1);
+        assert_eq!(add(&mut cache, 5..10), [2, 5, 6]);
     }
 }

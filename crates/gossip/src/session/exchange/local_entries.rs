@@ -1,15 +1,15 @@
 //! Iterates over the local entries that take part in an exchange.
 //!
 //! A sketch only finds the *units* (small token ranges) that differ. The exchange scans them as it proceeds, so one
-//! pass reads both keys and values, and the engine still has their pages in its cache when the peer's data arrives.
+//! pass reads both keys and values. If the peer's data follows closely, the engine still has the pages in its cache.
 
 use std::collections::VecDeque;
 
 use merkle::DifferingUnits;
 use model::Key;
-use storage::SnapshotRow;
+use storage::{SnapshotRow, StoreSnapshot};
 
-use super::{BYTES_PER_READ, ExchangeEnv};
+use super::BYTES_PER_READ;
 use crate::session::{DiffEntry, SessionError};
 
 /// The maximum number of differing keys that one side handles per session. The next session, which starts
@@ -19,6 +19,8 @@ pub const DIFF_ENTRIES_MAX: usize = 125_000;
 const UNITS_PER_PAGE: usize = 256;
 /// The number of entries that a page costs in a step's budget. The scan also passes rows that it does not return.
 const PAGE_COST_IN_ENTRIES: usize = 32;
+/// While the snapshot is in danger of overflowing, the scan reads this many pages for each one that it returns.
+const READ_AHEAD_PAGES: usize = 32;
 
 /// A scan of the snapshot's entries in the differing units.
 #[derive(Debug)]
@@ -26,17 +28,26 @@ pub struct UnitScan {
     units: DifferingUnits,
     /// The token at which the next page starts, or `None` after the last page.
     next_token: Option<u64>,
+    /// The rows that were read ahead of the exchange. They have no values, which would take too much memory.
+    read_ahead: VecDeque<SnapshotRow>,
     entries_left: usize,
     is_truncated: bool,
 }
 
 impl UnitScan {
-    pub fn new(units: DifferingUnits) -> Self {
-        Self { units, next_token: Some(0), entries_left: DIFF_ENTRIES_MAX, is_truncated: false }
+    /// Creates a scan that ends after `entries_max` entries.
+    pub fn new(units: DifferingUnits, entries_max: usize) -> Self {
+        Self {
+            units,
+            next_token: Some(0),
+            read_ahead: VecDeque::new(),
+            entries_left: entries_max,
+            is_truncated: false,
+        }
     }
 
     pub fn is_finished(&self) -> bool {
-        self.next_token.is_none()
+        self.next_token.is_none() && self.read_ahead.is_empty()
     }
 
     /// Returns whether the scan has found more entries than a session can handle.
@@ -46,14 +57,34 @@ impl UnitScan {
 
     /// Estimates the number of entries that the scan has yet to return.
     fn remaining(&self) -> usize {
-        self.next_token.map_or(0, |token| self.units.spans_from(token).len()).min(self.entries_left)
+        let unread_units = self.next_token.map_or(0, |token| self.units.spans_from(token).len());
+        self.read_ahead.len() + unread_units.min(self.entries_left)
     }
 
-    /// Reads and verifies the next page, which may be empty.
-    pub fn read_page(&mut self, env: &mut ExchangeEnv<'_>) -> Result<Vec<SnapshotRow>, SessionError> {
+    /// Returns the next rows, possibly none, and charges their cost to `entry_budget`.
+    pub fn read_page(
+        &mut self,
+        snapshot: &StoreSnapshot<'_>,
+        entry_budget: &mut usize,
+    ) -> Result<Vec<SnapshotRow>, SessionError> {
+        if self.read_ahead.is_empty() && !snapshot.is_half_full() {
+            return self.read_next_units(snapshot, entry_budget);
+        }
+        for _ in 0..READ_AHEAD_PAGES {
+            let rows = self.read_next_units(snapshot, entry_budget)?;
+            self.read_ahead.extend(rows.into_iter().map(|row| SnapshotRow { stored_entry: None, ..row }));
+        }
+        Ok(self.read_ahead.drain(..UNITS_PER_PAGE.min(self.read_ahead.len())).collect())
+    }
+
+    fn read_next_units(
+        &mut self,
+        snapshot: &StoreSnapshot<'_>,
+        entry_budget: &mut usize,
+    ) -> Result<Vec<SnapshotRow>, SessionError> {
         let Some(first_token) = self.next_token else { return Ok(Vec::new()) };
         let spans: Vec<(u64, u64)> = self.units.spans_from(first_token).take(UNITS_PER_PAGE).collect();
-        let page = env.snapshot.read_spans(&spans, BYTES_PER_READ).map_err(|_| SessionError::SnapshotLost)?;
+        let page = snapshot.read_spans(&spans, BYTES_PER_READ).map_err(|_| SessionError::SnapshotLost)?;
         let next_token = page.last_token().checked_add(1);
         let mut rows = page.verify().map_err(SessionError::Store)?;
         self.is_truncated = rows.len() > self.entries_left;
@@ -61,7 +92,7 @@ impl UnitScan {
         self.entries_left -= rows.len();
         self.next_token =
             next_token.filter(|token| !self.is_truncated && self.units.spans_from(*token).len() > 0);
-        env.entry_budget = env.entry_budget.saturating_sub(PAGE_COST_IN_ENTRIES);
+        *entry_budget = entry_budget.saturating_sub(PAGE_COST_IN_ENTRIES);
         Ok(rows)
     }
 }
@@ -157,5 +188,62 @@ impl LocalEntries {
     /// Removes and returns the next entry.
     pub fn pop(&mut self) -> Option<SnapshotRow> {
         self.page.pop_front()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use merkle::{DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotReader};
+    use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
+    use storage::{GcBounds, MemoryEngine, Store};
+
+    use super::*;
+
+    fn filled_store(key_count: usize) -> Store {
+        let (mut entry, dot) = (Entry::default(), Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) });
+        entry.write(&Context::default(), dot, Some(Sibling::new(dot, "v".into(), None, Expiry::NEVER)));
+        let engine = Arc::new(MemoryEngine::new());
+        let store = Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
+        let entries = (0..key_count).map(|n| (Key::new(n.to_string()).unwrap(), entry.clone()));
+        store.merge(&entries.collect::<Vec<_>>()).unwrap();
+        while store.maintain().unwrap() {}
+        store
+    }
+
+    fn find_units(snapshots: &[StoreSnapshot<'_>; 2]) -> DifferingUnits {
+        let ([first, second], width) =
+            (snapshots.map(|snapshot| snapshot.tree_summary().unwrap()), DigestWidth::Truncated);
+        let mut searches = [
+            DiffSearch::responder(&first, &second, width, MethodPreference::Sketch).without_unit_scan(),
+            DiffSearch::initiator(&second, &first, width).without_unit_scan(),
+        ];
+        let (mut side, mut step) = (0, searches[0].start(&snapshots[0]).unwrap());
+        while let Some(message) = step.message {
+            side = 1 - side;
+            step = searches[side].handle_message(&snapshots[side], message).unwrap();
+            while step.next == NextAction::Resume && step.message.is_none() {
+                step = searches[side].resume(&snapshots[side]).unwrap();
+            }
+        }
+        searches[0].take_differing_units().unwrap()
+    }
+
+    #[test]
+    fn scan_is_truncated_only_if_it_omits_an_entry() {
+        let stores = [filled_store(5_512), filled_store(5_000)];
+        let snapshots = [0, 1].map(|side| stores[side].snapshot(stores[side].take_snapshot().unwrap().0));
+        let scan_all = |entries_max| {
+            let (mut scan, mut count) = (UnitScan::new(find_units(&snapshots), entries_max), 0);
+            while !scan.is_finished() {
+                count += scan.read_page(&snapshots[0], &mut 0).unwrap().len();
+            }
+            (count, scan.is_truncated())
+        };
+        assert_eq!(
+            [256, 511, 512, 513].map(scan_all),
+            [(256, true), (511, true), (512, false), (512, false)]
+        );
     }
 }

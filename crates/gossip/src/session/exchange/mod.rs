@@ -1,6 +1,6 @@
 //! The exchange phase of an anti-entropy session, in which each side sends the data that the other lacks.
 //!
-//! It follows the *diff*, which finds the differing keys in a snapshot of each side's store. The exchange
+//! It follows the *diff*, which locates the differing keys in a snapshot of each side's store. The exchange
 //! runs in *steps*: calls of [`Exchange::poll`] that each do a bounded amount of work.
 //!
 //! The *offerer* sends its differing keys, each with a summary of its entry. These *offers* are sorted by
@@ -156,7 +156,7 @@ impl ExchangeEnv<'_> {
     }
 
     /// Returns the current entries of the keys, in order, and stops at a size limit. Unless `lookups` is empty,
-    /// there is at least one result. An entry is read only if no scan has read it, or if it has changed since.
+    /// there is at least one result. A scanned entry is reused unless its key has changed since the snapshot.
     fn current_entries(&self, lookups: &[EntryLookup<'_>]) -> Result<Vec<Option<StoredEntry>>, SessionError> {
         let scanned_keys: Vec<(u64, &[u8])> =
             lookups.iter().filter_map(|lookup| Some((lookup.scanned?.0, lookup.key.as_bytes()))).collect();
@@ -164,22 +164,22 @@ impl ExchangeEnv<'_> {
             true => Vec::new().into_iter(),
             false => self.snapshot.are_unchanged(&scanned_keys).into_iter(),
         };
+        let mut bytes = 0;
         let reusable: Vec<Option<&StoredEntry>> = lookups
             .iter()
             .map(|lookup| lookup.scanned.filter(|_| unchanged.next() == Some(true)).map(|(_, entry)| entry))
+            .take_while(|reusable| {
+                let fits = bytes < BYTES_PER_READ;
+                bytes += reusable.map_or(0, |stored| stored.entry.estimated_size());
+                fits
+            })
             .collect();
         let unread = lookups.iter().zip(&reusable).filter(|(_, entry)| entry.is_none());
         let unread_keys: Vec<Key> = unread.map(|(lookup, _)| lookup.key.clone()).collect();
         let mut read =
             self.store.get_many(&unread_keys, BYTES_PER_READ).map_err(SessionError::Store)?.into_iter();
-        let mut bytes = 0;
         let next_entry = |reusable: Option<&StoredEntry>| {
-            if bytes >= BYTES_PER_READ {
-                return None;
-            }
-            let stored = reusable.map_or_else(|| read.next(), |stored| Some(Some(stored.clone())))?;
-            bytes += stored.as_ref().map_or(0, |stored| stored.entry.estimated_size());
-            Some(stored)
+            reusable.map_or_else(|| read.next(), |stored| Some(Some(stored.clone())))
         };
         Ok(reusable.into_iter().map_while(next_entry).collect())
     }

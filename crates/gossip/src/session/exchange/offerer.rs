@@ -348,9 +348,14 @@ impl Offerer {
     /// Adds the next page of the unit scan, if there is one, to the differing keys.
     fn scan_next_page(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         let Some(scan) = &mut self.unit_scan else { return Ok(()) };
-        for SnapshotRow { token, key, digest, stored_entry } in scan.read_page(env)? {
+        self.scanned_entries.trim();
+        for SnapshotRow { token, key, digest, stored_entry } in
+            scan.read_page(&env.snapshot, &mut env.entry_budget)?
+        {
+            if let Some(stored) = stored_entry {
+                self.scanned_entries.push(self.entries.len(), stored);
+            }
             self.entries.push(DiffEntry { token, key, digest });
-            self.scanned_entries.push(stored_entry);
         }
         self.is_truncated = scan.is_truncated();
         self.unit_scan.take_if(|scan| scan.is_finished());
@@ -369,6 +374,9 @@ impl Offerer {
         env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len());
         for stored in stored_entries {
             let Some(reply) = self.pending_replies.pop_front() else { break };
+            if let Some(index) = reply.offer_index {
+                self.scanned_entries.release_up_to(index);
+            }
             let entry = env.extract_entry(reply.digest, stored);
             // If this node is behind, quarantine the entry's *orphans* instead of sending them. Orphans are
             // old siblings that the up-to-date peer has never seen.

@@ -1,6 +1,6 @@
 //! The requester's side of the exchange phase of an anti-entropy session.
 //!
-//! The *diff*, an earlier phase, has found the keys that differ. For each of its differing keys, the peer
+//! The *diff*, an earlier phase, has located the keys that differ. For each of its differing keys, the peer
 //! sends an *offer*: the key and a summary of its entry. The requester merge-joins the offers with its own
 //! differing keys. It sends the data that the peer lacks, and requests the data that it lacks itself. Data
 //! travels as *deltas*: the parts of an entry that the receiver may lack.
@@ -211,9 +211,9 @@ impl Requester {
 
     fn read_page(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         match self.local_entries.source {
-            EntrySource::Units(ref mut scan) => {
-                scan.read_page(env).map(|rows| self.local_entries.set_page(rows))
-            }
+            EntrySource::Units(ref mut scan) => scan
+                .read_page(&env.snapshot, &mut env.entry_budget)
+                .map(|rows| self.local_entries.set_page(rows)),
             EntrySource::FullScan { next_token: Some(first_token), .. } => {
                 self.read_bulk_page(first_token, env)
             }
