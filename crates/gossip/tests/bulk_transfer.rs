@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use api::{RepairMethod, RepairOutcome, RepairSession};
 use gossip::capabilities::Capabilities;
+use gossip::core::Event;
 use model::{Entry, Key};
 use storage::{Engine, MemoryEngine, Space};
 
 use crate::cost::{sample_entries, two_member_cluster};
-use crate::support::{TestCluster, id, key};
+use crate::support::{TestCluster, id, key, rumors_only};
 
 const KEY_COUNT: usize = 20_000;
 
@@ -118,4 +119,20 @@ fn damaged_record_is_rejected_by_the_receiver_and_then_found_by_the_sender() {
     let first_failure = finished_repairs(&cluster).into_iter().find_map(|repair| repair.failure).unwrap();
     assert!(first_failure.contains("does not match its hash"), "{first_failure}");
     assert_eq!(cluster.get(id(2), damaged_key), None);
+}
+
+#[test]
+fn requested_repair_continues_after_a_partial_session_without_automatic_sessions() {
+    let entries = entries_in_token_order();
+    let mut cluster = TestCluster::new(2, 7, rumors_only());
+    cluster.connect(id(1), id(2));
+    cluster.run_for(Duration::from_secs(6));
+    for (member, member_entries) in [(1, &entries[..]), (2, &entries[1..9_000])] {
+        cluster.nodes[&id(member)].store.merge(member_entries).unwrap();
+    }
+    cluster.handle_event(id(2), Event::RepairRequest { peer: id(1) });
+    cluster.run_for(Duration::from_secs(10));
+    let outcomes: Vec<_> = finished_repairs(&cluster).iter().filter_map(|repair| repair.outcome).collect();
+    assert_eq!(outcomes, [RepairOutcome::More, RepairOutcome::Identical]);
+    cluster.assert_converged();
 }

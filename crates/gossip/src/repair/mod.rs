@@ -616,6 +616,10 @@ impl RepairScheduler {
             return;
         }
         let was_requested = session.is_initiator() && self.requested_peers.remove(&peer);
+        // A partial session is normally followed by an automatic one. Without those, the request is renewed.
+        if was_requested && !self.config.enabled && matches!(session_outcome, SessionOutcome::Partial) {
+            self.request_session(peer, now);
+        }
         if was_requested || !found_no_difference {
             let (phase, outcome) = (RepairPhase::Ended, Some(outcome));
             self.history.push_report(RepairSession { phase, outcome, failure, remaining_ms: None, ..report });
