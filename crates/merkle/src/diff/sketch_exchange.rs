@@ -334,7 +334,7 @@ impl DiffSearch {
                 .units
                 .extend(units);
         } else {
-            self.jobs.push_back(ScanJob::ScanUnits(ScanUnitsJob::new(field, units)));
+            self.jobs.push_back(ScanJob::ScanUnits(ScanUnitsJob::new(DifferingUnits { field, units })));
         }
     }
 
@@ -413,16 +413,14 @@ impl DifferingUnits {
 /// Reports all local entries in the given units.
 #[derive(Debug)]
 pub(super) struct ScanUnitsJob {
-    field: SketchField,
-    units: Vec<u32>,
+    differing: DifferingUnits,
     unit_index: usize,
     reader: PageReader,
 }
 
 impl ScanUnitsJob {
-    /// `units` must be in ascending order.
-    pub(super) fn new(field: SketchField, units: Vec<u32>) -> ScanUnitsJob {
-        ScanUnitsJob { field, units, unit_index: 0, reader: PageReader::default() }
+    fn new(differing: DifferingUnits) -> ScanUnitsJob {
+        ScanUnitsJob { differing, unit_index: 0, reader: PageReader::default() }
     }
 
     /// Reads one page (a bounded batch) of entries. Returns true if the job is finished.
@@ -431,15 +429,13 @@ impl ScanUnitsJob {
         snapshot: &impl SnapshotReader,
         output: &mut StepOutput,
     ) -> Result<bool, DiffError> {
-        let field = self.field;
-        // Most units contain one entry. Reserving space up front avoids repeated reallocation.
-        output.differing.reserve(
-            (self.units.len() - self.unit_index.min(self.units.len())).min(DIFFERING_ENTRIES_PER_STEP),
-        );
-        let spans = self.units.iter().skip(self.unit_index).map(|unit| {
-            let (first, last) = unit_token_range(*unit, field);
+        let DifferingUnits { field, units } = &self.differing;
+        let spans = units.iter().skip(self.unit_index).map(|unit| {
+            let (first, last) = unit_token_range(*unit, *field);
             TokenSpan { first, last }
         });
+        // Most units contain one entry. Reserving space up front avoids repeated reallocation.
+        output.differing.reserve(spans.len().min(DIFFERING_ENTRIES_PER_STEP));
         let mut last_span_index = 0;
         let page = self.reader.read_page(snapshot, spans, |span_index, (token, key, digest)| {
             last_span_index = span_index;
@@ -447,7 +443,7 @@ impl ScanUnitsJob {
         })?;
         output.read_count += page.entry_count + page.span_count;
         self.unit_index += if page.is_complete { page.span_count } else { last_span_index };
-        Ok(self.unit_index >= self.units.len())
+        Ok(self.unit_index >= units.len())
     }
 }
 
