@@ -2,29 +2,23 @@
 //! updates to the key index (the ordered list of keys).
 //!
 //! The Merkle tree is resized incrementally to avoid pauses. A resize reads the digests of all entries in the
-//! order of their tokens (hash positions). Each write advances the resize by a few entries, and the node
-//! processes more while it is idle.
+//! order of their tokens (hash positions). Each write advances the resize by a few entries.
 
 use std::ops::{Bound, ControlFlow};
 
 use super::{GcCursor, Store, StoreError, StoreState, record};
 use crate::engine::{Space, ValuePart};
 
-/// The minimum number of entries that one transaction processes while the tree is resizing. Processing an
-/// entry costs about as much as a write's own bookkeeping.
-const RESIZE_ENTRIES_PER_TXN_MIN: usize = 8;
+/// The number of entries that a resize processes for each changed key. The tree grows again only after the key count
+/// has doubled, which takes one write per existing entry, so a resize finishes before the next one is due.
+const RESIZE_ENTRIES_PER_CHANGE: usize = 4;
+/// A resize in progress continues once this many entries are due. Small transactions share a step, because starting
+/// a range read costs as much as reading dozens of entries.
+const RESIZE_ENTRIES_DUE_MIN: usize = 64;
 /// The maximum number of entries that one transaction processes while the tree is resizing.
 const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
 /// The number of entries that one call of [`Store::maintain`] processes while the tree is resizing.
 pub(super) const RESIZE_ENTRIES_PER_STEP: usize = 512;
-
-/// Returns how many entries the resize processes after a transaction with `write_count` changes.
-///
-/// The tree grows again only after the key count has doubled, which takes one write per existing entry. Each
-/// write processes several entries, so a resize finishes before the next one is due.
-pub(super) fn resize_entries_per_txn(write_count: usize) -> usize {
-    (write_count * 4).clamp(RESIZE_ENTRIES_PER_TXN_MIN, RESIZE_ENTRIES_PER_TXN_MAX)
-}
 
 /// A page of `(token, digest)` pairs in token order, and the token at which the next page starts, if any.
 type DigestPage = (Vec<(u64, u128)>, Option<u64>);
@@ -59,6 +53,20 @@ impl Store {
     /// 0 when the transfer is over.
     pub fn set_expected_entries(&self, entry_count: u64) {
         self.lock().tree.set_expected_keys(entry_count);
+    }
+
+    /// Starts or continues a resize after a transaction that changed `change_count` keys.
+    pub(super) fn resize_tree_after_txn(
+        &self,
+        state: &mut StoreState,
+        change_count: usize,
+    ) -> Result<(), StoreError> {
+        state.resize_entries_due += change_count * RESIZE_ENTRIES_PER_CHANGE;
+        if state.tree.resize_cursor().is_some() && state.resize_entries_due < RESIZE_ENTRIES_DUE_MIN {
+            return Ok(());
+        }
+        let limit = std::mem::take(&mut state.resize_entries_due).min(RESIZE_ENTRIES_PER_TXN_MAX);
+        self.resize_tree_step(state, limit.max(RESIZE_ENTRIES_PER_CHANGE)).map(drop)
     }
 
     /// Starts or continues a resize if the tree needs one, and returns whether more work remains. The tree

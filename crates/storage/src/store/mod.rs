@@ -78,7 +78,7 @@ use gc_bounds::{AtomicGcBounds, GcCursor};
 pub use key_index::DEFERRED_INDEX_BYTES_MAX;
 use key_index::DeferredIndexKeys;
 pub use list::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
-use maintenance::{RESIZE_ENTRIES_PER_STEP, resize_entries_per_txn};
+use maintenance::RESIZE_ENTRIES_PER_STEP;
 pub use merge::BatchMergeOutcome;
 use merkle::{RangeDigest, Tree, TreeSnapshot};
 use model::{DigestKey, Entry, Key};
@@ -198,6 +198,8 @@ pub struct Store {
 /// The state that is protected by the write lock.
 struct StoreState {
     tree: Tree,
+    /// The number of entries that the next step of the tree's resize will process.
+    resize_entries_due: usize,
     stats: EntryStats,
     checksum: Option<Checksum>,
     gc_cursor: GcCursor,

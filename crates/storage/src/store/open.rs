@@ -125,6 +125,7 @@ impl Store {
             digest_key,
             write_counters: StripedWriteCounters::new(),
             state: Mutex::new(StoreState {
+                resize_entries_due: 0,
                 tree,
                 stats,
                 checksum,

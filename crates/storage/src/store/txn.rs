@@ -15,7 +15,7 @@ use super::record::{decode, decode_engine_key, split_engine_key, tombstone_gc_ti
 use crate::checksum::{self, Checksum};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
 use crate::store::scan::{Fingerprint, for_each_key};
-use crate::store::{self, EntryCounts, LoadedRecord, Seq, Store, StoreError, StoreState, TombstoneStats};
+use crate::store::{EntryCounts, LoadedRecord, Seq, Store, StoreError, StoreState, TombstoneStats};
 
 /// The lifecycle state of an entry, which determines how the tree and the counters include it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -342,7 +342,7 @@ impl Store {
         // Advance any resize of the Merkle tree that is in progress. If this step fails, the store stops, but
         // the write has already been applied. Callers that wait for the write to become durable receive the
         // error from the flush.
-        let _ = self.resize_tree_step(state, store::resize_entries_per_txn(txn.changes.len()));
+        let _ = self.resize_tree_after_txn(state, txn.changes.len());
         Ok(seq)
     }
 }
