@@ -3,7 +3,8 @@
 //! The flush count reveals whether an engine has lost its newest writes, even if it opens without an error.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use crate::data_dir::with_path;
@@ -38,8 +39,7 @@ impl FlushMarker {
 
     /// Writes the count without syncing the file.
     pub(crate) fn set(&mut self, flush_count: u64) -> io::Result<()> {
-        self.file.seek(SeekFrom::Start(0))?;
-        self.file.write_all(&encode(flush_count))
+        self.file.write_all_at(&encode(flush_count), 0)
     }
 }
 
@@ -60,9 +60,7 @@ impl WriteFailureFlag {
     }
 
     pub(crate) fn set(&self) -> io::Result<()> {
-        let mut file = &self.file;
-        file.seek(SeekFrom::Start(ENCODED_BYTES as u64))?;
-        file.write_all(WRITE_FAILURE_FLAG)
+        self.file.write_all_at(WRITE_FAILURE_FLAG, ENCODED_BYTES as u64)
     }
 
     pub(crate) fn is_set(&self) -> io::Result<bool> {

@@ -216,6 +216,14 @@ impl Journal {
         self.db.persist(PersistMode::Buffer)
     }
 
+    /// Returns whether the journal `number` is still the newest. This is cheaper than listing the directory.
+    /// fjall deletes journals oldest first, so if the successor was created and deleted again, the second check
+    /// fails.
+    fn is_newest(&self, number: u64) -> io::Result<bool> {
+        Ok(!journal_path(&self.dir, number + 1).try_exists()?
+            && journal_path(&self.dir, number).try_exists()?)
+    }
+
     /// Blocks until all earlier writes are on stable storage. After one failed sync, all later calls fail.
     pub(super) fn sync(&self) -> fjall::Result<()> {
         let mut sync_state = self.sync_state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -225,13 +233,13 @@ impl Journal {
         self.flush_to_os()?;
         // Finding the newest file can fail if the process runs out of file descriptors. That is not a disk
         // failure, so errors here are not stored in `failure`.
-        let newest_number =
-            journal_numbers(&self.dir)?.pop().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         let previous_journal = match &sync_state.newest {
-            Some((open_number, _)) if *open_number == newest_number => None,
+            Some((number, _)) if self.is_newest(*number)? => None,
             _ => {
-                let file = File::open(journal_path(&self.dir, newest_number))?;
-                sync_state.newest.replace((newest_number, file))
+                let number =
+                    journal_numbers(&self.dir)?.pop().ok_or(io::Error::from(io::ErrorKind::NotFound))?;
+                let file = File::open(journal_path(&self.dir, number))?;
+                sync_state.newest.replace((number, file))
             }
         };
         // fjall syncs each journal before it switches to the next. If the switch fails, fjall keeps writing
@@ -271,6 +279,26 @@ mod tests {
     use crate::engine::{Batch, Engine, MaintenanceContext, Space};
     use crate::fjall::OpenDatabase;
     use crate::fjall::directory::WorkerThreads;
+
+    #[test]
+    fn journal_is_newest_until_it_has_a_successor_or_is_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let (database, _) = OpenDatabase::open(
+            &dir.path().join("engine"),
+            &EngineOptions::default(),
+            WorkerThreads::Disabled,
+        )
+        .ok()
+        .unwrap();
+        let journal = Journal::new(&database.db, dir.path());
+        let [first, second] = [7, 8].map(|number| journal_path(dir.path(), number));
+        File::create(&first).unwrap();
+        assert!(journal.is_newest(7).unwrap());
+        File::create(&second).unwrap();
+        assert!(!journal.is_newest(7).unwrap());
+        fs::remove_file(first).and_then(|()| fs::remove_file(second)).unwrap();
+        assert!(!journal.is_newest(7).unwrap());
+    }
 
     #[test]
     fn idle_engine_frees_its_memtable() {
