@@ -385,7 +385,8 @@ impl Node {
         std::thread::Builder::new()
             .name("protocol".into())
             .spawn(move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+                // This runtime has no I/O driver, so its tasks must not open sockets. The transport has its own.
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
                 let result = match runtime {
                     Ok(runtime) => runtime.block_on(protocol.run(
                         initial_actions,
