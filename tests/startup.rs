@@ -1,4 +1,4 @@
-//! Tests that a starting node logs transient errors and retries, and tests of the cache size setting.
+//! Tests that a starting node logs transient errors and retries, and tests the memory that a node uses.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -146,4 +146,33 @@ fn reads_do_not_grow_memory_beyond_cache() {
     }
     let after = resident_mib(node);
     assert!(after < before + VALUES / 2, "grew from {before} to {after} MiB after reading {VALUES} MiB");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn idle_node_returns_freed_memory_to_the_system() {
+    use std::io::Write;
+
+    const UPLOADS: u64 = 64;
+    let cluster = Cluster::start(1, &[]);
+    let node = &cluster.nodes[0];
+    let before = resident_mib(node);
+    // Each upload lacks its last byte, so the node holds the body until the connection closes.
+    let start_upload = |_| {
+        let mut stream = std::net::TcpStream::connect(node.http).unwrap();
+        write!(stream, "PUT /v1/kv/k HTTP/1.1\r\nHost: {}\r\nContent-Length: 1000001\r\n\r\n", node.http)
+            .unwrap();
+        stream.write_all(&vec![7; 1_000_000]).unwrap();
+        stream
+    };
+    let uploads: Vec<_> = (0..UPLOADS).map(start_upload).collect();
+    let wait_for_growth = |description: &str, is_expected: fn(u64) -> bool| {
+        wait_until(description, WAIT_TIMEOUT, || {
+            let growth = resident_mib(node).saturating_sub(before);
+            if is_expected(growth) { Ok(()) } else { Err(format!("it has grown by {growth} MiB")) }
+        });
+    };
+    wait_for_growth("the node holds the bodies", |growth| growth >= UPLOADS * 7 / 8);
+    drop(uploads);
+    wait_for_growth("the node returns their memory", |growth| growth <= UPLOADS / 2);
 }

@@ -1,5 +1,6 @@
 //! `mangrove serve`: runs one node.
 
+mod freed_memory;
 #[cfg(target_os = "linux")]
 mod huge_pages;
 
@@ -90,6 +91,7 @@ async fn serve(loaded: LoadedSettings, stop_with_stdin: bool) -> Result<(), CliE
         tracing::warn!("{warning}");
     }
     raise_open_file_limit();
+    tokio::spawn(freed_memory::release_periodically());
     let shutdown = CancellationToken::new();
     stop_on_signals(shutdown.clone())?;
     if stop_with_stdin {
