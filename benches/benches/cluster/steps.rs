@@ -23,6 +23,8 @@ const BOOTSTRAP_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const RATE_ROWS_OFFSET: u64 = 1 << 32;
 /// The interval between polls of a starting or recovering node.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The pause between polls for a new row. Busy polling would slow down replication on a small machine.
+const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The pause after writes. It lets deferred flushes complete, and lets Mangrove stop throttling repair in
 /// favour of clients.
 const SETTLE_DELAY: Duration = Duration::from_secs(3);
@@ -212,16 +214,15 @@ impl<S: System> Cluster<'_, S> {
         let (system, slots, acks) =
             (self.system, self.nodes.slots(), self.system.ack_levels(self.durability)[0]);
         let mut writer = system.connect(&slots[self.leader], acks).await?;
-        let mut first_reader = system.connect(&slots[(self.leader + 1) % NODES], acks).await?;
-        let mut second_reader = system.connect(&slots[(self.leader + 2) % NODES], acks).await?;
+        let mut readers = [
+            system.connect(&slots[(self.leader + 1) % NODES], acks).await?,
+            system.connect(&slots[(self.leader + 2) % NODES], acks).await?,
+        ];
         let mut latencies = Vec::new();
         for number in options.rows..options.rows + options.visibility_samples {
             let ((key, value), started_at) = (options.row_source.get(number), Instant::now());
             let seq = writer.put(&key, &value).await?;
-            tokio::try_join!(
-                wait_until_visible(&mut first_reader, &key, seq),
-                wait_until_visible(&mut second_reader, &key, seq)
-            )?;
+            wait_until_visible(&mut readers, &key, seq).await?;
             latencies.push(started_at.elapsed().as_secs_f64() * 1_000.0);
             sleep(Duration::from_millis(3)).await;
         }
@@ -243,14 +244,22 @@ impl<S: System> Cluster<'_, S> {
     }
 }
 
-async fn wait_until_visible(client: &mut impl Client, key: &str, seq: u64) -> io::Result<()> {
-    let started_at = Instant::now();
-    while !client.has_row(key, seq).await? {
+/// Polls both readers concurrently until each has returned the row.
+async fn wait_until_visible([first, second]: &mut [impl Client; 2], key: &str, seq: u64) -> io::Result<()> {
+    let (started_at, mut is_visible) = (Instant::now(), (false, false));
+    loop {
+        is_visible = tokio::try_join!(
+            async { io::Result::Ok(is_visible.0 || first.has_row(key, seq).await?) },
+            async { io::Result::Ok(is_visible.1 || second.has_row(key, seq).await?) }
+        )?;
+        if is_visible == (true, true) {
+            return Ok(());
+        }
         if started_at.elapsed() > WAIT_TIMEOUT {
             return Err(io::Error::other("a row did not appear on another node"));
         }
-        // Pause between polls, because busy polling would slow down replication on a small machine.
-        sleep(Duration::from_micros(200)).await;
+        // Tokio would round this pause up to between one and two milliseconds, which exceeds the latency that is
+        // being measured. No request is in flight, so the thread may block.
+        std::thread::sleep(VISIBILITY_POLL_INTERVAL);
     }
-    Ok(())
 }
