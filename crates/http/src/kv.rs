@@ -107,7 +107,7 @@ pub(crate) async fn put<S: Service>(
     let request = PutRequest { key, value, content_type, context, add_as_sibling, ttl, options };
     let put_response = match (app.service.put(&access, request).await, forwarding) {
         (Err(ServiceError::MemberRequired { .. }), Some((forwarding, key, value))) => {
-            return forwarding.forward_key(key, value).await;
+            return Box::pin(forwarding.forward_key(key, value)).await;
         }
         (result, _) => result?,
     };
@@ -140,7 +140,7 @@ pub(crate) async fn delete<S: Service>(
     let request = DeleteRequest { key: key.clone(), context, options };
     let delete_response = match (app.service.delete(&access, request).await, Forwarding::new(&app, &parts)) {
         (Err(ServiceError::MemberRequired { .. }), Some(forwarding)) => {
-            return forwarding.forward_key(key, Bytes::new()).await;
+            return Box::pin(forwarding.forward_key(key, Bytes::new())).await;
         }
         (result, _) => result?,
     };
@@ -161,7 +161,7 @@ pub(crate) async fn get<S: Service>(
     match watch::parse_long_poll_timeout(query.take("wait"))? {
         None => get_immediately(&app, &access, key, options, &parts).await,
         Some(wait_timeout) if options.siblings == SiblingSelection::Winner => {
-            long_poll(&app, access, key, wait_timeout, options, &parts).await
+            Box::pin(long_poll(&app, access, key, wait_timeout, options, &parts)).await
         }
         Some(_) => Err(wait_with_siblings_error()),
     }
@@ -182,7 +182,7 @@ async fn get_immediately<S: Service>(
             Err(problem.with_header(AS_OF, as_of))
         }
         (Err(problem), _) if problem.kind == ProblemKind::MemberRequired => {
-            Forwarding::new(app, parts).ok_or(problem)?.forward_key(key, Bytes::new()).await
+            Box::pin(Forwarding::new(app, parts).ok_or(problem)?.forward_key(key, Bytes::new())).await
         }
         (result, _) => result,
     }

@@ -41,12 +41,17 @@ impl DataService for NodeService {
         {
             return Err(ServiceError::NotReady { reason });
         }
+        // The rare paths are boxed, because every GET would otherwise copy their large futures.
         let entry = match plan {
             ReadPlan::Local => local_entry,
-            ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
+            ReadPlan::Quorum => {
+                Box::pin(member.quorum_read(quorum, key.clone(), local_entry, client_context)).await?
+            }
             // The client's causal context includes writes that the local entry lacks. The protocol's quorum
             // read fetches those writes from peers, even if `r` is 1.
-            ReadPlan::CatchUp => member.quorum_read_via_protocol(quorum, key.clone(), client_context).await?,
+            ReadPlan::CatchUp => {
+                Box::pin(member.quorum_read_via_protocol(quorum, key.clone(), client_context)).await?
+            }
         };
         let membership_hash = member.membership_hash();
         Ok(entry

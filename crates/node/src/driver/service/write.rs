@@ -81,7 +81,8 @@ impl NodeService {
                 started_at: latency_timer.into_start_time(),
                 _in_flight_guard: in_flight_guard,
             };
-            member.replicate_when_durable(quorum, key, &updated, local_write).await?;
+            // This future is large, so boxing it keeps the future of a local write small.
+            Box::pin(member.replicate_when_durable(quorum, key, &updated, local_write)).await?;
         }
         Ok((serving_member.0, created, updated.entry))
     }
