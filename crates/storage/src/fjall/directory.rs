@@ -227,6 +227,9 @@ pub(super) fn open(
     threads: WorkerThreads,
 ) -> fjall::Result<(Database, Trees)> {
     let cache_bytes = options.cache_bytes.max(8 << 20);
+    // The two main trees each have an active memtable, and often a sealed one. A small cache cannot spare that much.
+    let memtable_bytes = memtable_size_limit(cache_bytes);
+    let memtable_share = (cache_bytes / 4).clamp(memtable_bytes, 4 * memtable_bytes);
     let worker_threads = match (threads, options.profile) {
         (WorkerThreads::Disabled, _) => 0,
         // A worker that is alone also runs merges, so it does not busy-loop.
@@ -234,7 +237,7 @@ pub(super) fn open(
         (WorkerThreads::Enabled, EngineProfile::Member) => WORKER_THREADS,
     };
     let db = database_builder(dir)
-        .cache_size(cache_bytes - memtable_size_limit(cache_bytes))
+        .cache_size(cache_bytes - memtable_share)
         .max_cached_files(Some(OPEN_TABLES_MAX))
         .max_journaling_size(JOURNAL_BYTES_MAX)
         .worker_threads_unchecked(worker_threads)
