@@ -12,6 +12,8 @@ const READ_BYTES_MAX: u64 = 64 * 1024;
 
 /// The maximum length of a displayed line, in characters. The log file keeps the full line.
 const LINE_CHARS_MAX: usize = 180;
+/// The maximum length of an error message, which often ends with the command that fixes the problem.
+const ERROR_CHARS_MAX: usize = 1_000;
 
 /// A reader that follows a log file, like `tail -f`.
 #[derive(Debug)]
@@ -43,8 +45,8 @@ impl LogTail {
         let text = String::from_utf8_lossy(&complete_lines);
         let lines: Vec<String> = text.lines().filter(|line| !line.trim().is_empty()).map(shorten).collect();
         self.last_line = lines.last().cloned().or_else(|| self.last_line.take());
-        let is_error = |line: &&String| line.starts_with("error: ") || line.starts_with("mangrove: ");
-        self.last_error = lines.iter().rfind(is_error).cloned().or_else(|| self.last_error.take());
+        self.last_error =
+            lines.iter().rfind(|line| is_error(line)).cloned().or_else(|| self.last_error.take());
         lines
     }
 
@@ -54,7 +56,11 @@ impl LogTail {
     }
 }
 
-/// Removes the date and the log target from `line`, and truncates it to `LINE_CHARS_MAX`.
+fn is_error(line: &str) -> bool {
+    line.starts_with("error: ") || line.starts_with("mangrove: ")
+}
+
+/// Removes the date and the log target from `line`, and truncates it if it is too long.
 fn shorten(line: &str) -> String {
     let line = crate::output::sanitize(line);
     let formatted = match line.split_once(' ') {
@@ -65,10 +71,11 @@ fn shorten(line: &str) -> String {
         }
         _ => line,
     };
-    if formatted.chars().count() <= LINE_CHARS_MAX {
+    let chars_max = if is_error(&formatted) { ERROR_CHARS_MAX } else { LINE_CHARS_MAX };
+    if formatted.chars().count() <= chars_max {
         return formatted;
     }
-    let truncated: String = formatted.chars().take(LINE_CHARS_MAX - 1).collect();
+    let truncated: String = formatted.chars().take(chars_max - 1).collect();
     format!("{truncated}…")
 }
 
@@ -112,6 +119,9 @@ mod tests {
         );
         assert_eq!(shorten("thread 'main' panicked at: x"), "thread 'main' panicked at: x");
         assert_eq!(shorten(&"ä".repeat(300)).chars().count(), LINE_CHARS_MAX);
+        let error = format!("error: {}", "ä".repeat(300));
+        assert_eq!(shorten(&error), error);
+        assert_eq!(shorten(&error.repeat(9)).chars().count(), ERROR_CHARS_MAX);
     }
 
     #[test]
