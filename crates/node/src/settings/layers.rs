@@ -133,6 +133,12 @@ pub fn load(
                 .to_owned(),
         );
     }
+    if let Some(limit) = super::memory::memory_limit().filter(|limit| settings.cache_memory > *limit) {
+        warnings.push(format!(
+            "cache_memory exceeds the {} MiB that are available to this process, so the node may run out of memory",
+            limit >> 20
+        ));
+    }
     Ok(LoadedSettings { settings, warnings, raw_values })
 }
 

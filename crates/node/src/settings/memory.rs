@@ -24,7 +24,7 @@ pub(super) fn default_body_memory() -> u64 {
 
 /// Returns this process's memory limit. The result is cached, because every load of the settings starts from
 /// the defaults.
-fn memory_limit() -> Option<u64> {
+pub(super) fn memory_limit() -> Option<u64> {
     static MEMORY_LIMIT: OnceLock<Option<u64>> = OnceLock::new();
     *MEMORY_LIMIT.get_or_init(|| read_memory_limit(Path::new("/")))
 }

@@ -342,6 +342,17 @@ fn rejects_same_port_for_http_and_gossip() {
 }
 
 #[test]
+fn warns_about_a_cache_that_exceeds_the_available_memory() {
+    let warnings = |size| {
+        let variables = environment(&[("MANGROVE_CACHE_MEMORY", size)]);
+        load(&SettingFlags::default(), variables, None).unwrap().warnings
+    };
+    assert!(warnings("8MiB").is_empty());
+    let exceeds_limit = memory::memory_limit().is_some_and(|limit| limit < 1 << 40);
+    assert_eq!(warnings("1024GiB").concat().starts_with("cache_memory exceeds"), exceeds_limit);
+}
+
+#[test]
 fn warns_about_unknown_variables() {
     let variables = environment(&[
         ("MANGROVE_FANOUTT", "3"),
