@@ -81,7 +81,7 @@ method: how the differences were found (\"auto\" if there were none)
 trips: the round trips needed to find the differences
 diff: the bytes sent to find the differences, in both directions
 offers: the bytes sent to list the differing keys and to request their entries
-total: all bytes sent in both directions, and their ratio to the ideal
+total: all bytes sent in both directions, before compression, and their ratio to the ideal
 ideal: the size of the keys and encoded values that each side lacked
 wall: the duration of the repair; with --cluster, from the end of the partition to convergence
 CPU: the total CPU time of all nodes";
