@@ -214,12 +214,17 @@ fn describe_source(raw_values: &Layer, key: &str) -> String {
 }
 
 /// Returns the settings in the environment, and warnings about unknown `MANGROVE_*` variables. Unknown
-/// variables are not errors, because container platforms define some themselves, such as `MANGROVE_PORT` for
-/// a service named `mangrove`.
+/// variables are not errors, because container platforms define some themselves. Those of Kubernetes cause no
+/// warning either.
 fn environment_layer(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(Layer, Vec<String>), SettingsError> {
     let (mut layer, mut warnings, mut unknown_variables) = (Layer::new(), Vec::new(), Vec::new());
+    let environment: Vec<(OsString, OsString)> = environment.into_iter().collect();
+    let services: Vec<String> = environment
+        .iter()
+        .filter_map(|(variable, _)| Some(variable.to_str()?.strip_suffix("_SERVICE_HOST")?.to_owned()))
+        .collect();
     for (variable, value) in environment {
         let Ok(variable) = variable.into_string() else { continue };
         // The first variable of an environment file may start with a byte order mark.
@@ -232,7 +237,9 @@ fn environment_layer(
                 SettingsError(format!("{variable} is {displayed}not valid UTF-8: correct it"))
             })?;
             layer.insert(setting.key, RawValue { text, source: SettingSource::Environment(variable) });
-        } else if !NON_SETTING_VARIABLES.contains(&variable.as_str()) {
+        } else if !NON_SETTING_VARIABLES.contains(&variable.as_str())
+            && !is_service_link(&variable, &services)
+        {
             match closest_match(&key.to_ascii_lowercase(), table::all().map(|setting| setting.key)) {
                 Some(suggestion) => warnings.push(format!(
                     "{variable} is not a setting and was ignored; did you mean {ENV_PREFIX}{}?",
@@ -244,6 +251,14 @@ fn environment_layer(
     }
     warnings.extend(unknown_variables_warning(unknown_variables));
     Ok((layer, warnings))
+}
+
+/// Returns whether `variable` is one of those that Kubernetes defines for each of `services`, such as
+/// `MANGROVE_CLIENT_SERVICE_PORT` and `MANGROVE_CLIENT_PORT_7710_TCP` for `MANGROVE_CLIENT`.
+fn is_service_link(variable: &str, services: &[String]) -> bool {
+    let mut suffixes = services.iter().filter_map(|service| variable.strip_prefix(service.as_str()));
+    suffixes
+        .any(|suffix| suffix == "_PORT" || suffix.starts_with("_PORT_") || suffix.starts_with("_SERVICE_"))
 }
 
 /// Returns a single warning that lists the unknown variables. One warning per variable would be noisy,

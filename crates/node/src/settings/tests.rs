@@ -356,7 +356,11 @@ fn warns_about_a_cache_that_exceeds_the_available_memory() {
 fn warns_about_unknown_variables() {
     let variables = environment(&[
         ("MANGROVE_FANOUTT", "3"),
-        ("MANGROVE_SERVICE_HOST", "x"),
+        ("MANGROVE_CLIENT_SERVICE_HOST", "10.0.0.9"),
+        ("MANGROVE_CLIENT_SERVICE_PORT_HTTP", "7710"),
+        ("MANGROVE_CLIENT_PORT", "tcp://10.0.0.9:7710"),
+        ("MANGROVE_CLIENT_PORT_7710_TCP_ADDR", "10.0.0.9"),
+        ("MANGROVE_CLIENT_OTHER", "x"),
         ("MANGROVE_PORT_7710_TCP", "tcp://10.0.0.9:7710"),
         ("MANGROVE_LOG", "x"),
         ("MANGROVE_COMMIT", "x"),
@@ -367,7 +371,7 @@ fn warns_about_unknown_variables() {
         [
             "MANGROVE_FANOUTT is not a setting and was ignored; did you mean MANGROVE_FANOUT?",
             "MANGROVE_fanout is not a setting and was ignored; did you mean MANGROVE_FANOUT?",
-            "ignored variables that are not settings: MANGROVE_PORT_7710_TCP, MANGROVE_SERVICE_HOST (container platforms set \
+            "ignored variables that are not settings: MANGROVE_CLIENT_OTHER, MANGROVE_PORT_7710_TCP (container platforms set \
              variables that begin with the name of a service)"
         ]
     );
