@@ -125,7 +125,7 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
 }
 
 /// Returns whether a majority of all members is up, as an eviction without `--force` requires.
-fn is_majority_alive(members: &[MemberRow]) -> bool {
+pub(super) fn is_majority_alive(members: &[MemberRow]) -> bool {
     let total = members.iter().filter(|row| row.is_member()).count();
     let alive = members.iter().filter(|row| row.is_member() && row.liveness != "down").count();
     alive * 2 > total

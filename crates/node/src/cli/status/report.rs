@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::follower::FollowerStatus;
-use super::gc_warning::gc_warning;
+use super::gc_warning::{gc_warning, is_majority_alive};
 use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::time::{format_age, format_time_and_age};
 use crate::cli::followers::describe_fleet;
@@ -130,10 +130,32 @@ impl StatusReport {
         // A removed node does not know the state of garbage collection in the cluster. Only the queried
         // node's row can have `LIVENESS_REMOVED`.
         let queried_is_removed = self.members.iter().any(|row| row.liveness == LIVENESS_REMOVED);
-        if let Some(line) = gc_warning(&self.members, now).filter(|_| !queried_is_removed) {
-            push_line(Some(Colour::Yellow), &line);
+        let lines = [self.down_members_advice(), gc_warning(&self.members, now)];
+        for line in lines.iter().flatten().filter(|_| !queried_is_removed) {
+            push_line(Some(Colour::Yellow), line);
         }
         text
+    }
+
+    /// Explains what to do about the members that are down. A member that responded to this command is running,
+    /// so it is left out.
+    fn down_members_advice(&self) -> Option<String> {
+        let is_down = |row: &&MemberRow| row.liveness == "down" && !row.responded;
+        let names: Vec<String> = self.members.iter().filter(is_down).map(|row| sanitize(&row.name)).collect();
+        let (verb, evict) = match names.as_slice() {
+            [] => return None,
+            [name] => ("is", format!("mangrove evict {name}")),
+            _ => ("are", "mangrove evict NAME".to_owned()),
+        };
+        let removal = if is_majority_alive(&self.members) {
+            format!("remove it with `{evict}`; members that run with --evict-after do that by themselves")
+        } else {
+            format!("remove it with `{evict} --force` (too few members remain for a majority)")
+        };
+        Some(format!(
+            "{} {verb} down. If a member is gone for good, as after scaling down, and not merely cut off, {removal}",
+            names.join(", ")
+        ))
     }
 
     /// Summarizes the state of the cluster in one line.
