@@ -356,3 +356,39 @@ fn export_and_import_use_bounded_memory() {
     command.args(["import", "-", "--json", "--endpoint", &api.address.to_string()]).stdin(input);
     assert_eq!(import_counts(&parse_json(&run(&mut command, WAIT_TIMEOUT).expect_code(0))), (0, 100, 0, 0));
 }
+
+#[test]
+fn export_with_keep_deletes_only_its_oldest_files_and_only_after_success() {
+    let mut cluster = Cluster::start(1, &[]);
+    let (api, dir) = (cluster.api(0), cluster.temp_dir().join("exports"));
+    let arguments = ["export", dir.to_str().unwrap(), "--keep", "2"];
+    api.put("k", "v");
+    assert_fails(run_cli(api, &arguments), 2, "needs an existing directory");
+
+    fs::create_dir(&dir).unwrap();
+    let names = || -> Vec<String> {
+        let mut names: Vec<_> = fs::read_dir(&dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
+        names.sort();
+        names
+    };
+    // A wrong clock has named the last two exports.
+    for name in ["2020-01-01T030000Z", "2998-01-01T030000Z", "2999-01-01T030000Z", "before-upgrade"] {
+        fs::write(dir.join(format!("{name}.mangrove")), "").unwrap();
+    }
+    let summary = run_cli_json(api, 0, &arguments);
+    let file = Path::new(summary["file"].as_str().unwrap());
+    let expected = [
+        file.file_name().unwrap().to_str().unwrap(),
+        "2999-01-01T030000Z.mangrove",
+        "before-upgrade.mangrove",
+    ];
+    assert_eq!(names(), expected);
+    run_cli(api, &["export", "--verify", file.to_str().unwrap()]).expect_code(0);
+
+    cluster.nodes[0].stop();
+    run_cli(api, &["export", dir.to_str().unwrap(), "--keep", "1"]).expect_code(1);
+    assert_eq!(names(), expected);
+}

@@ -3,10 +3,13 @@
 //!
 //! An export file preserves each key's siblings and causal history.
 
+mod retention;
+
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::num::NonZeroUsize;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -45,6 +48,11 @@ pub(crate) struct ExportArgs {
     #[arg(long)]
     dir: bool,
 
+    /// Treat FILE as a directory of exports: add one that is named after the time in UTC, and then delete all but
+    /// the newest COUNT. Other files are left alone
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["dir", "verify"])]
+    keep: Option<NonZeroUsize>,
+
     /// Export only keys with this prefix, percent-encoded like keys
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: OsString,
@@ -72,6 +80,9 @@ struct ExportSummary {
     keys: u64,
     bytes: u64,
     seconds: f64,
+    /// The file that `--keep` has added.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file: Option<String>,
 }
 
 pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
@@ -82,15 +93,19 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     if arguments.dir {
         return export_to_directory(&arguments.file, &prefix, arguments.json, &arguments.endpoints).await;
     }
-    let to_stdout = is_stdout(&arguments.file);
+    let path = match arguments.keep {
+        Some(_) => retention::new_export_path(&arguments.file, jiff::Timestamp::now())?,
+        None => arguments.file.clone(),
+    };
+    let to_stdout = is_stdout(&path);
     if to_stdout && arguments.json {
         return Err(CliError::Refused(
             "the export and the --json output cannot both go to stdout: specify a file".to_owned(),
         ));
     }
     let remote = arguments.endpoints.connect_to_first_ready().await?;
-    let mut target = OutputFile::open(&arguments.file, OWNER_ONLY_MODE)
-        .map_err(|error| CliError::Refused(error.to_string()))?;
+    let mut target =
+        OutputFile::open(&path, OWNER_ONLY_MODE).map_err(|error| CliError::Refused(error.to_string()))?;
     // A regular file is written under a temporary name. Handle stop signals in that case, so that an
     // interrupted export removes the temporary file.
     let is_regular_file = matches!(target, OutputFile::Atomic(..));
@@ -104,17 +119,27 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
             None => std::future::pending().await,
         }
     };
-    let summary = tokio::select! {
+    let mut summary = tokio::select! {
         summary = stream_export(&remote, &prefix, &mut target, arguments.json) => summary?,
         () = stop_signal => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
     };
     let overwrite = true;
     target.commit(overwrite).map_err(|error| CliError::from_output_error(&error))?;
+    if let Some(keep) = arguments.keep {
+        retention::delete_old_exports(&arguments.file, &path, keep).map_err(|error| {
+            CliError::Failed(format!(
+                "{} is complete, but older exports cannot be deleted: {error}",
+                path.display()
+            ))
+        })?;
+        summary.file = Some(path.display().to_string());
+    }
     let line = format!(
-        "exported {}, {}, in {:.1} s",
+        "exported {}, {}, in {:.1} s{}",
         pluralize(summary.keys, "key", "keys"),
         format_bytes(summary.bytes),
-        summary.seconds
+        summary.seconds,
+        summary.file.as_ref().map_or_else(String::new, |file| format!(", to {file}"))
     );
     if arguments.json {
         output::print_json(&summary)
@@ -165,7 +190,8 @@ async fn stream_export(
         progress.update(keys, || format!("{keys} keys, {}", format_bytes(bytes)));
     }
     reader.finish().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?;
-    Ok(ExportSummary { cluster, keys: reader.entry_count(), bytes, seconds: started.elapsed().as_secs_f64() })
+    let seconds = started.elapsed().as_secs_f64();
+    Ok(ExportSummary { cluster, keys: reader.entry_count(), bytes, seconds, file: None })
 }
 
 fn incomplete_export_error(format_error: &model::ExportFormatError, retry_hint: &str) -> CliError {
