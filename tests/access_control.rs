@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::support::{
     Api, Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, assert_fails, mangrove, operator_token,
-    parse_json, run, run_cli_with_token, start_with_access_tokens, wait_until,
+    parse_json, run, run_cli, run_cli_with_token, start_with_access_tokens, wait_until,
 };
 use hyper::Method;
 use test_support::authority::{IssuedCertificate, TestAuthority};
@@ -217,4 +217,16 @@ fn rejects_insecure_or_incomplete_http_settings() {
     assert_fails(serve(&["--http-cert", "a"]), 2, "http_key");
     assert_fails(serve(&["--http-cert", "/none", "--http-key", "/none"]), 2, "cannot be read");
     assert_fails(serve(&["--http", "0.0.0.0:0"]), 2, "--require-token");
+}
+
+#[test]
+fn token_file_with_cluster_secret_acts_as_operator_token() {
+    let (cluster, secret_file) = start_with_access_tokens(1);
+    let list_tokens =
+        || run_cli(cluster.api(0), &["token", "list", "--token-file", secret_file.to_str().unwrap()]);
+    list_tokens().expect_code(0);
+    let truncated = fs::read_to_string(&secret_file).unwrap()[..60].to_owned();
+    fs::write(&secret_file, &truncated).unwrap();
+    let stderr = list_tokens().expect_code(2).stderr;
+    assert!(stderr.contains("truncated or altered") && !stderr.contains(&truncated), "{stderr}");
 }

@@ -1,5 +1,6 @@
 //! Selects the nodes that a command sends its requests to, and builds clients for them.
 
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,7 +15,9 @@ use super::error::CliError;
 use super::follower_endpoint::is_follower;
 use super::keys::file_error;
 use super::output::sanitize;
+use crate::access_token::AccessToken;
 use crate::node_lookup::find_node;
+use crate::secret::{Secrets, contains_secret};
 use crate::settings::values::expand_path;
 use crate::settings::{self, Settings};
 
@@ -45,8 +48,8 @@ pub(crate) struct EndpointArgs {
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     next_after: Duration,
 
-    /// File with the access token, for nodes that require one. Alternatively, set MANGROVE_TOKEN to the token
-    /// itself
+    /// File with the access token, for nodes that require one. If the file holds the cluster secret, the operator
+    /// token is derived from it. Alternatively, set MANGROVE_TOKEN to the token itself
     #[arg(long, value_name = "FILE", env = "MANGROVE_TOKEN_FILE", hide_env_values = true, value_hint = ValueHint::FilePath)]
     token_file: Option<PathBuf>,
 
@@ -85,9 +88,7 @@ impl EndpointArgs {
     fn add_credentials(&self, options: ClientOptions) -> Result<ClientOptions, CliError> {
         let is_non_empty = |path: &PathBuf| !path.as_os_str().is_empty();
         let access_token = match self.token_file.as_ref().filter(|path| is_non_empty(path)) {
-            Some(path) => Some(model::text::decode_text(read_file_argument("--token-file", path)?).map_err(
-                |error| CliError::Refused(format!("--token-file {} cannot be used: {error}", path.display())),
-            )?),
+            Some(path) => Some(read_token_file(path)?),
             None => std::env::var_os(ACCESS_TOKEN_VARIABLE)
                 .map(|access_token| access_token.to_string_lossy().into_owned()),
         };
@@ -243,6 +244,21 @@ impl EndpointArgs {
     pub(crate) fn connect_with_timeout(&self, timeout: Duration) -> Result<RemoteClient, CliError> {
         self.connect_with_options(timeout_options(timeout))
     }
+}
+
+/// Returns the access token in a file, or the operator token if the file holds the cluster secret. The secret
+/// itself is never sent.
+fn read_token_file(path: &Path) -> Result<String, CliError> {
+    let unusable = |error: &dyn Display| {
+        CliError::Refused(format!("--token-file {} cannot be used: {error}", path.display()))
+    };
+    let text = model::text::decode_text(read_file_argument("--token-file", path)?)
+        .map_err(|error| unusable(&error))?;
+    if !contains_secret(&text) {
+        return Ok(text);
+    }
+    let secrets = Secrets::parse(&text).map_err(|error| unusable(&error))?;
+    Ok(AccessToken::operator(secrets.primary()).encode())
 }
 
 fn read_file_argument(flag: &str, path: &Path) -> Result<Vec<u8>, CliError> {
