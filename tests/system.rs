@@ -26,6 +26,7 @@ mod dependencies;
 mod dev;
 mod directory_transfer;
 mod docs;
+mod drain;
 mod duplicate_node;
 mod edit;
 mod endpoints;

@@ -14,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::access::{self, AuditLog, AuthRequirement};
 use crate::body::{BodyLimits, RequestBody};
 use crate::budget::{BodyBudget, BudgetReservation};
+use crate::drain::ClientDrain;
 use crate::metrics::RequestMetrics;
 use crate::middleware::{AllowedHosts, AuthFailureLog};
 use crate::options::{AS_OF, timestamp_header};
@@ -36,6 +37,8 @@ pub struct RouterOptions {
     pub allowed_hosts: AllowedHosts,
     /// Whether `/readyz` returns 200 while the node cannot reach any other member.
     pub ready_when_isolated: bool,
+    /// Makes `/readyz` return 503 during a drain.
+    pub client_drain: ClientDrain,
     /// Whether the API is served over HTTPS. If so, the access token cookie is restricted to HTTPS.
     pub https: bool,
     /// The maximum number of concurrent requests, at least 1. Health probes, watches and long polls do not
@@ -56,6 +59,7 @@ impl Default for RouterOptions {
         RouterOptions {
             allowed_hosts: AllowedHosts::Any,
             ready_when_isolated: true,
+            client_drain: ClientDrain::default(),
             https: false,
             requests_max: 1_024,
             body_budget_bytes: 256 * 1024 * 1024,

@@ -52,6 +52,9 @@ pub(crate) async fn ready<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
     let not_ready_reason = match app.service.readiness(&access) {
+        Readiness::Ready(_) if app.options.client_drain.is_active() => {
+            "draining: this node still serves requests, but is about to stop or leave".to_owned()
+        }
         Readiness::Ready(warnings) => {
             // A node is isolated if it cannot reach any other member. It still serves clients, but it can be
             // configured to fail the probe.

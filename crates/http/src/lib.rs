@@ -25,6 +25,7 @@ mod budget;
 mod cluster;
 mod connections;
 mod dashboard;
+mod drain;
 mod followers;
 mod forward;
 mod kv;
@@ -45,6 +46,7 @@ mod watch;
 pub use api::operations::BATCH_OPERATIONS_MAX;
 
 pub use app::{RouterOptions, router};
+pub use drain::{ClientDrain, DrainGuard};
 pub use metrics::{METRICS, MetricGroup, table as metric};
 pub use middleware::AllowedHosts;
 pub use options::{ParseDurationError, parse_duration};

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::{Body, HttpBody};
-use axum::http::Request;
 use axum::http::request::Parts;
+use axum::http::{HeaderValue, Request, StatusCode, header};
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http1;
@@ -28,6 +28,7 @@ use tokio_rustls::server::TlsStream;
 use tower::Service;
 
 use crate::connections::{ActiveRequest, ConnectionActivity, Connections};
+use crate::drain::ClientDrain;
 use crate::problem::{Problem, ProblemKind};
 use crate::socket::ClientSocket;
 
@@ -85,6 +86,8 @@ pub struct ServeOptions {
     pub slow_reader_timeout: Duration,
     /// How long in-flight requests may continue after shutdown starts, before they are aborted.
     pub drain_timeout: Duration,
+    /// Makes the server close connections during a drain, which precedes the shutdown.
+    pub client_drain: ClientDrain,
     /// The TLS configuration. If it is set, the server accepts only HTTPS.
     pub tls: Option<Arc<ServerConfig>>,
 }
@@ -99,6 +102,7 @@ impl Default for ServeOptions {
             write_timeout: Duration::from_secs(30),
             slow_reader_timeout: Duration::from_secs(60 * 60),
             drain_timeout: Duration::from_secs(10),
+            client_drain: ClientDrain::default(),
             tls: None,
         }
     }
@@ -148,8 +152,9 @@ pub async fn serve(
     );
     let rejection_permits = Arc::new(Semaphore::new(CONCURRENT_REJECTIONS_MAX));
     let options = Arc::new(options);
-    // A message on this channel starts the shutdown. Each admitted connection holds a receiver until it has
-    // closed or was upgraded. hyper-util's `GracefulShutdown` does not support upgradable HTTP/1 connections.
+    // A message on this channel closes the open connections after their current requests. Each admitted
+    // connection holds a receiver until it has closed or was upgraded. hyper-util's `GracefulShutdown` does not
+    // support upgradable HTTP/1 connections.
     let shutdown_tx = watch::Sender::new(());
     let mut rejection_logged_at: Option<Instant> = None;
     let mut shutdown = pin!(shutdown);
@@ -158,6 +163,10 @@ pub async fn serve(
             () = &mut shutdown => break,
             accepted = listener.accept() => accepted,
             () = connections.reap_next() => continue,
+            () = options.client_drain.elapsed() => {
+                shutdown_tx.send_replace(());
+                continue;
+            }
         };
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
@@ -279,7 +288,9 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static, F: Future<Outp
     options: &ServeOptions,
     shutdown: F,
 ) -> impl Future<Output = hyper::Result<()>> + Send + use<S, F> {
+    let client_drain = options.client_drain.clone();
     let service = service_fn(move |request: Request<Incoming>| {
+        let is_draining = client_drain.is_active();
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(client);
         // This is `None` if the connection has been evicted. The request must then not run, because its
@@ -289,7 +300,10 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static, F: Future<Outp
         async move {
             let (active_request, response) =
                 started_request.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionAborted))?;
-            let Ok(response) = response.await;
+            let Ok(mut response) = response.await;
+            if is_draining && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
             if response.extensions().get::<TolerateSlowReader>().is_some() {
                 active_request.tolerate_slow_reader();
             }

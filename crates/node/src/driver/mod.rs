@@ -45,6 +45,7 @@ use gossip::policy::identity::{self, PreviousWriters};
 use gossip::policy::startup::first_timestamp;
 use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
+use http_api::ClientDrain;
 use model::{ContextTokenKey, WriterId};
 use replica::Replica;
 use runtime::clock::{IncarnationClock, MonotonicClock, SharedClock, wall_ms};
@@ -101,6 +102,7 @@ pub(crate) struct Node {
     transport: Transport,
     node_state: Arc<NodeState>,
     join_request: JoinRequest,
+    client_drain: ClientDrain,
 }
 
 /// Runs a node until `shutdown` is cancelled. The node then stops accepting requests, notifies its peers and
@@ -173,7 +175,8 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         can_found: settings.found != FoundingPolicy::Off,
         cluster: None,
     };
-    let node = Node { settings, files, clock, transport, node_state, join_request };
+    let client_drain = ClientDrain::new(settings.drain_time);
+    let node = Node { settings, files, clock, transport, node_state, join_request, client_drain };
     let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
     tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     // The guard lives until this function returns, so the watchdog also covers the final flush.
@@ -183,8 +186,11 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     telemetry::readiness::log_if_removed(meta.as_ref());
     let run_node =
         async |stop: &CancellationToken| node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
+    let node_state = Arc::clone(&node.node_state);
+    let is_ready = move || node_state.not_ready_reason().is_none();
+    let stop = startup::http_server::stop_after_drain(shutdown, node.client_drain.clone(), is_ready);
     // The check stops the node if its data directory is moved.
-    let result = startup::resources::run_with_data_dir_check(&node.files, &shutdown, run_node).await;
+    let result = startup::resources::run_with_data_dir_check(&node.files, &stop, run_node).await;
     draining.cancel();
     let _ = server.await;
     tokio::join!(node.transport.shutdown(DRAIN_TIMEOUT), telemetry::traces::shutdown_exporter(exporter));

@@ -189,6 +189,18 @@ define_settings! {
             default: Duration::from_secs(15),
         }
 
+        drain_time: Duration {
+            summary: "How long the node drains its clients before it stops or leaves",
+            details: "A draining node keeps serving, but fails /readyz and closes each connection after its \
+                next response. Behind a load balancer, choose more than the time that its health checks \
+                need to take a node out of rotation. A node that is not ready stops without this delay.",
+            syntax: DURATION,
+            // A request to leave lasts for this time plus up to 10 s, and clients wait for 30 s by default.
+            range: Duration::ZERO..=Duration::from_secs(15),
+            expected: "a duration from 0s to 15s, with its unit",
+            default: Duration::ZERO,
+        }
+
         log_format: LogFormat {
             summary: "The format of log lines: human-readable text, or one JSON object per line",
             details: "Logs go to stderr.",

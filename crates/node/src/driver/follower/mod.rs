@@ -22,6 +22,7 @@ mod telemetry;
 use std::sync::Arc;
 
 use ::service::ServiceHandle;
+use http_api::ClientDrain;
 use model::NodeId;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -34,7 +35,7 @@ use self::forward::SeedForwarder;
 use self::replication::Replicator;
 use self::service::FollowerNodeService;
 use self::state::FollowerState;
-use super::startup::http_server::{access_policy, spawn_server};
+use super::startup::http_server::{access_policy, spawn_server, stop_after_drain};
 use super::startup::retry::Retry;
 use super::startup::systemd;
 use super::telemetry::metrics::MetricsCollector;
@@ -69,14 +70,16 @@ pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Resu
     let forwarder = SeedForwarder::new(dialer.seed_client(), Arc::clone(&state), settings.requests_max);
     let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
     let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
-    let server = spawn_server(handle, &settings, listener, tls, &draining);
-    let status_state = Arc::clone(&state);
+    let client_drain = ClientDrain::new(settings.drain_time);
+    let server = spawn_server(handle, &settings, listener, tls, &client_drain, &draining);
+    let (status_state, readiness_state) = (Arc::clone(&state), Arc::clone(&state));
+    let stop = stop_after_drain(shutdown, client_drain, move || readiness_state.not_ready_reason().is_none());
     systemd::spawn_notifier(move || status_state.describe(), draining.clone());
 
     let replicator =
         Replicator { settings, state, disk, connections, dialer, certificate, draining: draining.clone() };
     let mut finished = replicator.spawn()?;
-    let early_result = shutdown.run_until_cancelled(&mut finished).await;
+    let early_result = stop.run_until_cancelled(&mut finished).await;
     draining.cancel();
     let _ = inputs.send(Input::Stop);
     let _ = server.await;

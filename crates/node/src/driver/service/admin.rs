@@ -69,7 +69,11 @@ impl AdminService for NodeService {
     }
 
     async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
-        self.node_state.member().ok_or_else(|| self.not_ready_error())?.leave(force).await
+        let member = self.node_state.member().ok_or_else(|| self.not_ready_error())?;
+        // A leaving node refuses writes, so its clients must move first.
+        let should_drain = !force && member.is_serving_and_can_leave();
+        let _drain_guard = if should_drain { self.client_drain.run().await } else { None };
+        member.leave(force).await
     }
 
     async fn evict(&self, target: String, force: bool) -> Result<EvictionView, ServiceError> {

@@ -43,6 +43,13 @@ impl ActiveMember {
         Ok(leave_view(&status, unreplicated_keys))
     }
 
+    /// Returns whether this node accepts writes, and has another member to hand its data over to.
+    pub fn is_serving_and_can_leave(&self) -> bool {
+        let status = self.status.borrow();
+        status.serving == ServingState::Ready
+            && status.members.iter().any(|member| member.id != status.node && !member.leaving)
+    }
+
     /// Starts or continues to leave the cluster. Returns once the node has left, or after
     /// `LEAVE_WAIT_TIMEOUT`. With `force`, the node leaves without handing over its data.
     pub async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {

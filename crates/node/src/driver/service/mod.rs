@@ -24,6 +24,7 @@ mod write;
 use std::sync::Arc;
 
 use gossip::policy::requests::{self, AccessKind, ServingSnapshot};
+use http_api::ClientDrain;
 use service::{AccessPolicy, ServiceError, ServiceHandle};
 use storage::StoreError;
 use tokio::sync::Semaphore;
@@ -39,6 +40,7 @@ use crate::driver::state::{ActiveMember, NodeState};
 #[derive(Clone)]
 pub struct NodeService {
     pub(crate) node_state: Arc<NodeState>,
+    client_drain: ClientDrain,
     /// Cancelled when the node starts to shut down.
     draining: CancellationToken,
     tree_read_permits: Arc<Semaphore>,
@@ -58,6 +60,7 @@ impl NodeService {
     pub fn new_handle(
         node_state: Arc<NodeState>,
         policy: AccessPolicy,
+        client_drain: ClientDrain,
         draining: CancellationToken,
     ) -> ServiceHandle<Self> {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
@@ -65,6 +68,7 @@ impl NodeService {
             (semaphore(TREE_READS_MAX), semaphore(CONCURRENT_EXPORTS_MAX));
         let service = Self {
             node_state,
+            client_drain,
             draining,
             tree_read_permits,
             export_permits,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http_api::{RouterOptions, ServeOptions};
+use http_api::{ClientDrain, RouterOptions, ServeOptions};
 use service::{AccessPolicy, Service, ServiceHandle};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -35,9 +35,13 @@ impl Node {
         disk_space::spawn_monitor(&self.node_state, settings, &self.files, draining.clone());
         let node_state = Arc::clone(&self.node_state);
         systemd::spawn_notifier(move || systemd::member_status(&node_state), draining.clone());
-        let service =
-            NodeService::new_handle(Arc::clone(&self.node_state), access_policy(settings), draining.clone());
-        spawn_server(service, settings, listener, tls, draining)
+        let service = NodeService::new_handle(
+            Arc::clone(&self.node_state),
+            access_policy(settings),
+            self.client_drain.clone(),
+            draining.clone(),
+        );
+        spawn_server(service, settings, listener, tls, &self.client_drain, draining)
     }
 }
 
@@ -51,12 +55,14 @@ pub(crate) fn spawn_server<S: Service>(
     settings: &Settings,
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
+    client_drain: &ClientDrain,
     draining: &CancellationToken,
 ) -> JoinHandle<()> {
     let router_options = RouterOptions {
         allowed_hosts: settings.allowed_hosts(),
         // Whether `/readyz` succeeds while the node cannot reach any other member.
         ready_when_isolated: settings.ready_isolated,
+        client_drain: client_drain.clone(),
         https: tls.is_some(),
         requests_max: settings.requests_max,
         body_budget_bytes: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
@@ -67,7 +73,7 @@ pub(crate) fn spawn_server<S: Service>(
     let server = http_api::serve(
         listener,
         router,
-        ServeOptions { tls, ..options },
+        ServeOptions { tls, client_drain: client_drain.clone(), ..options },
         draining.clone().cancelled_owned(),
     );
     tokio::spawn(async {
@@ -76,6 +82,25 @@ pub(crate) fn spawn_server<S: Service>(
             tracing::warn!(connections = aborted_count, "aborted connections that did not close in time");
         }
     })
+}
+
+/// Returns a token that is cancelled once `shutdown` is cancelled and the clients have been drained. A node that
+/// is not ready at that time has no clients to drain.
+pub(crate) fn stop_after_drain(
+    shutdown: CancellationToken,
+    client_drain: ClientDrain,
+    is_ready: impl FnOnce() -> bool + Send + 'static,
+) -> CancellationToken {
+    let stop = CancellationToken::new();
+    let drained = stop.clone();
+    tokio::spawn(async move {
+        shutdown.cancelled().await;
+        let _guard = if is_ready() { client_drain.run().await } else { None };
+        drained.cancel();
+        // The node keeps draining until the process exits.
+        std::future::pending::<()>().await;
+    });
+    stop
 }
 
 fn serve_options(settings: &Settings, limits: &ConnectionLimits) -> ServeOptions {
