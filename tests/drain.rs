@@ -36,7 +36,9 @@ fn stopping_member_and_follower_keep_serving_but_close_connections() {
 
 #[test]
 fn leaving_member_accepts_writes_until_its_clients_have_moved() {
+    // With `--rejoin`, the process outlives the leave, so only the drain can close the idle connection.
     let mut cluster = Cluster::new(2, FLAGS);
+    cluster.nodes[1].flags.push("--rejoin".to_owned());
     cluster.start_all();
     let api = cluster.api(1);
     let mut idle = TcpStream::connect(api.address).unwrap();

@@ -51,6 +51,7 @@ mod openapi;
 mod operations;
 mod quorum;
 mod record_recovery;
+mod rejoin;
 mod repairs;
 mod replication;
 mod restored;

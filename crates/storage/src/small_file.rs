@@ -156,7 +156,7 @@ fn is_out_of_inodes(path: &Path) -> bool {
 }
 
 /// Treats the removal of a nonexistent file as a success.
-pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+pub fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
@@ -164,7 +164,7 @@ pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
 }
 
 /// Syncs the entries of a directory. Does nothing on platforms where directories cannot be opened.
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
     if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
 }
 

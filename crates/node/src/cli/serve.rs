@@ -3,6 +3,7 @@
 mod freed_memory;
 #[cfg(target_os = "linux")]
 mod huge_pages;
+mod restart;
 
 use std::fs::{self, File};
 use std::io;
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::error::CliError;
 use super::output::{self, Colour, Screen, TableCell, sanitize};
 use super::signals::StopSignals;
+use crate::driver::NodeExit;
 use crate::exit::{EXIT_INTERRUPTED, FatalError};
 use crate::settings::setting::Setting;
 use crate::settings::{self, LoadedSettings, SettingFlags, table};
@@ -54,6 +56,11 @@ impl ServeArgs {
         self.config.as_deref().filter(|path| !path.as_os_str().is_empty())
     }
 
+    /// Returns false if the settings came from a pipe, which cannot be read twice.
+    fn can_load_settings_again(&self) -> bool {
+        self.config_path().is_none_or(Path::is_file)
+    }
+
     fn load_settings(&self) -> Result<LoadedSettings, FatalError> {
         Ok(settings::load(&self.flags, std::env::vars_os(), self.config_path())?)
     }
@@ -69,8 +76,7 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
         return print_config(&loaded, arguments.json);
     }
     #[cfg(target_os = "linux")]
-    // Settings that came from a pipe cannot be read twice.
-    huge_pages::disable(arguments.config_path().is_none_or(Path::is_file));
+    huge_pages::disable(arguments.can_load_settings_again());
     let builder = if loaded.settings.is_follower() {
         Builder::new_current_thread()
     } else {
@@ -79,10 +85,10 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
         builder.worker_threads(cores + 1);
         builder
     };
-    super::block_on(builder, serve(loaded, arguments.stop_with_stdin))
+    super::block_on(builder, serve(loaded, arguments))
 }
 
-async fn serve(loaded: LoadedSettings, stop_with_stdin: bool) -> Result<(), CliError> {
+async fn serve(loaded: LoadedSettings, arguments: &ServeArgs) -> Result<(), CliError> {
     let LoadedSettings { settings, warnings, .. } = loaded;
     // A failed `exec` in `huge_pages` makes SIGPIPE fatal. Tokio's handler stays installed, and undoes that.
     drop(signal(SignalKind::pipe()));
@@ -94,11 +100,18 @@ async fn serve(loaded: LoadedSettings, stop_with_stdin: bool) -> Result<(), CliE
     tokio::spawn(freed_memory::release_periodically());
     let shutdown = CancellationToken::new();
     stop_on_signals(shutdown.clone())?;
-    if stop_with_stdin {
+    if arguments.stop_with_stdin {
         stop_on_stdin_eof(shutdown.clone());
     }
-    driver::run(settings, shutdown).await?;
-    Ok(())
+    let exit = driver::run(settings, shutdown.clone()).await?;
+    if exit == NodeExit::Stopped || shutdown.is_cancelled() {
+        return Ok(());
+    }
+    // systemd has been told that the node is stopping, so it must see the process exit.
+    if arguments.can_load_settings_again() && !driver::is_under_service_manager() {
+        restart::exec();
+    }
+    Err(CliError::Failed("this node is no longer a member: start it again, and it joins as a new one".into()))
 }
 
 /// Raises the soft limit on open files to the hard limit. The soft limit is usually 1,024 because the

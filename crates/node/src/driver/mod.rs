@@ -50,6 +50,7 @@ use model::{ContextTokenKey, WriterId};
 use replica::Replica;
 use runtime::clock::{IncarnationClock, MonotonicClock, SharedClock, wall_ms};
 use runtime::protocol::{ProtocolDriver, ProtocolOutput};
+pub(crate) use startup::systemd::is_under_service_manager;
 use state::{ActiveMember, NodeIdentity, NodeState, WriteGate, initial_status};
 use storage::{Engine, Flusher};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -71,12 +72,23 @@ fn random_bytes<const N: usize>() -> [u8; N] {
     rand::random()
 }
 
+/// Why [`run`] returned without an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeExit {
+    /// Shutdown was requested, or the node has left its cluster.
+    Stopped,
+    /// The node must run again in a new process, to join its cluster as a new member.
+    Restart,
+}
+
 /// Why an incarnation ended without an error.
 enum IncarnationExit {
     /// Shutdown was requested.
     Stopped,
     /// The node has left its cluster.
     LeftCluster,
+    /// The node was evicted, has completed its quarantine file, and is configured to rejoin.
+    Evicted,
     /// The node was the only member of a cluster without data. It abandoned that cluster in order to join the
     /// cluster of its seeds.
     ClusterDissolved,
@@ -110,13 +122,13 @@ pub(crate) struct Node {
 ///
 /// # Errors
 /// Returns an error if the node cannot start or fails while running.
-pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), FatalError> {
+pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<NodeExit, FatalError> {
     if settings.is_follower() {
-        return follower::run(settings, shutdown).await;
+        return follower::run(settings, shutdown).await.map(|()| NodeExit::Stopped);
     }
     follower::refuse_follower_directory(&settings.data_dir)?;
     if !startup::open_store::wait_for_data_dir(&settings, &shutdown).await {
-        return Ok(());
+        return Ok(NodeExit::Stopped);
     }
     // The transport's *durability gate* holds back an outgoing frame until the writes in it are durable. The
     // gate reaches the store through `NodeState`, which in turn needs the transport's bound address.
@@ -124,12 +136,14 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let node_state_cell: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
     let acquire =
         NodeResources::acquire(&settings, startup::resources::durability_gate(Arc::clone(&node_state_cell)));
-    let Some(resources) = shutdown.run_until_cancelled(acquire).await.transpose()? else { return Ok(()) };
+    let Some(resources) = shutdown.run_until_cancelled(acquire).await.transpose()? else {
+        return Ok(NodeExit::Stopped);
+    };
     let NodeResources { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
         resources;
     let bound_http_address = listener.local_addr().unwrap_or(settings.http);
     // The marker lets a later start detect that the data volume is not mounted.
-    files.write_volume_marker(settings.require_data);
+    files.write_volume_marker(/* is_needed */ !settings.require_data && !settings.rejoin);
     let name = meta.as_ref().map_or_else(|| settings.name.to_string(), |meta| meta.name.clone());
     if name != settings.name.to_string() {
         tracing::warn!(%name, "the data directory stores a different node name; using the stored name");
@@ -183,7 +197,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir);
     upstream::member::spawn(&node.node_state, &node.settings, draining.clone())?;
     let server = node.spawn_http_server(listener, tls, &draining);
-    telemetry::readiness::log_if_removed(meta.as_ref());
+    telemetry::readiness::log_if_removed(meta.as_ref().filter(|_| !node.settings.rejoin));
     let run_node =
         async |stop: &CancellationToken| node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
     let node_state = Arc::clone(&node.node_state);
@@ -197,11 +211,12 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let Some(member) = node.node_state.member() else { return result };
     // Flush and close the store, and record that the shutdown was clean.
     let flushed = tokio::task::spawn_blocking(move || member.replica.store.record_clean_stop()).await;
-    result.and(match flushed {
-        Ok(Ok(())) => Ok(()),
+    let exit = result?;
+    match flushed {
+        Ok(Ok(())) => Ok(exit),
         Ok(Err(error)) => Err(FatalError::Failed(error.to_string())),
         Err(error) => Err(FatalError::Failed(format!("the final flush did not finish: {error}"))),
-    })
+    }
 }
 
 impl Node {
@@ -213,14 +228,15 @@ impl Node {
         inbox: &mut Inbox,
         shutdown: &CancellationToken,
         draining: &CancellationToken,
-    ) -> Result<(), FatalError> {
+    ) -> Result<NodeExit, FatalError> {
+        let had_left_at_start = meta.as_ref().is_some_and(Meta::has_left);
         let (mut is_process_restart, mut reusable_engine) = (meta.is_some(), None);
         loop {
             let member_meta = match meta.take() {
                 Some(member_meta) => member_meta,
                 None => {
                     let new_meta = tokio::select! {
-                        () = shutdown.cancelled() => return Ok(()),
+                        () = shutdown.cancelled() => return Ok(NodeExit::Stopped),
                         new_meta = startup::bootstrap::find_cluster(self, inbox) => new_meta?,
                     };
                     self.save_meta(&new_meta)?;
@@ -237,13 +253,11 @@ impl Node {
                 )
                 .await?
             {
-                IncarnationExit::Stopped => return Ok(()),
+                IncarnationExit::Stopped => return Ok(NodeExit::Stopped),
                 IncarnationExit::LeftCluster => {
-                    tracing::info!(
-                        "this node has left its cluster and is exiting; to join again, it needs an empty data directory"
-                    );
-                    return Ok(());
+                    return self.handle_left_cluster(had_left_at_start, shutdown).await;
                 }
+                IncarnationExit::Evicted => return self.prepare_rejoin(),
                 IncarnationExit::ClusterDissolved => self.files.remove_cluster_data()?,
                 IncarnationExit::StoreDamaged(released_engine) => {
                     (meta, reusable_engine) = (self.files.load_meta()?, Some(released_engine))
@@ -365,7 +379,7 @@ impl Node {
     ///
     /// - The node shuts down.
     /// - The store is damaged.
-    /// - The node must switch to its seeds' cluster.
+    /// - The node must switch to its seeds' cluster, or rejoin after an eviction.
     /// - Another process has this node's identity.
     /// - The thread exits.
     async fn run_protocol(
@@ -409,6 +423,7 @@ impl Node {
             () = shutdown.cancelled() => Ok(IncarnationExit::Stopped),
             engine = disk::damage::wait_until_damaged(&member) => Ok(IncarnationExit::StoreDamaged(engine)),
             dissolved = startup::bootstrap::wait_until_must_dissolve(self, &member, is_process_restart) => dissolved.map(|()| IncarnationExit::ClusterDissolved),
+            () = self.wait_until_must_rejoin(&member) => Ok(IncarnationExit::Evicted),
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),
             result = &mut result_rx => return to_incarnation_exit(result),
         };

@@ -131,12 +131,21 @@ define_settings! {
 
         evict_after: Option<Duration> {
             summary: "Evict a member that has been down for this long, if a majority agrees",
-            details: "An evicted member cannot rejoin with its data directory, and the cluster loses the \
-                writes that only that member had. Choose a time well above your longest restart or network \
+            details: "An evicted member can return only as a new one (see `rejoin`), and the cluster loses \
+                the writes that only that member had. Choose a time well above your longest restart or network \
                 outage, and set it on all members.",
             syntax: EVICTION_DELAY,
             expected: "a duration from 10s to 365d, or off",
             default: None,
+        }
+
+        rejoin: bool {
+            summary: "Join again as a new member after an eviction, or at the next start after a leave",
+            details: "The node deletes its store, keeps its quarantine file, and fetches the data from the \
+                other members. A node that has left does not exit, but waits to be stopped. Use this where a \
+                supervisor always restarts nodes and keeps their volumes, as Kubernetes does.",
+            syntax: SWITCH,
+            default: false,
         }
 
         name: NodeName {

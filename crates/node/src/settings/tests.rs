@@ -418,3 +418,17 @@ fn custom_certificates_require_all_files_and_secret() {
     let complete_flags: Vec<_> = tls_flags.into_iter().chain([("secret_file", "/s")]).collect();
     load(&SettingFlags::from_pairs(&complete_flags), [], None).unwrap();
 }
+
+#[test]
+fn rejoin_is_refused_if_the_node_could_not_join_again_safely() {
+    let (rejoin, join) = (("MANGROVE_REJOIN", "on"), ("MANGROVE_JOIN", "n2"));
+    for (variables, expected) in [
+        (&[rejoin][..], "add --join"),
+        (&[rejoin, join, ("MANGROVE_ADVERTISE", "n2:7711")], "add --join with the other members"),
+        (&[rejoin, join, ("MANGROVE_FOUND", "on")], "MANGROVE_FOUND could then found a second cluster"),
+        (&[rejoin, join, ("MANGROVE_REQUIRE_DATA", "on")], "MANGROVE_REQUIRE_DATA forbids that"),
+    ] {
+        let message = load_error(&SettingFlags::default(), variables);
+        assert!(message.starts_with("MANGROVE_REJOIN") && message.contains(expected), "{message}");
+    }
+}

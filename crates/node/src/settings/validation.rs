@@ -39,6 +39,7 @@ pub(super) fn validate(
     if settings.is_follower() {
         return Ok(());
     }
+    validate_rejoin(settings, describe_source)?;
     if settings.gossip.ip().is_unspecified() && settings.advertise.is_none() {
         return Err(SettingsError(format!(
             "{} is {}, which other nodes cannot connect to: add --advertise HOST:{} with the host name or \
@@ -58,6 +59,28 @@ pub(super) fn validate(
         )));
     }
     Ok(())
+}
+
+/// Checks that a node that has discarded its store can join again, and cannot found a second cluster.
+fn validate_rejoin(
+    settings: &Settings,
+    describe_source: &dyn Fn(&str) -> String,
+) -> Result<(), SettingsError> {
+    let problem = if !settings.rejoin {
+        return Ok(());
+    } else if settings.join.iter().all(|seed| *seed == settings.advertised_gossip_address(settings.gossip)) {
+        "the node would then found a second cluster: add --join with the other members".to_owned()
+    } else if settings.found == FoundingPolicy::On {
+        format!("{} could then found a second cluster: set it to together or off", describe_source("found"))
+    } else if settings.require_data {
+        format!("{} forbids that: remove one of them", describe_source("require_data"))
+    } else {
+        return Ok(());
+    };
+    Err(SettingsError(format!(
+        "{} lets the node start again without data, but {problem}",
+        describe_source("rejoin")
+    )))
 }
 
 /// Returns the key of the first setting that is set.

@@ -3,8 +3,6 @@
 //!
 //! An operator who sets the allocator's variable `MIMALLOC_ALLOW_THP` overrides this.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 
 use rustix::thread::disable_transparent_huge_pages;
@@ -19,14 +17,8 @@ pub(super) fn disable(can_restart: bool) {
     if std::env::var_os(VARIABLE).is_some() || disable_transparent_huge_pages(true).is_err() || !can_restart {
         return;
     }
-    // Unlike `args_os`, this file also has the arguments of the dynamic loader, if that was run directly.
-    let (Ok(program), Ok(command_line)) = (std::env::current_exe(), std::fs::read("/proc/self/cmdline"))
-    else {
-        return;
-    };
-    let command_line = command_line.strip_suffix(&[0]).unwrap_or(&command_line);
-    let mut arguments = command_line.split(|byte| *byte == 0).map(OsStr::from_bytes);
-    let name = arguments.next().unwrap_or_default();
     // `exec` returns only on failure, and the node then continues in this process image.
-    let _ = std::process::Command::new(program).arg0(name).args(arguments).env(VARIABLE, "0").exec();
+    if let Ok(mut command) = super::restart::own_command() {
+        let _ = command.env(VARIABLE, "0").exec();
+    }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use gossip::meta::Meta;
 use model::{ClusterId, Entry, Key, NodeId};
-use storage::small_file::{self, SmallFileError};
+use storage::small_file::{self, SmallFileError, ignore_not_found, sync_dir};
 use storage::{DamagedRecord, DataDir, DataDirError, EngineKind, QuarantineError, QuarantineWriter, Reserve};
 
 use crate::driver::runtime::clock::SharedClock;
@@ -16,6 +16,7 @@ const FILE_VERSION: u32 = 1;
 /// The file that holds the node ID. It exists in every data directory that has been used.
 pub(crate) const NODE_FILE: &str = "node";
 const MEMBER_FILE: &str = "member";
+const RETIRED_MEMBER_FILE: &str = "member.retired";
 const DAMAGED_FILE: &str = "damaged";
 
 /// The error returned when damaged records cannot be saved.
@@ -49,6 +50,7 @@ pub(crate) fn upgrade_member_file(dir: &DataDir) -> Result<(), SmallFileError> {
 /// |---|---|
 /// | `node` | the node ID, which is generated at the first start |
 /// | `member` | the member's metadata (`Meta`) |
+/// | `member.retired` | the metadata of a former member, whose ID and store the next start deletes |
 /// | `clock` | an upper bound on the timestamps that the clock has issued |
 /// | `engine/` | the store |
 /// | `quarantine` | unreplicated values, set aside for an operator after this node was removed or restored from a backup |
@@ -156,11 +158,12 @@ impl NodeFiles {
     /// Writes a marker file beside the data directory. If a later start finds the marker but no data, the
     /// data volume is probably not mounted.
     ///
-    /// A failure is logged as a warning only at the first start, and only if `require_data` is off. With that
-    /// setting on, the node does not need the marker to detect an unmounted volume.
-    pub fn write_volume_marker(&self, require_data: bool) {
+    /// A failure is logged as a warning only at the first start, and only if the marker `is_needed`. With
+    /// `require_data`, the node detects an unmounted volume without it. With `rejoin`, the node is meant to be
+    /// refilled without an operator.
+    pub fn write_volume_marker(&self, is_needed: bool) {
         let Err(error) = storage::write_location_markers(self.dir.path(), NODE_FILE) else { return };
-        if require_data || self.dir.file_path(MEMBER_FILE).exists() {
+        if !is_needed || self.dir.file_path(MEMBER_FILE).exists() {
             tracing::debug!(%error, "the marker beside the data directory cannot be written");
         } else {
             tracing::warn!(
@@ -266,24 +269,53 @@ impl NodeFiles {
         self.dir.path().to_owned()
     }
 
+    /// Durably marks the node's ID and store for deletion by [`NodeFiles::delete_retired_member`].
+    pub fn retire_member(&self) -> Result<(), FatalError> {
+        std::fs::rename(self.dir.file_path(MEMBER_FILE), self.dir.file_path(RETIRED_MEMBER_FILE))
+            .and_then(|()| sync_dir(&self.dir.file_path("")))
+            .map_err(|error| self.unusable_dir_error(error))
+    }
+
+    /// Deletes the ID and the store of a retired member, if there is one. The quarantine file is kept. Call this
+    /// before the store is opened.
+    pub fn delete_retired_member(&self) -> Result<(), FatalError> {
+        let marker = self.dir.file_path(RETIRED_MEMBER_FILE);
+        let delete = || {
+            if !marker.try_exists()? {
+                return Ok(());
+            }
+            // If `member` exists too, an operator has put it there, and the store belongs to it.
+            if !self.dir.file_path(MEMBER_FILE).try_exists()? {
+                ignore_not_found(self.empty_engine_dir())?;
+                ignore_not_found(std::fs::remove_file(self.dir.file_path(NODE_FILE)))?;
+                sync_dir(&self.dir.file_path(""))?;
+            }
+            // The marker goes last, so that a start after a crash finishes the deletion.
+            std::fs::remove_file(&marker)?;
+            sync_dir(&self.dir.file_path(""))
+        };
+        delete().map_err(|error| self.unusable_dir_error(error))
+    }
+
     /// Deletes the metadata and the store of an empty single-node cluster, so that the node can join another
     /// cluster. The node ID is retained.
     pub fn remove_cluster_data(&self) -> Result<(), FatalError> {
-        let ignore_not_found = |result: std::io::Result<()>| match result {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.unusable_dir_error(error)),
-            _ => Ok(()),
-        };
-        ignore_not_found(std::fs::remove_file(self.dir.file_path(MEMBER_FILE)))?;
+        ignore_not_found(std::fs::remove_file(self.dir.file_path(MEMBER_FILE)))
+            .and_then(|()| ignore_not_found(self.empty_engine_dir()))
+            .map_err(|error| self.unusable_dir_error(error))
+    }
+
+    /// Durably deletes the store. The directory itself stays, because it may be a symbolic link or a mount point.
+    fn empty_engine_dir(&self) -> std::io::Result<()> {
         // Stop the periodic check that the engine directory has not been moved or replaced.
         self.dir.unwatch_engine_dir();
-        // The directory itself is not removed, because it may be a symbolic link or a mount point.
-        let entries = std::fs::read_dir(self.dir.engine_path());
-        ignore_not_found(entries.and_then(|mut entries| {
-            entries.try_for_each(|entry| {
-                let path = entry?.path();
-                if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }
-            })
-        }))
+        for entry in std::fs::read_dir(self.dir.engine_path())? {
+            let path = entry?.path();
+            let removed =
+                if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
+            ignore_not_found(removed)?;
+        }
+        sync_dir(&self.dir.engine_path())
     }
 }
 

@@ -53,6 +53,11 @@ impl ActiveMember {
     /// Starts or continues to leave the cluster. Returns once the node has left, or after
     /// `LEAVE_WAIT_TIMEOUT`. With `force`, the node leaves without handing over its data.
     pub async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
+        // The protocol thread exits once the node has left, but the process may keep running.
+        let current = leave_view(&self.status.borrow(), None);
+        if current.state == LeaveState::Left {
+            return Ok(current);
+        }
         // Count the keys before leaving, because a node that has left no longer knows what its peers store.
         let replicated_bound = self.status.borrow().replicated_bound;
         let unreplicated_keys =

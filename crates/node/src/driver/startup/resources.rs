@@ -50,6 +50,7 @@ impl NodeResources {
             watchdog.tracker(DiskOperation::DataDirOpen).track(|| NodeFiles::open(&settings.data_dir))
         };
         let files = retry.run(open).await?;
+        files.delete_retired_member()?;
         let meta = files.load_meta()?;
         let node = files.load_or_create_node_id(meta.as_ref())?;
         let (reloader, keys) = CredentialReloader::load(settings, node).await?.unzip();
@@ -80,11 +81,11 @@ const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// Returns an error if the path no longer leads to the locked directory, or if `run_node` failed.
-pub async fn run_with_data_dir_check(
+pub async fn run_with_data_dir_check<T>(
     files: &Arc<NodeFiles>,
     shutdown: &CancellationToken,
-    run_node: impl AsyncFnOnce(&CancellationToken) -> Result<(), FatalError>,
-) -> Result<(), FatalError> {
+    run_node: impl AsyncFnOnce(&CancellationToken) -> Result<T, FatalError>,
+) -> Result<T, FatalError> {
     let stop = shutdown.child_token();
     let watcher = tokio::spawn(watch_path(Arc::clone(files), stop.clone()));
     let result = run_node(&stop).await;

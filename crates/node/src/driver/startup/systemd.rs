@@ -24,13 +24,18 @@ const TIMEOUT_EXTENSION_US: u32 = 30_000_000;
 /// The number of extensions is limited, so that a hung disk cannot block the machine's shutdown forever.
 const TIMEOUT_EXTENSIONS_MAX: u32 = 60;
 
+/// Returns whether a service manager expects notifications from this process.
+pub fn is_under_service_manager() -> bool {
+    std::env::var_os(SOCKET_ENV_VAR).is_some()
+}
+
 /// Spawns a task that reports the node's status until `draining` is cancelled, and then reports the shutdown.
 ///
 /// The node reports `READY=1` as soon as its ports are open, without waiting for its peers. If it waited, the
 /// service manager could kill it when the start timeout expires, and peers that are waiting for this node
 /// would never become ready either.
 pub fn spawn_notifier(describe: impl Fn() -> String + Send + 'static, draining: CancellationToken) {
-    if std::env::var_os(SOCKET_ENV_VAR).is_none() {
+    if !is_under_service_manager() {
         return;
     }
     tokio::spawn(async move {

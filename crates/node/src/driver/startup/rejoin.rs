@@ -1,0 +1,60 @@
+//! Implements the `rejoin` setting: a node that is no longer a member starts again as a new one.
+//!
+//! The node gives up its data only when the data cannot matter any more. After a leave, a member must have
+//! confirmed the removal. After an eviction, the quarantine file must be complete.
+//!
+//! The store is still open at that time, so the node only renames its `member` file. The next start finds the
+//! renamed file and deletes the rest, which also makes the procedure safe against crashes.
+
+use gossip::core::{ServingState, Status};
+use tokio_util::sync::CancellationToken;
+
+use crate::driver::state::ActiveMember;
+use crate::driver::{Node, NodeExit};
+use crate::exit::FatalError;
+
+impl Node {
+    /// Completes once this node has been evicted and its quarantine file is complete. Never completes if the
+    /// `rejoin` setting is off.
+    pub(crate) async fn wait_until_must_rejoin(&self, member: &ActiveMember) {
+        let is_evicted = |status: &Status| {
+            status.serving == ServingState::Removed && status.leaving.is_none() && !status.quarantine_pending
+        };
+        if !self.settings.rejoin || member.status.clone().wait_for(is_evicted).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Decides how the process continues after this node has left its cluster. `had_left_at_start` is true if
+    /// the node left in an earlier process.
+    pub(crate) async fn handle_left_cluster(
+        &self,
+        had_left_at_start: bool,
+        shutdown: &CancellationToken,
+    ) -> Result<NodeExit, FatalError> {
+        if !self.settings.rejoin {
+            tracing::info!(
+                "this node has left its cluster and is exiting; to join again, it needs an empty data directory"
+            );
+        } else if had_left_at_start {
+            return self.prepare_rejoin();
+        } else {
+            // If the process exited, its supervisor would restart it, and the restart would undo the leave.
+            tracing::info!(
+                "this node has left its cluster and waits to be stopped; its next start joins again"
+            );
+            shutdown.cancelled().await;
+        }
+        Ok(NodeExit::Stopped)
+    }
+
+    /// Marks the node's identity and store for deletion. The protocol thread must have stopped.
+    pub(crate) fn prepare_rejoin(&self) -> Result<NodeExit, FatalError> {
+        tracing::warn!(
+            quarantine_bytes = self.files.quarantine_bytes(),
+            "this node is no longer a member; it discards its store and joins again as a new member"
+        );
+        self.files.retire_member()?;
+        Ok(NodeExit::Restart)
+    }
+}

@@ -1,0 +1,106 @@
+//! Tests `--rejoin`: a node that has left or was evicted returns as a new member, from the same directory.
+
+use std::fs;
+
+use crate::support::{Cluster, WAIT_TIMEOUT, quarantined_keys, run_cli, wait_until};
+
+/// Starts three nodes, of which n3 has `--rejoin`, with the keys `kept` and `deleted`.
+fn start_cluster(engine: &str) -> Cluster {
+    let mut cluster = Cluster::new(3, &["--repair-interval", "200ms", "--allow-drills", "--engine", engine]);
+    cluster.nodes[2].flags.push("--rejoin".to_owned());
+    cluster.start_all();
+    cluster.api(2).put("kept", "v");
+    cluster.api(2).put("deleted", "v");
+    cluster.wait_equal_roots();
+    cluster
+}
+
+fn delete_and_wait_for_collection(cluster: &Cluster) {
+    cluster.api(0).delete("deleted");
+    for node in &cluster.nodes[..2] {
+        node.wait_view("no tombstones", |view| view.tombstones == 0 && view.keys == 1);
+    }
+}
+
+#[track_caller]
+fn assert_rejoins(cluster: &mut Cluster, old_id: &str) {
+    cluster.nodes[2].wait_view("a new identity", |view| view.node.id != old_id && view.members.len() == 3);
+    cluster.start_all();
+    cluster.wait_equal_roots();
+    cluster.assert_everywhere("kept", Some("v"));
+    cluster.assert_everywhere("deleted", None);
+}
+
+#[test]
+fn node_that_has_left_waits_to_be_stopped_and_rejoins_at_its_next_start() {
+    for engine in ["sled", "fjall"] {
+        let mut cluster = start_cluster(engine);
+        let old_id = cluster.nodes[2].view().node.id;
+        // A restart alone changes nothing.
+        cluster.nodes[2].stop();
+        cluster.nodes[2].start_and_wait();
+        assert_eq!(cluster.nodes[2].view().node.id, old_id);
+
+        run_cli(cluster.api(2), &["leave", "--yes"]).expect_code(0);
+        cluster.nodes[2].wait_log("waits to be stopped", 1);
+        delete_and_wait_for_collection(&cluster);
+        assert!(cluster.api(2).fetch("/readyz").unwrap().text().contains("has left the cluster"));
+        run_cli(cluster.api(2), &["leave", "--yes"]).expect_code(0);
+        cluster.nodes[2].stop();
+
+        cluster.nodes[2].start();
+        assert_rejoins(&mut cluster, &old_id);
+    }
+}
+
+#[test]
+fn evicted_node_quarantines_its_own_writes_before_it_rejoins() {
+    let mut cluster = start_cluster("sled");
+    let old_id = cluster.nodes[2].view().node.id;
+    cluster.api(2).isolate("5m");
+    cluster.api(2).put("only-here", "precious");
+    cluster.nodes[2].kill9();
+    run_cli(cluster.api(0), &["evict", "n3", "--force", "--yes"]).expect_code(0);
+    delete_and_wait_for_collection(&cluster);
+
+    cluster.nodes[2].start();
+    assert_rejoins(&mut cluster, &old_id);
+    assert!(quarantined_keys(&cluster.nodes[2].data_dir).contains("only-here"));
+    cluster.assert_everywhere("only-here", None);
+}
+
+#[test]
+fn node_that_has_left_keeps_its_store_until_a_member_responds() {
+    let mut cluster = start_cluster("sled");
+    let old_id = cluster.nodes[2].view().node.id;
+    run_cli(cluster.api(2), &["leave", "--yes"]).expect_code(0);
+    delete_and_wait_for_collection(&cluster);
+    cluster.nodes.iter_mut().for_each(|node| node.stop());
+
+    cluster.nodes[2].start();
+    wait_until("n3 waits for a member", WAIT_TIMEOUT, || {
+        let text = cluster.api(2).fetch("/readyz")?.text();
+        if text.contains("until another member confirms") { Ok(()) } else { Err(text) }
+    });
+    assert_eq!(cluster.nodes[2].view().keys, 2);
+    cluster.nodes[0].start();
+    cluster.nodes[1].start();
+    assert_rejoins(&mut cluster, &old_id);
+}
+
+#[test]
+fn start_after_a_crash_finishes_deleting_the_old_store() {
+    let mut cluster = start_cluster("sled");
+    let old_id = cluster.nodes[2].view().node.id;
+    run_cli(cluster.api(2), &["leave", "--yes"]).expect_code(0);
+    delete_and_wait_for_collection(&cluster);
+    cluster.nodes[2].kill9();
+    let data_dir = &cluster.nodes[2].data_dir;
+    fs::rename(data_dir.join("member"), data_dir.join("member.retired")).unwrap();
+    let store_file = fs::read_dir(data_dir.join("engine")).unwrap().map(|entry| entry.unwrap().path());
+    fs::remove_file(store_file.filter(|path| path.is_file()).min().unwrap()).unwrap();
+
+    cluster.nodes[2].start();
+    assert_rejoins(&mut cluster, &old_id);
+    assert!(!cluster.nodes[2].data_dir.join("member.retired").exists());
+}
