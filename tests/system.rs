@@ -55,6 +55,7 @@ mod rejoin;
 mod repairs;
 mod replication;
 mod restored;
+mod scale_down;
 #[cfg(target_os = "linux")]
 mod service_manager;
 mod sighup;

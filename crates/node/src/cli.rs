@@ -33,6 +33,7 @@ mod quarantine;
 mod reference;
 mod repair;
 mod repairs;
+mod scale_down;
 mod secret;
 mod serve;
 mod status;
@@ -86,6 +87,7 @@ enum Command {
     Followers(followers::FollowersArgs),
     Leave(leave::LeaveArgs),
     Evict(evict::EvictArgs),
+    ScaleDown(scale_down::ScaleDownArgs),
     Repairs(repairs::RepairsArgs),
     Repair(repair::RepairArgs),
     Drill(drill::DrillArgs),
@@ -180,6 +182,7 @@ async fn execute(command: Command) -> Result<(), CliError> {
         Command::Followers(arguments) => followers::run(arguments).await,
         Command::Leave(arguments) => leave::run(arguments).await,
         Command::Evict(arguments) => evict::run(arguments).await,
+        Command::ScaleDown(arguments) => scale_down::run(arguments).await,
         Command::Repairs(arguments) => repairs::run(arguments).await,
         Command::Repair(arguments) => repair::run(arguments).await,
         Command::Drill(arguments) => drill::run(arguments).await,

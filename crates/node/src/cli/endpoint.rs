@@ -24,7 +24,7 @@ use crate::settings::{self, Settings};
 /// The timeout for a readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timeout for requests to a node that `connect_by_name` found in the membership.
+/// The timeout for checking which node responds at the address of a member.
 const TARGET_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The environment variable that holds an access token.
@@ -224,20 +224,7 @@ impl EndpointArgs {
                 OnFollower::AskMember => (remote, view) = remote.connect_to_member_above(&view).await?,
             }
         }
-        let (member, address) = (find_member(&view, name_or_id)?, member_http_address(&view, name_or_id)?);
-        let target = remote.connect_to_peer(&address, TARGET_NODE_TIMEOUT)?;
-        // Check which node responded. If every machine serves HTTP on 127.0.0.1, the member's advertised
-        // address reaches the node on this machine instead.
-        let responder = target.client.cluster().await?.node;
-        if responder.id != member.id {
-            let (name, other_name) = (sanitize(&member.name), sanitize(&responder.name));
-            return Err(CliError::Failed(format!(
-                "{name} advertises {}, but from here that address reaches {other_name}; run the command on {name}'s machine, or \
-                 pass its address with --endpoint",
-                sanitize(&address)
-            )));
-        }
-        Ok(target)
+        remote.connect_to_member(find_member(&view, name_or_id)?).await
     }
 
     /// Like `connect`, but applies `timeout` to connecting and to each request.
@@ -276,15 +263,6 @@ fn is_responding_node(view: &ClusterView, name_or_id: &str) -> bool {
 pub(crate) fn find_member<'a>(view: &'a ClusterView, name_or_id: &str) -> Result<&'a MemberView, CliError> {
     let result = find_node(&view.members, name_or_id, |member| (member.id, &member.name));
     result.ok_or_else(|| unknown_member_error(view, name_or_id))
-}
-
-fn member_http_address(view: &ClusterView, name_or_id: &str) -> Result<String, CliError> {
-    find_member(view, name_or_id)?.http.clone().ok_or_else(|| {
-        CliError::Failed(format!(
-            "the HTTP address of {} is unknown; pass it with --endpoint",
-            sanitize(name_or_id)
-        ))
-    })
 }
 
 /// Builds the error for an unknown member. If the node is a former member, the error describes its removal.
@@ -361,6 +339,26 @@ impl RemoteClient {
             &[address.to_owned()],
             ClientOptions { token: access_token, authorities: ca_certificates, ..timeout_options(timeout) },
         )
+    }
+
+    /// Returns a client for `member`, after checking that its advertised address leads to it.
+    pub(crate) async fn connect_to_member(&self, member: &MemberView) -> Result<Self, CliError> {
+        let name = sanitize(&member.name);
+        let address = member.http.as_deref().ok_or_else(|| {
+            CliError::Failed(format!("the HTTP address of {name} is unknown; pass it with --endpoint"))
+        })?;
+        // If every machine serves HTTP on 127.0.0.1, the member's advertised address reaches the node on this
+        // machine instead.
+        let responder = self.connect_to_peer(address, TARGET_NODE_TIMEOUT)?.client.cluster().await?.node;
+        if responder.id != member.id {
+            return Err(CliError::Failed(format!(
+                "{name} advertises {}, but from here that address reaches {}; run the command on {name}'s machine, or \
+                 pass its address with --endpoint",
+                sanitize(address),
+                sanitize(&responder.name)
+            )));
+        }
+        self.connect_to_peer(address, ClientOptions::default().request_time_max)
     }
 
     /// Returns a client without credentials for the node at `address` (`host:port`).

@@ -58,8 +58,21 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     }
     // A forced leave requires `--yes` if there is no terminal for the prompt.
     output::confirm(arguments.yes, arguments.force, &prompt)?;
+    let status = leave_and_wait(&remote, &name, arguments.force).await?;
+    if arguments.json {
+        return output::print_json(&status);
+    }
+    output::print(format!("{}\n", status_message(&status)))
+}
+
+/// Makes the node `name` leave, and prints its progress until it has left.
+pub(super) async fn leave_and_wait(
+    remote: &RemoteClient,
+    name: &str,
+    force: bool,
+) -> Result<Leave, CliError> {
     let mut last_line = String::new();
-    let mut status = remote.client.leave(arguments.force).await.map_err(explain_write_error)?;
+    let mut status = remote.client.leave(force).await.map_err(explain_write_error)?;
     while status.state != LeaveState::Left {
         let line = status_message(&status);
         if line != last_line {
@@ -71,13 +84,10 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
         status = match remote.client.leave(/* force */ false).await.map_err(explain_write_error) {
             Ok(status) => status,
             // The node may have exited before its final response arrived, or it may have been stopped.
-            Err(error) => return explain_poll_failure(&remote, &name, error).await,
+            Err(error) => return Err(explain_poll_failure(remote, name, error).await),
         };
     }
-    if arguments.json {
-        return output::print_json(&status);
-    }
-    output::print(format!("{}\n", status_message(&status)))
+    Ok(status)
 }
 
 /// Describes the data that the cluster may lose, as the end of the `--force` prompt. If the node cannot count
@@ -112,16 +122,16 @@ async fn select_node(arguments: &LeaveArgs) -> Result<RemoteClient, CliError> {
 
 /// Returns `error` if the node is still reachable. Otherwise, returns an error that says that the node has
 /// left or stopped.
-async fn explain_poll_failure(remote: &RemoteClient, name: &str, error: CliError) -> Result<(), CliError> {
+async fn explain_poll_failure(remote: &RemoteClient, name: &str, error: CliError) -> CliError {
     if remote.client.cluster().await.is_ok() {
-        return Err(error);
+        return error;
     }
-    Err(CliError::Failed(format!(
+    CliError::Failed(format!(
         "{name} is no longer reachable: it has left or was stopped; run `mangrove members` against another node"
-    )))
+    ))
 }
 
-fn status_message(status: &Leave) -> String {
+pub(super) fn status_message(status: &Leave) -> String {
     let unreplicated = status.keys_alone.filter(|keys| *keys > 0);
     let note = unreplicated.map_or_else(String::new, |keys| {
         format!(" Up to {keys} of its keys have values that may exist on no other member.")
