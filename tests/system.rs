@@ -11,6 +11,7 @@ mod bench_fleet;
 mod bit_flips;
 mod bulk_operations;
 mod chaos;
+mod chart;
 mod cli_arguments;
 mod cli_files;
 mod cli_tools;

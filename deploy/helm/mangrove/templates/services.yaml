@@ -1,0 +1,29 @@
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "mangrove.metadata" (list . "client" "") | nindent 2 }}
+  {{- with .Values.service.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .Values.service.type }}
+  selector:
+    {{- include "mangrove.selectorLabels" (list . "member") | nindent 4 }}
+  ports:
+    - {name: {{ include "mangrove.scheme" . }}, port: {{ int .Values.service.port }}, targetPort: http}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "mangrove.metadata" (list . "member" "-headless") | nindent 2 }}
+spec:
+  clusterIP: None
+  # A member must find the others before it can become ready.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "mangrove.selectorLabels" (list . "member") | nindent 4 }}
+  ports:
+    - {name: {{ include "mangrove.scheme" . }}, port: 7710, targetPort: http}
+    - {name: tcp-gossip, port: 7711, targetPort: gossip}
+    - {name: udp-heartbeats, port: 7711, targetPort: heartbeats, protocol: UDP}

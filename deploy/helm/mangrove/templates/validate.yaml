@@ -1,0 +1,39 @@
+{{- /* Rejects the values that cannot work together. values.schema.json checks their types. */ -}}
+{{- $hasFollowers := or .Values.followers.deployment.enabled .Values.followers.daemonSet.enabled -}}
+
+{{- if lt (int .Values.replicaCount) 1 -}}
+  {{- fail (printf "replicaCount is %d, but a cluster needs at least one member." (int .Values.replicaCount)) -}}
+{{- end -}}
+{{- if and .Values.tls.enabled (not .Values.tls.existingSecret) -}}
+  {{- fail "tls.enabled needs a certificate: set tls.existingSecret to a Secret with tls.crt, tls.key and ca.crt." -}}
+{{- end -}}
+{{- if and (not .Values.tls.enabled) (or .Values.tls.existingSecret .Values.followers.existingTlsSecret) -}}
+  {{- fail "tls.existingSecret or followers.existingTlsSecret is set, but tls.enabled is false, so nothing would be encrypted." -}}
+{{- end -}}
+{{- if and $hasFollowers .Values.auth.enabled (not .Values.followers.existingTokenSecret) -}}
+  {{- fail "followers.existingTokenSecret is required with auth.enabled: install without followers, run `mangrove token new followers --relay`, and store the token in a Secret under the key `token`." -}}
+{{- end -}}
+{{- if and $hasFollowers (eq (toString (default 0 .Values.settings.followers_max)) "0") -}}
+  {{- fail "settings.followers_max must be at least 1, or the members accept no followers." -}}
+{{- end -}}
+{{- if and .Values.metrics.serviceMonitor.enabled .Values.auth.enabled (not .Values.metrics.serviceMonitor.existingTokenSecret) -}}
+  {{- fail "metrics.serviceMonitor.existingTokenSecret is required with auth.enabled: install without the ServiceMonitor, run `mangrove token new prometheus`, and store the token in a Secret under the key `token`." -}}
+{{- end -}}
+{{- if and .Values.exports.enabled (not .Values.exports.existingClaim) -}}
+  {{- fail "exports.enabled needs a volume: set exports.existingClaim to a PersistentVolumeClaim." -}}
+{{- end -}}
+
+{{- $reserved := list "name" "data_dir" "http" "http_names" "gossip" "advertise" "join" "found" "rejoin" "require_data" "insecure"
+    "secret" "secret_file" "require_token" "http_cert" "http_key" "follow" "relay" "follow_token" "follow_token_file" "follow_ca" -}}
+{{- range $path, $settings := dict "settings" .Values.settings "followers.settings" .Values.followers.settings -}}
+  {{- range $key, $_ := $settings -}}
+    {{- if has $key $reserved -}}
+      {{- fail (printf "%s.%s cannot be set, because the chart manages that setting: remove it." $path $key) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- range $key := list "memory" "zone" "staleness_max" -}}
+  {{- if get $.Values.settings $key -}}
+    {{- fail (printf "settings.%s applies only to followers: move it to followers.settings." $key) -}}
+  {{- end -}}
+{{- end -}}

@@ -1,0 +1,129 @@
+//! Tests of the Helm chart that need no cluster. All but one need `helm`, and `.ci/run chart` runs those.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use base64::Engine;
+use transport::secret::Secrets;
+
+use crate::support::{CommandOutput, WAIT_TIMEOUT, mangrove, run};
+
+pub fn chart_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/helm/mangrove")
+}
+
+fn helm_template(arguments: &[&str]) -> CommandOutput {
+    run(Command::new("helm").args(["template", "mangrove"]).arg(chart_dir()).args(arguments), WAIT_TIMEOUT)
+}
+
+/// A chart cannot read files outside its directory, and Helm prints a notice about a symbolic link at every use.
+#[test]
+fn chart_has_a_copy_of_the_alerts() {
+    let read = |path: &str| fs::read_to_string(chart_dir().join(path)).unwrap();
+    assert!(
+        read("files/alerts.yaml") == read("../../prometheus/alerts.yaml"),
+        "run: cp deploy/prometheus/alerts.yaml deploy/helm/mangrove/files/"
+    );
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn generated_secrets_are_valid_and_differ() {
+    let generate = |_| {
+        let manifest = helm_template(&["--show-only", "templates/secret.yaml"]).expect_code(0).stdout_text();
+        let encoded = manifest.rsplit('"').nth(1).unwrap();
+        let secret =
+            String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded).unwrap()).unwrap();
+        assert_eq!(Secrets::parse(&secret).expect(&secret).primary().encode(), secret);
+        secret
+    };
+    assert_eq!((0..10).map(generate).collect::<BTreeSet<_>>().len(), 10);
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn values_that_cannot_work_are_refused_by_name() {
+    for (values, expected) in [
+        ("replicaCount=0", "replicaCount is 0, but a cluster needs at least one member."),
+        ("replicaCount=three", "replicaCount"),
+        ("replicas=5", "replicas"),
+        ("tls.enabled=true", "set tls.existingSecret"),
+        ("tls.existingSecret=tls", "tls.enabled is false"),
+        ("auth.enabled=true,followers.deployment.enabled=true", "followers.existingTokenSecret is required"),
+        ("auth.enabled=true,followers.daemonSet.enabled=true", "followers.existingTokenSecret is required"),
+        ("followers.daemonSet.enabled=true,settings.followers_max=0", "settings.followers_max must be"),
+        (
+            "auth.enabled=true,metrics.serviceMonitor.enabled=true",
+            "serviceMonitor.existingTokenSecret is required",
+        ),
+        ("exports.enabled=true", "set exports.existingClaim"),
+        ("settings.join=n1", "settings.join cannot be set"),
+        ("followers.settings.secret=x", "followers.settings.secret cannot be set"),
+        ("settings.memory=true", "move it to followers.settings"),
+        ("settings.evictAfter=1h", "evictAfter"),
+    ] {
+        let message = helm_template(&["--set", values]).expect_code(1).stderr;
+        assert!(message.contains(expected), "{values}: {message}");
+    }
+}
+
+/// Returns the variables with literal values in a rendered template, with references replaced as Kubernetes does.
+fn literal_variables(manifest: &str, pod_ip: &str) -> Vec<(String, String)> {
+    let lines: Vec<&str> = manifest.lines().map(str::trim).collect();
+    let variable = |pair: &[&str]| {
+        let value = pair[1].strip_prefix("value: ")?.trim_matches('"');
+        let value = value.replace("$(MANGROVE_NAME)", "mangrove-0").replace("$(POD_IP)", pod_ip);
+        Some((pair[0].strip_prefix("- name: ")?.to_owned(), value))
+    };
+    lines.windows(2).filter_map(variable).collect()
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn nodes_accept_the_rendered_settings() {
+    // Helm reads the size as a float and `off` as a boolean.
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("values.yaml");
+    fs::write(&file, "settings: {value_bytes_max: 2097152, evict_after: off}").unwrap();
+    let secured =
+        "auth.enabled=true,tls.enabled=true,tls.existingSecret=tls,followers.existingTokenSecret=token";
+    for (values, pod_ip) in [("ipv6=false", "10.0.0.1"), ("ipv6=true", "fd00::1"), (secured, "10.0.0.1")] {
+        let follow_flag =
+            if values == secured { "--follow=https://n1:7710" } else { "--follow=http://n1:7710" };
+        for (template, seed_flag) in [("statefulset", "--join=n1"), ("followers", follow_flag)] {
+            let template = format!("--show-only=templates/{template}.yaml");
+            let arguments = [
+                &template,
+                "--values",
+                file.to_str().unwrap(),
+                "--set=followers.daemonSet.enabled=true",
+                "--set",
+                values,
+            ];
+            let manifest = helm_template(&arguments).expect_code(0).stdout_text();
+            let mut command = mangrove();
+            command.args(["serve", "--print-config", seed_flag]).envs(literal_variables(&manifest, pod_ip));
+            let output = run(&mut command, WAIT_TIMEOUT).expect_code(0);
+            assert_eq!(output.stderr, "", "{values}");
+            assert!(output.stdout_text().contains("MANGROVE_VALUE_BYTES_MAX"), "{}", output.stdout_text());
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn service_monitor_comes_with_every_alert() {
+    let arguments = ["--set=metrics.serviceMonitor.enabled=true", "--show-only=templates/monitoring.yaml"];
+    let manifest = helm_template(&arguments).expect_code(0).stdout_text();
+    let alerts = |text: &str| -> Vec<String> {
+        text.lines().filter_map(|line| Some(line.split_once("alert: ")?.1.to_owned())).collect()
+    };
+    assert_eq!(
+        alerts(&manifest),
+        alerts(&fs::read_to_string(chart_dir().join("files/alerts.yaml")).unwrap())
+    );
+    // The alerts select their jobs by this prefix.
+    assert!(manifest.contains(r#"{targetLabel: job, replacement: "mangrove/"#), "{manifest}");
+}
