@@ -43,6 +43,7 @@ mod governor;
 mod idle_connections;
 mod import_restore;
 mod invalid_input;
+mod kubernetes;
 mod leave;
 mod lost_disks;
 mod maintenance;

@@ -1,0 +1,128 @@
+//! Tests the Helm chart on the cluster that `KUBECONFIG` selects. Each test uses a namespace of its own.
+//!
+//! The tests need `helm`, `kubectl` and a default storage class. The cluster must be able to run the image in
+//! `TEST_IMAGE`, which is `mangrove:local` by default. If `TEST_OLD_IMAGE` is set, an upgrade from that image is
+//! tested too. `.ci/run kubernetes` builds both images and runs these tests.
+
+mod followers;
+mod load;
+mod release;
+mod secured;
+
+use crate::support::{WAIT_TIMEOUT, wait_until};
+use load::{Load, RECONNECTING_WRITERS, WRITERS};
+use release::{Release, current_image, image_values};
+
+#[test]
+#[ignore = "needs Kubernetes; .ci/run kubernetes runs it"]
+fn rolling_upgrade_and_restart_fail_no_request() {
+    let release = Release::prepare("roll");
+    let old_image = std::env::var("TEST_OLD_IMAGE").ok();
+    release.install(&[&image_values(&old_image.clone().unwrap_or_else(current_image))]);
+    let ids = release.wait_identical(3);
+    let secret = || release.kubectl(&["get", "secret", "mangrove", "--output=jsonpath={.data.secret}"]);
+    let first_secret = secret();
+
+    if old_image.is_none() {
+        println!("SKIPPED: TEST_OLD_IMAGE is not set, so the upgrade does not change the image");
+    }
+    // An image without `drain_time` closes idle connections as it stops, which races with their next request.
+    let load = Load::start(&release, "mangrove", "upgrade", RECONNECTING_WRITERS);
+    release.upgrade(&[&image_values(&current_image())]);
+    let mut keys = load.finish_without_failures().keys;
+
+    let (load, pods) = (Load::start(&release, "mangrove", "restart", WRITERS), release.member_pods());
+    release.kubectl(&["rollout", "restart", "statefulset/mangrove"]);
+    release.wait_for_rollout("statefulset/mangrove");
+    keys.extend(load.finish_without_failures().keys);
+
+    assert!(release.member_pods().iter().all(|pod| !pods.contains(pod)), "not every pod has restarted");
+    assert_eq!(release.wait_identical(3), ids, "a restart must not make a member leave");
+    assert!(secret() == first_secret, "the upgrade has changed the secret");
+    release.assert_members_have(3, &keys);
+    release.helm(&["test", "mangrove"]).expect_code(0);
+}
+
+#[test]
+#[ignore = "needs Kubernetes; .ci/run kubernetes runs it"]
+fn scaling_with_helm_fails_no_request() {
+    let release = Release::prepare("scale");
+    release.install(&[]);
+    let (ids, pods) = (release.wait_identical(3), release.member_pods());
+    release.mangrove("mangrove-0", &["put", "deleted", "v"]).expect_code(0);
+    let load = Load::start(&release, "mangrove", "scale", WRITERS);
+
+    release.upgrade(&["replicaCount=5"]);
+    release.wait_identical(5);
+    release.upgrade(&["replicaCount=3"]);
+    assert_eq!(release.wait_identical(3), ids);
+    release.wait_pod_count("member", 3);
+    release.mangrove("mangrove-0", &["delete", "deleted", "--w", "all"]).expect_code(0);
+
+    // One member returns to its old volume, which still has the deleted key, and one gets a new volume.
+    release.kubectl(&["delete", "pvc", "data-mangrove-4"]);
+    release.upgrade(&["replicaCount=5"]);
+    release.wait_identical(5);
+    assert!(release.member_pods().iter().all(|pod| pod.ends_with(" 0")), "a container has restarted");
+    release.mangrove("mangrove-3", &["get", "deleted", "--r", "all"]).expect_code(1);
+    release.assert_members_have(5, &load.outcomes().keys);
+
+    release.helm(&["rollback", "mangrove", "1"]).expect_code(0);
+    assert_eq!(release.wait_identical(3), ids);
+    release.wait_pod_count("member", 3);
+    release.assert_members_have(3, &load.finish_without_failures().keys);
+    assert_eq!(release.member_pods(), pods, "scaling must not restart the other members");
+}
+
+#[test]
+#[ignore = "needs Kubernetes; .ci/run kubernetes runs it"]
+fn members_recover_by_themselves_without_losing_a_write() {
+    let release = Release::prepare("faults");
+    release.install(&[]);
+    let mut ids = release.wait_identical(3);
+    let faults: [(&str, &[&str]); 3] = [
+        ("killed", &["pod/mangrove-1", "--grace-period=0", "--force"]),
+        ("volume", &["pvc/data-mangrove-0", "pod/mangrove-0"]),
+        ("all", &["pods", "--selector=app.kubernetes.io/component=member"]),
+    ];
+    let mut keys = Vec::new();
+    for (name, arguments) in faults {
+        let (load, started_at) =
+            (Load::start(&release, "mangrove", name, WRITERS), std::time::Instant::now());
+        release.kubectl(&[&["delete"], arguments].concat());
+        release.kubectl(&["wait", "--for=create", "pod/mangrove-1"]);
+        let new_ids = release.wait_identical(3);
+        println!("{name}: identical {:.0?} after the start of the deletion", started_at.elapsed());
+        assert_eq!(new_ids != ids, name == "volume", "only a member without its volume gets a new ID");
+        ids = new_ids;
+        keys.extend(load.finish().keys);
+        release.assert_members_have(3, &keys);
+        release.wait_for_rollout("statefulset/mangrove");
+    }
+}
+
+#[test]
+#[ignore = "needs Kubernetes; .ci/run kubernetes runs it"]
+fn members_removed_by_kubectl_scale_are_reported_and_evicted() {
+    let release = Release::prepare("evict");
+    release.install(&["replicaCount=5", "settings.evict_after=30s"]);
+    release.wait_identical(5);
+    release.mangrove("mangrove-4", &["put", "k", "v", "--w", "all"]).expect_code(0);
+
+    release.kubectl(&["scale", "statefulset/mangrove", "--replicas=3"]);
+    wait_until("the status says what to do", WAIT_TIMEOUT, || {
+        let text = release.mangrove("mangrove-0", &["status"]).stdout_text();
+        if text.contains("are down") && text.contains("mangrove evict NAME`") { Ok(()) } else { Err(text) }
+    });
+    // The two evictions may conflict, in which case one is repeated after 30 s.
+    wait_until("both members are evicted", 3 * WAIT_TIMEOUT, || {
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        let members = release.query("members")?;
+        if members["removed"].as_array().unwrap().len() == 2 { Ok(()) } else { Err(members.to_string()) }
+    });
+    release.mangrove("mangrove-0", &["delete", "k", "--w", "all"]).expect_code(0);
+
+    release.kubectl(&["scale", "statefulset/mangrove", "--replicas=5"]);
+    release.wait_identical(5);
+    release.mangrove("mangrove-4", &["get", "k", "--r", "all"]).expect_code(1);
+}
