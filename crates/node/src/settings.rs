@@ -48,6 +48,8 @@ pub enum FoundingPolicy {
     On,
     /// The node creates a cluster once all seeds have responded that they have no cluster either.
     Together,
+    /// Like `On` if the node is its own only seed, and like `Off` otherwise.
+    OnlySeed,
 }
 
 /// The point at which a write becomes durable, relative to its acknowledgement.
@@ -83,6 +85,23 @@ impl Settings {
     #[must_use]
     pub fn follower_slots(&self) -> usize {
         self.followers_max.unwrap_or(if self.relay.is_some() { RELAY_SLOTS_DEFAULT } else { 0 })
+    }
+
+    /// Returns true if `join` lists no address other than the one that this node advertises.
+    #[must_use]
+    pub fn has_no_other_seed(&self) -> bool {
+        let own_address = self.advertised_gossip_address(self.gossip);
+        self.join.iter().all(|seed| *seed == own_address)
+    }
+
+    /// Returns true if the node may create a cluster although it has seeds.
+    #[must_use]
+    pub fn can_found(&self) -> bool {
+        match self.found {
+            FoundingPolicy::Off => false,
+            FoundingPolicy::On | FoundingPolicy::Together => true,
+            FoundingPolicy::OnlySeed => self.has_no_other_seed(),
+        }
     }
 
     /// Returns true if a cluster secret is configured, in which case traffic between nodes is authenticated

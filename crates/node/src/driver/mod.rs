@@ -59,7 +59,7 @@ use transport::{Inbox, Transport};
 
 use crate::driver::startup::resources::NodeResources;
 use crate::exit::FatalError;
-use crate::settings::{Durability, FoundingPolicy, Settings};
+use crate::settings::{Durability, Settings};
 
 /// The capacity of the protocol thread's event channel. Request handlers and the task that polls the seeds
 /// send to it.
@@ -186,7 +186,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<Node
         http: http_address,
         wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
         // The `found` setting controls whether this node may found (create) a new cluster.
-        can_found: settings.found != FoundingPolicy::Off,
+        can_found: settings.can_found(),
         cluster: None,
     };
     let client_drain = ClientDrain::new(settings.drain_time);

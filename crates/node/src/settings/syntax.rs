@@ -205,26 +205,28 @@ pub(super) const SECRETS: Syntax<Option<Secrets>> = Syntax {
 /// Whether a node may create ("found") a new cluster. With `together`, it does so only after all seeds have
 /// responded that they have no cluster either.
 pub(super) const FOUNDING_POLICY: Syntax<FoundingPolicy> = Syntax {
-    value_name: "on|off|together",
+    value_name: "on|off|together|only-seed",
     parse: |text, _| parse_founding_policy(text),
     format: |policy| format_founding_policy(*policy),
 };
 
 const TOGETHER: &str = "together";
+const ONLY_SEED: &str = "only-seed";
 
 fn parse_founding_policy(text: &str) -> Option<FoundingPolicy> {
     match parse_switch(text) {
         Some(true) => Some(FoundingPolicy::On),
         Some(false) => Some(FoundingPolicy::Off),
+        None if text.eq_ignore_ascii_case(ONLY_SEED) => Some(FoundingPolicy::OnlySeed),
         None => text.eq_ignore_ascii_case(TOGETHER).then_some(FoundingPolicy::Together),
     }
 }
 
 fn format_founding_policy(policy: FoundingPolicy) -> Option<String> {
-    if policy == FoundingPolicy::Together {
-        Some(TOGETHER.to_owned())
-    } else {
-        format_switch(policy == FoundingPolicy::On)
+    match policy {
+        FoundingPolicy::Together => Some(TOGETHER.to_owned()),
+        FoundingPolicy::OnlySeed => Some(ONLY_SEED.to_owned()),
+        FoundingPolicy::On | FoundingPolicy::Off => format_switch(policy == FoundingPolicy::On),
     }
 }
 

@@ -124,7 +124,9 @@ define_settings! {
             details: "`together` creates a cluster once all nodes in `join` respond and none has a cluster. \
                 It is safe to set on several nodes and to leave set. `on` also creates a cluster if no seed \
                 responds: use it to start one node before the others. Remove `on` once the cluster exists, \
-                or a node that has lost its disk and reaches no other node will create a second cluster.",
+                or a node that has lost its disk and reaches no other node will create a second cluster. \
+                `only-seed` creates a cluster only if `join` lists just this node's advertised address. It lets \
+                a single node share its settings with nodes that may be added later.",
             syntax: FOUNDING_POLICY,
             default: FoundingPolicy::Off,
         }

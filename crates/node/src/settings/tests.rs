@@ -181,6 +181,16 @@ fn parses_seeds_and_founding_policy_from_environment() {
 }
 
 #[test]
+fn only_seed_lets_a_node_found_a_cluster_only_if_it_has_no_other_seed() {
+    for (join, can_found) in [("n1", true), ("n1:7711", true), ("n2", false), ("n1,n2", false)] {
+        let variables =
+            [("MANGROVE_FOUND", "only-seed"), ("MANGROVE_ADVERTISE", "n1"), ("MANGROVE_JOIN", join)];
+        let settings = load(&SettingFlags::default(), environment(&variables), None).unwrap().settings;
+        assert_eq!(settings.can_found(), can_found, "{join}");
+    }
+}
+
+#[test]
 fn file_errors_include_line_and_column() {
     for (text, expected) in [
         (

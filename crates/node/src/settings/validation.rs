@@ -68,7 +68,7 @@ fn validate_rejoin(
 ) -> Result<(), SettingsError> {
     let problem = if !settings.rejoin {
         return Ok(());
-    } else if settings.join.iter().all(|seed| *seed == settings.advertised_gossip_address(settings.gossip)) {
+    } else if settings.has_no_other_seed() {
         "the node would then found a second cluster: add --join with the other members".to_owned()
     } else if settings.found == FoundingPolicy::On {
         format!("{} could then found a second cluster: set it to together or off", describe_source("found"))

@@ -13,6 +13,12 @@ metadata:
   {{- include "mangrove.metadata" (list . "member" "-seeds") | nindent 2 }}
 data:
   join: {{ join "," $gossipAddresses | quote }}
-  # A member that is its own only seed has no cluster to rejoin.
-  rejoin: {{ gt (int .Values.replicaCount) 1 | quote }}
+  {{- if gt (int .Values.replicaCount) 1 }}
+  found: together
+  rejoin: "true"
+  {{- else }}
+  # A single member founds the cluster alone, and has no other member to rejoin.
+  found: only-seed
+  rejoin: "false"
+  {{- end }}
   follow: {{ join "," $urls | quote }}

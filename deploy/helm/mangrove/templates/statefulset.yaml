@@ -6,7 +6,7 @@ metadata:
 spec:
   replicas: {{ int .Values.replicaCount }}
   serviceName: {{ $fullname }}-headless
-  # The members found the cluster together, so none is ready before all have started. Updates still go one by one.
+  # The members found the cluster together, so none is ready before all have started.
   podManagementPolicy: Parallel
   minReadySeconds: {{ int .Values.minReadySeconds }}
   selector:
@@ -29,14 +29,11 @@ spec:
               value: {{ ternary "[::]:7711" "0.0.0.0:7711" .Values.ipv6 | quote }}
             - name: MANGROVE_ADVERTISE
               value: $(MANGROVE_NAME).{{ include "mangrove.serviceHost" (list . "-headless") }}:7711
-            - name: MANGROVE_JOIN
+            {{- range list "join" "found" "rejoin" }}
+            - name: MANGROVE_{{ upper . }}
               valueFrom:
-                configMapKeyRef: {name: {{ $fullname }}-seeds, key: join}
-            - name: MANGROVE_FOUND
-              value: together
-            - name: MANGROVE_REJOIN
-              valueFrom:
-                configMapKeyRef: {name: {{ $fullname }}-seeds, key: rejoin}
+                configMapKeyRef: {name: {{ $fullname }}-seeds, key: {{ . }}}
+            {{- end }}
             - name: MANGROVE_SECRET_FILE
               value: /etc/mangrove/cluster/secret
             {{- with include "mangrove.credentialsEnv" . }}{{ trim . | nindent 12 }}{{ end }}
