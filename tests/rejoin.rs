@@ -70,6 +70,26 @@ fn evicted_node_quarantines_its_own_writes_before_it_rejoins() {
 }
 
 #[test]
+fn evicted_node_quarantines_a_write_whose_only_other_copy_may_be_lost() {
+    let mut cluster = start_cluster("sled");
+    cluster.nodes[0].stop();
+    cluster.api(2).put("two-copies", "precious");
+    let written_at = jiff::Timestamp::now();
+    cluster.nodes[2].wait_view("n2 in sync after the write", |view| {
+        view.member("n2").unwrap().last_identical > Some(written_at + std::time::Duration::from_secs(5))
+    });
+    cluster.nodes[2].stop();
+    // n2 stays a member, but its copy is unavailable from now on.
+    cluster.nodes[1].kill9();
+    cluster.nodes[0].start_and_wait();
+    run_cli(cluster.api(0), &["evict", "n3", "--force", "--yes"]).expect_code(0);
+
+    cluster.nodes[2].start();
+    cluster.nodes[2].wait_log("discards its store", 1);
+    assert!(quarantined_keys(&cluster.nodes[2].data_dir).contains("two-copies"));
+}
+
+#[test]
 fn node_that_has_left_keeps_its_store_until_a_member_responds() {
     let mut cluster = start_cluster("sled");
     let old_id = cluster.nodes[2].view().node.id;

@@ -144,6 +144,9 @@ pub struct CoreConfig {
     pub membership_broadcast_peers_max: usize,
     /// How long a member may be down before this node evicts it. `None` leaves that to an operator.
     pub evict_after: Option<Duration>,
+    /// Whether the store is deleted after this node was removed. The node then quarantines every value that not
+    /// all members are known to have, because the one member that has a copy may have lost its disk.
+    pub deletes_store_after_removal: bool,
     /// The supported wire versions. A node that supports none of them cannot join.
     pub wire_versions: WireVersions,
     /// The enabled safety rules. Only the simulator disables any.
@@ -162,6 +165,7 @@ impl Default for CoreConfig {
             membership_gc_threshold: IDS_MAX / 4 * 3,
             membership_broadcast_peers_max: 16,
             evict_after: None,
+            deletes_store_after_removal: false,
             wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
             rules: Rules::default(),
         }

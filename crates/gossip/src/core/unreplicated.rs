@@ -101,7 +101,10 @@ impl UnreplicatedScan {
         if !std::mem::take(&mut self.requested) {
             return;
         }
-        let replicated_up_to = replicated_bound(node);
+        let mut replicated_up_to = replicated_bound(node);
+        if node.config.deletes_store_after_removal {
+            replicated_up_to.synced_before = Hlc::ZERO;
+        }
         self.progress = Some(ScanProgress {
             cursor: None,
             reached_end: false,

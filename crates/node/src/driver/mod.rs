@@ -464,6 +464,7 @@ impl Node {
             gc_enabled,
             purge_grace,
             evict_after: settings.evict_after,
+            deletes_store_after_removal: settings.rejoin,
             ..CoreConfig::default()
         }
     }

@@ -1,7 +1,8 @@
 //! Implements the `rejoin` setting: a node that is no longer a member starts again as a new one.
 //!
-//! The node gives up its data only when the data cannot matter any more. After a leave, a member must have
-//! confirmed the removal. After an eviction, the quarantine file must be complete.
+//! After a leave, the node has handed over its data, and keeps its store until another node of its cluster has
+//! confirmed the removal. After an eviction, it keeps its store until every value that not all members are known
+//! to have is in the quarantine file.
 //!
 //! The store is still open at that time, so the node only renames its `member` file. The next start finds the
 //! renamed file and deletes the rest, which also makes the procedure safe against crashes.
