@@ -38,6 +38,7 @@ fn no_member_leaves_if_one_is_down_or_the_arguments_are_wrong() {
     cluster.nodes[1].stop();
     wait_status_text(api, &["kv-1 is down", "`mangrove evict kv-1`", "--evict-after"]);
     assert_fails(run_cli(api, &["scale-down", "kv", "1"]), 1, "kv-1 cannot hand over its data: it is down");
+    assert_fails(run_cli(api, &["scale-down", "kv", "2"]), 1, "kv-1 cannot take over: it is down");
     let ignored = run_cli(api, &["scale-down", "kv", "1", "--best-effort"]).expect_code(0);
     assert!(ignored.stderr.contains("kv-1 cannot hand over"), "{}", ignored.stderr);
     cluster.api(2).put("still-a-member", "v");
