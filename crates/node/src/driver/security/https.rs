@@ -34,8 +34,9 @@ pub(crate) struct CertificatePem {
 #[derive(Debug)]
 pub struct CertificateResolver {
     current: RwLock<Arc<CertifiedKey>>,
-    /// The host in this node's advertised HTTP address.
-    host: String,
+    /// The host in a member's advertised HTTP address. A follower has none: its children recognize it by the hash
+    /// of its certificate, whatever names that has.
+    host: Option<String>,
 }
 
 impl ResolvesServerCert for CertificateResolver {
@@ -59,9 +60,9 @@ impl CertificateResolver {
     /// Warns if the certificate is not valid for the advertised host. Other members and `mangrove status`
     /// connect to that host, even if clients use another name from the certificate.
     fn warn_on_host_mismatch(&self, certified_key: &CertifiedKey) {
-        if !certified_key.cert.first().is_some_and(|leaf| certificate::is_valid_for_host(leaf, &self.host)) {
+        let Some(host) = &self.host else { return };
+        if !certified_key.cert.first().is_some_and(|leaf| certificate::is_valid_for_host(leaf, host)) {
             // The advertised host is the first name in the setting `http_names`.
-            let host = &self.host;
             tracing::warn!(
                 "the certificate of http_cert is not valid for {host}, the host that this node advertises; check the setting http_names"
             );
@@ -103,12 +104,10 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
     if let Some(reason) = certified_key.cert.first().and_then(certificate::validity_error) {
         tracing::error!("the certificate of http_cert {reason}: clients will reject it");
     }
-    let advertised = settings
-        .relay
-        .clone()
-        .unwrap_or_else(|| settings.advertised_http_address(settings.http, settings.gossip));
+    let advertised = settings.advertised_http_address(settings.http, settings.gossip);
     let address = advertised.trim_start_matches("https://");
-    let host = certificate::host_from_address(address).unwrap_or(address).to_owned();
+    let host = (!settings.is_follower())
+        .then(|| certificate::host_from_address(address).unwrap_or(address).to_owned());
     let resolver = Arc::new(CertificateResolver { current: RwLock::new(Arc::clone(&certified_key)), host });
     resolver.warn_on_host_mismatch(&certified_key);
     let config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
