@@ -153,7 +153,7 @@ impl StatusReport {
             format!("remove it with `{evict} --force` (too few members remain for a majority)")
         };
         Some(format!(
-            "{} {verb} down. If a member is gone for good, as after scaling down, and not merely cut off, {removal}",
+            "{} {verb} down. If a member is permanently gone, as after scaling down, and not merely cut off, {removal}",
             names.join(", ")
         ))
     }

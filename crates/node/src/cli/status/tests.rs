@@ -251,7 +251,7 @@ n3    alive     1204  77 ≠                    3 s ago (2026-01-02T03:04:05Z)  
 n4    down      ?     00ff00ff00ff ≠ (stale)  never                           -                   127.0.0.1:7710
 
 n4 is unreachable: its key count is unknown and its root may be stale; 2 of 4 roots are equal
-n4 is down. If a member is gone for good, as after scaling down, and not merely cut off, remove it with `mangrove evict n4`; members that run with --evict-after do that by themselves
+n4 is down. If a member is permanently gone, as after scaling down, and not merely cut off, remove it with `mangrove evict n4`; members that run with --evict-after do that by themselves
 ");
 }
 

@@ -198,7 +198,7 @@ impl ActiveMember {
         let force_note = format!(
             "With --force, it is removed without a vote. Writes that {name} accepted {at_risk_clause} may then be lost to the \
              others. They remain in its data directory; if it returns, it moves them to a quarantine file and does not serve \
-             requests"
+             them"
         );
         match error {
             EvictError::NotReady | EvictError::Behind | EvictError::TargetIsSelf | EvictError::NotAMember => {
@@ -372,7 +372,7 @@ fn eviction_view(
     service::EvictionView {
         detail: format!(
             "{name} was permanently removed from the cluster. Any writes that it did not replicate since it was last verified \
-             in sync remain in its data directory. If it returns, it moves them to a quarantine file and does not serve requests."
+             in sync remain in its data directory. If it returns, it moves them to a quarantine file and does not serve them."
         ),
         member: name,
         member_id: target,

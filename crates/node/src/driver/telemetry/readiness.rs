@@ -2,7 +2,7 @@
 //! ready.
 
 use api::WarningType;
-use gossip::core::{MemberStatus, ServingState, Status};
+use gossip::core::{LeavingStatus, MemberStatus, ServingState, Status};
 use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 use gossip::stability::BehindReason;
@@ -24,8 +24,18 @@ impl NodeState {
         // tells the operator what happens to the node's data.
         let status = member.status.borrow().clone();
         if status.serving == ServingState::Removed {
-            let has_left = status.leaving.is_some();
-            return Some(if has_left { leave_message(&status) } else { member.removal_message(&status) });
+            if status.leaving.is_none() {
+                return Some(member.removal_message(&status));
+            }
+            let advice = if status.leaving == Some(LeavingStatus::Left) {
+                " With --rejoin, a restart makes it a member again."
+            } else if member.foreign_seeds.warning().is_some() {
+                // The cluster that this node left may no longer exist, in which case nobody can confirm the leave.
+                " Its seeds belong to another cluster; to join that one, it needs an empty data directory."
+            } else {
+                ""
+            };
+            return Some(leave_message(&status) + advice);
         }
         if let Some(reason) = member.replica.store.stop_reason() {
             return Some(format!("the store has stopped: {reason}"));
