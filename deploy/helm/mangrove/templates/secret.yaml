@@ -1,17 +1,25 @@
+{{- /*
+The Secret is a hook that runs only if the Secret is missing. It is therefore not part of any revision: a rollback
+cannot bring back a secret that has been replaced, and the Secret outlives the release, as the volumes do.
+*/ -}}
 {{- if not .Values.clusterSecret.existingSecret }}
 {{- $name := include "mangrove.fullname" . }}
-{{- $existing := lookup "v1" "Secret" .Release.Namespace $name | dig "data" "secret" "" }}
-{{- if and (not $existing) (include "mangrove.currentReplicas" .) }}
+{{- $existing := lookup "v1" "Secret" .Release.Namespace $name }}
+{{- if $existing }}
+  {{- if not (dig "data" "secret" "" $existing) }}
+    {{- fail (printf "clusterSecret.existingSecret is empty, but the Secret %s exists and has no key `secret`: set clusterSecret.existingSecret, or choose another fullnameOverride." $name) }}
+  {{- end }}
+{{- else if include "mangrove.currentReplicas" . }}
   {{- fail (printf "clusterSecret.existingSecret is empty and the Secret %s does not exist, but a new secret would split the running cluster: set clusterSecret.existingSecret to the Secret that the members use." $name) }}
-{{- end }}
+{{- else }}
 apiVersion: v1
 kind: Secret
 metadata:
   {{- include "mangrove.metadata" (list . "member" "") | nindent 2 }}
   annotations:
-    # The members' volumes outlive the release, and the operator token is derived from this secret.
-    helm.sh/resource-policy: keep
+    helm.sh/hook: pre-install,pre-upgrade
 type: Opaque
 data:
-  secret: {{ $existing | default (include "mangrove.newSecret" . | b64enc) | quote }}
+  secret: {{ include "mangrove.newSecret" . | b64enc | quote }}
+{{- end }}
 {{- end }}
