@@ -63,6 +63,9 @@ fn values_that_cannot_work_are_refused_by_name() {
         ("followers.settings.secret=x", "followers.settings.secret cannot be set"),
         ("settings.memory=true", "move it to followers.settings"),
         ("settings.evictAfter=1h", "evictAfter"),
+        ("settings.drain_time=20s", "drain_time"),
+        ("image.repository=mangrove:local", "move that to image.tag"),
+        ("service.port=null", "port"),
     ] {
         let message = helm_template(&["--set", values]).expect_code(1).stderr;
         assert!(message.contains(expected), "{values}: {message}");

@@ -20,7 +20,7 @@ ipv6: false
 
 # The members' settings, by their keys in docs/configuration.md.
 settings:
-  # The drain must outlast the readiness probe's failures, so that a leaving member is out of the Service in time.
+  # At most 15s. The drain must outlast two readiness probes, so that a leaving member is out of the Service in time.
   drain_time: 10s
   followers_max: 16
   # evict_after: 1h
@@ -63,7 +63,7 @@ resources:
   limits:
     memory: 1Gi
 
-# A rollout waits for this long after each member has become ready.
+# How long a member must be ready before it counts as available.
 minReadySeconds: 5
 terminationGracePeriodSeconds: 90
 

@@ -4,7 +4,7 @@
 {{- define "mangrove.podMetadata" -}}
 {{- $values := (first .).Values -}}
 labels:
-  {{- merge (include "mangrove.selectorLabels" . | fromYaml) $values.podLabels | toYaml | nindent 2 }}
+  {{- merge (include "mangrove.selectorLabels" . | fromYaml) (default dict $values.podLabels) | toYaml | nindent 2 }}
 {{- with $values.podAnnotations }}
 annotations:
   {{- toYaml . | nindent 2 }}

@@ -22,13 +22,16 @@
 {{- if and .Values.exports.enabled (not .Values.exports.existingClaim) -}}
   {{- fail "exports.enabled needs a volume: set exports.existingClaim to a PersistentVolumeClaim." -}}
 {{- end -}}
+{{- if regexMatch "[:@][^/]*$" .Values.image.repository -}}
+  {{- fail "image.repository must not include a tag or digest: move that to image.tag." -}}
+{{- end -}}
 
 {{- $reserved := list "name" "data_dir" "http" "http_names" "gossip" "advertise" "join" "found" "rejoin" "require_data" "insecure"
     "secret" "secret_file" "require_token" "http_cert" "http_key" "follow" "relay" "follow_token" "follow_token_file" "follow_ca" -}}
 {{- range $path, $settings := dict "settings" .Values.settings "followers.settings" .Values.followers.settings -}}
   {{- range $key, $_ := $settings -}}
     {{- if has $key $reserved -}}
-      {{- fail (printf "%s.%s cannot be set, because the chart manages that setting: remove it." $path $key) -}}
+      {{- fail (printf "%s.%s cannot be set, because the chart depends on its own choice for that setting: remove it." $path $key) -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}
