@@ -64,7 +64,7 @@ fn scaling_with_helm_fails_no_request() {
     release.upgrade(&["replicaCount=5"]);
     release.wait_identical(5);
     assert!(release.member_pods().iter().all(|pod| pod.ends_with(" 0")), "a container has restarted");
-    release.mangrove("mangrove-3", &["get", "deleted", "--r", "all"]).expect_code(1);
+    release.assert_key_is_absent("mangrove-3", "deleted");
     release.assert_members_have(5, &load.outcomes().keys);
 
     release.helm(&["rollback", "mangrove", "1"]).expect_code(0);
@@ -92,13 +92,21 @@ fn members_recover_by_themselves_without_losing_a_write() {
         release.kubectl(&[&["delete"], arguments].concat());
         release.kubectl(&["wait", "--for=create", "pod/mangrove-1"]);
         let new_ids = release.wait_identical(3);
-        println!("{name}: identical {:.0?} after the start of the deletion", started_at.elapsed());
+        let elapsed = started_at.elapsed();
+        println!("{name}: identical {elapsed:.0?} after the start of the deletion");
+        assert!(elapsed < WAIT_TIMEOUT, "the members must be identical within a minute");
         assert_eq!(new_ids != ids, name == "volume", "only a member without its volume gets a new ID");
         ids = new_ids;
         keys.extend(load.finish().keys);
         release.assert_members_have(3, &keys);
         release.wait_for_rollout("statefulset/mangrove");
     }
+
+    release.helm(&["uninstall", "mangrove"]).expect_code(0);
+    release.wait_pod_count("member", 0);
+    release.install(&[]);
+    assert_eq!(release.wait_identical(3), ids, "a new installation must find the old volumes");
+    release.assert_members_have(3, &keys);
 }
 
 #[test]
@@ -124,5 +132,38 @@ fn members_removed_by_kubectl_scale_are_reported_and_evicted() {
 
     release.kubectl(&["scale", "statefulset/mangrove", "--replicas=5"]);
     release.wait_identical(5);
-    release.mangrove("mangrove-4", &["get", "k", "--r", "all"]).expect_code(1);
+    release.assert_key_is_absent("mangrove-4", "k");
+}
+
+#[test]
+#[ignore = "needs Kubernetes; .ci/run kubernetes runs it"]
+fn scale_down_removes_no_pod_while_a_member_is_down() {
+    let release = Release::prepare("refuse");
+    release.install(&[]);
+    let ids = release.wait_identical(3);
+    // The rollout stops at the last member, which cannot start with this setting.
+    release.try_upgrade(&["settings.engine=none"]).expect_code(0);
+    release.kubectl(&["wait", "--for=condition=Ready=false", "pod/mangrove-2", "--timeout=1m"]);
+    wait_until("the last member is down", WAIT_TIMEOUT, || {
+        let text = release.mangrove("mangrove-0", &["status"]).stdout_text();
+        if text.contains("mangrove-2 is down") { Ok(()) } else { Err(text) }
+    });
+
+    release.try_upgrade(&["replicaCount=1"]).expect_code(1);
+    let log = release.kubectl(&["logs", "job/mangrove-scale-down"]);
+    assert!(log.contains("mangrove-2 cannot hand over its data"), "{log}");
+    assert_eq!(release.member_pods().len(), 3);
+
+    // A rollback must not undo the first step of replacing the secret.
+    let read_secret = || {
+        release.kubectl(&["get", "secret", "mangrove", "--output=go-template={{base64decode .data.secret}}"])
+    };
+    let secrets = read_secret() + "\n" + &release.mangrove("client", &["secret", "new"]).stdout_text();
+    let patch = serde_json::json!({"stringData": {"secret": secrets}}).to_string();
+    release.kubectl(&["patch", "secret", "mangrove", "--patch", &patch]);
+    release.helm(&["rollback", "mangrove", "1"]).expect_code(0);
+    assert!(read_secret() == secrets, "the rollback has changed the secret");
+    // Kubernetes does not replace a pod that has never become ready.
+    release.kubectl(&["delete", "pod", "mangrove-2"]);
+    assert_eq!(release.wait_identical(3), ids);
 }

@@ -26,7 +26,9 @@ fn followers_come_and_go_without_a_failed_request() {
     release.upgrade(&["followers.daemonSet.enabled=true", "followers.deployment.enabled=true"]);
     let workloads = ["deployment/mangrove-follower", "daemonset/mangrove-local"];
     workloads.iter().for_each(|workload| release.wait_for_rollout(workload));
-    wait_follower_count(&release, 3);
+    let path = "--output=jsonpath={.status.desiredNumberScheduled}";
+    let node_count: u64 = release.kubectl(&["get", workloads[1], path]).parse().unwrap();
+    wait_follower_count(&release, 2 + node_count);
     let readers = ["mangrove-follower", "mangrove-local"].map(|service| {
         // A new Service routes to its pods a moment after they have become ready.
         wait_until(format!("{service} responds"), WAIT_TIMEOUT, || {
@@ -39,11 +41,11 @@ fn followers_come_and_go_without_a_failed_request() {
 
     release.upgrade(&["followers.deployment.replicaCount=20"]);
     release.wait_for_rollout(workloads[0]);
-    wait_follower_count(&release, 21);
+    wait_follower_count(&release, 20 + node_count);
     release.kubectl(&[&["rollout", "restart"][..], &workloads].concat());
     workloads.iter().for_each(|workload| release.wait_for_rollout(workload));
     release.wait_pod_count("follower", 20);
-    wait_follower_count(&release, 21);
+    wait_follower_count(&release, 20 + node_count);
     release.upgrade(&["followers.deployment.replicaCount=1"]);
     release.wait_pod_count("follower", 1);
     for reader in readers {

@@ -160,6 +160,13 @@ impl Release {
         }
     }
 
+    /// Asserts that a read from all members finds no value.
+    #[track_caller]
+    pub fn assert_key_is_absent(&self, pod: &str, key: &str) {
+        let stderr = self.mangrove(pod, &["get", key, "--r", "all"]).expect_code(1).stderr;
+        assert!(stderr.contains(&format!("{key} not found")), "{stderr}");
+    }
+
     /// Returns a line for each member's pod, which changes if the pod is replaced or its container restarts.
     pub fn member_pods(&self) -> Vec<String> {
         let columns =

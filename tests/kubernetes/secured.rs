@@ -73,6 +73,8 @@ fn secured_release_scales_feeds_followers_and_restores_an_export() {
     create_secret(&release, "followers", &json!({"token": token.stdout_text()}));
     release.upgrade(&["followers.deployment.enabled=true,followers.existingTokenSecret=followers"]);
     wait_follower_count(&release, 2);
+    let log = release.kubectl(&["logs", "deployment/mangrove-follower"]);
+    assert!(!log.contains("is not valid for"), "a relay's certificate need not cover its address: {log}");
 
     release.upgrade(&["replicaCount=1"]);
     release.wait_identical(1);
@@ -83,7 +85,11 @@ fn secured_release_scales_feeds_followers_and_restores_an_export() {
     release.helm(&["uninstall", "mangrove", "--wait"]).expect_code(0);
     release.kubectl(&["delete", "pvc", "--selector=app.kubernetes.io/instance=mangrove"]);
     release.install(&[VALUES, "replicaCount=1"]);
-    release.mangrove("mangrove-0", &["get", "k"]).expect_code(1);
+    release.assert_key_is_absent("mangrove-0", "k");
     run_export_job(&release, "restore", Some(json!(["import", file])));
     assert_eq!(release.mangrove("mangrove-0", &["get", "k"]).stdout_text(), "precious");
+
+    release.upgrade(&["replicaCount=3"]);
+    release.wait_identical(3);
+    release.assert_members_have(3, &["k".to_owned()]);
 }
