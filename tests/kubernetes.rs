@@ -143,7 +143,6 @@ fn scale_down_removes_no_pod_while_a_member_is_down() {
     let ids = release.wait_identical(3);
     // The rollout stops at the last member, which cannot start with this setting.
     release.try_upgrade(&["settings.engine=none"]).expect_code(0);
-    release.kubectl(&["wait", "--for=condition=Ready=false", "pod/mangrove-2", "--timeout=1m"]);
     wait_until("the last member is down", WAIT_TIMEOUT, || {
         let text = release.mangrove("mangrove-0", &["status"]).stdout_text();
         if text.contains("mangrove-2 is down") { Ok(()) } else { Err(text) }
@@ -163,7 +162,7 @@ fn scale_down_removes_no_pod_while_a_member_is_down() {
     release.kubectl(&["patch", "secret", "mangrove", "--patch", &patch]);
     release.helm(&["rollback", "mangrove", "1"]).expect_code(0);
     assert!(read_secret() == secrets, "the rollback has changed the secret");
-    // Kubernetes does not replace a pod that has never become ready.
-    release.kubectl(&["delete", "pod", "mangrove-2"]);
+    // Kubernetes may or may not be replacing the broken pod already.
+    release.kubectl(&["delete", "pod", "mangrove-2", "--ignore-not-found"]);
     assert_eq!(release.wait_identical(3), ids);
 }
