@@ -100,7 +100,7 @@ async fn make_plan(
     completed: &[Leave],
 ) -> Result<Option<Plan>, CliError> {
     let view = remote.client.cluster().await?;
-    if !view.members.iter().any(|member| member.id == view.node.id) {
+    if view.own().is_none() {
         let name = sanitize(&view.node.name);
         return Err(CliError::Failed(format!("{name} is not a member of a cluster: use another node")));
     }

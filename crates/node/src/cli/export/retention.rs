@@ -1,12 +1,13 @@
 //! Names and prunes the files of `mangrove export --keep`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
+use storage::small_file::sync_dir;
 
 use crate::cli::error::CliError;
 
@@ -29,7 +30,7 @@ pub(super) fn new_export_path(directory: &Path, now: Timestamp) -> Result<PathBu
 /// has given later names to other files. Files with other names are left alone.
 pub(super) fn delete_old_exports(directory: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
     // The new name must be durable before the old files go.
-    File::open(directory)?.sync_all()?;
+    sync_dir(directory)?;
     let mut others = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
