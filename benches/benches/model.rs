@@ -37,7 +37,15 @@ fn bench_canonical(c: &mut Criterion) {
         let value = value(bytes);
         group.throughput(Throughput::Bytes(bytes as u64));
         group.bench_function(format!("sibling_hash/{name}"), |b| {
-            b.iter(|| canonical::sibling_hash(dot(1, 1), black_box(&value), None, Expiry::NEVER));
+            b.iter(|| {
+                canonical::sibling_hash(
+                    dot(1, 1),
+                    black_box(&value),
+                    None,
+                    Expiry::NEVER,
+                    model::Extension::default(),
+                )
+            });
         });
     }
     group.finish();

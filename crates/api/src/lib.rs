@@ -30,6 +30,7 @@ pub mod text;
 mod tokens;
 mod transfer;
 mod tree;
+mod types;
 
 pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, Health, Leave, LeaveState, Liveness,
@@ -54,3 +55,4 @@ pub use repairs::{
 pub use tokens::{AccessToken, NewAccessToken, TokensView, WithFollowRight};
 pub use transfer::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
 pub use tree::{TreeEntry, TreePart, TreeRange};
+pub use types::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView, type_name};

@@ -53,7 +53,7 @@ pub struct OperationRepr {
     /// The content type of the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
-    /// The value's time to live, such as `30s`.
+    /// The value's time to live, such as `30s`. A patch also accepts `none`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
     /// The context token (an opaque version vector) from an earlier read. The write replaces the values that
@@ -69,6 +69,15 @@ pub struct OperationRepr {
     /// The equivalent of the `If-None-Match` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub if_none_match: Option<TagsRepr>,
+    /// The amount that a patch adds to a counter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incr: Option<i64>,
+    /// The percent-encoded name of the hash field that a put, get or delete accesses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub field: Option<String>,
+    /// The percent-encoded set element that a put, get or delete accesses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub element: Option<String>,
 }
 
 impl OperationRepr {
@@ -85,6 +94,9 @@ impl OperationRepr {
             add: None,
             if_match: None,
             if_none_match: None,
+            incr: None,
+            field: None,
+            element: None,
         }
     }
 }
@@ -99,6 +111,8 @@ pub enum OperationKind {
     Get,
     /// Deletes a key.
     Delete,
+    /// Increments a counter or updates a TTL.
+    Patch,
 }
 
 /// The entity tags in `if_match` or `if_none_match`. They have no quotes, as in the `etag` field of a
@@ -260,7 +274,7 @@ pub struct ResultView {
     pub key: Key,
     /// The HTTP status that the operation would have had as a separate request.
     pub status: u16,
-    /// The value that a get returned, if any.
+    /// The value that a get returned, or the text of a counter after an increment.
     #[serde(flatten)]
     #[cfg_attr(feature = "schema", schema(value_type = Option<Content>))]
     pub content: Content,

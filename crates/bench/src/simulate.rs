@@ -68,7 +68,7 @@ pub struct SimulateArgs {
     /// Print a round-by-round walkthrough of how a write spreads
     #[arg(long, value_name = "SCENE", value_enum, conflicts_with_all = ["seeds", "scenario", "nodes", "json", "writes", "loss", "partition",
           "fanout", "simulated", "rumors_only", "spread_only", "node_hours", "epidemics", "plot", "rules_off", "jobs",
-          "time", "keep_deletes", "plain_clients", "words", "followers"])]
+          "time", "keep_deletes", "plain_clients", "types", "words", "followers"])]
     story: Option<StoryKind>,
 
     #[command(flatten)]
@@ -105,6 +105,10 @@ pub struct SimulateArgs {
     /// simulated clients had neither
     #[arg(long)]
     plain_clients: bool,
+
+    /// Also simulate clients that use counters, hashes, sets and TTL updates
+    #[arg(long)]
+    types: bool,
 
     /// Print the full event log of a --seed or --scenario run
     #[arg(id = "words")]
@@ -145,6 +149,7 @@ impl SimulateArgs {
             || !self.rules_off.is_empty()
             || self.keep_deletes
             || self.plain_clients
+            || self.types
     }
 
     fn plan_options(&self) -> PlanOptions {
@@ -155,6 +160,7 @@ impl SimulateArgs {
             followers: self.checked_followers().unwrap_or(0),
             gc_enabled: !self.keep_deletes,
             use_request_options: !self.plain_clients,
+            use_types: self.types,
         }
     }
 
@@ -163,9 +169,10 @@ impl SimulateArgs {
         let rule_flags: String = self.rules_off.iter().map(|rule| format!(" --rule-off {rule}")).collect();
         let keep_deletes_flag = if self.keep_deletes { " --keep-deletes" } else { "" };
         let plain_clients_flag = if self.plain_clients { " --plain-clients" } else { "" };
+        let types_flag = if self.types { " --types" } else { "" };
         let followers = self.checked_followers().filter(|count| *count > 0);
         let followers_flag = followers.map(|count| format!(" --followers {count}")).unwrap_or_default();
-        format!("{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}")
+        format!("{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}")
     }
 }
 

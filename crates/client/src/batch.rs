@@ -72,26 +72,33 @@ impl Client {
         operations: &[Operation],
         options: BatchOptions,
     ) -> Result<Vec<Result<Outcome, Problem>>, Error> {
-        let batch =
-            BatchRepr { operations: operations.iter().map(encode_operation).collect::<Result<_, _>>()? };
-        let body =
-            serde_json::to_vec(&batch).map_err(|error| Error::BadRequest { reason: error.to_string() })?;
-        let mut request = batch_request("application/json", options)?;
-        request.body = body.into();
-        let response = self.send(request).await?;
-        let ResultsView { results } = response.json()?;
-        if results.len() != operations.len() {
-            return Err(response.decode_error(format!(
-                "the response has {} results for {} operations",
-                results.len(),
-                operations.len()
-            )));
-        }
+        let reprs = operations.iter().map(encode_operation).collect::<Result<_, _>>()?;
+        let (response, results) = self.send_batch(reprs, options).await?;
         operations
             .iter()
             .zip(results)
             .map(|(operation, result)| decode_outcome(&response, operation, result))
             .collect()
+    }
+
+    /// Sends a batch, and returns the response with exactly one result per operation.
+    pub(crate) async fn send_batch(
+        &self,
+        operations: Vec<OperationRepr>,
+        options: BatchOptions,
+    ) -> Result<(BufferedResponse, Vec<ResultView>), Error> {
+        let count = operations.len();
+        let body = serde_json::to_vec(&BatchRepr { operations })
+            .map_err(|error| Error::BadRequest { reason: error.to_string() })?;
+        let mut request = batch_request("application/json", options)?;
+        request.body = body.into();
+        let response = self.send(request).await?;
+        let ResultsView { results } = response.json()?;
+        if results.len() != count {
+            return Err(response
+                .decode_error(format!("the response has {} results for {count} operations", results.len())));
+        }
+        Ok((response, results))
     }
 
     /// Like `batch_with`, but both the operations and the results are raw newline-delimited JSON, in the

@@ -253,18 +253,16 @@ impl Client {
 
 /// Decodes a successful GET response.
 fn parse_read(response: &BufferedResponse) -> Result<Read, Error> {
-    let value = Value {
-        content_type: response.content_type(),
-        etag: response.etag()?,
-        expires: response.expires(),
-        bytes: response.body.clone(),
-    };
-    Ok(Read { value: Some(value), siblings: response.sibling_count()?, context: response.context() })
+    Ok(Read {
+        value: Some(response.value()?),
+        siblings: response.sibling_count()?,
+        context: response.context(),
+    })
 }
 
 /// Treats a node's 404 as a successful read of a missing key, and returns the context token of its tombstone,
 /// if any. All other errors are passed through.
-fn context_if_not_found(error: Error) -> Result<Option<String>, Error> {
+pub(crate) fn context_if_not_found(error: Error) -> Result<Option<String>, Error> {
     match error {
         // A HEAD response has no body, so its `slug` (problem type) is empty.
         Error::Problem(problem)
@@ -285,6 +283,15 @@ impl BufferedResponse {
         serde_json::from_slice(&self.body).map_err(|error| self.decode_error(error.to_string()))
     }
 
+    pub(crate) fn value(&self) -> Result<Value, Error> {
+        Ok(Value {
+            content_type: self.content_type(),
+            etag: self.etag()?,
+            expires: self.expires(),
+            bytes: self.body.clone(),
+        })
+    }
+
     fn header_str(&self, name: &str) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
@@ -293,7 +300,7 @@ impl BufferedResponse {
         self.header_str(CONTEXT_HEADER).map(str::to_owned)
     }
 
-    fn expires(&self) -> Option<String> {
+    pub(crate) fn expires(&self) -> Option<String> {
         self.header_str(EXPIRES_HEADER).map(str::to_owned)
     }
 
@@ -302,7 +309,7 @@ impl BufferedResponse {
         count.ok_or_else(|| self.decode_error("the Mangrove-Siblings header is missing"))
     }
 
-    fn etag(&self) -> Result<String, Error> {
+    pub(crate) fn etag(&self) -> Result<String, Error> {
         let tag = self.header_str(ETAG.as_str()).and_then(|tag| tag.strip_prefix('"')?.strip_suffix('"'));
         tag.map(str::to_owned).ok_or_else(|| self.decode_error("the ETag header is missing"))
     }
@@ -428,7 +435,7 @@ impl ReadOptions {
 
 /// Adds the parameters and headers that reads and writes share. `replica_count` is the consistency level, and
 /// `replica_count_param` is the name of its query parameter: `r` or `w`.
-fn apply_common_options(
+pub(crate) fn apply_common_options(
     mut request: PreparedRequest,
     replica_count_param: &str,
     replica_count: HowMany,

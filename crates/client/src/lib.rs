@@ -29,6 +29,7 @@
 //! | `endpoint` | Endpoint parsing, URL encoding and TLS configuration |
 //! | `http` | The HTTP transport |
 //! | `kv` | Operations on a single key |
+//! | `types` | Counters, hashes, sets and TTL updates |
 //! | `list`, `batch` | Operations on many keys |
 //! | `watch` | Streams of changes |
 //! | `transfer` | Exports and imports |
@@ -63,6 +64,7 @@ mod list;
 mod send;
 mod tokens;
 mod transfer;
+mod types;
 mod watch;
 
 pub use api::{
@@ -86,8 +88,9 @@ pub use kv::{
     Written,
 };
 pub use list::{Listing, Page, Row};
-pub use model::{ClusterId, HowMany, Tags};
+pub use model::{ClusterId, HowMany, Part, Tags};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::ImportOptions;
+pub use types::{Update, UpdateOptions, Updated};
 pub use watch::{Change, WatchEvent, WatchOptions};

@@ -12,11 +12,23 @@ pub enum Connection {
     Upstream(u64),
 }
 
+/// The optional features that the link to a child uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkFeatures {
+    /// Whether the child accepts compressed entries and frame hashes, and this node sends them.
+    pub compression: bool,
+    /// Whether the child can store extended siblings: counters, hashes, sets and TTL updates.
+    pub types: bool,
+}
+
+impl LinkFeatures {
+    pub const ALL: Self = Self { compression: true, types: true };
+}
+
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A caller has opened the connection `Connection::Child(id)`, presenting this access token.
-    /// `use_compression` is set if the caller accepts compressed entries and frame hashes, and this node sends them.
-    Accepted { id: u64, access_token: Option<String>, use_compression: bool },
+    Accepted { id: u64, access_token: Option<String>, features: LinkFeatures },
     /// The connection of an [`Action::Dial`] is open.
     Connected { id: u64 },
     /// The connection of an [`Action::Dial`] could not be opened.

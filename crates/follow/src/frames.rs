@@ -97,7 +97,7 @@ impl Bounds {
 }
 
 impl From<GcBounds> for Bounds {
-    fn from(GcBounds { watermark, horizon }: GcBounds) -> Self {
+    fn from(GcBounds { watermark, horizon, .. }: GcBounds) -> Self {
         Self { watermark, horizon }
     }
 }

@@ -35,7 +35,7 @@ mod rules;
 mod summary;
 mod upstream;
 
-pub use event::{Action, Connection, DialError, Event};
+pub use event::{Action, Connection, DialError, Event, LinkFeatures};
 pub use follower::{
     BLOCKED_AFTER, Disk, Failure, FailureKind, Follower, FollowerConfig, FollowerEnv, FollowerMeta,
     FollowerStatus, LinkStatus, RecoveredReplica, ServedReplica, TrafficCounters,

@@ -194,7 +194,7 @@ fn throttled_session_does_not_count_as_stalled_child() {
 fn session_compresses_entries_only_if_negotiated() {
     for use_compression in [true, false] {
         let mut fleet = Fleet::new(1);
-        fleet.use_compression = use_compression;
+        fleet.features.compression = use_compression;
         fill(fleet.store(MEMBER), keys(0..200), 1, vec![7; 64 << 10]);
         let leaf = fleet.start_leaf();
         fleet.assert_replicated(leaf);

@@ -98,8 +98,8 @@ pub struct Fleet {
     pub piece_bytes_max: Option<usize>,
     /// If set, this collects the time, the receiver and the bytes of every delivery.
     pub deliveries: Option<Vec<(Duration, usize, Bytes)>>,
-    /// Whether new connections use compression.
-    pub use_compression: bool,
+    /// The features of new connections.
+    pub features: follow::LinkFeatures,
     pub rng: StdRng,
     pipes: BTreeMap<Endpoint, Endpoint>,
     events: VecDeque<(usize, Event)>,
@@ -124,7 +124,7 @@ impl Fleet {
             transcripts: BTreeMap::new(),
             piece_bytes_max: None,
             deliveries: None,
-            use_compression: true,
+            features: follow::LinkFeatures::ALL,
             rng: StdRng::seed_from_u64(1),
             pipes: BTreeMap::new(),
             events: VecDeque::new(),
@@ -196,8 +196,7 @@ impl Fleet {
         self.last_child += 1;
         let (id, access_token) = (self.last_child, access_token.map(str::to_owned));
         self.transcripts.insert(id, Transcript::default());
-        self.events
-            .push_back((MEMBER, Event::Accepted { id, access_token, use_compression: self.use_compression }));
+        self.events.push_back((MEMBER, Event::Accepted { id, access_token, features: self.features }));
         id
     }
 
@@ -286,11 +285,8 @@ impl Fleet {
                 self.last_child += 1;
                 let ends = [(node, Connection::Upstream(id)), (peer, Connection::Child(self.last_child))];
                 self.pipes.extend([(ends[0], ends[1]), (ends[1], ends[0])]);
-                let accepted = Event::Accepted {
-                    id: self.last_child,
-                    access_token: None,
-                    use_compression: self.use_compression,
-                };
+                let accepted =
+                    Event::Accepted { id: self.last_child, access_token: None, features: self.features };
                 self.events.push_back((peer, accepted));
                 self.events.push_back((node, Event::Connected { id }));
             }

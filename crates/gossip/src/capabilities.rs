@@ -21,13 +21,17 @@ impl Capabilities {
     pub const FRAME_HASH: Self = Self(8);
     /// The node can decode record frames, and [`crate::session::SessionFrame::ResumeLoad`].
     pub const BULK_LOAD: Self = Self(16);
+    /// The node can store extended siblings: counters, hashes, sets and TTL updates. It can also decode
+    /// [`crate::wire::Frame::TypeSupportRequest`] and its response.
+    pub const TYPES: Self = Self(32);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
             | Self::FLEET_SUMMARY.0
             | Self::COMPRESSION.0
             | Self::FRAME_HASH.0
-            | Self::BULK_LOAD.0,
+            | Self::BULK_LOAD.0
+            | Self::TYPES.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

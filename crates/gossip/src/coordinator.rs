@@ -24,7 +24,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{ClientContext, Context, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
+use model::{ClientContext, Context, Dot, Entry, Expiry, Hlc, Kind, Sibling, TtlAdoption, Value, WriterId};
 use thiserror::Error;
 
 use crate::membership::MembershipVersion;
@@ -39,22 +39,36 @@ pub const TTL_MIN: Duration = Duration::from_millis(1);
 /// The maximum TTL: 100 years of 365.25 days.
 pub const TTL_MAX: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
 
+/// The maximum number of components of a counter, hash or set. Every request for the key reads all of them.
+pub const COMPONENTS_MAX: usize = 1_024;
+
 /// The limits on client writes. They never apply to entries received from peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteLimits {
     /// The maximum size of a value, in bytes. It must not exceed [`VALUE_BYTES_HARD_MAX`].
     pub value_bytes_max: usize,
-    /// The maximum number of siblings after a write.
+    /// The maximum number of plain siblings after a write.
     pub siblings_max: usize,
     /// The maximum number of writers in the entry's context after a write.
     pub context_writers_max: usize,
+    /// The period for which a writer adds to one contribution of a counter. Only the simulator shortens this day.
+    pub counter_day: Duration,
+    /// The number of final contributions at which an increment compacts them.
+    pub compaction_threshold: usize,
     /// The enabled safety rules. Only the simulator disables any.
     pub rules: Rules,
 }
 
 impl Default for WriteLimits {
     fn default() -> Self {
-        Self { value_bytes_max: 1 << 20, siblings_max: 64, context_writers_max: 256, rules: Rules::default() }
+        Self {
+            value_bytes_max: 1 << 20,
+            siblings_max: 64,
+            context_writers_max: 256,
+            counter_day: Duration::from_secs(24 * 60 * 60),
+            compaction_threshold: 16,
+            rules: Rules::default(),
+        }
     }
 }
 
@@ -73,6 +87,9 @@ pub enum WriteLimitError {
         "the key would have {siblings} siblings, but the limit is {max}; read them all and write with their context"
     )]
     TooManySiblings { siblings: usize, max: usize },
+    /// The write would leave too many components.
+    #[error("the key would have more than {COMPONENTS_MAX} fields, elements or contributions")]
+    TooManyComponents,
     /// The write would leave too many writers in the context.
     #[error("the key's context would have {writers} writers, but the limit is {max}")]
     ContextTooLarge { writers: usize, max: usize },
@@ -133,10 +150,14 @@ pub fn effective_context(
     }
 }
 
-/// Returns the siblings that have not expired at `now_wall_ms`, in the order of [`Entry::siblings`].
-pub fn visible_siblings(entry: &Entry, now_wall_ms: u64) -> Vec<&Sibling> {
-    let now = Hlc::new(now_wall_ms, u16::MAX);
-    entry.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(now)).collect()
+/// Returns the values that have not expired at `now_wall_ms`, in ascending order of their dots.
+pub fn visible_values(entry: &Entry, now_wall_ms: u64) -> Vec<Value> {
+    entry.values_at(Hlc::end_of_millisecond(now_wall_ms), TtlAdoption::default())
+}
+
+/// Returns the number of values that have not expired at `now_wall_ms`.
+pub fn visible_count(entry: &Entry, now_wall_ms: u64) -> usize {
+    entry.value_count_at(Hlc::end_of_millisecond(now_wall_ms))
 }
 
 /// Applies a put to `entry` and returns the updated entry.
@@ -151,16 +172,7 @@ pub fn put(
     watermark: Hlc,
     limits: &WriteLimits,
 ) -> Result<Entry, WriteLimitError> {
-    if new_value.value.len() > limits.value_bytes_max {
-        return Err(WriteLimitError::ValueTooLarge {
-            bytes: new_value.value.len(),
-            max: limits.value_bytes_max,
-        });
-    }
-    if new_value.content_type.as_ref().is_some_and(|content_type| content_type.len() > CONTENT_TYPE_BYTES_MAX)
-    {
-        return Err(WriteLimitError::ContentTypeTooLong);
-    }
+    check_value(&new_value.value, new_value.content_type.as_deref(), limits)?;
     let client_context = client_context.cloned().unwrap_or_else(|| entry.context().clone());
     entry.write(
         &client_context,
@@ -173,6 +185,21 @@ pub fn put(
     let entry = compact_context(entry, watermark, limits);
     check_limits(&entry, limits)?;
     Ok(entry)
+}
+
+/// Checks a plain value against the limits.
+pub(crate) fn check_value(
+    value: &[u8],
+    content_type: Option<&str>,
+    limits: &WriteLimits,
+) -> Result<(), WriteLimitError> {
+    if value.len() > limits.value_bytes_max {
+        return Err(WriteLimitError::ValueTooLarge { bytes: value.len(), max: limits.value_bytes_max });
+    }
+    if content_type.is_some_and(|content_type| content_type.len() > CONTENT_TYPE_BYTES_MAX) {
+        return Err(WriteLimitError::ContentTypeTooLong);
+    }
+    Ok(())
 }
 
 /// Recomputes the entry's `max_expiry`, which normally includes replaced values, from its current siblings
@@ -191,7 +218,7 @@ pub fn delete(
     limits: &WriteLimits,
 ) -> Result<Option<Entry>, WriteLimitError> {
     let can_skip_if_empty = client_context.is_none() || !limits.rules.is_enabled(Rule::ContextDeleteMakesDot);
-    if can_skip_if_empty && entry.siblings().is_empty() {
+    if can_skip_if_empty && !entry.is_live() {
         return Ok(None);
     }
     let client_context = client_context.cloned().unwrap_or_else(|| entry.context().clone());
@@ -206,7 +233,7 @@ pub fn delete(
 }
 
 /// Raises the context's floor to the watermark, and drops the per-writer timestamps that the floor covers.
-fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
+pub(crate) fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
     if limits.rules.is_enabled(Rule::ExactContexts) {
         entry.raise_floor(watermark);
         return entry;
@@ -234,15 +261,19 @@ fn delete_without_dot(entry: &Entry, client_context: &Context) -> Entry {
 }
 
 fn check_sibling_limit(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
-    let siblings = entry.siblings().len();
+    let siblings = entry.siblings().iter().filter(|sibling| sibling.kind() == Kind::Plain).count();
     if siblings > limits.siblings_max {
         return Err(WriteLimitError::TooManySiblings { siblings, max: limits.siblings_max });
     }
     Ok(())
 }
 
-fn check_limits(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
+pub(crate) fn check_limits(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
     check_sibling_limit(entry, limits)?;
+    check_writer_limit(entry, limits)
+}
+
+pub(crate) fn check_writer_limit(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
     let writers = entry.context().writer_count();
     if writers > limits.context_writers_max {
         return Err(WriteLimitError::ContextTooLarge { writers, max: limits.context_writers_max });
@@ -321,14 +352,14 @@ mod tests {
         let limits = WriteLimits::default();
         let expiring = |text| NewValue { expiry: Expiry::at(Hlc::new(100, 3)), ..value(text) };
         let stored = put(Entry::default(), None, dot(60, 1), expiring("v"), Hlc::ZERO, &limits).unwrap();
-        assert_eq!((visible_siblings(&stored, 99).len(), visible_siblings(&stored, 100).len()), (1, 0));
+        assert_eq!((visible_count(&stored, 99), visible_count(&stored, 100)), (1, 0));
         // Deleting an expired value still creates a dot, because other nodes may still consider the value
         // visible.
         let tombstone = delete(stored.clone(), None, dot(101, 1), Hlc::ZERO, &limits).unwrap().unwrap();
         assert!(tombstone.is_tombstone() && tombstone.max_expiry() == Expiry::NEVER);
         // A put replaces the expired value, here with one that never expires.
         let permanent = put(stored, None, dot(101, 1), value("w"), Hlc::ZERO, &limits).unwrap();
-        assert_eq!((visible_siblings(&permanent, u64::MAX).len(), permanent.siblings().len()), (1, 1));
+        assert_eq!((visible_count(&permanent, u64::MAX), permanent.siblings().len()), (1, 1));
     }
 
     #[test]
@@ -337,7 +368,7 @@ mod tests {
             value_bytes_max: 3,
             siblings_max: 2,
             context_writers_max: 2,
-            rules: Rules::default(),
+            ..WriteLimits::default()
         };
         let oversized = put(Entry::default(), None, dot(1, 1), value("long"), Hlc::ZERO, &limits);
         assert_eq!(oversized, Err(WriteLimitError::ValueTooLarge { bytes: 4, max: 3 }));

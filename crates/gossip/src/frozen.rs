@@ -295,6 +295,9 @@ fn frame_encoding_is_stable() {
         RangeResponse "Frame::RangeResponse" =
             Frame::RangeResponse { request_id: 8, summary: Some(Box::new(summary)) },
         FleetSummary "Frame::FleetSummary" = Frame::FleetSummary(Bytes::from_static(b"summary")),
+        TypeSupportRequest "Frame::TypeSupportRequest" = Frame::TypeSupportRequest(vec![NodeId(1)]),
+        TypeSupportResponse "Frame::TypeSupportResponse" =
+            Frame::TypeSupportResponse { members: vec![NodeId(1)], are_types_enabled: true },
         // `request_frames` and `session_frames` add more examples of the following variants.
         Session "Frame::Session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
         PromiseResponse "Frame::PromiseResponse" = Frame::PromiseResponse(PromiseResponse {
@@ -383,6 +386,7 @@ fn meta_encoding_is_stable() {
         last_identical_ms: [(NodeId(2 << 56), START_MS)].into(),
         converged_ms: START_MS,
         quarantine_pending: false,
+        are_types_enabled: false,
     };
     let stability_state = |behind_reason| StabilityState {
         just_founded: false,
@@ -408,8 +412,11 @@ fn meta_encoding_is_stable() {
         behind_reasons.into_iter().map(|(name, behind_reason)| (name, stability_state(behind_reason)));
     for (name, stability) in behind_states.chain([("not behind", StabilityState::default())]) {
         let meta = meta(stability);
-        // Versions 5 to 7 differ only in their first byte.
+        // Version 8 appends one byte, and versions 5 to 7 differ only in their first byte.
         let mut bytes = meta.encode();
+        assert_eq!((bytes[0], Meta::decode(&bytes).as_ref()), (8, Ok(&meta)));
+        assert_eq!(bytes.pop(), Some(0));
+        bytes[0] = 7;
         for version in [7, 6] {
             assert_eq!((bytes[0], Meta::decode(&bytes).as_ref()), (version, Ok(&meta)));
             bytes[0] -= 1;

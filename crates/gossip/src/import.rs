@@ -9,11 +9,130 @@
 //!
 //! Values that are already present are skipped, which makes an import idempotent. Values that have since been
 //! replaced or deleted are skipped too, unless the operator asks to restore them.
+//!
+//! The components of counters, hashes and sets are imported one by one, like values. A contribution brings the reset
+//! marker that applies to it.
 
-use model::{Entry, Expiry, Hlc, Sibling};
+use std::borrow::Cow;
+
+use model::{Component, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, TtlAdoption};
 use storage::GcBounds;
 
-use crate::coordinator::visible_siblings;
+use crate::coordinator::{self, visible_count};
+use crate::operations::{EntryEditor, OperationError};
+use crate::rules::Rule;
+
+/// What an import does with values that have been replaced or deleted since the export.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ImportOptions {
+    /// Whether the export came from this cluster.
+    pub is_same_cluster: bool,
+    /// Whether to import values that have been deleted.
+    pub undelete: bool,
+    /// Whether the exported values replace the stored values.
+    pub restore: bool,
+    /// Whether to classify the values without writing them.
+    pub dry_run: bool,
+}
+
+impl ImportOptions {
+    pub fn should_import(self, status: ImportStatus) -> bool {
+        match status {
+            ImportStatus::Missing => true,
+            ImportStatus::Deleted => self.undelete,
+            ImportStatus::Superseded => self.restore,
+            ImportStatus::Present | ImportStatus::Expired => false,
+        }
+    }
+}
+
+/// The result of importing one entry.
+#[derive(Debug)]
+pub struct ImportedEntry {
+    /// The status of each exported sibling, except for reset markers.
+    pub statuses: Vec<ImportStatus>,
+    /// The entry to store, or `None` if there is nothing to write.
+    pub entry: Option<Entry>,
+}
+
+/// Adds the values of `exported` that `options` selects to `stored`, each as a separate write.
+///
+/// # Errors
+/// Returns an error if the result would violate a limit, or if the clock cannot issue a timestamp.
+pub fn import_entry(
+    stored: &Entry,
+    exported: &Entry,
+    options: ImportOptions,
+    editor: &EntryEditor<'_>,
+) -> Result<ImportedEntry, OperationError> {
+    let gc_bounds = GcBounds::new(editor.snapshot.watermark, editor.horizon);
+    let params = ImportParams { is_same_cluster: options.is_same_cluster, gc_bounds, now_ms: editor.now_ms };
+    let (stored_values, values) = (comparable(stored), comparable(exported));
+    let statuses = match options.restore {
+        true => classify_for_restore(&stored_values, &values, params),
+        false => classify(&stored_values, &values, params),
+    };
+    let pairs = values.siblings().iter().zip(statuses.iter().copied());
+    let selected: Vec<_> = pairs.filter(|(_, status)| options.should_import(*status)).collect();
+    if selected.is_empty() || options.dry_run {
+        return Ok(ImportedEntry { statuses, entry: None });
+    }
+
+    let mut entry = stored.clone();
+    if options.restore {
+        editor.reset(&mut entry, |_| Ok(()))?;
+    }
+    let exported_counter = Counter::from_siblings(exported.siblings());
+    for (sibling, status) in &selected {
+        if let Some(contribution) = sibling.contribution() {
+            if options.restore || *status != ImportStatus::Missing {
+                entry.remove_siblings(|other| {
+                    other.reset_marker().is_some_and(|marker| contribution.is_affected_by(&marker))
+                });
+            }
+            let marker = exported_counter
+                .marker(contribution.slot())
+                .filter(|marker| contribution.is_affected_by(marker));
+            marker.map_or(Ok(()), |marker| editor.insert_marker(&mut entry, *marker))?;
+        }
+        entry.insert(copy(sibling, &entry, editor)?);
+    }
+    let mut entry = editor.finish_addition(entry, stored)?;
+    coordinator::check_limits(&entry, editor.limits)?;
+    if options.is_same_cluster {
+        entry = with_imported_dots(entry, exported, selected.into_iter().map(|(sibling, _)| sibling));
+    }
+    Ok(ImportedEntry { statuses, entry: Some(entry) })
+}
+
+/// Returns the entry without its reset markers, and with the effective TTL in each sibling.
+fn comparable(entry: &Entry) -> Cow<'_, Entry> {
+    let mut entry = Cow::Borrowed(entry);
+    if entry.has_extended_siblings() {
+        entry.to_mut().store_adopted_ttls(TtlAdoption::default());
+        entry.to_mut().remove_siblings(|sibling| sibling.kind() == Kind::ResetMarker);
+    }
+    entry
+}
+
+/// Copies an exported sibling to the next dot of `entry`.
+fn copy(sibling: &Sibling, entry: &Entry, editor: &EntryEditor<'_>) -> Result<Sibling, OperationError> {
+    let plain_value: &[u8] = if sibling.kind() == Kind::Plain { sibling.value() } else { &[] };
+    coordinator::check_value(plain_value, sibling.content_type(), editor.limits)?;
+    let dot = editor.next_dot(entry)?;
+    Ok(
+        match sibling
+            .contribution()
+            .filter(|_| !editor.limits.rules.is_enabled(Rule::ContributionNamesWriter))
+        {
+            None => sibling.rewritten(dot, sibling.ttl()),
+            Some(original) => {
+                let renamed = Contribution { writer: dot.writer, first: dot.hlc, last: dot.hlc, ..original };
+                Sibling::from_component(dot, &Component::Contribution(renamed), sibling.ttl())
+            }
+        },
+    )
+}
 
 /// The status of an exported value relative to the stored entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,14 +151,14 @@ pub enum ImportStatus {
 
 /// The inputs to an import decision, other than the entries.
 #[derive(Clone, Copy, Debug)]
-pub struct ImportParams {
+struct ImportParams {
     /// Whether the export came from this cluster. If so, dots and contexts show whether a value was replaced.
     /// Otherwise only timestamps can be compared, and a later local write counts as a replacement.
-    pub is_same_cluster: bool,
+    is_same_cluster: bool,
     /// The watermark and the *expiry horizon*, which is the time up to which expired values can be removed.
-    pub gc_bounds: GcBounds,
+    gc_bounds: GcBounds,
     /// The current time for checking expiries, in Unix milliseconds.
-    pub now_ms: u64,
+    now_ms: u64,
 }
 
 impl ImportParams {
@@ -51,11 +170,15 @@ impl ImportParams {
 
 /// Returns the status of each sibling of `exported`, in order. For an absent key, pass [`Entry::default`] as
 /// `stored`.
-pub fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
-    let has_visible_values = !visible_siblings(stored, params.now_ms).is_empty();
+fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
+    let has_visible_values = visible_count(stored, params.now_ms) > 0;
     let expiry_cutoff = params.expiry_cutoff();
     let status = |sibling: &Sibling| {
-        if stored.siblings().iter().any(|stored_sibling| makes_redundant(stored_sibling, sibling)) {
+        if stored
+            .siblings()
+            .iter()
+            .any(|other| other.is_same_write(sibling) || makes_redundant(other, sibling))
+        {
             ImportStatus::Present
         } else if sibling.expiry().is_expired_at(expiry_cutoff) {
             ImportStatus::Expired
@@ -74,10 +197,12 @@ pub fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<I
 ///
 /// Here [`ImportStatus::Superseded`] means that the exported value will replace the stored values. An expired
 /// value is not restored and replaces nothing.
-pub fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
+fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
     let expiry_cutoff = params.expiry_cutoff();
     let is_unexpired = |sibling: &&Sibling| !sibling.expiry().is_expired_at(expiry_cutoff);
-    let visible = visible_siblings(stored, params.now_ms);
+    let now = Hlc::end_of_millisecond(params.now_ms);
+    let visible: Vec<&Sibling> =
+        stored.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(now)).collect();
     let is_present =
         |sibling: &Sibling| visible.iter().any(|stored_sibling| makes_redundant(stored_sibling, sibling));
     let is_in_export = |stored_sibling: &Sibling| {
@@ -107,8 +232,7 @@ pub fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportPara
 
 /// Returns whether `stored` makes importing `exported` redundant.
 fn makes_redundant(stored: &Sibling, exported: &Sibling) -> bool {
-    let same_value = stored.value() == exported.value() && stored.content_type() == exported.content_type();
-    stored.hash() == exported.hash() || (same_value && stored.expiry() >= exported.expiry())
+    stored.has_same_contents(exported) && stored.expiry() >= exported.expiry()
 }
 
 /// Returns whether an exported sibling that is absent from `stored` was replaced or deleted.
@@ -128,8 +252,7 @@ fn was_overwritten(stored: &Entry, exported: &Sibling, params: ImportParams) -> 
 ///
 /// If an imported value is later deleted, the added dot keeps a second import from resurrecting it. The dot
 /// also prevents a duplicate sibling if another member still has the original write.
-#[must_use]
-pub fn with_imported_dots<'a>(
+fn with_imported_dots<'a>(
     entry: Entry,
     exported: &Entry,
     imported: impl Iterator<Item = &'a Sibling>,
@@ -182,7 +305,7 @@ mod tests {
     }
 
     fn import_params(is_same_cluster: bool, watermark_ms: u64) -> ImportParams {
-        let gc_bounds = GcBounds { watermark: Hlc::new(watermark_ms, 0), horizon: Hlc::ZERO };
+        let gc_bounds = GcBounds::new(Hlc::new(watermark_ms, 0), Hlc::ZERO);
         ImportParams { is_same_cluster, gc_bounds, now_ms: 1_000 }
     }
 

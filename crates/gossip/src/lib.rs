@@ -26,6 +26,7 @@
 //! | [`meta`] | the persistent state of a member, apart from its data |
 //! | [`wire`] | the frames that members exchange |
 //! | [`compression`] | compressing the frames of sessions |
+//! | [`operations`] | writes to counters, hashes and sets, and TTL updates |
 //! | [`capabilities`] | the optional protocol features that members negotiate |
 
 pub mod bootstrap;
@@ -42,6 +43,7 @@ pub mod import;
 pub mod liveness;
 pub mod membership;
 pub mod meta;
+pub mod operations;
 pub mod policy;
 pub mod promise;
 pub mod quorum;

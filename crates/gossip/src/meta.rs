@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use model::{ClusterId, DigestKey, Hlc, NodeId};
 use serde::{Deserialize, Serialize};
+use storage::GcBounds;
 use thiserror::Error;
 
 use crate::bootstrap::JoinRequest;
@@ -17,9 +18,9 @@ use crate::stability::{BehindReason, StabilityState};
 
 /// The format version. It also stands for the format of the store, because it is the only version that older
 /// binaries check before they open the store.
-const VERSION: u8 = 7;
-/// Versions 5 and 6 have the same fields. Their stores have no compressed tables, and that of version 5 has only
-/// records of format 1, and no pages.
+const VERSION: u8 = 8;
+/// Versions 5 to 7 lack the last field, and their stores have no extended siblings. The stores of versions 5 and 6
+/// have no compressed tables, and that of version 5 has only records of format 1, and no pages.
 const OLDEST_VERSION: u8 = 5;
 /// The maximum encoded size accepted when decoding, in bytes.
 const BYTES_MAX: usize = 4 << 20;
@@ -53,6 +54,9 @@ pub struct Meta {
     /// Whether this node was evicted and has yet to write its quarantine file, which preserves the data that
     /// no other node has.
     pub quarantine_pending: bool,
+    /// Whether all members were known to support extended siblings at some time, and no older release has connected
+    /// since. Writes may then create such siblings even while members are unreachable.
+    pub are_types_enabled: bool,
 }
 
 /// The error returned when the metadata cannot be decoded.
@@ -92,6 +96,7 @@ impl Meta {
             last_identical_ms: BTreeMap::new(),
             converged_ms: 0,
             quarantine_pending: false,
+            are_types_enabled: false,
         }
     }
 
@@ -126,6 +131,17 @@ impl Meta {
         let removed_by_self =
             self.membership.removal(self.node).is_some_and(|removal| removal.removed_by == self.node);
         removed_by_self && (self.caught_up || self.stability.behind_reason != Some(BehindReason::Restored))
+    }
+
+    /// Returns the bounds up to which the store may collect garbage. A node that is behind may lack TTL updates of any
+    /// age, so it removes no extended siblings (`Rule::ExtendedSiblingsWaitForWatermark`).
+    pub fn store_gc_bounds(&self, rules: Rules) -> GcBounds {
+        let shared = self.stability.gc_bounds();
+        match (rules.is_enabled(Rule::ExtendedSiblingsWaitForWatermark), self.caught_up) {
+            (true, true) => GcBounds::new(shared.watermark, shared.horizon),
+            (true, false) => shared,
+            (false, _) => GcBounds { extended_horizon: shared.horizon, ..shared },
+        }
     }
 
     /// Returns whether the membership contains another node.
@@ -178,6 +194,8 @@ impl Meta {
         if !(OLDEST_VERSION..=VERSION).contains(version) {
             return Err(MetaError::UnsupportedVersion(*version));
         }
+        // An older version gets the missing field, whose encoding is one byte.
+        let body = &[body, if *version < VERSION { &[0] } else { &[] }].concat();
         let config = bincode::config::standard().with_limit::<BYTES_MAX>();
         let (meta, consumed) = bincode::serde::decode_from_slice::<Self, _>(body, config)
             .map_err(|error| MetaError::Corrupt(error.to_string()))?;

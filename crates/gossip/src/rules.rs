@@ -1,7 +1,7 @@
 //! The protocol's safety rules, which the simulator can disable one at a time.
 //!
 //! Each rule prevents a hazard, such as a lost write or a resurrected value, and has that hazard's ID (`H1`,
-//! `H2`, ...). A real node always enforces every rule; no setting or message can disable one. The simulator
+//! `H2`, ..., or `T1`, `T2`, ... for counters, hashes, sets and TTL updates). A real node always enforces every rule; no setting or message can disable one. The simulator
 //! disables a rule to confirm that its checkers detect the resulting failure. This shows that the checkers
 //! would also notice that failure in a normal run. Each rule has such a scenario in
 //! `crates/sim/src/scenarios/`.
@@ -31,6 +31,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use model::TtlAdoption;
 use thiserror::Error;
 
 /// Defines the enum `Rule` from a list of names, hazard IDs and descriptions.
@@ -206,12 +207,48 @@ define_rules! {
     /// added before a cutoff time counts as removed. If the cutoff were the node's current time, a member
     /// that was added on the other side of a partition would count as removed.
     CollectRemovedMembers(H49) = "records of removed members are dropped only up to a cutoff before which every member knows all additions",
+    /// A restored or cloned member would otherwise continue a stale total, and replace its own later increments.
+    ContributionPerIncarnation(T1) = "a counter's contribution belongs to one incarnation, not to a member",
+    /// An import assigns new dots, so importing a counter at two members would otherwise count it twice.
+    ContributionNamesWriter(T2) = "a contribution names its writer and day, and only its latest copy counts",
+    /// A contribution would otherwise be compacted while its writer still adds to it.
+    CompactOnlyBelowWatermark(T3) = "only the days that the watermark has passed are compacted",
+    /// Two members that compact concurrently would otherwise count the same days twice.
+    LatestCompactedTotalCounts(T4) = "only the latest compacted total counts, and no contribution of its days",
+    /// A restored member would otherwise revive a deleted counter under a new dot.
+    CompactAfterWatermarkPassesStart(T5) = "a member compacts only after the watermark has passed its start",
+    /// A copy under a new dot would survive a concurrent delete.
+    TtlUpdateKeepsDot(T6) = "a TTL update keeps the dots of the siblings",
+    /// A TTL could otherwise never be shortened.
+    LaterTtlUpdateWins(T7) = "the later TTL update wins, not the longer one",
+    /// A rate limiter sets a TTL only after its first increment. A contribution that another member writes in
+    /// between would otherwise never expire.
+    ComponentWithoutTtlAdoptsTtl(T8) = "a component that never had a TTL expires with the components beside it",
+    /// A rate limiter's new window would otherwise start with the previous total.
+    WriteRemovesExpiredSiblings(T9) = "a write to a counter, hash or set first removes the expired siblings",
+    /// Removing the last field of a hash would otherwise expose a concurrently written string.
+    WriteRemovesOtherTypes(T10) = "a write to a counter, hash or set removes the siblings of other types",
+    /// Setting one field would otherwise revive the fields that another member has removed.
+    SiblingPerField(T11) = "each field or element is a sibling of its own",
+    /// A stale copy with the old expiry would otherwise delete a value whose TTL was extended.
+    MergeBeforeRemovingExpired(T12) = "a received entry is merged before its expired siblings are removed",
+    /// A member that has missed an extension would otherwise delete the value everywhere.
+    ExtendedSiblingsWaitForWatermark(T13) = "an expired extended sibling is removed only once the watermark has passed its expiry",
+    /// A member that has dropped the expired entry would otherwise reject the extended sibling as obsolete, and
+    /// record it as deleted.
+    LeaveUnknownExtendedToRepair(T14) = "a rumor with an unknown extended sibling at or below the watermark is left to repair",
+    /// A context would otherwise claim a TTL update that its entry lacks.
+    DeltaCarriesTtlUpdate(T15) = "a sibling is sent as a bare dot only if the receiver has its last TTL update",
+    /// A field or contribution that is written concurrently with an extension would otherwise expire early.
+    ComponentAdoptsLaterTtl(T16) = "a component with a TTL adopts a later TTL update of the components beside it",
+    /// A concurrent increment would otherwise revive its writer's total for the whole day.
+    ResetLeavesMarkers(T17) = "a reset of a counter leaves a marker for each contribution that may still grow",
 }
 
 /// The set of enabled rules. By default all rules are enabled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    disabled: u64,
+    disabled: u128,
 }
 
 impl Rules {
@@ -225,13 +262,21 @@ impl Rules {
         self.disabled & bit(rule) == 0
     }
 
+    /// Returns which components adopt a TTL update that they have missed.
+    pub fn ttl_adoption(self) -> TtlAdoption {
+        TtlAdoption {
+            without_ttl: self.is_enabled(Rule::ComponentWithoutTtlAdoptsTtl),
+            with_ttl: self.is_enabled(Rule::ComponentAdoptsLaterTtl),
+        }
+    }
+
     /// Returns the disabled rules.
     pub fn disabled(self) -> impl Iterator<Item = Rule> {
         Rule::ALL.iter().copied().filter(move |rule| !self.is_enabled(*rule))
     }
 }
 
-fn bit(rule: Rule) -> u64 {
+fn bit(rule: Rule) -> u128 {
     1 << rule as u32
 }
 

@@ -11,7 +11,7 @@ use thiserror::Error;
 use crate::capabilities::Capabilities;
 use crate::membership::{Membership, MembershipVersion};
 use crate::promise::{PromiseRequest, PromiseResponse};
-use crate::quorum::{KeyRequest, KeyResponse};
+use crate::quorum::{KeyOperation, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
 use crate::session::{SessionFrame, SessionId};
 
@@ -74,6 +74,14 @@ pub enum Frame {
     /// The counts of the followers below the sender, for status reports. The `follow` crate defines the
     /// encoding, and the driver handles the frame.
     FleetSummary(Bytes),
+    /// Asks which of these members have [`Capabilities::TYPES`].
+    TypeSupportRequest(Vec<NodeId>),
+    TypeSupportResponse {
+        /// The requested members that are known to have the capability.
+        members: Vec<NodeId>,
+        /// The responder's [`crate::meta::Meta::are_types_enabled`].
+        are_types_enabled: bool,
+    },
 }
 
 impl Frame {
@@ -83,6 +91,8 @@ impl Frame {
     /// as a session, must check the peer's capabilities first.
     pub fn required_capabilities(&self) -> Capabilities {
         match self {
+            _ if self.has_extended_siblings() => Capabilities::TYPES,
+            Self::TypeSupportRequest(_) | Self::TypeSupportResponse { .. } => Capabilities::TYPES,
             Self::Session { body: SessionFrame::ResumeLoad { .. }, .. } => Capabilities::BULK_LOAD,
             // Every peer that speaks `WIRE_VERSION` can decode these frames.
             Self::Membership(_)
@@ -102,6 +112,20 @@ impl Frame {
         }
     }
 
+    /// Session frames are not examined, because a session checks its peer itself.
+    fn has_extended_siblings(&self) -> bool {
+        match self {
+            Self::Rumor(rumor) => rumor.items.iter().any(|(_, entry)| entry.has_extended_siblings()),
+            Self::KeyRequest(request) => {
+                matches!(&request.operation, KeyOperation::Write { entry, .. } if entry.has_extended_siblings())
+            }
+            Self::KeyResponse { response: KeyResponse::Value { entry: Some(entry), .. }, .. } => {
+                entry.has_extended_siblings()
+            }
+            _ => false,
+        }
+    }
+
     /// Returns whether the protocol tolerates the loss of this frame. If the send queue is full, such a frame
     /// is dropped. For any other frame, a full queue closes the connection, because later frames depend on
     /// the lost one.
@@ -115,6 +139,8 @@ impl Frame {
                 | Self::RangeRequest(_)
                 | Self::RangeResponse { .. }
                 | Self::FleetSummary(_)
+                | Self::TypeSupportRequest(_)
+                | Self::TypeSupportResponse { .. }
         )
     }
 }

@@ -3,38 +3,34 @@
 //! Errors are returned as a `Problem`, an RFC 9457 error response. The `Repr` types are the JSON forms of the
 //! request, and the `View` types are those of the response.
 
+mod parse;
+
 use std::sync::Arc;
 
-use api::operations::{
-    BatchRepr, EXPECTED_OBJECT_MESSAGE, JsonObject, OperationKind, OperationRepr,
-    TOO_MANY_OPERATIONS_MESSAGE, TagsRepr, TextField,
-};
-use api::{Content, ResultView, ResultsView};
+use api::{COUNTER_CONTENT_TYPE, Content, ResultView, ResultsView};
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use model::text::BOM;
-use model::{Key, Preconditions};
+use model::Key;
 use service::{
-    Access, BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest,
-    CONTENT_TYPE_BYTES_MAX, DeleteRequest, PutRequest, Service, ServiceError, WriteOptions, rfc3339,
-    to_sentence,
+    Access, BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteResponse,
+    PutResponse, Service, ServiceError, rfc3339,
 };
 
+use self::parse::{deserialize_operations, parse_operation};
 use crate::access::redact_problem;
 use crate::app::{App, json_response};
-use crate::body::{BodyGuard, BodyLimits, strip_bom};
+use crate::body::{BodyGuard, BodyLimits};
 use crate::budget::reserve_response_memory;
 use crate::forward::Forwarding;
 use crate::list::{NDJSON, append_json_line, is_ndjson, to_content};
 use crate::middleware::AdmittedRequest;
-use crate::options::{self, CONTEXT, COPIES, SIBLINGS, parse_duration, parse_replica_count, parse_timeout};
-use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found, overloaded};
+use crate::options::{self, CONTEXT, COPIES, SIBLINGS, parse_replica_count, parse_timeout};
+use crate::problem::{Problem, ProblemKind, key_not_found, overloaded};
 use crate::target::Query;
+use crate::update::{UpdateKind, Updated};
 use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 
 /// The encoding of a batch request and its response.
@@ -94,12 +90,14 @@ async fn forward_batch<S: Service>(
     forwarding.wait_for_batch(&results).await;
     charge_budget(forwarding.relay(response)?).or_else(|problem| {
         let failure = OperationResult::Failed(problem);
-        // Only a successful get has the status 200.
+        // Successful gets and increments have the status 200. A counter is small, so it is always reported.
+        let is_counter = |view: &ResultView| view.content_type.as_deref() == Some(COUNTER_CONTENT_TYPE);
         let views = results.into_iter().map(|view| match view.status {
-            200 => failure.to_view(&OperationMeta {
+            200 if !is_counter(&view) => failure.to_view(&OperationMeta {
                 key: view.key,
                 as_text: false,
                 value_may_be_plain_text: false,
+                update_kind: None,
             }),
             _ => view,
         });
@@ -176,6 +174,8 @@ struct OperationMeta {
     /// Whether the client may have put plain text in `value` by mistake. That field is always decoded as
     /// base64.
     pub value_may_be_plain_text: bool,
+    /// Set if the operation writes to a counter, hash, set or TTL.
+    pub update_kind: Option<UpdateKind>,
 }
 
 /// The hint that is added to a put's result if `value_may_be_plain_text` is set.
@@ -204,14 +204,12 @@ fn build_response(
     let results = operation_metas
         .iter()
         .zip(outcomes)
-        .map(|(meta, outcome)| to_operation_result(&meta.key, outcome, access));
+        .map(|(meta, outcome)| to_operation_result(meta, outcome, access));
     let mut results: Vec<OperationResult> = results.collect();
     if let Ok(response) = charge_budget(encode_results(operation_metas, &results, format)?) {
         return Ok(response);
     }
-    for result in
-        results.iter_mut().filter(|result| matches!(result, OperationResult::Completed(BatchOutcome::Get(_))))
-    {
+    for result in results.iter_mut().filter(|result| matches!(result, OperationResult::Get(_))) {
         *result = OperationResult::Failed(overloaded());
     }
     encode_results(operation_metas, &results, format)
@@ -237,7 +235,10 @@ fn encode_views(views: impl Iterator<Item = ResultView>, format: BatchFormat) ->
 }
 
 enum OperationResult {
-    Completed(BatchOutcome),
+    Put(PutResponse),
+    Get(BatchGetResponse),
+    Delete(DeleteResponse),
+    Updated(Updated),
     /// A get found no value. If the key has a tombstone, the `BatchGetResponse` may still carry a context
     /// token, which records the writes that the client has seen, for use in a later request.
     NotFound(Problem, BatchGetResponse),
@@ -245,7 +246,7 @@ enum OperationResult {
 }
 
 fn to_operation_result(
-    key: &Key,
+    OperationMeta { key, update_kind, .. }: &OperationMeta,
     outcome: Result<BatchOutcome, ServiceError>,
     access: &Access,
 ) -> OperationResult {
@@ -254,7 +255,15 @@ fn to_operation_result(
         Ok(BatchOutcome::Get(get)) if get.winner.is_none() => {
             OperationResult::NotFound(key_not_found(key, "Nothing is stored under"), get)
         }
-        Ok(outcome) => OperationResult::Completed(outcome),
+        Ok(BatchOutcome::Get(get)) => OperationResult::Get(get),
+        Ok(BatchOutcome::Put(put)) => OperationResult::Put(put),
+        Ok(BatchOutcome::Delete(delete)) => OperationResult::Delete(delete),
+        Ok(BatchOutcome::Update(response)) => {
+            let kind =
+                update_kind.ok_or_else(|| Problem::internal("the service returned an unexpected update"));
+            kind.and_then(|kind| kind.interpret(key, response))
+                .map_or_else(OperationResult::Failed, OperationResult::Updated)
+        }
         Err(error) => {
             let problem = Problem::from(error);
             if let Some(reason) = &problem.log_detail {
@@ -296,7 +305,7 @@ impl OperationResult {
                 problem: Some(problem.to_document()),
                 ..base_view(problem.kind.status())
             },
-            OperationResult::Completed(BatchOutcome::Put(put)) => ResultView {
+            OperationResult::Put(put) => ResultView {
                 etag: Some(put.etag.clone()),
                 siblings: Some(put.sibling_count),
                 context: put.context.clone(),
@@ -304,12 +313,22 @@ impl OperationResult {
                 hint: meta.value_may_be_plain_text.then(|| PLAIN_TEXT_VALUE_HINT.to_owned()),
                 ..base_view(if put.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
             },
-            OperationResult::Completed(BatchOutcome::Delete(delete)) => ResultView {
+            OperationResult::Delete(delete) => ResultView {
                 siblings: Some(delete.remaining_sibling_count),
                 context: delete.context.clone(),
                 ..base_view(StatusCode::NO_CONTENT)
             },
-            OperationResult::Completed(BatchOutcome::Get(get)) => {
+            OperationResult::Updated(Updated { status, number, key_state }) => ResultView {
+                content: Content { value: None, text: number.map(|number| number.to_string()) },
+                content_type: number.map(|_| COUNTER_CONTENT_TYPE.to_owned()),
+                etag: key_state.etag.clone(),
+                siblings: Some(key_state.sibling_count),
+                context: key_state.context.clone(),
+                expires: key_state.expires_ms.and_then(rfc3339),
+                hint: meta.value_may_be_plain_text.then(|| PLAIN_TEXT_VALUE_HINT.to_owned()),
+                ..base_view(*status)
+            },
+            OperationResult::Get(get) => {
                 let winner = get.winner.as_ref();
                 ResultView {
                     content: to_content(winner.map(|sibling| &sibling.value), meta.as_text),
@@ -325,181 +344,6 @@ impl OperationResult {
     }
 }
 
-const EXAMPLE_OPERATION: &str = "{\"op\": \"put\", \"key\": \"a\", \"text\": \"1\"}";
-
-/// Deserializes the operations without validating their fields.
-fn deserialize_operations(bytes: &Bytes, format: BatchFormat) -> Result<Vec<OperationRepr>, Problem> {
-    let bytes = strip_bom(bytes)?;
-    if format == BatchFormat::Json {
-        let batch: Result<JsonObject<BatchRepr>, _> = serde_json::from_slice(bytes);
-        return batch
-            .map(|JsonObject(batch)| batch.operations)
-            .map_err(|error| json_error_to_problem(&error, error.line()));
-    }
-    let mut operations = Vec::new();
-    for (line, line_number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
-        // If the body is a concatenation of files, any line may start with a byte-order mark.
-        let line = line.strip_prefix(BOM.as_bytes()).unwrap_or(line);
-        if line.iter().all(u8::is_ascii_whitespace) {
-            continue;
-        }
-        if operations.len() == BATCH_OPERATIONS_MAX {
-            return Err(too_many_operations());
-        }
-        let JsonObject(operation) =
-            serde_json::from_slice(line).map_err(|error| json_error_to_problem(&error, line_number))?;
-        operations.push(operation);
-    }
-    Ok(operations)
-}
-
-/// Converts a JSON error to a problem that gives the error's position in the body.
-fn json_error_to_problem(error: &serde_json::Error, line: usize) -> Problem {
-    let text = error.to_string();
-    if text.starts_with(TOO_MANY_OPERATIONS_MESSAGE) {
-        return too_many_operations();
-    }
-    // The position in serde_json's message is relative to its input, which may be a single line of the body.
-    let message = text.rsplit_once(" at line ").map_or(text.as_str(), |(message, _)| message);
-    let message: String = message.chars().take(256).collect();
-    let kind = match message.starts_with("unknown field") {
-        true => ProblemKind::UnknownField,
-        false if error.is_data() && !message.ends_with(EXPECTED_OBJECT_MESSAGE) => ProblemKind::BadField,
-        false => ProblemKind::BadJson,
-    };
-    let detail = format!(
-        "Line {line}, column {}: {} Nothing was done. An operation looks like {EXAMPLE_OPERATION}.",
-        error.column(),
-        to_sentence(&message)
-    );
-    Problem::new(kind, detail)
-}
-
-/// Validates one operation. `position` is its 1-based index in the batch, for error messages.
-fn parse_operation(repr: OperationRepr, position: usize) -> Result<(OperationMeta, BatchOperation), Problem> {
-    let field_error = |message: String| {
-        let detail = format!("Operation {position}: {} Nothing was done.", to_sentence(&message));
-        Problem::new(ProblemKind::BadField, detail)
-    };
-    let key = Key::from_percent(&repr.key).map_err(|error| field_error(error.to_string()))?;
-    let is_put = repr.op == OperationKind::Put;
-    for (is_present, name) in [
-        (repr.value.is_some(), "value"),
-        (repr.content_type.is_some(), "content_type"),
-        (repr.ttl.is_some(), "ttl"),
-        (repr.add.is_some(), "add"),
-    ] {
-        if is_present && !is_put {
-            return Err(field_error(format!("'{name}' is only valid in a put")));
-        }
-    }
-    for (is_present, name) in [
-        (repr.context.is_some(), "context"),
-        (repr.if_match.is_some(), "if_match"),
-        (repr.if_none_match.is_some(), "if_none_match"),
-    ] {
-        if is_present && repr.op == OperationKind::Get {
-            return Err(field_error(format!("'{name}' is only valid in a put or a delete")));
-        }
-    }
-    let as_text = match (repr.op, &repr.text) {
-        (OperationKind::Get, Some(TextField::ReturnAsText(requested))) => *requested,
-        (OperationKind::Put, Some(TextField::Value(_))) | (_, None) => false,
-        (OperationKind::Get, _) => {
-            return Err(field_error("in a get, 'text' must be true or false".to_owned()));
-        }
-        (OperationKind::Put, _) => {
-            return Err(field_error("in a put, 'text' must be a string".to_owned()));
-        }
-        (OperationKind::Delete, _) => {
-            return Err(field_error("'text' is only valid in a put or a get".to_owned()));
-        }
-    };
-    let value_looks_like_word = repr.value.as_deref().is_some_and(looks_like_word);
-    let mut meta = OperationMeta { key: key.clone(), as_text, value_may_be_plain_text: false };
-    let operation = match repr.op {
-        OperationKind::Get => BatchOperation::Get(key),
-        OperationKind::Delete => {
-            let options = parse_write_options(repr.if_match, repr.if_none_match, &field_error)?;
-            BatchOperation::Delete(DeleteRequest { key, context: repr.context, options })
-        }
-        OperationKind::Put => {
-            let put = parse_put(repr, key, position, &field_error)?;
-            meta.value_may_be_plain_text = value_looks_like_word && std::str::from_utf8(&put.value).is_err();
-            BatchOperation::Put(put)
-        }
-    };
-    Ok((meta, operation))
-}
-
-fn parse_put(
-    repr: OperationRepr,
-    key: Key,
-    position: usize,
-    field_error: &impl Fn(String) -> Problem,
-) -> Result<PutRequest, Problem> {
-    let options = parse_write_options(repr.if_match, repr.if_none_match, field_error)?;
-    let value = match (repr.value, repr.text) {
-        (Some(value), None) => {
-            let decoded = STANDARD.decode(value).map(Bytes::from);
-            decoded.map_err(|error| {
-                field_error(format!("'value' is not valid base64 ({error}); use 'text' for plain text"))
-            })?
-        }
-        (None, Some(TextField::Value(text))) => Bytes::from(text),
-        _ => return Err(field_error("a put needs either 'value' (base64) or 'text'".to_owned())),
-    };
-    let content_type = repr.content_type.filter(|text| !text.is_empty());
-    let is_invalid = |text: &String| {
-        text.len() > CONTENT_TYPE_BYTES_MAX || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
-    };
-    if content_type.as_ref().is_some_and(is_invalid) {
-        return Err(field_error(format!(
-            "'content_type' must be printable ASCII of at most {CONTENT_TYPE_BYTES_MAX} bytes"
-        )));
-    }
-    let ttl = repr.ttl.as_deref().map(parse_duration).transpose();
-    let ttl = ttl.map_err(|error| bad_ttl(&format!("operation {position}: {error}")))?;
-    let add = repr.add.unwrap_or(false);
-    if add && repr.context.is_some() {
-        return Err(field_error(
-            "'add' keeps all existing values, so it cannot be combined with 'context'; send one of them"
-                .to_owned(),
-        ));
-    }
-    Ok(PutRequest { key, value, content_type, context: repr.context, add_as_sibling: add, ttl, options })
-}
-
-/// Returns whether a `value` looks like a plain word rather than base64. The check skips the first character,
-/// which may be a capital. A short base64 string can look like a word too, so the result only triggers a hint
-/// and never changes the decoding.
-fn looks_like_word(value: &str) -> bool {
-    value.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
-}
-
-fn parse_write_options(
-    if_match: Option<TagsRepr>,
-    if_none_match: Option<TagsRepr>,
-    field_error: &impl Fn(String) -> Problem,
-) -> Result<WriteOptions, Problem> {
-    let parse_tags = |repr: Option<TagsRepr>, name: &str| {
-        let tags = repr.map(|repr| repr.into_tags().ok_or_else(|| field_error(invalid_tags_message(name))));
-        tags.transpose()
-    };
-    let conditions = Preconditions {
-        if_match: parse_tags(if_match, "if_match")?,
-        if_none_match: parse_tags(if_none_match, "if_none_match")?,
-    };
-    Ok(WriteOptions { conditions, ..WriteOptions::default() })
-}
-
-fn invalid_tags_message(name: &str) -> String {
-    format!(
-        "'{name}' must be \"*\", an entity tag without quotes (as in the 'etag' of a result), or an array \
-         of entity tags"
-    )
-}
-
 #[cfg(test)]
 pub(crate) mod spec {
     use crate::openapi::builder::*;
@@ -509,14 +353,14 @@ pub(crate) mod spec {
     use utoipa::openapi::schema::{
         AnyOfBuilder, ArrayBuilder, ObjectBuilder, OneOfBuilder, SchemaType, Type,
     };
-    use utoipa::openapi::{KnownFormat, SchemaFormat};
+    use utoipa::openapi::{KnownFormat, RefOr, Schema, SchemaFormat};
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         vec![Endpoint("/v1/batch", Post, batch())]
     }
 
     fn batch() -> OperationSpec {
-        let description = "Runs puts, gets and deletes in order, and waits for the disk only once. Each \
+        let description = "Runs puts, gets, deletes and patches in order, and waits for the disk only once. Each \
                            result has the status that a standalone request would have had. A batch is not a \
                            transaction: a failed operation does not affect the others. A follower forwards \
                            the whole batch to a member if it contains a write.";
@@ -551,8 +395,19 @@ pub(crate) mod spec {
 
     /// The fields that only some operations accept. Every operation allows them to be null, because a null
     /// field is treated as absent.
-    const OPTIONAL_FIELDS: [&str; 8] =
-        ["value", "text", "content_type", "ttl", "add", "context", "if_match", "if_none_match"];
+    const OPTIONAL_FIELDS: [&str; 11] = [
+        "value",
+        "text",
+        "content_type",
+        "ttl",
+        "add",
+        "context",
+        "if_match",
+        "if_none_match",
+        "incr",
+        "field",
+        "element",
+    ];
 
     fn operation_schema() -> OneOfBuilder {
         let base_schema = |op: &str| {
@@ -577,20 +432,34 @@ pub(crate) mod spec {
                 .property("if_match", etags_schema())
                 .property("if_none_match", etags_schema())
         };
-        let delete = base_schema("delete")
-            .property("context", context_schema())
-            .property("if_match", etags_schema())
-            .property("if_none_match", etags_schema());
-        let base64 = params::string().format(Some(SchemaFormat::KnownFormat(KnownFormat::Byte)));
-        OneOfBuilder::new()
-            .item(put("value", base64).title(Some("put")))
-            .item(put("text", params::string()).title(Some("put text")))
-            .item(
-                base_schema("get")
-                    .property("text", nullable(params::boolean(), Type::Boolean))
-                    .title(Some("get")),
-            )
-            .item(delete.title(Some("delete")))
+        let conditional = |op| {
+            base_schema(op).property("if_match", etags_schema()).property("if_none_match", etags_schema())
+        };
+        let required = |schema: ObjectBuilder, name: &str, field: RefOr<Schema>| {
+            schema.property(name, field).required(name)
+        };
+        let with_part = |schema, part| required(schema, part, params::percent_encoded_key_schema().into());
+        let get = || base_schema("get").property("text", nullable(params::boolean(), Type::Boolean));
+        let base64 = || params::string().format(Some(SchemaFormat::KnownFormat(KnownFormat::Byte)));
+        let put_field = || with_part(conditional("put"), "field");
+        let increment = required(conditional("patch"), "incr", params::amount_schema().into());
+        [
+            ("put", put("value", base64())),
+            ("put text", put("text", params::string())),
+            ("get", get()),
+            ("delete", conditional("delete").property("context", context_schema())),
+            ("increment", increment.property("ttl", nullable(params::duration_schema(), Type::String))),
+            ("update TTL", required(conditional("patch"), "ttl", params::new_ttl_schema().into())),
+            ("put field", required(put_field(), "value", base64().into())),
+            ("put field text", required(put_field(), "text", params::string().into())),
+            ("get field", with_part(get(), "field")),
+            ("delete field", with_part(conditional("delete"), "field")),
+            ("put element", with_part(conditional("put"), "element")),
+            ("get element", with_part(get(), "element")),
+            ("delete element", with_part(conditional("delete"), "element")),
+        ]
+        .into_iter()
+        .fold(OneOfBuilder::new(), |one_of, (title, schema)| one_of.item(schema.title(Some(title))))
     }
 
     /// Returns the schema of a precondition: unquoted entity tags, or `*` for any version.
@@ -622,6 +491,8 @@ pub(crate) mod spec {
 mod tests {
     use api::operations::CONDITION_ETAGS_MAX;
 
+    use api::operations::{TagsRepr, TextField};
+
     use super::*;
 
     fn parse_error(body: &str, format: BatchFormat) -> (ProblemKind, String) {
@@ -641,7 +512,7 @@ mod tests {
             ("{", BadJson, "Line 1, column"),
             ("", BadJson, "Line 1, column"),
             ("{\"op\":\"put\"}", BadField, "missing field `key`"),
-            ("{\"op\":\"patch\",\"key\":\"a\"}", BadField, "unknown variant `patch`"),
+            ("{\"op\":\"merge\",\"key\":\"a\"}", BadField, "unknown variant `merge`"),
             ("{\"op\":\"get\",\"key\":\"a\",\"kei\":1}", UnknownField, "unknown field `kei`"),
             ("{\"op\":\"get\",\"key\":\"a\",\"key\":\"b\"}", BadField, "duplicate field `key`"),
             ("{\"op\":\"get\",\"key\":\"\"}", BadField, "Operation 1: A key must not be empty"),

@@ -9,7 +9,9 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use service::{FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowFeatures, Service};
+use service::{
+    FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FOLLOW_TYPES, FollowFeatures, Service,
+};
 
 use crate::access::bearer_token;
 use crate::app::{App, json_response};
@@ -33,15 +35,15 @@ pub(crate) async fn follow<S: Service>(
 ) -> Result<Response, Problem> {
     let (mut parts, _) = request.into_parts();
     let on_upgrade = take_upgrade(&mut parts).ok_or_else(upgrade_required)?;
+    let has_feature = |name| lists(&parts, HeaderName::from_static(FOLLOW_FEATURES_HEADER), name);
+    let features =
+        FollowFeatures { compression: has_feature(FOLLOW_COMPRESSION), types: has_feature(FOLLOW_TYPES) };
     // The cookie is ignored, because a browser is never a follower.
-    let accept = app.service.admit_follower(bearer_token(&parts.headers)?).await?;
-    let features = FollowFeatures {
-        compression: lists(&parts, HeaderName::from_static(FOLLOW_FEATURES_HEADER), FOLLOW_COMPRESSION),
-    };
+    let accept = app.service.admit_follower(bearer_token(&parts.headers)?, features).await?;
     // The upgrade completes once the response has been written, so the write timeout bounds this task.
     tokio::spawn(async move {
         match on_upgrade.await {
-            Ok(connection) => accept(Box::new(TokioIo::new(connection)), features),
+            Ok(connection) => accept(Box::new(TokioIo::new(connection))),
             Err(error) => tracing::debug!(%error, "failed to upgrade the connection of a follower"),
         }
     });

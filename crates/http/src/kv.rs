@@ -16,7 +16,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use model::{Key, SiblingSelection};
+use model::{Key, Part, SiblingSelection};
 use service::{
     Access, DeleteRequest, GetResponse, Permission, PutRequest, ReadOptions, Service, ServiceError,
     SiblingData, rfc3339,
@@ -33,6 +33,7 @@ use crate::options::{
 };
 use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
 use crate::target::{self, Query};
+use crate::update::{self, Update};
 use crate::watch::{self, LongPoll};
 
 /// The approximate number of headers in a response.
@@ -43,9 +44,9 @@ const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-st
 /// Extracts the key from the path or query, along with the remaining query parameters. The request is
 /// rejected here, before its body is read, if its access token does not allow the operation on that key.
 pub(crate) struct KeyRequest {
-    access: Access,
-    key: Key,
-    query: Query,
+    pub access: Access,
+    pub key: Key,
+    pub query: Query,
 }
 
 impl<S: Sync> FromRequestParts<S> for KeyRequest {
@@ -54,9 +55,10 @@ impl<S: Sync> FromRequestParts<S> for KeyRequest {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
         // `w` and `r` are the numbers of members that must acknowledge a write or answer a read.
         let (permission, allowed_params): (_, &[&str]) = match parts.method {
-            Method::PUT => (Permission::Write, &["key", "ttl", "add", "w", "timeout"]),
-            Method::DELETE => (Permission::Write, &["key", "w", "timeout"]),
-            _ => (Permission::Read, &["key", "siblings", "r", "timeout", "wait"]),
+            Method::PUT => (Permission::Write, &["key", "ttl", "add", "w", "timeout", "field", "element"]),
+            Method::PATCH => (Permission::Write, &["key", "incr", "ttl", "w", "timeout"]),
+            Method::DELETE => (Permission::Write, &["key", "w", "timeout", "field", "element"]),
+            _ => (Permission::Read, &["key", "siblings", "r", "timeout", "wait", "field", "element"]),
         };
         let (key, query) = match parts.uri.path().strip_prefix("/v1/kv/") {
             Some(encoded_key) => {
@@ -102,7 +104,12 @@ pub(crate) async fn put<S: Service>(
                       only one of them.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
+    let part = options::parse_part(&mut query)?;
     let (value, _memory_reservation) = app.read_value(&mut body).await?;
+    if let Some(part) = part {
+        let update = Update::put_part(part, value.clone(), ttl.is_some() || add_as_sibling);
+        return Box::pin(update::respond(&app, &access, key, update, options, (&parts, value))).await;
+    }
     let forwarding = Forwarding::new(&app, &parts).map(|forwarding| (forwarding, key.clone(), value.clone()));
     let request = PutRequest { key, value, content_type, context, add_as_sibling, ttl, options };
     let put_response = match (app.service.put(&access, request).await, forwarding) {
@@ -136,6 +143,10 @@ pub(crate) async fn delete<S: Service>(
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
     let options = options::parse_write_options(&mut query, &parts.headers)?;
+    if let Some(part) = options::parse_part(&mut query)? {
+        let update = Ok(Update::delete_part(part));
+        return Box::pin(update::respond(&app, &access, key, update, options, (&parts, Bytes::new()))).await;
+    }
     let context = options::parse_context(&parts.headers)?;
     let request = DeleteRequest { key: key.clone(), context, options };
     let delete_response = match (app.service.delete(&access, request).await, Forwarding::new(&app, &parts)) {
@@ -197,9 +208,13 @@ async fn read_key<S: Service>(
 ) -> Result<Response, Problem> {
     let if_match = parse_etags(headers, &header::IF_MATCH)?;
     let include_siblings = options.siblings != SiblingSelection::Winner;
+    let part_label = options.part.as_ref().map(Part::label);
     let Some(entry) = app.service.get(access, key.clone(), options).await? else {
         return Err(key_not_found(key, "Nothing is stored under"));
     };
+    if let Some(label) = part_label.filter(|_| entry.siblings.is_empty() && entry.sibling_count > 0) {
+        return Err(key_not_found(key, &format!("No such {label} is stored under")));
+    }
     let Some(winner) = entry.winner() else {
         return tombstone_response(key, entry.context);
     };
@@ -259,6 +274,9 @@ fn value_response(winner: &SiblingData, request_headers: &HeaderMap) -> Result<R
     };
     let headers = response.headers_mut();
     set_expires_header(headers, winner.expires_ms);
+    if let Some(name) = winner.content_type.as_deref().and_then(api::type_name) {
+        headers.insert(options::TYPE, HeaderValue::from_static(name));
+    }
     headers.insert(header::ETAG, etag);
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     // Any client with write access controls this content, so browsers must not run it under the node's
@@ -280,13 +298,13 @@ fn tombstone_response(key: &Key, context: Option<String>) -> Result<Response, Pr
     Err(problem)
 }
 
-fn set_expires_header(headers: &mut HeaderMap, expires_ms: Option<u64>) {
+pub(crate) fn set_expires_header(headers: &mut HeaderMap, expires_ms: Option<u64>) {
     if let Some(value) = options::timestamp_header(expires_ms) {
         headers.insert(EXPIRES, value);
     }
 }
 
-fn set_context_header(headers: &mut HeaderMap, context: Option<String>) -> Result<(), Problem> {
+pub(crate) fn set_context_header(headers: &mut HeaderMap, context: Option<String>) -> Result<(), Problem> {
     if let Some(context_token) = context {
         headers.insert(CONTEXT, context_header_value(context_token)?);
     }
@@ -302,7 +320,7 @@ fn empty_response(status: StatusCode) -> Response {
     response_with_status(status, Body::empty())
 }
 
-fn response_with_status(status: StatusCode, body: Body) -> Response {
+pub(crate) fn response_with_status(status: StatusCode, body: Body) -> Response {
     let mut response = Response::new(body);
     response.headers_mut().reserve(HEADER_CAPACITY);
     *response.status_mut() = status;
@@ -385,31 +403,36 @@ pub(crate) mod spec {
     use crate::openapi::builder::*;
     use utoipa::openapi::Required;
 
-    const KEY_PROBLEMS: &[ProblemKind] = &[KeyEmpty, KeyTooLong, BadContext, BadHeader];
-    const QUORUM_PROBLEMS: &[ProblemKind] = &[ClusterTooSmall, TooFewMembers];
+    pub(crate) const KEY_PROBLEMS: &[ProblemKind] = &[KeyEmpty, KeyTooLong, BadContext, BadHeader];
+    pub(crate) const QUORUM_PROBLEMS: &[ProblemKind] = &[ClusterTooSmall, TooFewMembers];
     const READ_PROBLEMS: &[ProblemKind] =
-        &[KeyNotFound, ConditionFailed, TooFewResponses, ContextNotReplicated];
-    const WRITE_PROBLEMS: &[ProblemKind] =
-        &[ConditionFailed, ContextTooLarge, UnsupportedCondition, WritesStopped, TooFewCopies];
+        &[KeyNotFound, ConditionFailed, TooFewResponses, ContextNotReplicated, WrongType];
+    pub(crate) const WRITE_PROBLEMS: &[ProblemKind] =
+        &[ConditionFailed, ContextTooLarge, UnsupportedCondition, WritesStopped, TooFewCopies, WrongType];
     const PUT_PROBLEMS: &[ProblemKind] = &[
         BadTtl,
         BadBody,
         TooManySiblings,
+        TooManyComponents,
+        MembersOutdated,
         ValueTooLarge,
         UnsupportedEncoding,
         RequestTimeout,
         DiskNearlyFull,
     ];
-    const ETAG: HeaderSpec = ("ETag", "The version of the value.");
-    const SIBLINGS: HeaderSpec = ("Mangrove-Siblings", "The key's number of siblings; 0 if it was deleted.");
-    const CONTEXT: HeaderSpec = (
+    pub(crate) const ETAG: HeaderSpec = ("ETag", "The version of the value.");
+    pub(crate) const SIBLINGS: HeaderSpec =
+        ("Mangrove-Siblings", "The key's number of siblings; 0 if it was deleted.");
+    pub(crate) const CONTEXT: HeaderSpec = (
         "Mangrove-Context",
         "The context token for the next write. Present only if the client has seen every sibling.",
     );
-    const EXPIRES: HeaderSpec = (
+    pub(crate) const EXPIRES: HeaderSpec = (
         "Mangrove-Expires",
         "The expiry time of the value, in RFC 3339. Absent if the value does not expire.",
     );
+    pub(crate) const TYPE: HeaderSpec =
+        ("Mangrove-Type", "`counter`, `hash` or `set`. Absent for a plain value.");
     const AS_OF: HeaderSpec = (
         "Mangrove-As-Of",
         "The response reflects every write that a majority of members had at this time. Absent if no such \
@@ -444,6 +467,7 @@ pub(crate) mod spec {
             .tag(tag::KEYS)
             .parameters(params::write_options())
             .parameters(params::put_params())
+            .parameters(params::part_params("to write"))
             .parameters(params::write_conditions())
             .parameters([
                 params::context_token_header("The context token of the siblings to replace."),
@@ -466,12 +490,13 @@ pub(crate) mod spec {
     }
 
     fn read_operation(id: &str, summary: &str, description: &str) -> OperationSpec {
-        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
+        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, AS_OF];
         OperationSpec::new(id, summary, description)
             .tag(tag::KEYS)
             .parameters([params::key_in_path()])
             .parameters(params::read_options())
             .parameters(params::get_params())
+            .parameters(params::part_params("to read"))
             .parameters([
                 params::context_token_header(
                     "The response includes at least the writes that this context token covers.",
@@ -486,7 +511,7 @@ pub(crate) mod spec {
     fn get() -> OperationSpec {
         let description = "Returns the latest sibling. With `siblings=true`, returns all siblings as JSON \
                            or, depending on `Accept`, as a multipart body.";
-        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
+        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, AS_OF];
         // A generated client uses the first media type that it supports. No such client supports `*/*`, so
         // `application/octet-stream` comes first.
         let bodies = [
@@ -494,6 +519,8 @@ pub(crate) mod spec {
             bytes("*/*"),
             json::<api::SiblingsView>(),
             bytes("multipart/mixed"),
+            json_as::<api::HashView>(api::HASH_CONTENT_TYPE),
+            json_as::<api::SetView>(api::SET_CONTENT_TYPE),
         ];
         read_operation("get", "Read a value", description).response(
             StatusCode::OK,
@@ -504,7 +531,7 @@ pub(crate) mod spec {
     }
 
     fn head() -> OperationSpec {
-        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
+        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, AS_OF];
         read_operation("head", "Read a value's version", "Like GET, but without the value.").response(
             StatusCode::OK,
             "The key has a value.",
@@ -521,8 +548,14 @@ pub(crate) mod spec {
             .parameters([params::key_in_path()])
             .parameters(params::write_options())
             .parameters(params::write_conditions())
+            .parameters(params::part_params("to remove"))
             .parameters([params::context_token_header("The context token of the siblings to delete.")])
-            .response(StatusCode::NO_CONTENT, "Deleted, or the key had no value.", &[SIBLINGS, CONTEXT], [])
+            .response(
+                StatusCode::NO_CONTENT,
+                "Deleted, or the key had no value.",
+                &[ETAG, SIBLINGS, CONTEXT, EXPIRES],
+                [],
+            )
             .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, FORWARDING_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS])
     }
 }

@@ -41,6 +41,7 @@ mod socket;
 mod target;
 mod transfer;
 mod tree;
+mod update;
 mod watch;
 
 pub use api::operations::BATCH_OPERATIONS_MAX;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use bytes::Bytes;
-use model::{HowMany, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent};
+use model::{HowMany, KEY_BYTES_MAX, Part, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent};
 use service::{CONTENT_TYPE_BYTES_MAX, ReadOptions, ValidationError, WriteOptions, check_timeout, rfc3339};
 use thiserror::Error;
 
@@ -51,7 +51,34 @@ pub(crate) fn parse_read_options(
         true if method == Method::HEAD => SiblingSelection::AllWithoutBody,
         true => SiblingSelection::All,
     };
-    Ok(ReadOptions { siblings, r, timeout, context, trace })
+    let part = parse_part(query)?;
+    if part.is_some() && siblings != SiblingSelection::Winner {
+        let detail = "'siblings' cannot be combined with 'field' or 'element'. Send only one of them.";
+        return Err(Problem::new(ProblemKind::BadParameter, detail));
+    }
+    Ok(ReadOptions { siblings, part, r, timeout, context, trace })
+}
+
+/// Parses the `field` or `element` parameter.
+pub(crate) fn parse_part(query: &mut Query) -> Result<Option<Part>, Problem> {
+    to_part(query.take("field"), query.take("element")).map_err(|reason| {
+        Problem::new(ProblemKind::BadParameter, format!("{reason}. Nothing was read or stored."))
+    })
+}
+
+/// Returns the field or the element that a request names, or the reason why the names are invalid.
+pub(crate) fn to_part(
+    field: Option<Vec<u8>>,
+    element: Option<Vec<u8>>,
+) -> Result<Option<Part>, &'static str> {
+    match (field, element) {
+        (Some(_), Some(_)) => Err("'field' cannot be combined with 'element'"),
+        (Some(name), _) | (_, Some(name)) if name.len() > KEY_BYTES_MAX => {
+            Err("A field name or an element is limited to 1,024 bytes")
+        }
+        (Some(name), None) => Ok(Some(Part::Field(name.into()))),
+        (None, element) => Ok(element.map(|name| Part::Element(name.into()))),
+    }
 }
 
 /// Parses `w` or `r` into a `HowMany`, which is the consistency level: a number of members, `quorum` or
@@ -170,6 +197,8 @@ pub(crate) const SIBLINGS: HeaderName = HeaderName::from_static("mangrove-siblin
 /// `w` members confirmed the write in time.
 pub(crate) const COPIES: HeaderName = HeaderName::from_static("mangrove-copies");
 
+/// `Mangrove-Type`: `counter`, `hash` or `set`. A plain value has no such header.
+pub(crate) const TYPE: HeaderName = HeaderName::from_static("mangrove-type");
 /// `Mangrove-Expires`: the expiry time of the returned value, if it has one.
 pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("mangrove-expires");
 
@@ -212,7 +241,20 @@ pub(crate) fn parse_content_type(headers: &HeaderMap) -> Result<Option<String>, 
         );
         Problem::new(ProblemKind::BadHeader, detail)
     })?;
+    check_content_type(text)
+        .map_err(|reason| Problem::new(ProblemKind::BadHeader, format!("{reason}. Nothing was stored.")))?;
     Ok(Some(text.to_owned()).filter(|text| !text.is_empty()))
+}
+
+/// Rejects the content types of counters, hashes and sets. A client that writes back what it has read would otherwise
+/// turn such a value into a plain one, which would still look the same.
+pub(crate) fn check_content_type(content_type: &str) -> Result<(), String> {
+    api::type_name(content_type).map_or(Ok(()), |name| {
+        Err(format!(
+            "This content type is reserved for a {name}. Change a {name} with 'incr', 'field' or 'element', or replace it \
+             with a value of another content type"
+        ))
+    })
 }
 
 /// Returns the request's context token without verifying it.

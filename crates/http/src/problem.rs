@@ -137,6 +137,11 @@ impl From<ServiceError> for Problem {
             | ServiceError::ContextTooLarge { .. }
             | ServiceError::TooManyWatches { .. }
             | ServiceError::DiskNearlyFull { .. } => limit_problem(&error),
+            ServiceError::WrongType { .. }
+            | ServiceError::NotAnInteger
+            | ServiceError::CounterOverflow
+            | ServiceError::TooManyComponents { .. }
+            | ServiceError::MembersOutdated { .. } => type_problem(&error),
             ServiceError::ConditionFailed { etag, siblings, context } => {
                 write_precondition_failed(etag, siblings, context)
             }
@@ -177,6 +182,34 @@ impl From<ServiceError> for Problem {
             ServiceError::Internal { reason } => Problem::internal(reason),
         }
     }
+}
+
+/// Converts the errors of operations on counters, hashes, sets and TTLs.
+fn type_problem(error: &ServiceError) -> Problem {
+    let (kind, reason, advice) = match error {
+        ServiceError::WrongType { found } => (
+            ProblemKind::WrongType,
+            format!("The key holds a {}, to which this request does not apply", found.name()),
+            "delete the key first, or use another one",
+        ),
+        ServiceError::NotAnInteger => (
+            ProblemKind::NotAnInteger,
+            "The key's value is not a 64-bit decimal integer".to_owned(),
+            "PUT a number without spaces or leading zeros, or delete the key",
+        ),
+        ServiceError::CounterOverflow => (
+            ProblemKind::CounterOverflow,
+            "The counter would leave the range of a signed 64-bit integer".to_owned(),
+            "PUT a smaller number, or delete the key",
+        ),
+        ServiceError::TooManyComponents { limit } => (
+            ProblemKind::TooManyComponents,
+            format!("The key would have more than {limit} fields, elements or contributions to a counter"),
+            "use one key per item for a large collection, and start or evict down members for a counter",
+        ),
+        _ => (ProblemKind::MembersOutdated, error.to_string(), "try again afterwards"),
+    };
+    Problem::new(kind, format!("{} Nothing was stored; {advice}.", to_sentence(&reason)))
 }
 
 impl From<ValidationError> for Problem {
@@ -603,6 +636,21 @@ kinds! {
     /// The key would have more than 64 siblings after the write.
     TooManySiblings CONFLICT "too-many-siblings" "Too many siblings" NOT_STORED
         "GET with `?siblings=true`, merge the values, and write with the context token of the response.";
+    /// The key has another type than the request needs, as when a field of a counter is requested.
+    WrongType CONFLICT "wrong-type" "The key has another type" NOT_STORED
+        "Delete the key first, or use another key.";
+    /// An increment found a value that is not a 64-bit decimal integer.
+    NotAnInteger CONFLICT "not-an-integer" "The value is not an integer" NOT_STORED
+        "PUT a number without spaces or leading zeros, or delete the key.";
+    /// An increment would take a counter beyond a signed 64-bit integer.
+    CounterOverflow CONFLICT "counter-overflow" "The counter would overflow" NOT_STORED
+        "PUT a smaller number, or delete the key.";
+    /// The key would have more than 1,024 fields, elements or contributions to a counter.
+    TooManyComponents CONFLICT "too-many-components" "Too many components" NOT_STORED
+        "Use one key per item for a large collection. For a counter, start or evict the members that are down.";
+    /// A member is too old for counters, hashes, sets and TTL updates, or has been down since before the upgrade.
+    MembersOutdated CONFLICT "members-outdated" "Some members must be upgraded" NOT_STORED
+        "Upgrade, start or evict the members that the response names.";
     /// The key was written by more than 256 node incarnations (each start of a node is a new one), and its
     /// history cannot be shortened yet.
     ContextTooLarge CONFLICT "context-too-large" "The context is too large" NOT_STORED

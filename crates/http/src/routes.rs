@@ -21,7 +21,8 @@ use crate::middleware::handle_request;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::has_any_param;
 use crate::{
-    access_tokens, batch, cluster, dashboard, followers, kv, list, metrics, openapi, transfer, tree, watch,
+    access_tokens, batch, cluster, dashboard, followers, kv, list, metrics, openapi, transfer, tree, update,
+    watch,
 };
 
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
@@ -52,12 +53,15 @@ routes! {
     PUT    "/v1/kv/{*key}"         KeyAccess      Put         kv::put::<S>, documented_as("/v1/kv/{key}");
     GET    "/v1/kv/{*key}"         KeyAccess      Get         kv::get::<S>, documented_as("/v1/kv/{key}");
     DELETE "/v1/kv/{*key}"         KeyAccess      Delete      kv::delete::<S>, documented_as("/v1/kv/{key}");
+    PATCH  "/v1/kv/{*key}"         KeyAccess      Patch       update::patch::<S>, documented_as("/v1/kv/{key}");
     // These routes exist so that an empty key gets a specific error.
     PUT    "/v1/kv/"               KeyAccess      Put         kv::put::<S>, undocumented();
     GET    "/v1/kv/"               KeyAccess      Get         kv::get::<S>, undocumented();
     DELETE "/v1/kv/"               KeyAccess      Delete      kv::delete::<S>, undocumented();
-    // PUT requires `?key=`. GET and DELETE operate on one key with `?key=`, and on a range without it.
+    PATCH  "/v1/kv/"               KeyAccess      Patch       update::patch::<S>, undocumented();
+    // PUT and PATCH require `?key=`. GET and DELETE operate on one key with `?key=`, and on a range without it.
     PUT    "/v1/kv"                KeyAccess      Put         kv::put::<S>;
+    PATCH  "/v1/kv"                KeyAccess      Patch       update::patch::<S>;
     GET    "/v1/kv"                KeyAccess      List        list::list::<S>;
     DELETE "/v1/kv"                KeyAccess      DeleteRange list::delete::<S>;
     POST   "/v1/batch"             KeyAccess      Batch       batch::run_batch::<S>;
@@ -99,7 +103,7 @@ routes! {
 const FALLBACK_ROUTE: Route = Route::new("", "", AuthRequirement::Public, RequestKind::Unknown);
 
 /// The methods that at least one path supports, for the response to `OPTIONS *`.
-const ALL_METHODS: &str = "GET, HEAD, PUT, POST, DELETE, OPTIONS";
+const ALL_METHODS: &str = "GET, HEAD, PUT, POST, PATCH, DELETE, OPTIONS";
 
 /// A row of the route table, without its handler.
 #[derive(Debug, Clone, Copy)]

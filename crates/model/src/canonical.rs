@@ -8,10 +8,12 @@
 //! Any change to the encoding requires a new `VERSION`. A cluster may use that version only once every member
 //! supports it. Otherwise, identical entries would have different digests on different members.
 
-use crate::{Context, DigestKey, Dot, Entry, Expiry, Hash, Key};
+use crate::{Context, DigestKey, Dot, Entry, Expiry, Extension, Hash, Key};
 
-/// The version of the encodings in this module. It is the first byte of every hash input.
+/// The version of the encodings in this module. It is the first byte of a hash input.
 pub const VERSION: u8 = 1;
+/// The version for the hash of an extended sibling.
+const EXTENDED_VERSION: u8 = 2;
 
 fn write_dot(out: &mut Vec<u8>, dot: Dot) {
     out.extend_from_slice(&dot.hlc.as_u64().to_be_bytes());
@@ -32,13 +34,25 @@ pub fn write_context(out: &mut Vec<u8>, context: &Context) {
 
 /// Returns the BLAKE3 hash of a sibling. The input is the version (1), dot (16), expiry (8), content type and
 /// value. An absent content type is encoded as the byte 0. A present one is encoded as the byte 1, its length
-/// (4) and its bytes. The value comes last and has no length prefix.
-pub fn sibling_hash(dot: Dot, value: &[u8], content_type: Option<&str>, expiry: Expiry) -> Hash {
+/// (4) and its bytes. The value comes last and has no length prefix. For an extended sibling, the version is 2,
+/// and the extension (9) follows it.
+pub fn sibling_hash(
+    dot: Dot,
+    value: &[u8],
+    content_type: Option<&str>,
+    expiry: Expiry,
+    extension: Extension,
+) -> Hash {
     // One call for a contiguous input is faster than two updates of a hasher, so a small value is copied.
     const COPIED_VALUE_BYTES_MAX: usize = 512;
     let copied_value = Some(value).filter(|value| value.len() <= COPIED_VALUE_BYTES_MAX);
     let mut header = Vec::with_capacity(64 + copied_value.map_or(0, <[u8]>::len));
-    header.push(VERSION);
+    if extension.is_empty() {
+        header.push(VERSION);
+    } else {
+        header.push(EXTENDED_VERSION);
+        header.extend_from_slice(&extension.to_bytes());
+    }
     write_dot(&mut header, dot);
     header.extend_from_slice(&expiry.as_u64().to_be_bytes());
     match content_type {

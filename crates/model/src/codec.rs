@@ -2,8 +2,13 @@
 //!
 //! A *varint* is bincode's: one byte up to 250, or else 251, 252 or 253, followed by 2, 4 or 8 little-endian
 //! bytes.
+//!
+//! The *attributes* of a sibling are `[2, extension (9)], 0 | (1, length, content type)`. Only an extended sibling
+//! has the part in brackets, which older releases reject.
 
-use crate::{EntryDecodeError, Hlc};
+use crate::{EntryDecodeError, EntryError, Extension, Hlc};
+
+const EXTENSION_TAG: u8 = 2;
 
 pub(crate) fn write_varint(number: u64, out: &mut Vec<u8>) {
     let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
@@ -20,7 +25,11 @@ pub(crate) fn write_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-pub(crate) fn write_content_type(content_type: Option<&str>, out: &mut Vec<u8>) {
+pub(crate) fn write_attributes(extension: Extension, content_type: Option<&str>, out: &mut Vec<u8>) {
+    if !extension.is_empty() {
+        out.push(EXTENSION_TAG);
+        out.extend_from_slice(&extension.to_bytes());
+    }
     out.push(u8::from(content_type.is_some()));
     if let Some(text) = content_type {
         write_bytes(text.as_bytes(), out);
@@ -56,10 +65,16 @@ impl<'a> Reader<'a> {
         self.0.split_off(..length).ok_or_else(|| corrupt("it is truncated"))
     }
 
-    pub(crate) fn read_content_type(&mut self) -> Result<Option<&'a str>, EntryDecodeError> {
+    pub(crate) fn read_attributes(&mut self) -> Result<(Extension, Option<&'a str>), EntryDecodeError> {
+        let mut extension = Extension::default();
+        if let Some(rest) = self.0.strip_prefix(&[EXTENSION_TAG]) {
+            self.0 = rest;
+            extension = Extension::from_bytes(self.read_array()?)
+                .ok_or_else(|| corrupt(EntryError::MalformedComponent))?;
+        }
         match self.read_array()? {
-            [0] => Ok(None),
-            [1] => Ok(Some(str::from_utf8(self.read_bytes()?).map_err(corrupt)?)),
+            [0] => Ok((extension, None)),
+            [1] => Ok((extension, Some(str::from_utf8(self.read_bytes()?).map_err(corrupt)?))),
             _ => Err(corrupt("invalid content type flag")),
         }
     }

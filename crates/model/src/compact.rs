@@ -9,7 +9,7 @@
 //! ```text
 //! entry    newest (8), flags (1), [floor age], writer count, (writer (8), age)*, [sibling count, sibling*],
 //!          [max expiry (8)]
-//! sibling  writer index, age, [expiry (8)], [0 | (1, length, content type)], value length, value
+//! sibling  writer index, age, [expiry (8)], [attributes (see `codec`)], value length, value
 //! ```
 //!
 //! `newest` is the newest timestamp in the entry's causal context, and an *age* is the distance of another
@@ -19,8 +19,8 @@
 
 use bytes::Bytes;
 
-use crate::codec::{Reader, corrupt, write_bytes, write_content_type, write_varint};
-use crate::{Context, Dot, Entry, EntryDecodeError, Expiry, Hlc, Sibling, WriterId};
+use crate::codec::{Reader, corrupt, write_attributes, write_bytes, write_varint};
+use crate::{Context, Dot, Entry, EntryDecodeError, Expiry, Extension, Hlc, Sibling, WriterId};
 
 /// The number of leading bytes that [`decode_header`] needs.
 pub const HEADER_BYTES: usize = 9;
@@ -31,9 +31,13 @@ const HAS_SIBLINGS: u8 = 0x01;
 const HAS_FLOOR: u8 = 0x02;
 /// The entry and each sibling have an expiry. Without this flag, nothing expires.
 const HAS_EXPIRY: u8 = 0x04;
-const HAS_CONTENT_TYPE: u8 = 0x08;
+/// Each sibling has attributes: a content type, an extension, both or neither.
+const HAS_ATTRIBUTES: u8 = 0x08;
+/// All siblings are reset markers, so the key has no value.
+const HAS_ONLY_MARKERS: u8 = 0x10;
 /// The decoder rejects the other flags, which are reserved for further optional fields of a sibling.
-const KNOWN_FLAGS: u8 = IS_COMPACT | HAS_SIBLINGS | HAS_FLOOR | HAS_EXPIRY | HAS_CONTENT_TYPE;
+const KNOWN_FLAGS: u8 =
+    IS_COMPACT | HAS_SIBLINGS | HAS_FLOOR | HAS_EXPIRY | HAS_ATTRIBUTES | HAS_ONLY_MARKERS;
 
 /// The fixed-size start of an encoded entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,13 +57,19 @@ impl Header {
             | flag(!siblings.is_empty(), HAS_SIBLINGS)
             | flag(context.floor() != Hlc::ZERO, HAS_FLOOR)
             | flag(has_expiry, HAS_EXPIRY)
-            | flag(siblings.iter().any(|sibling| sibling.content_type().is_some()), HAS_CONTENT_TYPE);
+            | flag(siblings.iter().any(|s| s.content_type().is_some() || s.is_extended()), HAS_ATTRIBUTES)
+            | flag(!siblings.is_empty() && !entry.is_live(), HAS_ONLY_MARKERS);
         Self { newest: context.max_timestamp(), flags }
     }
 
-    /// Returns whether the entry has a value.
+    /// Returns whether the entry has any sibling.
     pub fn has_siblings(self) -> bool {
         self.has(HAS_SIBLINGS)
+    }
+
+    /// See [`Entry::is_live`].
+    pub fn is_live(self) -> bool {
+        self.has_siblings() && !self.has(HAS_ONLY_MARKERS)
     }
 
     fn has(self, flag: u8) -> bool {
@@ -114,8 +124,8 @@ fn write_sibling(sibling: &Sibling, header: Header, context: &Context, out: &mut
     }
     header.write_age(dot.hlc, out);
     header.write_expiry(sibling.expiry(), out);
-    if header.has(HAS_CONTENT_TYPE) {
-        write_content_type(sibling.content_type(), out);
+    if header.has(HAS_ATTRIBUTES) {
+        write_attributes(sibling.extension(), sibling.content_type(), out);
     }
     write_bytes(sibling.value(), out);
 }
@@ -128,8 +138,15 @@ pub fn decode_header(bytes: &[u8]) -> Option<Header> {
 
 /// Decodes an entry, and checks that it is consistent with its header.
 pub fn decode(bytes: &[u8]) -> Result<Entry, EntryDecodeError> {
-    let to_sibling = |SiblingFields { dot, value, content_type, expiry }| {
-        Sibling::new(dot, Bytes::copy_from_slice(value), content_type.map(str::to_owned), expiry)
+    let to_sibling = |SiblingFields { dot, value, content_type, expiry, extension }| {
+        Sibling::from_fields(
+            dot,
+            Bytes::copy_from_slice(value),
+            content_type.map(str::to_owned),
+            expiry,
+            extension,
+        )
+        .map_err(corrupt)
     };
     let EntryFields { header, context, siblings, max_expiry } = read_fields(bytes, to_sibling)?;
     let entry = Entry::from_parts(context, siblings, max_expiry).map_err(corrupt)?;
@@ -164,23 +181,25 @@ pub struct SiblingFields<'a> {
     pub content_type: Option<&'a str>,
     /// The time at which the value expires.
     pub expiry: Expiry,
+    /// The kind of the sibling, and the time of its last TTL update.
+    pub extension: Extension,
 }
 
 impl<'a> From<&'a Sibling> for SiblingFields<'a> {
     fn from(sibling: &'a Sibling) -> Self {
-        let (dot, expiry) = (sibling.dot(), sibling.expiry());
-        Self { dot, value: sibling.value(), content_type: sibling.content_type(), expiry }
+        let (dot, expiry, extension) = (sibling.dot(), sibling.expiry(), sibling.extension());
+        Self { dot, value: sibling.value(), content_type: sibling.content_type(), expiry, extension }
     }
 }
 
 /// Splits an encoded entry into its fields, without copying or hashing its values.
 pub fn parse(bytes: &[u8]) -> Result<EntryFields<SiblingFields<'_>>, EntryDecodeError> {
-    read_fields(bytes, |fields| fields)
+    read_fields(bytes, Ok)
 }
 
 fn read_fields<'a, S>(
     bytes: &'a [u8],
-    to_sibling: impl Fn(SiblingFields<'a>) -> S,
+    to_sibling: impl Fn(SiblingFields<'a>) -> Result<S, EntryDecodeError>,
 ) -> Result<EntryFields<S>, EntryDecodeError> {
     let header = decode_header(bytes).ok_or_else(|| corrupt("it has no valid header"))?;
     if header.flags & !KNOWN_FLAGS != 0 {
@@ -198,7 +217,7 @@ fn read_fields<'a, S>(
     // The count may be corrupt, so preallocate only for the common case of one sibling.
     let mut siblings = Vec::with_capacity(sibling_count.min(1) as usize);
     for _ in 0..sibling_count {
-        siblings.push(to_sibling(read_sibling(&mut reader, header, &context)?));
+        siblings.push(to_sibling(read_sibling(&mut reader, header, &context)?)?);
     }
     let max_expiry = header.read_expiry(&mut reader)?;
     reader.finish()?;
@@ -217,8 +236,9 @@ fn read_sibling<'a>(
         None => return Err(corrupt("a sibling has an unknown writer")),
     };
     let (dot, expiry) = (Dot { writer, hlc: header.read_age(reader)? }, header.read_expiry(reader)?);
-    let content_type = if header.has(HAS_CONTENT_TYPE) { reader.read_content_type()? } else { None };
-    Ok(SiblingFields { dot, value: reader.read_bytes()?, content_type, expiry })
+    let (extension, content_type) =
+        if header.has(HAS_ATTRIBUTES) { reader.read_attributes()? } else { Default::default() };
+    Ok(SiblingFields { dot, value: reader.read_bytes()?, content_type, expiry, extension })
 }
 
 fn read_u64(reader: &mut Reader<'_>) -> Result<u64, EntryDecodeError> {

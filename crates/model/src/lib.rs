@@ -17,7 +17,13 @@
 //! | `key` | [`Key`], [`Token`] (a key's hash position) and percent-encoding |
 //! | `time` | [`Hlc`] (a hybrid logical clock timestamp), [`Dot`] (the ID of a write) and [`Expiry`] |
 //! | `context` | [`Context`]: a version vector with a floor |
-//! | `entry` | [`Sibling`], [`Entry`], the merge, and the deltas that replicas exchange |
+//! | `sibling` | [`Sibling`] and its [`Kind`] |
+//! | `entry` | [`Entry`] and the merge |
+//! | `delta` | the summaries and deltas that replicas exchange |
+//! | `component`, `counter` | the parts of counters, hashes and sets, and the sum of a counter |
+//! | `ttl` | the effective expiry of siblings, and the removal of expired ones |
+//! | `value` | [`Value`]: what a client sees of an entry |
+//! | `operation` | [`Operation`]: a client's change to a counter, hash, set or TTL |
 //! | `canonical` | the canonical encoding that is hashed |
 //! | `compact` | the encoding of an entry in the store |
 //! | `stored` | the self-verifying encoding of an entry, for exports |
@@ -35,8 +41,11 @@
 pub mod canonical;
 mod codec;
 pub mod compact;
+mod component;
 mod context;
 pub mod context_token;
+mod counter;
+mod delta;
 mod entry;
 mod export;
 #[cfg(test)]
@@ -44,25 +53,34 @@ mod frozen;
 pub mod hex;
 mod ids;
 mod key;
+mod operation;
 mod options;
+mod sibling;
 pub mod stored;
 pub mod text;
 mod time;
 mod trace;
+mod ttl;
+mod value;
 mod version_vector;
 
+pub use component::{Component, Contribution};
 pub use context::Context;
 pub use context_token::{ClientContext, ContextTokenError, ContextTokenKey};
-pub use entry::{
-    Delta, DeltaSibling, Entry, EntryError, EntrySummary, MergeOutcome, MissingSiblingError, Sibling,
-};
+pub use counter::{Counter, parse_integer};
+pub use delta::{Delta, DeltaSibling, EntrySummary, MissingSiblingError, SiblingSummary};
+pub use entry::{Entry, EntryError, MergeOutcome};
 pub use export::{
     EXPORT_RANGE_COUNT, ExportEntry, ExportFormatError, ExportHeader, ExportItem, ExportReader,
     ExportTrailer, ExportWriter, ShownHash,
 };
 pub use ids::{ClusterId, DigestKey, Hash, IdError, NodeId, WriterId};
 pub use key::{KEY_BYTES_MAX, Key, KeyError, RESERVED_PREFIX, Token, prefix_from_percent, prefix_to_percent};
+pub use operation::{Action, Condition, NewTtl, Operation, Outcome, Part};
 pub use options::{HowMany, HowManyError, Preconditions, SiblingSelection, Tags, TagsError};
+pub use sibling::{Extension, Kind, Sibling};
 pub use stored::EntryDecodeError;
 pub use time::{Dot, Expiry, Hlc};
 pub use trace::{SpanRef, TraceParent, TraceParentError};
+pub use ttl::{Ttl, TtlAdoption};
+pub use value::{Contents, Value, ValueType};

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-use crate::Sibling;
+use crate::Value;
 
 /// A consistency level: the number of members that must store a write (`w`) or respond to a read (`r`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,8 +159,13 @@ pub struct Preconditions {
 }
 
 impl Preconditions {
+    /// Returns whether there are no conditions.
+    pub fn is_empty(&self) -> bool {
+        self.if_match.is_none() && self.if_none_match.is_none()
+    }
+
     /// Returns whether the given siblings meet both conditions.
-    pub fn are_met_by(&self, visible_siblings: &[&Sibling]) -> bool {
+    pub fn are_met_by(&self, visible_siblings: &[Value]) -> bool {
         // `Tags::names` tests whether the tags match an ETag. Its last argument allows weak tags, which only
         // `If-None-Match` accepts.
         let matches_all = |tags: &Tags| {
@@ -223,15 +228,16 @@ mod tests {
 
     #[test]
     fn preconditions_apply_to_all_visible_siblings() {
-        let sibling = |millis| {
+        let value = |millis| {
             let dot = Dot { hlc: Hlc::new(millis, 0), writer: WriterId(1) };
-            Sibling::new(dot, Bytes::from_static(b"v"), None, Expiry::NEVER)
+            let mut entry = crate::Entry::default();
+            entry.insert(crate::Sibling::new(dot, Bytes::from_static(b"v"), None, Expiry::NEVER));
+            entry.values_at(Hlc::ZERO, crate::TtlAdoption::default()).remove(0)
         };
-        let (first, second) = (sibling(1), sibling(2));
-        let (both, only_first, none) = ([&first, &second], [&first], []);
-        let tags_of = |siblings: &[&Sibling]| {
-            Some(Tags::These(siblings.iter().map(|sibling| sibling.etag()).collect()))
-        };
+        let (first, second) = (value(1), value(2));
+        let (both, only_first, none) = ([value(1), value(2)], [value(1)], []);
+        let tags_of =
+            |values: &[&Value]| Some(Tags::These(values.iter().map(|value| value.etag()).collect()));
         let with_if_match = |if_match| Preconditions { if_match, if_none_match: None };
         assert!(
             with_if_match(Some(Tags::Any)).are_met_by(&both)

@@ -6,20 +6,20 @@
 //! to which the writes of all writers count as seen).
 //!
 //! The codec is written by hand because serde would process each hash one byte at a time.
-//! A test checks that its output matches bincode's.
+//! A test checks that its output matches bincode's, for entries without extended siblings.
 //!
 //! In the layout below, `*` marks repetition and `|` separates alternatives. Every number is a bincode varint.
 //! `max expiry` is the latest expiry of any write that the entry has seen, including replaced writes.
 //!
 //! ```text
 //! entry    floor, writer count, (writer, timestamp)*, sibling count, sibling*, max expiry
-//! sibling  timestamp, writer, value length, value, 0 | (1, length, content type), expiry, hash (32 bytes)
+//! sibling  timestamp, writer, value length, value, attributes (see `codec`), expiry, hash (32 bytes)
 //! ```
 
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::codec::{Reader, corrupt, write_bytes, write_content_type, write_varint};
+use crate::codec::{Reader, corrupt, write_attributes, write_bytes, write_varint};
 use crate::{Context, Dot, Entry, Expiry, Hash, Sibling, WriterId};
 
 /// The version of the encoding, which is stored in its first byte.
@@ -59,7 +59,7 @@ pub fn encode(entry: &Entry) -> Vec<u8> {
         write_varint(sibling.dot().hlc.as_u64(), &mut out);
         write_varint(sibling.dot().writer.0, &mut out);
         write_bytes(sibling.value(), &mut out);
-        write_content_type(sibling.content_type(), &mut out);
+        write_attributes(sibling.extension(), sibling.content_type(), &mut out);
         write_varint(sibling.expiry().as_u64(), &mut out);
         out.extend_from_slice(&sibling.hash().0);
     }
@@ -98,8 +98,10 @@ fn read_sibling(reader: &mut Reader<'_>) -> Result<Sibling, EntryDecodeError> {
     // A dot is the ID of the write that created the sibling.
     let dot = Dot { hlc: reader.read_hlc()?, writer: WriterId(reader.read_varint()?) };
     let value = Bytes::copy_from_slice(reader.read_bytes()?);
-    let content_type = reader.read_content_type()?.map(str::to_owned);
-    Sibling::new_checked(dot, value, content_type, Expiry::at(reader.read_hlc()?), Hash(reader.read_array()?))
+    let (extension, content_type) = reader.read_attributes()?;
+    let (expiry, hash) = (Expiry::at(reader.read_hlc()?), Hash(reader.read_array()?));
+    Sibling::from_fields(dot, value, content_type.map(str::to_owned), expiry, extension)
+        .and_then(|sibling| sibling.verified(hash))
         .map_err(corrupt)
 }
 

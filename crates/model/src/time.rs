@@ -1,6 +1,7 @@
 //! Hybrid logical clock timestamps, write IDs (dots) and expiry times.
 
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,11 @@ impl Hlc {
     pub const fn new(millis: u64, counter: u16) -> Self {
         let millis = if millis > Self::MILLIS_MAX { Self::MILLIS_MAX } else { millis };
         Self((millis << 16) | counter as u64)
+    }
+
+    /// Returns the last timestamp in the millisecond `millis`. A value is hidden if it has expired at this time.
+    pub const fn end_of_millisecond(millis: u64) -> Self {
+        Self::new(millis, u16::MAX)
     }
 
     /// Returns the physical part, in milliseconds since the Unix epoch.
@@ -112,6 +118,11 @@ impl Expiry {
     /// Returns whether the expiry is at or before `time`. This is always false for [`Expiry::NEVER`].
     pub fn is_expired_at(self, time: Hlc) -> bool {
         self != Self::NEVER && self.0 <= time
+    }
+
+    /// Returns the time from `now_ms`, in Unix milliseconds, until the expiry, or `None` if the value never expires.
+    pub fn remaining(self, now_ms: u64) -> Option<Duration> {
+        self.time().map(|time| Duration::from_millis(time.millis().saturating_sub(now_ms)))
     }
 
     pub(crate) const fn as_u64(self) -> u64 {

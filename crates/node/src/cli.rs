@@ -38,6 +38,7 @@ mod secret;
 mod serve;
 mod status;
 mod token;
+mod update;
 mod upgrade_check;
 mod verify;
 mod watch;
@@ -79,6 +80,8 @@ enum Command {
     Get(get::GetArgs),
     Edit(edit::EditArgs),
     Delete(delete::DeleteArgs),
+    Incr(update::IncrArgs),
+    Expire(update::ExpireArgs),
     List(list::ListArgs),
     Watch(watch::WatchArgs),
     Batch(batch::BatchArgs),
@@ -174,6 +177,8 @@ async fn execute(command: Command) -> Result<(), CliError> {
         Command::Get(arguments) => get::run(arguments).await,
         Command::Edit(arguments) => edit::run(arguments).await,
         Command::Delete(arguments) => delete::run(arguments).await,
+        Command::Incr(arguments) => update::incr(arguments).await,
+        Command::Expire(arguments) => update::expire(arguments).await,
         Command::List(arguments) => list::run(arguments).await,
         Command::Watch(arguments) => watch::run(arguments).await,
         Command::Batch(arguments) => batch::run(arguments).await,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::{FollowRight, FollowersView};
-use model::{Key, prefix_to_percent};
+use model::{Key, Operation, prefix_to_percent};
 use thiserror::Error;
 
 use crate::{ClusterView, Readiness, ServiceError, Warning};
@@ -162,6 +162,20 @@ impl Access {
             return Err(AccessError::ReservedKey);
         }
         self.check_prefix(permission, key.as_bytes())
+    }
+
+    /// Checks that the client may apply `operations` to a key. An operation that returns a value, such as an
+    /// increment, also needs the permission to read.
+    pub fn check_operations(&self, key: &Key, operations: &[Operation]) -> Result<(), AccessError> {
+        if operations.iter().any(Operation::is_write) {
+            self.check_key(Permission::Write, key)?;
+        }
+        if operations.iter().all(|operation| operation.is_write() && !operation.reveals_value())
+            && !operations.is_empty()
+        {
+            return Ok(());
+        }
+        self.check_key(Permission::Read, key)
     }
 
     /// Checks that the client has `permission` on all keys under a prefix.

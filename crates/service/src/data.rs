@@ -10,9 +10,12 @@ use std::time::Duration;
 
 use api::{KeyRange, RangeDeleted, Show};
 use bytes::Bytes;
-use model::{Dot, HowMany, Key, Preconditions, SiblingSelection, SpanRef};
+use model::{Dot, HowMany, Key, Part, Preconditions, SiblingSelection, SpanRef, ValueType};
 
-use crate::{ChangeStream, EventEncoder, EventStream, ServiceError, WatchRequest};
+use crate::{
+    ChangeStream, EventEncoder, EventStream, PendingUpdate, ServiceError, UpdateRequest, UpdateResponse,
+    WatchRequest,
+};
 
 /// The minimum timeout. Timeouts have millisecond resolution.
 pub const TIMEOUT_MIN: Duration = Duration::from_millis(1);
@@ -57,6 +60,27 @@ pub trait DataService {
         &self,
         request: DeleteRequest,
     ) -> impl Future<Output = Result<DeleteResponse, ServiceError>> + Send;
+
+    /// Applies operations to one key in one atomic update, without waiting for the disk or for other members. If
+    /// none of the operations is a write, this is a local read.
+    ///
+    /// # Errors
+    /// May return any [`ServiceError`]. An operation that fails by itself has its error in the response.
+    fn start_update(
+        &self,
+        request: UpdateRequest,
+    ) -> impl Future<Output = Result<PendingUpdate, ServiceError>> + Send;
+
+    /// Returns some of the live, unexpired keys under a prefix, in no useful order. A scan starts with the cursor 0, and
+    /// returns every key that exists throughout.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    fn scan(
+        &self,
+        prefix: Vec<u8>,
+        cursor: u64,
+    ) -> impl Future<Output = Result<ScanPage, ServiceError>> + Send;
 
     /// Returns one page of live, unexpired keys in byte order.
     ///
@@ -143,6 +167,8 @@ pub struct WriteOptions {
 pub struct ReadOptions {
     /// The siblings to return.
     pub siblings: SiblingSelection,
+    /// The field or element to return in place of the winner. The result has no siblings if the winner lacks it.
+    pub part: Option<Part>,
     /// The number of members that must respond to the read.
     pub r: HowMany,
     /// The time to wait for other members, as in [`WriteOptions`].
@@ -225,7 +251,7 @@ impl GetResponse {
 /// The value and metadata of one sibling.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SiblingData {
-    /// The value.
+    /// The value. A counter, hash or set has the representation that its content type names.
     pub value: Bytes,
     /// The media type that the writer sent. `None` is served as `application/octet-stream`.
     pub content_type: Option<String>,
@@ -282,6 +308,14 @@ pub struct ListPage {
     /// The key to pass as [`KeyRange::start`] to get the next page, or as [`KeyRange::end`] in a reverse
     /// listing. `None` on the last page.
     pub next_page_key: Option<Key>,
+}
+
+/// One page of a scan. It may be empty even if more pages follow.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ScanPage {
+    pub keys: Vec<(Key, ValueType)>,
+    /// The cursor for the next page, or 0 after the last page. It has at most 52 bits.
+    pub next_cursor: u64,
 }
 
 /// One row of a listing.
@@ -348,10 +382,13 @@ pub struct BatchRequest {
 pub enum BatchOperation {
     /// A write, as in [`crate::DataService::put`].
     Put(PutRequest),
-    /// A read, as in [`crate::DataService::get`], except that only the winning sibling is returned.
-    Get(Key),
+    /// A read, as in [`crate::DataService::get`], except that only the winning sibling or a part of it is
+    /// returned.
+    Get(Key, Option<Part>),
     /// A delete, as in [`crate::DataService::delete`].
     Delete(DeleteRequest),
+    /// An update, as in [`crate::DataService::start_update`].
+    Update(UpdateRequest),
 }
 
 /// The result of a successful operation in a batch.
@@ -363,6 +400,8 @@ pub enum BatchOutcome {
     Get(BatchGetResponse),
     /// The result of a delete.
     Delete(DeleteResponse),
+    /// The result of an update.
+    Update(UpdateResponse),
 }
 
 /// The result of a get in a batch.

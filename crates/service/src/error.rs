@@ -1,5 +1,7 @@
 //! The errors of a node. Each front end maps them to its own protocol.
 
+use model::ValueType;
+
 use crate::{AccessError, ValidationError};
 
 /// An error returned by a [`crate::Service`].
@@ -70,6 +72,32 @@ pub enum ServiceError {
     ContextTooLarge {
         /// The maximum number of components.
         limit: usize,
+    },
+    /// The key has a value of another type than the operation requires. Nothing was stored.
+    #[error("the key holds a {}", .found.name())]
+    WrongType {
+        /// The type of the key's value.
+        found: ValueType,
+    },
+    /// An increment found a value that is not a 64-bit decimal integer. Nothing was stored.
+    #[error("the value is not an integer")]
+    NotAnInteger,
+    /// An increment would take the counter beyond 64 bits. Nothing was stored.
+    #[error("the counter would overflow")]
+    CounterOverflow,
+    /// The write would exceed the limit on the fields, elements or contributions of one key. Nothing was stored.
+    #[error("more than {limit} components")]
+    TooManyComponents {
+        /// The maximum number of components.
+        limit: usize,
+    },
+    /// Some members may be unable to store counters, hashes, sets and TTL updates. Nothing was stored.
+    #[error(
+        "counters, hashes, sets and TTL updates need a current version on every member; upgrade or start {members}"
+    )]
+    MembersOutdated {
+        /// The names of those members, separated by commas. A long list is abbreviated.
+        members: String,
     },
     /// The request requires more members than the cluster has. Nothing was stored.
     #[error("{required} members required, but the cluster has {members}")]

@@ -16,6 +16,8 @@ pub const FOLLOW_PROTOCOL: &str = "mangrove-follow/1";
 pub const FOLLOW_FEATURES_HEADER: &str = "mangrove-follow-features";
 /// The feature of compressed entries and frame hashes.
 pub const FOLLOW_COMPRESSION: &str = "compression";
+/// The feature of counters, hashes, sets and TTL updates.
+pub const FOLLOW_TYPES: &str = "types";
 
 /// A connection that carries the replication protocol of followers.
 pub trait FollowerConnection: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -23,13 +25,14 @@ pub trait FollowerConnection: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> FollowerConnection for T {}
 
 /// The optional features of the protocol that a follower accepts.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct FollowFeatures {
     pub compression: bool,
+    pub types: bool,
 }
 
 /// Hands the connection of an admitted follower over to the node.
-pub type FollowerAcceptor = Box<dyn FnOnce(Box<dyn FollowerConnection>, FollowFeatures) + Send>;
+pub type FollowerAcceptor = Box<dyn FnOnce(Box<dyn FollowerConnection>) + Send>;
 
 /// Operations that concern followers, on members and on followers.
 pub trait FollowerService {
@@ -42,6 +45,7 @@ pub trait FollowerService {
     fn admit_follower(
         &self,
         access_token: Option<String>,
+        features: FollowFeatures,
     ) -> impl Future<Output = Result<FollowerAcceptor, ServiceError>> + Send;
 
     /// Returns the state of the followers, even if the node is not ready. This must be cheap.

@@ -7,17 +7,18 @@ use api::{
     Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs,
     TreeRange,
 };
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use model::{ClusterId, Key, SpanRef, TraceParent};
 
 use crate::Permission::{Read, Write};
 use crate::{
     Access, AccessError, AccessPolicy, AccessToken, AccessTokenRequest, BatchOperation, BatchOutcomes,
     BatchRequest, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
-    EvictionView, ExportStream, FollowerAcceptor, Forwarder, GetResponse, ImportRequest, Limits, ListPage,
-    ListRequest, MetricsEncoder, NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness,
-    SampleView, Service, ServiceError, TracedRequest, TreeComparison, TreePath, WatchRequest,
-    check_access_token_name, check_follow_right, check_prefix_count, check_timeout,
+    EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, Forwarder, GetResponse, ImportRequest,
+    Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken, PairView, PendingUpdate, PutRequest,
+    PutResponse, ReadOptions, Readiness, SampleView, ScanPage, Service, ServiceError, TracedRequest,
+    TreeComparison, TreePath, UpdateRequest, WatchRequest, check_access_token_name, check_follow_right,
+    check_prefix_count, check_timeout,
 };
 
 /// How often a stream checks that its access token is still valid.
@@ -125,6 +126,33 @@ impl<S: Service> ServiceHandle<S> {
         self.service.delete(request).await.map_err(|error| access.redact_error(error))
     }
 
+    pub async fn start_update(
+        &self,
+        access: &Access,
+        request: UpdateRequest,
+    ) -> Result<PendingUpdate, ServiceError> {
+        access.check_operations(&request.key, &request.operations)?;
+        check_timeout(request.options.timeout)?;
+        let mut pending =
+            self.service.start_update(request).await.map_err(|error| access.redact_error(error))?;
+        if let Some(acknowledgement) = pending.acknowledgement.take_if(|_| !access.is_admin()) {
+            let access = access.clone();
+            pending.acknowledgement =
+                Some(acknowledgement.map_err(move |error| access.redact_error(error)).boxed());
+        }
+        Ok(pending)
+    }
+
+    pub async fn scan(
+        &self,
+        access: &Access,
+        prefix: Vec<u8>,
+        cursor: u64,
+    ) -> Result<ScanPage, ServiceError> {
+        access.check_prefix(Read, &prefix)?;
+        self.service.scan(prefix, cursor).await.map_err(|error| access.redact_error(error))
+    }
+
     pub async fn list(&self, access: &Access, request: ListRequest) -> Result<ListPage, ServiceError> {
         access.check_prefix(Read, &request.range.prefix)?;
         self.service.list(request).await.map_err(|error| access.redact_error(error))
@@ -156,9 +184,10 @@ impl<S: Service> ServiceHandle<S> {
         access.check_has_any_key_permission()?;
         for operation in &request.operations {
             match operation {
-                BatchOperation::Get(key) => access.check_key(Read, key)?,
+                BatchOperation::Get(key, _) => access.check_key(Read, key)?,
                 BatchOperation::Put(put) => access.check_key(Write, &put.key)?,
                 BatchOperation::Delete(delete) => access.check_key(Write, &delete.key)?,
+                BatchOperation::Update(update) => access.check_operations(&update.key, &update.operations)?,
             }
         }
         check_timeout(request.timeout)?;
@@ -295,8 +324,12 @@ impl<S: Service> ServiceHandle<S> {
 impl<S: Service> ServiceHandle<S> {
     /// The node checks the token itself, whatever the access policy is. Errors are redacted as for a client
     /// without a token.
-    pub async fn admit_follower(&self, access_token: Option<&str>) -> Result<FollowerAcceptor, ServiceError> {
-        let result = self.service.admit_follower(access_token.map(str::to_owned)).await;
+    pub async fn admit_follower(
+        &self,
+        access_token: Option<&str>,
+        features: FollowFeatures,
+    ) -> Result<FollowerAcceptor, ServiceError> {
+        let result = self.service.admit_follower(access_token.map(str::to_owned), features).await;
         result.map_err(|error| self.unauthenticated_access().redact_error(error))
     }
 

@@ -88,7 +88,7 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "watch_key" => handle.watch_key(access, key).await.map(drop),
         "put" => handle.put(access, put_request(name)).await.map(drop),
         "delete" => handle.delete(access, delete).await.map(drop),
-        "batch get" => handle.batch(access, batch(BatchOperation::Get(key))).await.map(drop),
+        "batch get" => handle.batch(access, batch(BatchOperation::Get(key, None))).await.map(drop),
         "batch put" => handle.batch(access, batch(BatchOperation::Put(put_request(name)))).await.map(drop),
         "batch delete" => handle.batch(access, batch(BatchOperation::Delete(delete))).await.map(drop),
         "list" => {
@@ -288,7 +288,7 @@ async fn requests_with_invalid_timeouts_do_not_reach_the_node() {
         let options = WriteOptions { timeout, ..WriteOptions::default() };
         let put = PutRequest { options: options.clone(), ..put_request("a") };
         let delete = DeleteRequest { key: to_key("a"), context: None, options };
-        let operations = vec![BatchOperation::Get(to_key("a"))];
+        let operations = vec![BatchOperation::Get(to_key("a"), None)];
         let calls_before = fake.call_count.load(SeqCst);
         let errors = [
             handle.put(&root, put).await.err(),
@@ -352,6 +352,6 @@ async fn only_admins_see_the_urls_and_failure_details_of_a_follower() {
 async fn follower_does_not_learn_why_the_node_is_not_ready() {
     let (fake, handle) = setup();
     fake.not_ready.store(true, SeqCst);
-    let error = handle.admit_follower(Some("edge")).await.err();
+    let error = handle.admit_follower(Some("edge"), Default::default()).await.err();
     assert_eq!(error, Some(ServiceError::NotReady { reason: REDACTED_DETAIL.into() }));
 }

@@ -20,7 +20,8 @@ use gossip::policy::requests::{
     should_issue_context_token,
 };
 use model::{
-    ClientContext, ClusterId, Dot, Entry, Expiry, HowMany, Key, Preconditions, Sibling, Tags, context_token,
+    ClientContext, ClusterId, Dot, Entry, Expiry, Hash, HowMany, Key, Preconditions, Sibling, Tags,
+    context_token,
 };
 use storage::{UpdateError, UpdateOutcome};
 
@@ -28,6 +29,7 @@ use crate::host::{HostId, Waiter};
 use crate::ledger::{ClientDelete, LedgerWrite};
 use crate::quorum::ReplicationRequirement;
 use crate::reads::mint_context_token;
+use crate::typed::TypedOp;
 use crate::world::World;
 
 /// The number of recent context tokens that the simulated clients retain.
@@ -66,6 +68,8 @@ pub enum OpKind {
     Get,
     /// Reads all siblings.
     GetAll,
+    /// Writes to a counter, hash or set, or updates a TTL.
+    Typed(TypedOp),
 }
 
 /// A context token that a client has received, together with details of the response that contained it.
@@ -169,6 +173,7 @@ impl World {
                 self.put_with_options(request, value.into(), None)
             }
             OpKind::Delete => self.delete_with_options(request),
+            OpKind::Typed(typed_op) => self.execute_typed_op(request, typed_op),
             OpKind::Get | OpKind::GetAll if op.options.is_some() => {
                 self.get_with_options(request, all_siblings)
             }
@@ -281,11 +286,14 @@ impl World {
             Ok(client_context) => client_context,
             Err(error) => return OpResult::Refused(error.to_string()),
         };
-        let outcome = self.apply_write(host, key, write_op, client_context.as_ref(), &conditions);
-        let (WriteOutcome { updated, dot, .. }, previous_dots) = match outcome {
+        let write = |coordinator: &WriteCoordinator<'_>| {
+            coordinator.write(key, write_op, client_context.as_ref(), &conditions)
+        };
+        let (WriteOutcome { updated, dot, .. }, previous) = match self.apply_write(host, key, write) {
             Ok(outcome) => outcome,
             Err(rejection) => return *rejection,
         };
+        let previous_dots = previous.siblings().iter().map(Sibling::dot).collect();
         let entry = &updated.entry;
         // The client knows the sibling that it has just put. It gets a token only if the entry has no other
         // siblings.
@@ -320,7 +328,17 @@ impl World {
                 self.ledger.pending_deletes.insert(self.last_write_id, delete);
             }
         }
-        let UpdateOutcome { seq, changed, entry } = updated;
+        self.replicate_write(request, required_members, updated, dot)
+    }
+
+    /// Replicates the most recent write, and acknowledges it once it is durable on enough members.
+    pub(crate) fn replicate_write(
+        &mut self,
+        OpRequest { host, key, options, .. }: OpRequest<'_>,
+        required_members: usize,
+        UpdateOutcome { seq, changed, entry }: UpdateOutcome,
+        dot: Option<Dot>,
+    ) -> OpResult {
         let needs_replication = required_members > 1 && !entry.is_blank();
         let quorum = options.map(|options| options.quorum).unwrap_or_default();
         let (deadline, data_loss_count) = (self.now + request_timeout(options), self.ledger.data_loss_count);
@@ -334,16 +352,13 @@ impl World {
         OpResult::Written(dot)
     }
 
-    /// Applies a write to the store. Returns the outcome and the dots of the siblings that were stored before
-    /// the write.
-    fn apply_write(
+    /// Applies a write to the store. Returns the outcome and the entry that was stored before the write.
+    pub(crate) fn apply_write<T>(
         &mut self,
         host: HostId,
         key: &Key,
-        write_op: &WriteOp,
-        client_context: Option<&ClientContext>,
-        conditions: &Preconditions,
-    ) -> Result<(WriteOutcome, BTreeSet<Dot>), Box<OpResult>> {
+        write: impl Fn(&WriteCoordinator<'_>) -> Result<T, UpdateError<WriteRejection>>,
+    ) -> Result<(T, Entry), Box<OpResult>> {
         let (limits, refuse) = (self.limits, |reason: String| Err(Box::new(OpResult::Refused(reason))));
         let Some(sim_host) = self.hosts.get(&host) else { return Err(Box::new(no_member_running())) };
         let Some(member) = sim_host.member() else { return Err(Box::new(no_member_running())) };
@@ -358,10 +373,9 @@ impl World {
         let coordinator =
             WriteCoordinator { store, clock, now: &|| now, incarnation, limits: &limits, snapshot };
         let stored_entry = store.get(key).ok().flatten().unwrap_or_default();
-        let stored_dots = stored_entry.siblings().iter().map(Sibling::dot).collect();
         loop {
-            match coordinator.write(key, write_op, client_context, conditions) {
-                Ok(outcome) => return Ok((outcome, stored_dots)),
+            match write(&coordinator) {
+                Ok(outcome) => return Ok((outcome, stored_entry)),
                 Err(UpdateError::Rejected(WriteRejection::LimitExceeded(refusal))) => {
                     return refuse(refusal.to_string());
                 }
@@ -414,6 +428,24 @@ impl World {
     ) {
         self.last_write_id += 1;
         let Some((dot, entry)) = new_write else { return };
+        let new_sibling = entry.sibling(dot);
+        let (hash, expiry) =
+            (new_sibling.map(|sibling| *sibling.hash()), new_sibling.map_or(Expiry::NEVER, Sibling::expiry));
+        self.record_dot(host, (cluster, key), dot, (hash, expiry), replaced_dots);
+        self.check_not_expired(host, dot, expiry);
+        self.check_key(host, key);
+        self.check_root(host);
+    }
+
+    /// Adds a dot to the ledger, with the hash and the expiry of its sibling.
+    pub(crate) fn record_dot(
+        &mut self,
+        host: HostId,
+        (cluster, key): (ClusterId, &Key),
+        dot: Dot,
+        (hash, expiry): (Option<Hash>, Expiry),
+        replaced_dots: &BTreeSet<Dot>,
+    ) {
         self.trace.hash_event(self.now, host, "wrote", dot.hlc.as_u64() ^ dot.writer.0);
         self.check_new_dot(host, dot);
         let Some(node) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.node) else {
@@ -423,9 +455,6 @@ impl World {
         // or below the watermark as already replaced. If the node had no way to learn that watermark, the
         // write is expected to be lost.
         let is_loss_expected = self.is_below_watermark_unknown_to_node(host, dot);
-        let new_sibling = entry.sibling(dot);
-        let (hash, expiry) =
-            (new_sibling.map(|sibling| *sibling.hash()), new_sibling.map_or(Expiry::NEVER, Sibling::expiry));
         let ledger_write = LedgerWrite {
             cluster,
             key: key.clone(),
@@ -443,17 +472,15 @@ impl World {
             members_at_majority_ack: BTreeSet::new(),
         };
         self.ledger.record_write(dot, ledger_write, replaced_dots);
-        self.check_not_expired(host, dot, expiry);
-        self.check_key(host, key);
-        self.check_root(host);
     }
 
     /// Acknowledges a durable write to its client.
     pub(crate) fn acknowledge(&mut self, host: HostId, write_id: u64, dot: Option<Dot>) {
         self.trace.hash_event(self.now, host, "acknowledged", write_id);
         self.stats.acknowledged_writes += 1;
-        if let Some(ledger_write) = dot.and_then(|dot| self.ledger.writes.get_mut(&dot)) {
-            ledger_write.acknowledged = true;
+        let companions = dot.and_then(|dot| self.ledger.companion_dots.remove(&dot)).unwrap_or_default();
+        for dot in companions.into_iter().chain(dot) {
+            self.ledger.writes.entry(dot).and_modify(|write| write.acknowledged = true);
         }
         if let Some(context_token) = self.pending_write_tokens.remove(&write_id) {
             self.remember_context_token(context_token);

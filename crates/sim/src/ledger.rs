@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gossip::membership::MembershipVersion;
-use model::{ClusterId, Context, Dot, Expiry, Hash, Hlc, Key, NodeId, WriterId};
+use model::{ClusterId, Context, Dot, Expiry, Hash, Hlc, Key, NodeId, Sibling, Ttl, WriterId};
 
-use crate::checks::{HorizonLimits, MemberHistories};
+use crate::checks::{HorizonLimits, MemberHistories, TypedHistory};
 use crate::host::HostId;
 
 /// The ledger's record of one write.
@@ -22,9 +22,10 @@ pub(crate) struct LedgerWrite {
     pub(crate) host: HostId,
     /// The member that coordinated the write.
     pub(crate) node: NodeId,
-    /// The hash of the sibling that the write created, or `None` for a delete.
+    /// The hash of the sibling that the write created, or `None` for a delete or a TTL update. If the sibling's
+    /// TTL may be updated, this is its [`hash_without_ttl`].
     pub(crate) value_hash: Option<Hash>,
-    /// The value's expiry. A delete never expires.
+    /// The value's expiry. A delete never expires. If the TTL may be updated, this is the earliest expiry of the key.
     pub(crate) expiry: Expiry,
     /// The later writes that were intended to replace this write.
     pub(crate) replaced_by: Vec<Dot>,
@@ -46,7 +47,17 @@ pub(crate) struct LedgerWrite {
     pub(crate) members_at_majority_ack: BTreeSet<NodeId>,
 }
 
+/// Returns a hash of the sibling that no TTL update changes.
+pub(crate) fn hash_without_ttl(sibling: &Sibling) -> Hash {
+    *sibling.rewritten(sibling.dot(), Ttl::NONE).hash()
+}
+
 impl LedgerWrite {
+    /// Returns whether the sibling has the contents that this write created.
+    pub(crate) fn has_created(&self, sibling: &Sibling) -> bool {
+        self.value_hash.is_some_and(|hash| hash == *sibling.hash() || hash == hash_without_ttl(sibling))
+    }
+
     /// Returns whether the write is exempt from the checks, because it may be missing from the nodes even
     /// though no later write replaced it.
     pub(crate) fn is_exempt_from_checks(&self) -> bool {
@@ -115,6 +126,10 @@ pub(crate) struct Ledger {
     /// The successful `If-Match` writes. Maps `(host, dot that the condition matched)` to the dot of the new
     /// write.
     pub(crate) successful_if_match_writes: BTreeMap<(HostId, Dot), Dot>,
+    /// The operations on each key that is used as a counter, hash or set, or has TTL updates.
+    pub(crate) typed_histories: BTreeMap<(ClusterId, Key), TypedHistory>,
+    /// For the last dot of a write that has several, the other dots.
+    pub(crate) companion_dots: BTreeMap<Dot, Vec<Dot>>,
     /// The removals that an operator forced, as `(remover, target)`. For a forced leave, the remover is the
     /// target.
     pub(crate) forced_removals: BTreeSet<(NodeId, NodeId)>,

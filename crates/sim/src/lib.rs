@@ -13,6 +13,7 @@
 //! | `lifecycle`, `seeds`, `driver` | starting and stopping nodes, joining a cluster, and executing the actions that the core requests |
 //! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
 //! | `client`, `reads`, `digest_reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
+//! | `typed` | client writes to counters, hashes and sets, and TTL updates |
 //! | `checks` | the invariant checks |
 //! | `fault` | fault injection |
 //! | `fleet` | followers, with their connections, faults and checks |
@@ -58,6 +59,7 @@ pub mod scenarios;
 mod seeds;
 mod throttle;
 mod trace;
+pub mod typed;
 mod world;
 
 pub use disk::SurvivingWrites;

@@ -7,6 +7,7 @@
 //! those writes.
 
 mod options;
+mod types;
 
 use std::time::Duration;
 
@@ -41,6 +42,8 @@ pub struct PlanOptions {
     /// Whether some requests use quorums, preconditions, or reads with context tokens. This flag does not
     /// change the hosts, the faults or the base workload that a seed generates.
     pub use_request_options: bool,
+    /// Whether most requests use counters, hashes, sets and TTL updates.
+    pub use_types: bool,
     /// The number of followers.
     pub followers: u16,
     /// The safety rules of followers that are enabled.
@@ -53,6 +56,7 @@ impl Default for PlanOptions {
             rules: Rules::default(),
             gc_enabled: true,
             use_request_options: true,
+            use_types: false,
             followers: 0,
             follower_rules: fleet::Rules::default(),
         }
@@ -152,6 +156,9 @@ impl Plan {
         }
         ops.sort_by_key(|(at, _)| *at);
         let mut plan = Self { config, hosts, ops, faults, end };
+        if options.use_types {
+            types::use_typed_workload(&mut plan, &mut rng_source.derive("types", [0, 0]));
+        }
         if options.followers > 0 {
             fleet::plan::add_fleet(&mut plan, options);
         }

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use gossip::core::{Event, QuorumRead, ReplyId, TimeSource};
 use gossip::policy::reads::{ReadCoordinator, ReadPlan};
-use model::{ClientContext, Dot, Entry, HowMany, Key, SiblingSelection, context_token};
+use model::{ClientContext, Contents, Dot, Entry, HowMany, Key, SiblingSelection, context_token};
 
 use crate::client::{OpRequest, OpResult, ReceivedContextToken, no_member_running, request_timeout};
 use crate::digest_reads::PendingDigestRead;
@@ -185,15 +186,26 @@ impl World {
         let Some(entry) = stored_entry else { return OpResult::Read(Vec::new(), None) };
         let selection = if all_siblings { SiblingSelection::All } else { SiblingSelection::Winner };
         let outcome = self.read_coordinator(host, member).select(entry, selection);
-        let dots = outcome.siblings.iter().map(|sibling| sibling.dot()).collect();
+        let dots = outcome.siblings.iter().map(|value| value.dot).collect();
         let token = outcome.issues_context_token.then(|| mint_context_token(member, key, entry, dots));
         // Simulated clients list values from oldest to newest.
-        OpResult::Read(outcome.siblings.iter().rev().map(|sibling| sibling.value().clone()).collect(), token)
+        OpResult::Read(outcome.siblings.iter().rev().map(|value| to_text(&value.contents)).collect(), token)
     }
 
     fn read_coordinator(&self, host: HostId, member: &Member) -> ReadCoordinator {
         let horizon = member.store.gc_bounds().horizon;
         ReadCoordinator { now_ms: self.expiry_now_ms(host), horizon, rules: self.core_config.rules }
+    }
+}
+
+/// Renders a value. A collection becomes its names, separated by commas.
+fn to_text(contents: &Contents) -> Bytes {
+    let join = |names: Vec<&[u8]>| names.join(&b',').into();
+    match contents {
+        Contents::Plain { bytes, .. } => bytes.clone(),
+        Contents::Counter(number) => number.to_string().into(),
+        Contents::Hash(fields) => join(fields.keys().map(Bytes::as_ref).collect()),
+        Contents::Set(elements) => join(elements.iter().map(Bytes::as_ref).collect()),
     }
 }
 

@@ -112,7 +112,7 @@ fn check_store_rows(golden_text: &str) -> GoldenFile {
     let open = |engine, gc_bounds| Store::open(engine, DIGEST_KEY, gc_bounds, &mut |_| {}).unwrap();
     // The watermark is the time up to which every member has every write, so older tombstones are
     // garbage-collected. The horizon is the corresponding limit for removing expired values.
-    let gc_bounds = GcBounds { watermark: Hlc::new(10, 0), horizon: Hlc::ZERO };
+    let gc_bounds = GcBounds::new(Hlc::new(10, 0), Hlc::ZERO);
     let engine = Arc::new(MemoryEngine::new());
     let store = open(engine.clone(), GcBounds::default());
     store.merge(&entries()).unwrap();

@@ -73,8 +73,7 @@ fn logs_expiry_but_not_tombstone_gc() {
     put(&store, &key("deleted"), dot(11, 1), b"v");
     delete(&store, &key("deleted"), dot(12, 1));
     assert_eq!(reader.read_keys(&store), ["session", "deleted", "deleted"]);
-    let gc_bounds =
-        |watermark, horizon| GcBounds { watermark: Hlc::new(watermark, 0), horizon: Hlc::new(horizon, 0) };
+    let gc_bounds = |watermark, horizon| GcBounds::new(Hlc::new(watermark, 0), Hlc::new(horizon, 0));
     while !store.advance_gc(gc_bounds(40, 0), 100).unwrap().done {}
     assert_eq!(store.tombstone_stats().awaiting_purge, 1);
     while !store.purge_tombstones(Hlc::new(40, 0), 100).unwrap().done {}
@@ -125,7 +124,7 @@ fn logs_expired_key_once_at_expiry_time() {
 
     // Advancing the horizon removes the expired values. Key "both" still has a live sibling, so it is logged
     // again. Key "a" is not, because its expiry was already logged.
-    while !store.advance_gc(GcBounds { watermark: Hlc::ZERO, horizon: Hlc::new(50, 0) }, 100).unwrap().done {}
+    while !store.advance_gc(GcBounds::new(Hlc::ZERO, Hlc::new(50, 0)), 100).unwrap().done {}
     assert_eq!(store.get(&key("a")).unwrap(), None);
     assert_eq!(reader.read_keys(&store), ["both"]);
     // A single call logs thousands of expired keys.

@@ -21,7 +21,7 @@ fn engine_with_history() -> Arc<MemoryEngine> {
     put(&store, &key("k1"), dot(10, 1), b"newer");
     delete(&store, &key("k2"), dot(11, 1));
     delete(&store, &key("k3"), dot(12, 1));
-    store.advance_gc(GcBounds { watermark: Hlc::new(11, 0), horizon: Hlc::ZERO }, 100).unwrap();
+    store.advance_gc(GcBounds::new(Hlc::new(11, 0), Hlc::ZERO), 100).unwrap();
     assert_eq!(store.purge_tombstones(Hlc::new(11, 0), 100).unwrap().purged, 1);
     put(&store, &key("last"), dot(13, 1), b"v");
     engine
@@ -175,7 +175,7 @@ fn clean_stop_hides_neither_missing_index_key_nor_lost_record() {
     let store = open_store(engine.clone());
     assert_eq!((store.open_report().gap, store.open_report().key_index_rows_added), (None, 1));
 
-    let engine = stop_cleanly(GcBounds { watermark: Hlc::new(12, 0), horizon: Hlc::ZERO });
+    let engine = stop_cleanly(GcBounds::new(Hlc::new(12, 0), Hlc::ZERO));
     assert_eq!(open_store(Arc::new(engine.durable_copy())).open_report().gap, None);
     engine.corrupt(Space::Entries, &[&key("k5").token().0.to_be_bytes()[..], b"k5"].concat(), None);
     assert_eq!(open_store(engine).open_report().gap, Some(GapStatus::Detected));

@@ -18,7 +18,7 @@ fn hlc(millis: u64) -> Hlc {
 }
 
 fn gc_bounds(watermark: u64, horizon: u64) -> GcBounds {
-    GcBounds { watermark: hlc(watermark), horizon: hlc(horizon) }
+    GcBounds::new(hlc(watermark), hlc(horizon))
 }
 
 fn memory_store() -> (Arc<MemoryEngine>, Store) {

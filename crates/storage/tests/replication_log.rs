@@ -63,7 +63,7 @@ fn omits_garbage_collection() {
     store.merge(&[(key("expiring"), expiring)]).unwrap();
     delete(&store, &key("deleted"), dot(11, 1));
     let (seq, time) = (store.replication_log().last_seq(), Hlc::new(100, 0));
-    let progress = store.advance_gc(GcBounds { watermark: time, horizon: time }, 100).unwrap();
+    let progress = store.advance_gc(GcBounds::new(time, time), 100).unwrap();
     assert_eq!((progress.expired, store.purge_tombstones(time, 100).unwrap().purged), (1, 1));
     put(&store, &key("later"), dot(200, 1), b"v");
     assert_eq!(keys_after(&store, seq), ["later"]);

@@ -1,14 +1,15 @@
 //! The rule by which a follower combines its entry for a key with its upstream's.
 
 use model::{Entry, Hlc};
+use storage::GcBounds;
 
 use crate::rules::{Rule, Rules};
 
 pub(super) struct Reconciler {
     /// The watermark of the round. The upstream has applied every write up to this time.
     pub watermark: Hlc,
-    /// The follower's expiry horizon.
-    pub horizon: Hlc,
+    /// The bounds up to which the follower removes expired values.
+    pub gc_bounds: GcBounds,
     pub rules: Rules,
 }
 
@@ -19,7 +20,15 @@ impl Reconciler {
     /// keys whose tombstones are long gone. Otherwise the entries are merged, which keeps the writes that this
     /// upstream has not received yet.
     pub fn reconcile(&self, local: Entry, upstream: &Entry) -> (Entry, bool) {
-        let (mut local, upstream) = (self.without_expired(local), self.without_expired(upstream.clone()));
+        if !local.has_extended_siblings() && !upstream.has_extended_siblings() {
+            return self.combine(self.without_expired(local), self.without_expired(upstream.clone()));
+        }
+        // A sibling that has expired on one side may have a TTL update on the other, so it is removed afterwards.
+        let (entry, is_exact) = self.combine(local, upstream.clone());
+        (self.without_expired(entry), is_exact)
+    }
+
+    fn combine(&self, mut local: Entry, upstream: Entry) -> (Entry, bool) {
         if local.is_blank() || !self.rules.is_enabled(Rule::MergeUnseenWrites) {
             return (upstream, true);
         }
@@ -39,10 +48,7 @@ impl Reconciler {
     }
 
     fn without_expired(&self, mut entry: Entry) -> Entry {
-        if entry.is_fully_expired_at(self.horizon) {
-            return Entry::default();
-        }
-        entry.remove_expired(self.horizon);
+        entry.collect_expired(self.gc_bounds.horizon, self.gc_bounds.extended_horizon);
         entry
     }
 

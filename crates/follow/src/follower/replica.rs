@@ -64,7 +64,7 @@ impl FollowerMeta {
 
     /// Returns the bounds with which to open the store.
     pub fn gc_bounds(&self) -> GcBounds {
-        GcBounds { watermark: self.complete.unwrap_or_default(), horizon: self.bounds.horizon }
+        GcBounds::new(self.complete.unwrap_or_default(), self.bounds.horizon)
     }
 
     pub(super) fn is_behind(&self) -> bool {
@@ -250,7 +250,7 @@ impl Replica {
             self.store.admit_from_peer(key, entry)
         });
         let has_omissions = entries.len() < received_count;
-        let reconciler = Reconciler { watermark, horizon: self.meta.bounds.horizon, rules: self.rules };
+        let reconciler = Reconciler { watermark, gc_bounds: self.meta.gc_bounds(), rules: self.rules };
         let mut is_exact = !has_omissions;
         let mut resolve = |local, upstream: &Entry| {
             let (entry, is_equal) = reconciler.reconcile(local, upstream);
@@ -273,7 +273,7 @@ impl Replica {
             true => self.meta.bounds.horizon,
             false => Hlc::new(wall_ms - wall_ms % 1_000, 0),
         };
-        GcBounds { watermark: self.vouched_watermark(), horizon }
+        GcBounds::new(self.vouched_watermark(), horizon)
     }
 
     /// Does one step of completing the key index after the initial sync, or of removing expired values and

@@ -26,6 +26,8 @@ pub(super) struct Batch {
     pub entry_count: usize,
     /// The number of bytes by which compression has shortened the frame.
     pub saved_bytes: usize,
+    /// Whether an entry has extended siblings, which older followers cannot decode.
+    pub is_extended: bool,
 }
 
 /// Encodes the current entries of the first keys, as many as fit in one frame.
@@ -37,9 +39,10 @@ fn read_batch(source: &Source, keys: &[Key], hashes: ValueHashes, rules: Rules) 
         false => Bounds::default(),
     };
     let entry_count = stored.len();
+    let is_extended = stored.iter().flatten().any(|stored| stored.entry.has_extended_siblings());
     let entries = stored.into_iter().map(|stored| stored.map(|stored| stored.entry).unwrap_or_default());
     let frame = codec::encode_entries(bounds, keys.iter().cloned().zip(entries), hashes);
-    Ok(Batch { frame, bounds, entry_count, saved_bytes: 0 })
+    Ok(Batch { frame, bounds, entry_count, saved_bytes: 0, is_extended })
 }
 
 /// Encodes the entries of the first keys, and removes those keys from the queue. `compressor` is `None` if the

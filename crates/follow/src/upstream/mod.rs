@@ -31,7 +31,7 @@ pub use self::outbox::WINDOW_BYTES;
 use self::placement::{Placement, Slots};
 pub use self::source::Source;
 use crate::codec::{self, FrameReader, HANDSHAKE_BYTES_MAX};
-use crate::event::{Action, Connection, Event};
+use crate::event::{Action, Connection, Event, LinkFeatures};
 use crate::frames::{Bounds, ChildFrame, Control, Hello, Path, Refusal, Vacancy, Welcome};
 use crate::lineage::Lineage;
 use crate::rules::{Rule, Rules};
@@ -93,12 +93,15 @@ pub struct UpstreamStatus {
     pub bytes_sent: u64,
     pub redirects: u64,
     pub refusals: BTreeMap<Refusal, u64>,
+    /// Whether a child was disconnected because it cannot store extended siblings. The driver should then refuse
+    /// such callers with an explanation, for which the protocol has no frame that they could decode.
+    pub requires_types: bool,
 }
 
 /// A connection that has not sent its `Hello` yet.
 struct Caller {
     access_token: Option<String>,
-    use_compression: bool,
+    features: LinkFeatures,
     reader: FrameReader,
     accepted_at: Duration,
 }
@@ -151,15 +154,10 @@ impl Upstream {
             Event::Accepted { id, .. } if self.callers.len() >= CALLERS_MAX => {
                 self.refuse(id, Refusal::NotReady)
             }
-            Event::Accepted { id, access_token, use_compression } => {
+            Event::Accepted { id, access_token, features } => {
                 self.callers.insert(
                     id,
-                    Caller {
-                        access_token,
-                        use_compression,
-                        reader: FrameReader::default(),
-                        accepted_at: env.now,
-                    },
+                    Caller { access_token, features, reader: FrameReader::default(), accepted_at: env.now },
                 );
             }
             Event::Received { connection: Connection::Child(id), bytes } => {
@@ -196,6 +194,10 @@ impl Upstream {
             self.continue_sessions(source, env.now);
             self.start_sessions(source, env.now);
             self.run_feed(source, env.now);
+            self.status.requires_types |= self.children.values().any(|child| child.outbox.needs_upgrade);
+            self.for_each_child(
+                |child| if child.outbox.needs_upgrade { Err(Refusal::NotReady) } else { Ok(()) },
+            );
             self.send_queued_frames(source, env.now);
             self.update_deadline(source, env.now);
         }

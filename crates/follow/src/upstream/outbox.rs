@@ -31,10 +31,14 @@ pub(super) struct Outbox {
     pub child_bounds: Bounds,
     /// The number of entries since the last call of `take`.
     entry_count: u64,
+    /// Whether the child can decode extended siblings.
+    accepts_types: bool,
+    /// Whether a frame was withheld because the child cannot decode it. Nothing more is sent to such a child.
+    pub needs_upgrade: bool,
 }
 
 impl Outbox {
-    pub fn new(window_bytes: u64, child_bounds: Bounds, now: Duration) -> Self {
+    pub fn new(window_bytes: u64, child_bounds: Bounds, accepts_types: bool, now: Duration) -> Self {
         Self {
             chunks: Vec::new(),
             window_bytes,
@@ -47,6 +51,8 @@ impl Outbox {
             last_progress_at: now,
             child_bounds,
             entry_count: 0,
+            accepts_types,
+            needs_upgrade: false,
         }
     }
 
@@ -55,6 +61,7 @@ impl Outbox {
     }
 
     pub fn send_batch(&mut self, batch: Batch) {
+        self.needs_upgrade |= batch.is_extended && !self.accepts_types;
         self.child_bounds = self.child_bounds.union(batch.bounds);
         self.entry_count += batch.entry_count as u64;
         self.push(batch.frame);
@@ -66,6 +73,9 @@ impl Outbox {
     }
 
     fn push(&mut self, frame: Bytes) {
+        if self.needs_upgrade {
+            return;
+        }
         self.sent_bytes += frame.len() as u64;
         self.chunks.push(frame);
     }

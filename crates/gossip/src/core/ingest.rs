@@ -15,31 +15,37 @@ use super::{Action, Env, PendingOp};
 use crate::coordinator::WriteLimits;
 use crate::rules::Rule;
 use crate::session::{LoadInput, SessionId};
-use crate::stability::{FilteredRumor, filter_rumor};
+use crate::stability::{FilteredRumor, filter_rumor, needs_repair};
 
 /// Removes replaced and deleted values from a rumor's entry, so that they are not resurrected
-/// (`Rule::RejectStaleRumorSiblings`, `Rule::RejectStaleRumorEntries`). If the whole entry is rejected, a
-/// blank entry takes its place, so that the other entries keep their indexes in the batch.
-pub(super) fn filter_rumor_entry(key: Key, entry: Entry, node: &mut LocalNode, env: Env<'_>) -> (Key, Entry) {
-    let rules = node.config.rules;
+/// (`Rule::RejectStaleRumorSiblings`, `Rule::RejectStaleRumorEntries`). The result is blank if the whole
+/// entry is obsolete. It is `None` if the entry must be left to a session, or if the store cannot be read.
+pub(super) fn filter_rumor_entry(
+    key: &Key,
+    entry: Entry,
+    node: &mut LocalNode,
+    env: Env<'_>,
+) -> Option<Entry> {
+    let (rules, watermark) = (node.config.rules, node.meta.stability.watermark);
+    // The store reports its failures separately.
+    if rules.is_enabled(Rule::LeaveUnknownExtendedToRepair)
+        && needs_repair(&entry, watermark, || env.store.get(key)).ok()?
+    {
+        return None;
+    }
     // The unfiltered entry is needed only if the simulator has disabled one of the rules.
     let unfiltered = (!rules.is_enabled(Rule::RejectStaleRumorSiblings)
         || !rules.is_enabled(Rule::RejectStaleRumorEntries))
     .then(|| entry.clone());
-    match filter_rumor(entry, node.meta.stability.watermark, || env.store.get(&key)) {
-        Ok(FilteredRumor { entry, obsolete_siblings: rejected_count }) => {
-            let rule =
-                if entry.is_blank() { Rule::RejectStaleRumorEntries } else { Rule::RejectStaleRumorSiblings };
-            if let Some(unfiltered) = unfiltered.filter(|_| !rules.is_enabled(rule)) {
-                return (key, unfiltered);
-            }
-            node.counters.resurrections_blocked += rejected_count as u64;
-            node.status_dirty |= rejected_count > 0;
-            (key, entry)
-        }
-        // The store could not be read, so the entry is rejected. The store reports its failure separately.
-        Err(_) => (key, Entry::default()),
+    let FilteredRumor { entry, obsolete_siblings } =
+        filter_rumor(entry, watermark, || env.store.get(key)).ok()?;
+    let rule = if entry.is_blank() { Rule::RejectStaleRumorEntries } else { Rule::RejectStaleRumorSiblings };
+    if let Some(unfiltered) = unfiltered.filter(|_| !rules.is_enabled(rule)) {
+        return Some(unfiltered);
     }
+    node.counters.resurrections_blocked += obsolete_siblings as u64;
+    node.status_dirty |= obsolete_siblings > 0;
+    Some(entry)
 }
 
 /// Issues an action that merges a peer's entries. `op` tells the core what to do once the merge has
@@ -98,6 +104,9 @@ fn observe_entries(
         let too_far_ahead = peers.observe_timestamps(from, entry, node, env);
         if should_drop_entry(entry, too_far_ahead, node) {
             *entry = Entry::default();
+        }
+        if !node.config.rules.is_enabled(Rule::MergeBeforeRemovingExpired) {
+            entry.remove_expired(node.meta.stability.horizon);
         }
     }
 }

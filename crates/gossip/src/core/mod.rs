@@ -64,6 +64,7 @@ mod reconfiguration;
 mod rumors;
 mod status;
 mod timers;
+mod type_support;
 mod unreplicated;
 
 pub use event::{Action, CoreResponse, Event, PendingOp, QuorumRead, QuorumWrite, ReplyId};
@@ -99,6 +100,7 @@ use self::rumors::Rumors;
 use self::status::report::DisplayNames;
 use self::status::timer::StatusTimer;
 use self::timers::Timer;
+use self::type_support::TypeSupport;
 use self::unreplicated::UnreplicatedScan;
 use crate::bootstrap::WireVersions;
 use crate::clock::{ExpiryClockReading, Now, ReservationRequired, Skew};
@@ -237,6 +239,9 @@ pub struct Core {
     gc: GarbageCollector,
     repair: RepairScheduler,
     transfer_policy: TransferPolicy,
+    type_support: TypeSupport,
+    /// The first timestamp of this incarnation.
+    started_at: Hlc,
     rumors: Rumors,
     quorums: QuorumCoordinator,
     range_requests: RangeRequests,
@@ -282,6 +287,8 @@ impl Core {
             gc: GarbageCollector::new(&node.meta.membership, env.now.mono),
             repair,
             transfer_policy: TransferPolicy::default(),
+            type_support: TypeSupport::default(),
+            started_at: contact.stamp,
             rumors: Rumors::new(node.meta.node, node.config.fanout),
             quorums: QuorumCoordinator::new(contact.stamp),
             range_requests: RangeRequests::new(contact.stamp.as_u64()),
@@ -299,6 +306,7 @@ impl Core {
     fn init(&mut self, incarnation: Hlc, env: Env<'_>) {
         // A member is *established* once all other members know of it.
         self.evictions.update_established_members(&self.node, &self.gc);
+        self.type_support.enable_if_confirmed(&mut self.node);
         self.gc.init(incarnation, &mut self.node, &mut self.repair, env);
         self.peers.init(&mut self.node, env);
         self.leave_state.resume(&mut self.node, env);
@@ -319,6 +327,7 @@ impl Core {
             Event::Connected { peer, incarnation, address, capabilities } => {
                 self.handle_connected(peer, incarnation, address, env);
                 self.peers.record_capabilities(peer, incarnation, capabilities);
+                self.type_support.handle_connected(peer, capabilities, &mut self.node);
             }
             Event::Disconnected { peer, is_outbound } => self.handle_disconnected(peer, is_outbound, env),
             Event::LocalWrites { keys } => {

@@ -164,7 +164,8 @@ pub(super) fn handle_rumor(
         // If an entry exceeds the store's disk budget for data from peers, replace it with an empty entry.
         // Removing it would shift the indexes by which the response refers to entries.
         let entry = if env.store.admit_from_peer(&key, &entry) { entry } else { Entry::default() };
-        ingest::filter_rumor_entry(key, entry, node, env)
+        let entry = ingest::filter_rumor_entry(&key, entry, node, env).unwrap_or_default();
+        (key, entry)
     };
     let items = items.into_iter().map(filter_item).collect();
     ingest::merge_entries(

@@ -4,10 +4,12 @@
 //! The caller reads the local entry and calls [`ReadCoordinator::plan`]. It then carries out the plan and
 //! passes the resulting entry to [`ReadCoordinator::select`].
 
-use model::{ClientContext, Entry, Hlc, Sibling, SiblingSelection};
+use model::{ClientContext, Entry, Hlc, Kind, SiblingSelection, Value};
 
-use crate::coordinator::visible_siblings;
 use crate::rules::{Rule, Rules};
+
+/// A counter, hash or set with more siblings gets no context token, because each sibling can add 16 bytes to it.
+const TOKEN_SIBLINGS_MAX: usize = 64;
 
 /// Plans a read and selects its result. All expiry checks use the same point in time.
 #[derive(Clone, Copy, Debug)]
@@ -33,10 +35,10 @@ pub enum ReadPlan {
 
 /// The part of an entry that a client receives.
 #[derive(Debug, PartialEq, Eq)]
-pub struct ReadOutcome<'a> {
+pub struct ReadOutcome {
     /// The selected siblings in descending order of their dots (write IDs), so the newest is first. Empty if
     /// the key was deleted or has expired.
-    pub siblings: Vec<&'a Sibling>,
+    pub siblings: Vec<Value>,
     /// The number of unexpired siblings, including those that were not selected.
     pub sibling_count: usize,
     /// Whether the response includes a context token for the entry.
@@ -71,8 +73,8 @@ impl ReadCoordinator {
     /// A write that presents the context token replaces every sibling of the entry. The client therefore gets
     /// a token only if it receives the values of all siblings. If a sibling is hidden as expired, the client
     /// gets no token either: this node's clock may be fast, and other nodes may still return that sibling.
-    pub fn select<'a>(&self, entry: &'a Entry, selection: SiblingSelection) -> ReadOutcome<'a> {
-        let mut siblings = visible_siblings(entry, self.now_ms);
+    pub fn select(&self, entry: &Entry, selection: SiblingSelection) -> ReadOutcome {
+        let mut siblings = entry.values_at(Hlc::end_of_millisecond(self.now_ms), self.rules.ttl_adoption());
         siblings.reverse();
         let sibling_count = siblings.len();
         if selection == SiblingSelection::Winner {
@@ -83,10 +85,19 @@ impl ReadCoordinator {
             SiblingSelection::All => sibling_count,
             SiblingSelection::Winner | SiblingSelection::AllWithoutBody => sibling_count.min(1),
         };
-        let issues_context_token = returned_value_count == entry.siblings().len()
+        let known_count = siblings.iter().take(returned_value_count).map(|value| value.sibling_count).sum();
+        let issues_context_token = can_issue_context_token(entry, known_count)
             || !self.rules.is_enabled(Rule::ContextCoversOnlyReturnedSiblings);
         ReadOutcome { siblings, sibling_count, issues_context_token }
     }
+}
+
+/// Returns whether a client that knows `known_count` of the entry's siblings may get a context token for it. The client
+/// need not know reset markers, because writes preserve them.
+pub(super) fn can_issue_context_token(entry: &Entry, known_count: usize) -> bool {
+    let kinds = || entry.siblings().iter().map(|sibling| sibling.kind());
+    kinds().filter(|kind| *kind != Kind::ResetMarker).count() == known_count
+        && (kinds().len() <= TOKEN_SIBLINGS_MAX || kinds().all(|kind| kind == Kind::Plain))
 }
 
 #[cfg(test)]
@@ -112,7 +123,7 @@ mod tests {
     /// Returns the times of the selected siblings, the sibling count, and whether a token is issued.
     fn select(now_ms: u64, entry: &Entry, selection: SiblingSelection) -> (Vec<u64>, usize, bool) {
         let outcome = coordinator(now_ms).select(entry, selection);
-        let times = outcome.siblings.iter().map(|sibling| sibling.dot().hlc.millis()).collect();
+        let times = outcome.siblings.iter().map(|sibling| sibling.dot.hlc.millis()).collect();
         (times, outcome.sibling_count, outcome.issues_context_token)
     }
 

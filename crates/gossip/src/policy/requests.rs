@@ -11,15 +11,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{ClientContext, Context, Dot, Entry, Hlc, HowMany, Key, Preconditions, WriterId};
+use model::{
+    ClientContext, Context, Dot, Entry, Hlc, HowMany, Key, Operation, Outcome, Preconditions, WriterId,
+};
 use storage::{Store, UpdateError, UpdateOutcome};
 use thiserror::Error;
 
+use super::reads::can_issue_context_token;
 use crate::clock::{Now, ReservationRequired};
 use crate::coordinator::{self, NewValue, WriteLimitError, WriteLimits};
 use crate::core::{ServingState, Status, TimeSource};
 use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
+use crate::operations::{CounterSnapshot, EntryEditor, OperationError};
 use crate::rules::{Rule, Rules};
 
 /// The kind of access that a client request needs.
@@ -39,6 +43,12 @@ pub enum AccessKind {
 pub struct ServingSnapshot {
     pub membership_version: MembershipVersion,
     pub watermark: Hlc,
+    /// A writer ID that all runs of this node share. Only the simulator uses it, when it disables a rule.
+    pub node_writer: u64,
+    /// The first timestamp of this run of the node.
+    pub started_at: Hlc,
+    /// Whether writes may create extended siblings, which older releases cannot store.
+    pub supports_types: bool,
 }
 
 /// Returns the snapshot under which to serve a request, or `None` if the node must reject it.
@@ -56,6 +66,9 @@ pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Op
     can_serve.then_some(ServingSnapshot {
         membership_version: status.membership_version,
         watermark: status.gc.watermark,
+        node_writer: status.node.0,
+        started_at: status.started_at,
+        supports_types: status.members_without_types.is_empty(),
     })
 }
 
@@ -129,6 +142,15 @@ pub struct WriteOutcome {
     pub dot: Dot,
 }
 
+/// The result of a list of operations.
+#[derive(Debug)]
+pub struct OperationsOutcome {
+    /// The updated entry, and the sequence number that must be durable before the operations are acknowledged.
+    pub updated: UpdateOutcome,
+    /// The result of each operation. None of them is [`OperationError::NeedsReservation`].
+    pub outcomes: Vec<Result<Outcome, OperationError>>,
+}
+
 /// The reason why a write was not applied.
 #[derive(Debug)]
 pub enum WriteRejection {
@@ -151,31 +173,87 @@ impl WriteCoordinator<'_> {
         client_context: Option<&ClientContext>,
         conditions: &Preconditions,
     ) -> Result<WriteOutcome, UpdateError<WriteRejection>> {
-        let ServingSnapshot { membership_version, watermark } = self.snapshot;
+        let ServingSnapshot { membership_version, watermark, .. } = self.snapshot;
         let write_context = client_context.map(|client_context| {
             coordinator::effective_context(client_context, membership_version, watermark, self.limits.rules)
         });
         let client_max_timestamp =
             client_context.map_or(Hlc::ZERO, |client_context| client_context.context().max_timestamp());
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
-        let updated = self.store.update(key, |stored_entry| {
-            // The horizon is the time up to which expired values are removed.
-            let (now, horizon) = ((self.now)(), self.store.gc_bounds().horizon);
-            let now_ms = self.clock.read_expiry_clock(horizon, now, self.limits.rules).now_ms;
-            let visible = coordinator::visible_siblings(&stored_entry, now_ms);
-            created = visible.is_empty();
-            if !conditions.are_met_by(&visible) {
-                return Err(WriteRejection::ConditionFailed(stored_entry));
-            }
+        let updated = self.edit(key, conditions, |stored_entry, editor| {
+            created = coordinator::visible_count(&stored_entry, editor.now_ms) == 0;
             let max_timestamp = stored_entry.context().max_timestamp().max(client_max_timestamp);
-            dot.hlc = self
-                .clock
-                .tick_after(max_timestamp, now.wall_ms)
-                .map_err(WriteRejection::NeedsReservation)?;
-            self.apply(stored_entry, operation, write_context.as_ref(), dot, now_ms, horizon)
-                .map_err(WriteRejection::LimitExceeded)
+            dot.hlc = (editor.tick_after)(max_timestamp).map_err(WriteRejection::NeedsReservation)?;
+            let counter = CounterSnapshot::of(&stored_entry);
+            let mut entry = self
+                .apply(stored_entry, operation, write_context.as_ref(), dot, editor.now_ms, editor.horizon)
+                .map_err(WriteRejection::LimitExceeded)?;
+            if let Some(entry) = &mut entry {
+                editor.leave_reset_markers(entry, counter).map_err(WriteRejection::NeedsReservation)?;
+            }
+            Ok(entry)
         })?;
         Ok(WriteOutcome { updated, created, dot })
+    }
+
+    /// Applies `operations` to `key` in one update of the store, if the preconditions hold. A failed operation does
+    /// not stop the later ones.
+    ///
+    /// # Errors
+    /// Returns an error if the store fails or if all operations are rejected with a [`WriteRejection`].
+    pub fn run_operations(
+        &self,
+        key: &Key,
+        operations: &[Operation],
+        conditions: &Preconditions,
+    ) -> Result<OperationsOutcome, UpdateError<WriteRejection>> {
+        let mut outcomes = Vec::with_capacity(operations.len());
+        let updated = self.edit(key, conditions, |mut entry, editor| {
+            for operation in operations {
+                match editor.apply(&mut entry, operation) {
+                    Err(OperationError::NeedsReservation(required)) => {
+                        return Err(WriteRejection::NeedsReservation(required));
+                    }
+                    outcome => outcomes.push(outcome),
+                }
+            }
+            Ok(Some(entry))
+        })?;
+        Ok(OperationsOutcome { updated, outcomes })
+    }
+
+    /// Calls `edit` with the stored entry under the store's write lock, if the preconditions hold.
+    ///
+    /// # Errors
+    /// Returns an error if the store fails, if a precondition fails, or if `edit` does.
+    pub fn edit(
+        &self,
+        key: &Key,
+        conditions: &Preconditions,
+        edit: impl FnOnce(Entry, &EntryEditor<'_>) -> Result<Option<Entry>, WriteRejection>,
+    ) -> Result<UpdateOutcome, UpdateError<WriteRejection>> {
+        self.store.update(key, |entry| {
+            self.with_editor(|editor| {
+                let is_met = conditions.is_empty()
+                    || conditions.are_met_by(&coordinator::visible_values(&entry, editor.now_ms));
+                if is_met { edit(entry, editor) } else { Err(WriteRejection::ConditionFailed(entry)) }
+            })
+        })
+    }
+
+    /// Lends an editor for the current time to `edit`. The caller must hold the store's write lock, so that dots are
+    /// stored in the order in which they are issued.
+    pub fn with_editor<T>(&self, edit: impl FnOnce(&EntryEditor<'_>) -> T) -> T {
+        // The horizon is the time up to which expired values are removed.
+        let (now, horizon) = ((self.now)(), self.store.gc_bounds().horizon);
+        edit(&EntryEditor {
+            limits: self.limits,
+            snapshot: self.snapshot,
+            incarnation: self.incarnation,
+            tick_after: &|timestamp| self.clock.tick_after(timestamp, now.wall_ms),
+            now_ms: self.clock.read_expiry_clock(horizon, now, self.limits.rules).now_ms,
+            horizon,
+        })
     }
 
     /// Returns the updated entry, or `None` if there is nothing to write.
@@ -208,7 +286,7 @@ impl WriteCoordinator<'_> {
 /// only the values that it has just written. `own_sibling_count` is their number: 1 after a put, and 0 after
 /// a delete or a failed precondition. A key that was never written (a blank entry) gets no context token.
 pub fn should_issue_context_token(entry: &Entry, own_sibling_count: usize) -> bool {
-    entry.siblings().len() == own_sibling_count && !entry.is_blank()
+    can_issue_context_token(entry, own_sibling_count) && !entry.is_blank()
 }
 
 #[cfg(test)]

@@ -150,7 +150,7 @@ pub struct StabilityInfo {
 
 impl StabilityInfo {
     pub fn gc_bounds(&self) -> GcBounds {
-        GcBounds { watermark: self.watermark, horizon: self.horizon }
+        GcBounds { watermark: self.watermark, horizon: self.horizon, ..GcBounds::default() }
     }
 }
 

@@ -93,12 +93,21 @@ pub struct TransferOptions {
     pub sends_records: bool,
     /// Whether this side may send [`SessionFrame::ResumeLoad`].
     pub may_resume_load: bool,
+    /// Whether the peer can store extended siblings. If not, the session fails at the first entry that has one.
+    pub sends_extended: bool,
+    /// Whether a sibling is sent in full if the peer lacks only its TTL update (`Rule::DeltaCarriesTtlUpdate`).
+    pub sends_ttl_updates: bool,
 }
 
 impl TransferOptions {
     /// Every feature of this version.
-    pub const ALL: Self =
-        Self { value_hashes: ValueHashes::PerFrame, sends_records: true, may_resume_load: true };
+    pub const ALL: Self = Self {
+        value_hashes: ValueHashes::PerFrame,
+        sends_records: true,
+        may_resume_load: true,
+        sends_extended: true,
+        sends_ttl_updates: true,
+    };
 }
 
 /// Entries that a repair has received.
@@ -207,6 +216,8 @@ pub enum SessionError {
     /// The remainders in the two `Close` frames differ even after a diff with full-width digests.
     #[error("the roots differ, but a full-width diff did not find all differences")]
     DiffMissedKeys,
+    #[error("the peer must be upgraded, because it cannot store counters, hashes, sets or TTL updates")]
+    PeerOutdated,
     /// This node is stopping or was removed, or its store failed.
     #[error("this node has stopped replicating")]
     Stopping,
@@ -232,7 +243,7 @@ impl SessionError {
         match self {
             Self::SnapshotLost | Self::Diff(merkle::DiffError::Snapshot(_)) => AbortReason::SnapshotLost,
             Self::Protocol(_) | Self::Unpack(_) | Self::Diff(_) => AbortReason::Protocol,
-            Self::Store(_) | Self::Stopping => AbortReason::Stopped,
+            Self::Store(_) | Self::Stopping | Self::PeerOutdated => AbortReason::Stopped,
             Self::TimedOut | Self::PeerGone | Self::Replaced => AbortReason::TimedOut,
             Self::TooSlow => AbortReason::TooSlow,
             Self::DiffMissedKeys => AbortReason::DiffMissedKeys,
@@ -245,7 +256,7 @@ impl SessionError {
     /// names.
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Protocol(_) | Self::Unpack(_) => "protocol",
+            Self::Protocol(_) | Self::Unpack(_) | Self::PeerOutdated => "protocol",
             Self::Diff(merkle::DiffError::Snapshot(_)) | Self::SnapshotLost => "view_lost",
             Self::Diff(_) => "search",
             Self::Store(_) => "store",

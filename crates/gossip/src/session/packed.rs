@@ -28,7 +28,7 @@
 //!          if HAS_EXPIRY: the entry's maximum expiry (8)
 //! key      length (varint), bytes
 //! key_ref  tag 0: key; tag 1: skipped offers (varint); tag 2: nothing (the next request)
-//! offer    shape, key, header, then for each sibling: dot, hash prefix (4)
+//! offer    shape, key, header, then for each sibling: dot, hash prefix (4), time of its TTL update
 //! request  skipped offers (varint), shape, header, then the requester's siblings as in an offer
 //! data     shape, key_ref, header, then for each sibling:
 //!          dot, expiry, content type, value length (varint), value, hash (32)
@@ -40,6 +40,8 @@
 //! IMPLICIT_CONTEXT       The context has no floor and consists only of the siblings' dots.
 //! HAS_EXPIRY             The header and each full sibling have an expiry (8). Otherwise nothing expires.
 //! HAS_CONTENT_TYPE       Each full sibling has a content type: length + 1 (varint) and text, or 0 for none.
+//!                        An extended sibling precedes it with the varint 2^32 and its extension (9).
+//! HAS_TTL_UPDATES        The same bit in an offer or a request. Each sibling has the time of its TTL update (8).
 //! HAS_DOT_ONLY_SIBLINGS  Each sibling starts with a byte, which is 0 if only its dot follows.
 //!                        This flag alone, with no siblings, denotes a blank entry, which has no header.
 //! ```
@@ -52,7 +54,10 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use model::compact::SiblingFields;
-use model::{Context, Delta, DeltaSibling, Dot, EntrySummary, Expiry, Hash, Hlc, Key, Sibling, WriterId};
+use model::{
+    Context, Delta, DeltaSibling, Dot, EntrySummary, Expiry, Extension, Hash, Hlc, Key, Sibling,
+    SiblingSummary, WriterId,
+};
 use thiserror::Error;
 
 /// The maximum number of offers or requests accepted in one frame.
@@ -110,6 +115,9 @@ pub enum ValueHashes {
     /// One hash covers all values. Hashes cannot be compressed, and often exceed a compressed value in size.
     PerFrame,
 }
+
+/// The varint that precedes an extension. It stands in place of a length, and no length is that large.
+const EXTENSION_MARKER: u64 = 1 << 32;
 
 /// The byte that precedes a frame hash.
 const FRAME_HASH_MARKER: u8 = 0xc0;
@@ -205,7 +213,7 @@ fn sibling_flags<'a>(siblings: impl Iterator<Item = SiblingFields<'a>>) -> u8 {
     siblings.fold(0, |flags, sibling| {
         flags
             | (u8::from(sibling.expiry != Expiry::NEVER) * HAS_EXPIRY)
-            | (u8::from(sibling.content_type.is_some()) * HAS_CONTENT_TYPE)
+            | (u8::from(sibling.content_type.is_some() || !sibling.extension.is_empty()) * HAS_CONTENT_TYPE)
     })
 }
 
@@ -229,6 +237,10 @@ fn pack_sibling_fields(sibling: SiblingFields<'_>, flags: u8, packer: &mut Packe
     packer.put_dot(sibling.dot);
     if flags & HAS_EXPIRY != 0 {
         pack_expiry(sibling.expiry, packer);
+    }
+    if !sibling.extension.is_empty() {
+        packer.put_varint(EXTENSION_MARKER);
+        packer.put_bytes(&sibling.extension.to_bytes());
     }
     if flags & HAS_CONTENT_TYPE != 0 {
         packer.put_varint(sibling.content_type.map_or(0, |text| text.len() as u64 + 1));
@@ -277,7 +289,13 @@ fn unpack_sibling(
         return Ok((DeltaSibling::Reference(dot), 0));
     }
     let expiry = if shape.has_flag(HAS_EXPIRY) { unpack_expiry(unpacker)? } else { Expiry::NEVER };
-    let content_type = match if shape.has_flag(HAS_CONTENT_TYPE) { unpacker.read_varint()? } else { 0 } {
+    let mut content_type_tag = if shape.has_flag(HAS_CONTENT_TYPE) { unpacker.read_varint()? } else { 0 };
+    let mut extension = Extension::default();
+    if content_type_tag == EXTENSION_MARKER {
+        extension = Extension::from_bytes(unpacker.read_array()?).ok_or(UnpackError::Invalid)?;
+        content_type_tag = unpacker.read_varint()?;
+    }
+    let content_type = match content_type_tag {
         0 => None,
         len_plus_one => {
             let text = unpacker.read_bytes(len_plus_one - 1)?;
@@ -286,13 +304,11 @@ fn unpack_sibling(
     };
     let length = unpacker.read_varint()?;
     let value = unpacker.read_bytes(length)?;
-    let sibling = match hashes {
-        ValueHashes::PerFrame => Sibling::new(dot, value, content_type, expiry),
-        ValueHashes::PerValue => {
-            Sibling::new_checked(dot, value, content_type, expiry, Hash(unpacker.read_array()?))
-                .map_err(|_| UnpackError::HashMismatch)?
-        }
-    };
+    let sibling = Sibling::from_fields(dot, value, content_type, expiry, extension)
+        .map_err(|_| UnpackError::Invalid)?;
+    if hashes == ValueHashes::PerValue && *sibling.hash() != Hash(unpacker.read_array()?) {
+        return Err(UnpackError::HashMismatch);
+    }
     Ok((DeltaSibling::Full(sibling), remaining_before - unpacker.remaining()))
 }
 
@@ -360,9 +376,10 @@ pub fn unpack_requests(frame: Bytes) -> Result<Vec<EntryRequest>, UnpackError> {
 }
 
 fn pack_summary(summary: &EntrySummary, key: Option<&Key>, packer: &mut Packer) {
-    let dots: Vec<Dot> = summary.siblings.iter().map(|(dot, _)| *dot).collect();
+    let dots: Vec<Dot> = summary.siblings.iter().map(|sibling| sibling.dot).collect();
     let header = ItemHeader { context: &summary.context, max_expiry: summary.max_expiry };
-    let flags = header.flags(&dots);
+    let has_ttl_updates = summary.siblings.iter().any(|sibling| sibling.ttl_updated > Hlc::ZERO);
+    let flags = header.flags(&dots) | (u8::from(has_ttl_updates) * HAS_TTL_UPDATES);
     pack_shape(flags, 0, dots.len(), packer);
     if let Some(key) = key {
         packer.put_key(key.as_bytes());
@@ -371,9 +388,12 @@ fn pack_summary(summary: &EntrySummary, key: Option<&Key>, packer: &mut Packer) 
         return;
     }
     header.pack(flags, &dots, packer);
-    for (dot, hash) in &summary.siblings {
-        packer.put_dot(*dot);
-        packer.put_bytes(&hash.to_le_bytes());
+    for sibling in &summary.siblings {
+        packer.put_dot(sibling.dot);
+        packer.put_bytes(&sibling.hash_prefix.to_le_bytes());
+        if has_ttl_updates {
+            packer.put_bytes(&sibling.ttl_updated.as_u64().to_le_bytes());
+        }
     }
 }
 
@@ -386,7 +406,10 @@ fn unpack_summary(shape: ItemShape, unpacker: &mut Unpacker) -> Result<EntrySumm
     for _ in 0..shape.sibling_count() {
         let dot = unpacker.read_dot()?;
         summary.context.insert(dot);
-        summary.siblings.push((dot, u32::from_le_bytes(unpacker.read_array()?)));
+        let hash_prefix = u32::from_le_bytes(unpacker.read_array()?);
+        let ttl_updated =
+            if shape.has_flag(HAS_TTL_UPDATES) { u64::from_le_bytes(unpacker.read_array()?) } else { 0 };
+        summary.siblings.push(SiblingSummary { dot, hash_prefix, ttl_updated: Hlc::from_u64(ttl_updated) });
     }
     Ok(summary)
 }
@@ -564,6 +587,8 @@ pub const IMPLICIT_CONTEXT: u8 = 1;
 pub const HAS_EXPIRY: u8 = 2;
 /// Each full sibling has a content type field.
 pub const HAS_CONTENT_TYPE: u8 = 4;
+/// Each sibling of a summary has the time of its last TTL update.
+const HAS_TTL_UPDATES: u8 = 4;
 /// Some siblings are sent as a dot without a value.
 pub const HAS_DOT_ONLY_SIBLINGS: u8 = 8;
 /// The flags of a blank entry. The sibling count must be zero too.

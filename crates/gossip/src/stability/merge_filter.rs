@@ -86,6 +86,30 @@ pub struct FilteredRumor {
     pub obsolete_siblings: usize,
 }
 
+/// Returns whether a rumor has a stable extended sibling that this node neither stores nor knows to be replaced.
+///
+/// Such a sibling need not be obsolete: this node may have dropped it as expired while another member extended its TTL.
+/// Only a session may merge it (`Rule::LeaveUnknownExtendedToRepair`).
+///
+/// # Errors
+/// Returns any error from `load_stored_entry`, which is called only if the rumor has a stable extended sibling.
+pub fn needs_repair<E>(
+    entry: &Entry,
+    watermark: Hlc,
+    load_stored_entry: impl FnOnce() -> Result<Option<Entry>, E>,
+) -> Result<bool, E> {
+    let mut candidates = entry
+        .siblings()
+        .iter()
+        .filter(|sibling| sibling.is_extended() && sibling.dot().hlc <= watermark)
+        .peekable();
+    if candidates.peek().is_none() {
+        return Ok(false);
+    }
+    let stored_entry = load_stored_entry()?.unwrap_or_default();
+    Ok(candidates.any(|sibling| !stored_entry.context().covers(sibling.dot())))
+}
+
 /// Filters a rumor (a write that a peer has pushed) on a node that is not behind. Calls `load_stored_entry`
 /// only if the rumor has a stable sibling, or if its whole context is stable.
 ///
@@ -182,11 +206,13 @@ impl MergeFilter {
     }
 
     /// If the local node is behind, replaces stable siblings with their dots. Sending their values is
-    /// pointless, because the authority only accepts stable siblings that it already stores.
+    /// pointless, because the authority only accepts stable siblings that it already stores. The exception is a
+    /// sibling with a TTL update, which the authority may lack (`Rule::DeltaCarriesTtlUpdate`).
     pub fn strip_stable_values(&self, mut delta: Delta) -> Delta {
         if self.mode == MergeMode::Behind {
             for sibling in &mut delta.siblings {
-                if self.is_stable(sibling.dot()) {
+                let has_ttl_update = sibling.as_full().is_some_and(|full| full.ttl().updated > Hlc::ZERO);
+                if self.is_stable(sibling.dot()) && !has_ttl_update {
                     *sibling = DeltaSibling::Reference(sibling.dot());
                 }
             }
@@ -202,7 +228,7 @@ impl MergeFilter {
         if self.mode != MergeMode::Behind {
             return Vec::new();
         }
-        let is_on_remote = |dot: Dot| remote_summary.siblings.iter().any(|(other, _)| *other == dot);
+        let is_on_remote = |dot: Dot| remote_summary.sibling(dot).is_some();
         let dots = stored_entry.siblings().iter().map(model::Sibling::dot);
         dots.filter(|dot| self.is_stable(*dot) && !is_on_remote(*dot) && !remote_summary.context.covers(*dot))
             .collect()

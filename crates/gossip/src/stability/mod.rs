@@ -40,8 +40,8 @@ use std::time::Duration;
 
 pub use convergence::{ConvergenceReport, MemberPair, MemberSyncState, PAIRWISE_MEMBERS_MAX, SyncTimes};
 pub use merge_filter::{
-    CatchUpOutcome, FilteredRumor, MergeDecision, MergeFilter, MergeMode, filter_rumor, remove_siblings,
-    split_siblings, without_siblings,
+    CatchUpOutcome, FilteredRumor, MergeDecision, MergeFilter, MergeMode, filter_rumor, needs_repair,
+    remove_siblings, split_siblings, without_siblings,
 };
 use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
@@ -103,8 +103,9 @@ pub struct StabilityState {
 }
 
 impl StabilityState {
+    /// Returns the bounds that members share. The extended horizon is zero: see [`crate::meta::Meta::store_gc_bounds`].
     pub fn gc_bounds(&self) -> GcBounds {
-        GcBounds { watermark: self.watermark, horizon: self.horizon }
+        GcBounds { watermark: self.watermark, horizon: self.horizon, ..GcBounds::default() }
     }
 
     /// Records a restart, which counts as a reconfiguration and makes the node unvalidated. If the node was

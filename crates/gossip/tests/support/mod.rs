@@ -157,6 +157,7 @@ impl TestCluster {
         }
         for i in 1..=member_count {
             let meta = Meta {
+                are_types_enabled: false,
                 node: id(i),
                 name: format!("n{i}"),
                 cluster: ClusterId([9; 16]),

@@ -197,12 +197,18 @@ fn preview_text(value: &[u8]) -> Option<&str> {
     }
 }
 
+/// Returns `false` for a counter, hash or set, whose JSON form cannot be written back.
+fn is_plain(sibling: &SiblingData) -> bool {
+    sibling.content_type.as_deref().and_then(api::type_name).is_none()
+}
+
 /// Returns the value as text if it can be displayed in full and survives a round trip through a form.
 ///
 /// A form normalizes line endings, and the script can restore only one style, so the value must use either LF
 /// or CRLF throughout. The value must not contain NUL characters either, because HTML cannot represent them.
 fn editable_text(sibling: &SiblingData) -> Option<&str> {
-    let full_value = Some(&sibling.value).filter(|value| value.len() <= VALUE_PREVIEW_BYTES)?;
+    let full_value =
+        Some(&sibling.value).filter(|value| value.len() <= VALUE_PREVIEW_BYTES && is_plain(sibling))?;
     let text = std::str::from_utf8(full_value).ok().filter(|text| !text.contains('\0'))?;
     let [cr_count, lf_count, crlf_count] =
         ["\r", "\n", "\r\n"].map(|line_ending| text.matches(line_ending).count());
@@ -255,7 +261,9 @@ fn render_write_form(
     current_sibling: Option<&SiblingData>,
     precondition: &WritePrecondition<'_>,
 ) -> Markup {
-    let content_type = current_sibling.map_or(Some("text/plain"), |sibling| sibling.content_type.as_deref());
+    let content_type = current_sibling
+        .filter(|sibling| is_plain(sibling))
+        .map_or(Some("text/plain"), |sibling| sibling.content_type.as_deref());
     let text = current_sibling.and_then(editable_text);
     // If the current value cannot be edited as text, the text area starts empty. The user must then fill it
     // in, so that a single click cannot overwrite the value with an empty one.

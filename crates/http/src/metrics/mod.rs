@@ -78,6 +78,8 @@ request_kinds! {
     Get "get",
     Put "put",
     Delete "delete",
+    /// An increment or a TTL update.
+    Patch "patch",
     List "list",
     DeleteRange "delete-range",
     Batch "batch",

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 pub(crate) use axum::http::StatusCode;
 use utoipa::ToSchema;
-pub(crate) use utoipa::openapi::HttpMethod::{Delete, Get, Head, Post, Put};
+pub(crate) use utoipa::openapi::HttpMethod::{Delete, Get, Head, Patch, Post, Put};
 use utoipa::openapi::path::{OperationBuilder, Parameter};
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::schema::{AnyOfBuilder, ArrayBuilder, ObjectBuilder, Type};
@@ -91,6 +91,11 @@ pub(crate) fn collect_schemas<T: ToSchema>() -> Schemas {
 /// Describes a JSON body of type `T`.
 pub(crate) fn json<T: ToSchema>() -> BodySpec {
     json_with_schema(Ref::from_schema_name(T::name())).with_referenced_schemas(collect_schemas::<T>())
+}
+
+/// Describes a JSON body of type `T` that has its own media type.
+pub(crate) fn json_as<T: ToSchema>(media_type: &'static str) -> BodySpec {
+    BodySpec { media_type, ..json::<T>() }
 }
 
 /// Describes an NDJSON body whose lines have type `T`, except for a final line of type `Last`.

@@ -129,6 +129,7 @@ mod tests {
     fn build_document() -> OpenApi {
         let operations = [
             crate::kv::spec::operations(),
+            crate::update::spec::operations(),
             crate::list::spec::operations(),
             crate::batch::spec::operations(),
             crate::watch::spec::operations(),

@@ -4,7 +4,7 @@
 
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Type};
-use utoipa::openapi::{RefOr, Required, Schema, SchemaFormat};
+use utoipa::openapi::{KnownFormat, RefOr, Required, Schema, SchemaFormat};
 
 use crate::LIST_LIMIT_MAX;
 use crate::options::REPLICA_COUNT_MAX;
@@ -152,6 +152,41 @@ pub(crate) fn read_options() -> [Parameter; 2] {
     let description =
         "The number of members that must respond to the read: a number, `quorum` or `all`. The default is 1.";
     [replica_count_param("r", description), timeout_param()]
+}
+
+/// Describes `field` and `element`. `purpose` completes the phrase "the field of a hash ...".
+pub(crate) fn part_params(purpose: &str) -> [Parameter; 2] {
+    [
+        query(
+            "field",
+            key_bytes_schema(),
+            &format!("The field of a hash {purpose}, instead of the whole key."),
+        ),
+        query(
+            "element",
+            key_bytes_schema(),
+            &format!("The element of a set {purpose}, instead of the whole key."),
+        ),
+    ]
+}
+
+pub(crate) fn amount_schema() -> ObjectBuilder {
+    ObjectBuilder::new()
+        .schema_type(Type::Integer)
+        .format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)))
+}
+
+pub(crate) fn new_ttl_schema() -> AnyOfBuilder {
+    AnyOfBuilder::new().item(duration_schema()).item(string().enum_values(Some(["none"])))
+}
+
+pub(crate) fn patch_params() -> [Parameter; 2] {
+    let ttl_description =
+        "The new time to live, or `none`. With `incr`, it applies only if the key has no time to live yet.";
+    [
+        query("incr", amount_schema(), "The amount to add to the counter."),
+        query("ttl", new_ttl_schema(), ttl_description),
+    ]
 }
 
 pub(crate) fn write_conditions() -> [Parameter; 2] {

@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 
 use clap::Args;
-use client::{DeleteOptions, KeyRange};
+use client::{DeleteOptions, KeyRange, Update};
 use command::explain::explain_write_error;
 use command::progress::Progress;
 use serde::Serialize;
@@ -13,6 +13,7 @@ use super::error::CliError;
 use super::keys::{self, NonOptionParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
 use super::output;
+use super::update::{self, PartArgs};
 
 /// Delete a key, or all keys with a prefix. A missing key is not an error
 #[derive(Debug, Args)]
@@ -23,11 +24,11 @@ pub(crate) struct DeleteArgs {
     key: Option<OsString>,
 
     /// Context token from an earlier get. Deletes exactly the values that the get returned, and no newer ones
-    #[arg(long, value_name = "TOKEN", conflicts_with = "prefix")]
+    #[arg(long, value_name = "TOKEN", conflicts_with_all = ["prefix", "part"])]
     context: Option<String>,
 
     /// Delete every key with this prefix, percent-encoded like keys. Ignores --w and --timeout
-    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["if_match", "if_none_match"])]
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["if_match", "if_none_match", "part"])]
     prefix: Option<OsString>,
 
     /// Print how many keys would be deleted, without deleting them
@@ -47,6 +48,8 @@ pub(crate) struct DeleteArgs {
     #[arg(long, requires = "prefix")]
     json: bool,
 
+    #[command(flatten)]
+    part: PartArgs,
     #[command(flatten)]
     options: WriteArgs,
 
@@ -68,6 +71,16 @@ pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
         return delete_by_prefix(&remote, prefix, &arguments).await;
     }
     let key = keys::parse_key(arguments.key.as_deref().unwrap_or_default())?;
+    if let Some(part) = arguments.part.parse()? {
+        return update::apply(
+            &remote,
+            &key,
+            &Update::Remove(part),
+            arguments.options,
+            /* as_json */ false,
+        )
+        .await;
+    }
     // `w` is the number of members that must store the delete before it is acknowledged.
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };

@@ -62,6 +62,14 @@ pub(crate) async fn run(arguments: EditArgs) -> Result<(), CliError> {
     let key = keys::parse_key(&arguments.key)?;
     let remote = arguments.endpoints.connect()?;
     let original = EditableValue::new(remote.client.get_siblings_with(&key, &ReadOptions::default()).await?);
+    if let Some(name) =
+        original.siblings.iter().find_map(|sibling| api::type_name(sibling.content_type.as_deref()?))
+    {
+        return Err(CliError::Refused(format!(
+            "{key} is a {name}, which cannot be edited as a whole: use mangrove incr, or --field and --element with \
+             mangrove put and mangrove delete"
+        )));
+    }
     if !arguments.force && !original.is_text() {
         return Err(CliError::Refused(format!(
             "{key} is not text, and an editor may corrupt it: use mangrove get --output FILE and mangrove put --file FILE, or \

@@ -16,6 +16,7 @@ use super::error::CliError;
 use super::keys::{self, NonOptionParser};
 use super::options::ReadArgs;
 use super::output::{self, Screen, TableCell, escape, format_bytes, sanitize};
+use super::update::PartArgs;
 
 /// The permissions of a new `--output` file, before the umask is applied.
 const FILE_MODE: u32 = 0o666;
@@ -33,12 +34,14 @@ pub(crate) struct GetArgs {
     output: Option<PathBuf>,
 
     /// Show all siblings in a table, and the context token for replacing them
-    #[arg(long)]
+    #[arg(long, conflicts_with = "part")]
     siblings: bool,
 
     /// Print JSON with the context token and every sibling's value in base64
-    #[arg(long)]
+    #[arg(long, conflicts_with = "part")]
     json: bool,
+    #[command(flatten)]
+    part: PartArgs,
 
     #[command(flatten)]
     options: ReadArgs,
@@ -61,7 +64,20 @@ pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
             output::print(render_siblings(Screen::stdout(), &view))
         };
     }
-    let response = remote.client.get_with(&key, &options).await?;
+    let response = match arguments.part.parse()? {
+        None => remote.client.get_with(&key, &options).await?,
+        Some(part) => {
+            let value = remote.client.get_part(&key, &part, &options).await?;
+            let missing = || {
+                CliError::Failed(format!(
+                    "{key} has no {} {}",
+                    part.label(),
+                    keys::percent_encode(part.name())
+                ))
+            };
+            client::Read { value: Some(value.ok_or_else(missing)?), siblings: 1, context: None }
+        }
+    };
     let client::Value { bytes: value, expires, .. } = response.value.ok_or_else(not_found)?;
     match arguments.output.filter(|path| !is_stdout(path)) {
         None => {

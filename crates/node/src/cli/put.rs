@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, ValueHint};
-use client::PutOptions;
+use client::{Part, PutOptions, Update};
 use command::explain::explain_write_error;
 use serde::Serialize;
 
@@ -18,6 +18,7 @@ use super::import::guess_content_type;
 use super::keys::{self, NonOptionParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
 use super::output;
+use super::update::{self, PartArgs};
 use crate::settings::VALUE_BYTES_LIMIT;
 
 /// Write a value from an argument, a file or stdin
@@ -29,26 +30,28 @@ pub(crate) struct PutArgs {
 
     /// The value. If neither VALUE nor --file is given, it is read from stdin. If it looks like an option,
     /// put -- before it
-    #[arg(value_name = "VALUE", conflicts_with = "file", value_parser = NonOptionParser, allow_hyphen_values = true)]
+    #[arg(value_name = "VALUE", conflicts_with_all = ["file", "element"], value_parser = NonOptionParser, allow_hyphen_values = true)]
     value: Option<OsString>,
 
     /// Read the value from this file, or - for stdin
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "element")]
     file: Option<PathBuf>,
 
     /// Content type of the value. With --file, the default is guessed from the file name
-    #[arg(long, value_name = "TYPE")]
+    #[arg(long, value_name = "TYPE", conflicts_with = "part")]
     content_type: Option<String>,
 
     /// Context token from an earlier get. The write replaces only the values that the get returned, and keeps
     /// newer ones
-    #[arg(long, value_name = "TOKEN")]
+    #[arg(long, value_name = "TOKEN", conflicts_with = "part")]
     context: Option<String>,
 
     /// Expire the value after this duration, such as 30s, 5m (minutes), 12h or 7d [default: never]
-    #[arg(long, value_name = "DURATION", value_parser = http_api::parse_duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = http_api::parse_duration, allow_hyphen_values = true, conflicts_with = "part")]
     ttl: Option<Duration>,
 
+    #[command(flatten)]
+    part: PartArgs,
     #[command(flatten)]
     options: WriteArgs,
 
@@ -74,11 +77,26 @@ struct PutView {
 pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
     let key = keys::parse_key(&arguments.key)?;
     let remote = arguments.endpoints.connect()?;
+    let part = arguments.part.parse()?;
+    if let Some(Part::Element(name)) = part {
+        return update::apply(&remote, &key, &Update::AddElement(name), arguments.options, arguments.json)
+            .await;
+    }
     let (value, guessed_type) = match (arguments.value, arguments.file) {
         (Some(value), _) => (Bytes::from(value.into_vec()), None),
         (None, Some(path)) if path != Path::new("-") => (read_file(&path)?, Some(guess_content_type(&path))),
         (None, _) => (read_stdin()?, None),
     };
+    if let Some(Part::Field(name)) = part {
+        return update::apply(
+            &remote,
+            &key,
+            &Update::SetField { name, value },
+            arguments.options,
+            arguments.json,
+        )
+        .await;
+    }
     let bytes = value.len();
     let content_type = arguments.content_type.or(guessed_type.map(str::to_owned));
     let (context, ttl) = (arguments.context, arguments.ttl);

@@ -16,7 +16,7 @@ use clap::{Args, Subcommand};
 use client::{PutOptions, Siblings};
 use command::explain::ValueError;
 use jiff::Timestamp;
-use model::{ClusterId, Key, Sibling};
+use model::{ClusterId, Component, Contents, Key, Sibling};
 use serde::Serialize;
 use service::rfc3339;
 use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
@@ -25,6 +25,7 @@ use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::keys::{self, NonOptionParser};
 use super::output::{self, Screen, TableCell, format_bytes};
+use crate::driver::render;
 
 /// The name of the quarantine file in a data directory.
 const FILE_NAME: &str = "quarantine";
@@ -132,7 +133,8 @@ fn read_quarantine(source: &SourceArgs) -> Result<QuarantineContents, CliError> 
     for result in reader.by_ref() {
         match result {
             Ok(QuarantinedEntry { at_ms: quarantined_at_ms, key, entry }) => {
-                let siblings = entry.siblings().iter().cloned();
+                let siblings =
+                    entry.siblings().iter().filter(|sibling| sibling.reset_marker().is_none()).cloned();
                 values.extend(siblings.map(|sibling| QuarantinedValue {
                     quarantined_at_ms,
                     key: key.clone(),
@@ -238,15 +240,25 @@ fn list(arguments: &ListArgs) -> Result<(), CliError> {
 
 fn build_row(item: &QuarantinedValue) -> ValueRow {
     let QuarantinedValue { quarantined_at_ms, key, sibling } = item;
+    // A component is shown as a counter, hash or set that has no other components.
+    let (value, content_type) = match sibling.component() {
+        None => (sibling.value().clone(), sibling.content_type().map(str::to_owned)),
+        Some(Component::Contribution(part) | Component::ResetMarker(part)) => {
+            render(Contents::Counter(part.total))
+        }
+        Some(Component::CompactedTotal { total, .. }) => render(Contents::Counter(total)),
+        Some(Component::Field { name, value }) => render(Contents::Hash([(name, value)].into())),
+        Some(Component::Element(name)) => render(Contents::Set([name].into())),
+    };
     ValueRow {
         key: key.to_percent(),
         dot: sibling.dot().to_string(),
         written_at: rfc3339(sibling.dot().hlc.millis()),
         quarantined_at: rfc3339(*quarantined_at_ms),
         expires: sibling.expiry().time().and_then(|at| rfc3339(at.millis())),
-        content_type: sibling.content_type().map(str::to_owned),
-        bytes: sibling.value().len(),
-        value: STANDARD.encode(sibling.value()),
+        content_type,
+        bytes: value.len(),
+        value: STANDARD.encode(value),
     }
 }
 
@@ -418,15 +430,23 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
 async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<ImportRow, CliError> {
     let value_row = build_row(item);
     let siblings_result = remote.client.get_siblings(&item.key).await;
-    let (outcome, existing_sibling_count, reason) =
-        match siblings_result.map_err(|error| ValueError::classify(error, /* is_write */ false)) {
-            Ok(current) => (plan_outcome(item, &current), current.siblings.len(), None),
-            Err(ValueError::Rejected(reason)) => {
-                output::print_stderr(&format!("{} cannot be read: {reason}", value_row.key));
-                (ImportOutcome::Refused, 0, Some(reason))
-            }
-            Err(ValueError::Fatal(error)) => return Err(error),
-        };
+    let (outcome, existing_sibling_count, reason) = match siblings_result
+        .map_err(|error| ValueError::classify(error, /* is_write */ false))
+    {
+        // The cluster may still count part of a contribution, and a field would replace the current one.
+        Ok(current) if item.sibling.component().is_some() => {
+            let reason = "it is part of a counter, hash or set; `mangrove quarantine list --json` shows it, so that \
+                              you can write it again if it is missing";
+            output::print_stderr(&format!("{} was refused: {reason}", value_row.key));
+            (ImportOutcome::Refused, current.siblings.len(), Some(reason.to_owned()))
+        }
+        Ok(current) => (plan_outcome(item, &current), current.siblings.len(), None),
+        Err(ValueError::Rejected(reason)) => {
+            output::print_stderr(&format!("{} cannot be read: {reason}", value_row.key));
+            (ImportOutcome::Refused, 0, Some(reason))
+        }
+        Err(ValueError::Fatal(error)) => return Err(error),
+    };
     Ok(ImportRow {
         key: value_row.key,
         dot: value_row.dot,

@@ -50,6 +50,7 @@ use model::{ContextTokenKey, WriterId};
 use replica::Replica;
 use runtime::clock::{IncarnationClock, MonotonicClock, SharedClock, wall_ms};
 use runtime::protocol::{ProtocolDriver, ProtocolOutput};
+pub(crate) use service::responses::render;
 pub(crate) use startup::systemd::is_under_service_manager;
 use state::{ActiveMember, NodeIdentity, NodeState, WriteGate, initial_status};
 use storage::{Engine, Flusher};

@@ -154,7 +154,8 @@ mod tests {
         let value = NewValue { value: "v".into(), content_type: None, expiry: Expiry::NEVER };
         let entry = put(Entry::default(), None, dot, value, Hlc::ZERO, &WriteLimits::default()).unwrap();
         let membership = 7;
-        let response = replica.build_get_response(&key, &entry, SiblingSelection::Winner, membership);
+        let response =
+            replica.build_get_response(&key, &entry, SiblingSelection::Winner, None, membership).unwrap();
         let context_token = response.context.as_deref();
 
         // The replica lacks the write that the context token covers. If that write is newer than the

@@ -13,7 +13,7 @@ use gossip::coordinator::WriteLimits;
 use gossip::core::{Event, GcStatus, ReplicatedBound, ServingState, Status};
 use gossip::governor::GovernorStatus;
 use gossip::meta::Meta;
-use model::{NodeId, WriterId};
+use model::{Hlc, NodeId, WriterId};
 use storage::{Seq, StoreError};
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
@@ -263,6 +263,8 @@ pub fn initial_status(meta: &Meta) -> Status {
         cluster: meta.cluster,
         node: meta.node,
         name: meta.name.clone(),
+        started_at: Hlc::ZERO,
+        members_without_types: Vec::new(),
         // `Behind` means that the node may lack data, so it answers 503.
         serving: ServingState::Behind,
         membership_version: meta.membership.member_set_hash(),
@@ -294,6 +296,7 @@ pub fn initial_status(meta: &Meta) -> Status {
 #[cfg(test)]
 pub(crate) fn test_status() -> Status {
     initial_status(&Meta {
+        are_types_enabled: false,
         node: NodeId(1),
         name: "a".into(),
         cluster: model::ClusterId([9; 16]),

@@ -161,7 +161,7 @@ impl World {
         if let Some(monitor) = self.monitor.as_mut().filter(|_| previous.is_none()) {
             monitor.record_arrival(self.now, host, key);
         }
-        let GcBounds { watermark, horizon } = member.store.gc_bounds();
+        let GcBounds { watermark, horizon, .. } = member.store.gc_bounds();
         let in_tree = |entry: &&Entry| !is_collected_tombstone(entry, watermark);
         let (old_tree_entry, new_tree_entry) =
             (previous.as_ref().filter(in_tree), current.as_ref().filter(in_tree));
@@ -200,6 +200,7 @@ impl World {
         self.record_check("covered", result);
         if let Some(entry) = &current {
             self.check_no_rejected_value(host, key, entry);
+            self.check_no_double_count(host, cluster, key, entry);
         }
         self.record_acquired_writes(host, key, &context_of(previous.as_ref()), &context_of(current.as_ref()));
         // A tombstone that was purged (removed from disk) must not return, nor may the values that it
@@ -307,7 +308,7 @@ pub(crate) fn verify_coverage(
     let covers = |dot| context.covers(dot);
     for (dot, write) in ledger.writes_for_key(cluster, key) {
         if let Some(sibling) = entry.sibling(dot) {
-            if write.value_hash != Some(*sibling.hash()) {
+            if !write.has_created(sibling) {
                 return Err(format!("has a different value for {dot} of {key} than the client wrote"));
             }
             continue;

@@ -120,6 +120,7 @@ impl World {
         metas.map(|meta| meta.stability.gc_bounds()).fold(GcBounds::default(), |max, bounds| GcBounds {
             watermark: max.watermark.max(bounds.watermark),
             horizon: max.horizon.max(bounds.horizon),
+            ..max
         })
     }
 

@@ -31,6 +31,7 @@
 //! | | `shown` | A quorum read reflects each write whose copies overlap with every read quorum. | 9 |
 //! | | `seen` | A read with a context token returns nothing older than the token. | 10 |
 //! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
+//! | `types` | `types` | An increment counts exactly once until it is reset, and a timely TTL extension holds. | 12, 13 |
 //! | `quiescence` | `quiet` | After faults, members converge, purge tombstones and resurrect nothing. | 5 |
 //!
 //! The checks of followers are in the module `fleet`.
@@ -42,6 +43,7 @@ mod quiescence;
 mod responses;
 mod stability;
 mod tree;
+mod types;
 
 use std::fmt;
 use std::time::Duration;
@@ -50,6 +52,7 @@ pub(crate) use self::durability::{ReplicationExpectation, durable_entry};
 pub use self::quiescence::CONVERGENCE_TIMEOUT;
 pub(crate) use self::responses::ReadExpectation;
 pub(crate) use self::stability::{HorizonLimits, MemberHistories};
+pub(crate) use self::types::TypedHistory;
 use crate::host::HostId;
 use crate::world::World;
 

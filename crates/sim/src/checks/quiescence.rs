@@ -83,6 +83,7 @@ impl World {
         }
         let result = self.verify_writes_present().and_then(|()| self.verify_no_resurrection());
         self.record_check("quiet", result);
+        self.check_typed_values();
         self.check_all()
     }
 
@@ -382,7 +383,7 @@ impl World {
 
     /// Returns whether a write was acknowledged and is still in the cluster. It must not be lost, quarantined
     /// (moved from the store to a separate file), or stored only on removed members.
-    fn write_survives(&self, dot: Dot) -> bool {
+    pub(super) fn write_survives(&self, dot: Dot) -> bool {
         let write = self.ledger.writes.get(&dot);
         write.is_some_and(|write| {
             write.acknowledged
@@ -521,7 +522,7 @@ impl World {
         blocked.map(|(_, _, member)| member.cluster).collect()
     }
 
-    fn serving_members(&self) -> impl Iterator<Item = (HostId, &Host, &Member)> {
+    pub(super) fn serving_members(&self) -> impl Iterator<Item = (HostId, &Host, &Member)> {
         let members = self.hosts.iter().filter_map(|(id, host)| Some((*id, host, host.member()?)));
         members.filter(|(_, _, member)| {
             member.status.as_ref().is_some_and(|status| status.serving == ServingState::Ready)

@@ -234,9 +234,11 @@ impl World {
         }
         // Expired siblings may still be stored, but reads do not return them.
         let now_ms = self.expiry_now_ms(host);
-        for sibling in stored_entry.iter().flat_map(|entry| coordinator::visible_siblings(entry, now_ms)) {
+        for model::Value { dot, .. } in
+            stored_entry.iter().flat_map(|entry| coordinator::visible_values(entry, now_ms))
+        {
             let Some(visible_write) =
-                self.ledger.writes.get(&sibling.dot()).filter(|visible_write| !visible_write.may_resurrect)
+                self.ledger.writes.get(&dot).filter(|visible_write| !visible_write.may_resurrect)
             else {
                 continue;
             };
@@ -246,7 +248,6 @@ impl World {
                     && replacing_write.is_some_and(|successor| !is_exempt(**replacement, successor))
             };
             if let Some(replacement) = visible_write.replaced_by.iter().find(client_saw_replacement) {
-                let dot = sibling.dot();
                 return Err(format!(
                     "{dot} of {key}, but its client has seen {replacement}, which replaced it"
                 ));

@@ -358,7 +358,12 @@ impl World {
             let entry = member.observed_store.entries.get(key)?;
             let horizon =
                 self.ledger.horizon_limits.get(&cluster).map_or(Hlc::ZERO, |limits| limits.highest_horizon);
-            let may_resurrect = |dot| self.ledger.may_resurrect(dot);
+            // A tombstone can also result from expiry, and a late TTL update may have kept the value alive elsewhere.
+            let has_only_expired =
+                |write: &LedgerWrite| write.replaced_by.is_empty() && self.ledger.is_expired(write);
+            let may_resurrect = |dot| {
+                self.ledger.may_resurrect(dot) || self.ledger.writes.get(&dot).is_some_and(has_only_expired)
+            };
             Some(verify_no_purged_sibling(entry, purged, horizon, &may_resurrect).map_err(|dot| {
                 format!(
                     "{host} has {dot} of {key}, but the tombstone that deleted it was already purged, so the \

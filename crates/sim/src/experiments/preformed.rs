@@ -61,6 +61,7 @@ impl World {
                 last_identical_ms: Default::default(),
                 converged_ms: 0,
                 quarantine_pending: false,
+                are_types_enabled: true,
             };
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.has_prepopulated_disk = true;

@@ -118,8 +118,7 @@ impl World {
         for (key, stored) in &rows {
             for sibling in stored.entry.siblings() {
                 let dot = sibling.dot();
-                let is_as_written =
-                    |write: &&LedgerWrite| write.key == *key && write.value_hash == Some(*sibling.hash());
+                let is_as_written = |write: &&LedgerWrite| write.key == *key && write.has_created(sibling);
                 let Some(write) = self.ledger.writes.get(&dot).filter(is_as_written) else {
                     return Err(("monotonic", format!("shows {dot} of {key}, which no client wrote")));
                 };

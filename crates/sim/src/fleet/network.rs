@@ -301,8 +301,8 @@ impl World {
                 self.fleet.net.open_ends.insert((node, connection), id);
                 self.send_segment(id.peer(), Segment::Response(Ok(())), Duration::ZERO);
                 // Links with and without compression occur in the same run.
-                let use_compression = number.is_multiple_of(2);
-                Event::Accepted { id: number, access_token: Some(follower.0.to_string()), use_compression }
+                let features = follow::LinkFeatures { compression: number.is_multiple_of(2), types: true };
+                Event::Accepted { id: number, access_token: Some(follower.0.to_string()), features }
             }
             Segment::Request(_) => {
                 self.fleet.net.remove_end(id);

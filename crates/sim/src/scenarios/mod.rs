@@ -8,6 +8,7 @@
 //! | `vectors` | the watermark (the time up to which every member has every write), and the per-member progress reports (summary vectors) from which it is computed |
 //! | `writes` | client writes and their replication |
 //! | `expiry` | values with a TTL, and when they may be removed |
+//! | `types` | counters, hashes, sets and TTL updates |
 //! | `behind` | nodes that may lack data because they lost a record or have just joined |
 //! | `leaving` | members that leave or are evicted |
 //! | `quorum` | reads and writes that wait for several members |
@@ -27,6 +28,7 @@ mod membership;
 mod quorum;
 #[cfg(test)]
 mod stalls;
+mod types;
 mod vectors;
 mod writes;
 
@@ -63,6 +65,7 @@ pub fn all() -> Vec<Scenario> {
         leaving::SCENARIOS,
         membership::SCENARIOS,
         quorum::SCENARIOS,
+        types::SCENARIOS,
         vectors::SCENARIOS,
         writes::SCENARIOS,
     ];

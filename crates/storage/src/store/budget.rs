@@ -22,12 +22,11 @@ impl Store {
         self.peer_data_budget.0.store(bytes, Ordering::Relaxed);
     }
 
-    /// Charges an entry from another member to the budget, and returns whether it fits. A tombstone (an entry
-    /// without siblings) is always admitted.
+    /// Charges an entry from another member to the budget, and returns whether it fits. An entry without a
+    /// value, such as a tombstone, is always admitted.
     #[must_use]
     pub fn admit_from_peer(&self, key: &Key, entry: &Entry) -> bool {
-        entry.siblings().is_empty()
-            || self.spend_budget((key.as_bytes().len() + entry.estimated_size()) as u64)
+        !entry.is_live() || self.spend_budget((key.as_bytes().len() + entry.estimated_size()) as u64)
     }
 
     /// Charges a whole batch from another member to the budget, and returns whether it fits.

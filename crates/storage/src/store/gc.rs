@@ -11,7 +11,7 @@
 //!
 //! Expired values are removed in a single phase, once their expiry time is at or below the *horizon*. The
 //! horizon is the time up to which the cluster agrees that values have expired. The watermark and the horizon
-//! together are the *GC bounds*.
+//! together are the *GC bounds*. An entry whose TTL can be updated may also have to wait for the watermark.
 
 use std::fmt;
 use std::ops::Bound;
@@ -110,7 +110,7 @@ impl Store {
             let mut state = self.lock_for_write()?;
             let gc_bounds = self.gc_bounds.raise(gc_bounds);
             let rows_max = remaining.min(ROWS_PER_TXN);
-            let mut processed = self.expire_batch(&mut state, gc_bounds.horizon, rows_max, &mut progress)?;
+            let mut processed = self.expire_batch(&mut state, gc_bounds, rows_max, &mut progress)?;
             if processed == 0 {
                 processed = self.collect_batch(&mut state, gc_bounds.watermark, rows_max, &mut progress)?;
             }
@@ -180,11 +180,11 @@ impl Store {
     fn expire_batch(
         &self,
         state: &mut StoreState,
-        horizon: Hlc,
+        gc_bounds: GcBounds,
         rows_max: usize,
         progress: &mut GcProgress,
     ) -> Result<usize, StoreError> {
-        let rows = self.read_index_rows(Space::Expiry, Bound::Unbounded, horizon, rows_max)?;
+        let rows = self.read_due_expiry_rows(state, gc_bounds, rows_max)?;
         let mut txn = WriteTxn::for_gc(rows.len());
         let row_count = rows.len();
         let mut records = self.load_indexed_records(&state.gc_cursor, Space::Expiry, rows, &mut txn)?;
@@ -194,19 +194,23 @@ impl Store {
                 txn.delete_index_row(Space::Expiry, std::mem::take(row));
                 continue;
             }
-            if loaded.entry.is_fully_expired_at(horizon) {
+            let sibling_count = loaded.entry.siblings().len();
+            if !loaded.entry.collect_expired(gc_bounds.horizon, gc_bounds.extended_horizon) {
+                state.last_deferred_expiry = Some(std::mem::take(row));
+                continue;
+            }
+            if loaded.entry.is_blank() {
                 progress.expired += 1;
                 // The change log, which feeds watches, reports an expiry as soon as the local clock reaches
                 // the expiry time. If the log has already reported this expiry, it must not report the
                 // removal too.
                 let already_in_change_log =
-                    loaded.entry.siblings().len() == 1 && self.expiry_notifier.is_in_change_log(*time);
+                    sibling_count == 1 && self.expiry_notifier.is_in_change_log(*time);
                 let previous = if already_in_change_log { previous.without_siblings() } else { *previous };
                 txn.replace(key, *token, engine_key, previous, None, &state.gc_cursor);
                 continue;
             }
             progress.trimmed += 1;
-            loaded.entry.remove_expired(horizon);
             let digest = loaded.entry.digest(key, &self.digest_key);
             let record = Bytes::from(record::encode(&loaded.entry, digest));
             txn.replace(
@@ -220,6 +224,22 @@ impl Store {
         }
         self.commit(state, txn)?;
         Ok(row_count)
+    }
+
+    /// Reads the next rows of the expiry index that are due. A row that waits for the extended horizon is examined
+    /// once, and then skipped until that horizon has reached it.
+    fn read_due_expiry_rows(
+        &self,
+        state: &StoreState,
+        gc_bounds: GcBounds,
+        rows_max: usize,
+    ) -> Result<Vec<Box<[u8]>>, StoreError> {
+        let read = |from, up_to| self.read_index_rows(Space::Expiry, from, up_to, rows_max);
+        let Some(deferred) = &state.last_deferred_expiry else {
+            return read(Bound::Unbounded, gc_bounds.horizon);
+        };
+        let rows = read(Bound::Unbounded, gc_bounds.extended_horizon)?;
+        if rows.is_empty() { read(Bound::Excluded(deferred), gc_bounds.horizon) } else { Ok(rows) }
     }
 
     /// Collects the next tombstones after the GC cursor, without writing any records. Returns the number of

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use model::Hlc;
 
-/// The times up to which garbage can be collected. Neither time ever decreases.
+/// The times up to which garbage can be collected. None of them ever decreases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GcBounds {
     /// The time up to which every member has every write. A tombstone is no longer needed once all
@@ -13,6 +13,17 @@ pub struct GcBounds {
     /// The expiry horizon. A majority of the members' clocks have passed this time, so values that expire at
     /// or before it can be removed from disk.
     pub horizon: Hlc,
+    /// The horizon for entries whose TTLs can be updated. It is at most `horizon`, and the store must have every
+    /// TTL update up to this time. See [`model::Entry::collect_expired`].
+    pub extended_horizon: Hlc,
+}
+
+impl GcBounds {
+    /// Returns the bounds for a store that has every write up to `watermark`.
+    #[must_use]
+    pub fn new(watermark: Hlc, horizon: Hlc) -> GcBounds {
+        GcBounds { watermark, horizon, extended_horizon: watermark.min(horizon) }
+    }
 }
 
 /// GC bounds that can be read without the store's write lock. They are raised only while that lock is held.
@@ -20,6 +31,7 @@ pub struct GcBounds {
 pub(crate) struct AtomicGcBounds {
     watermark: AtomicU64,
     horizon: AtomicU64,
+    extended_horizon: AtomicU64,
 }
 
 impl AtomicGcBounds {
@@ -27,6 +39,7 @@ impl AtomicGcBounds {
         AtomicGcBounds {
             watermark: AtomicU64::new(gc_bounds.watermark.as_u64()),
             horizon: AtomicU64::new(gc_bounds.horizon.as_u64()),
+            extended_horizon: AtomicU64::new(gc_bounds.extended_horizon.as_u64()),
         }
     }
 
@@ -34,6 +47,7 @@ impl AtomicGcBounds {
         GcBounds {
             watermark: Hlc::from_u64(self.watermark.load(Ordering::Acquire)),
             horizon: Hlc::from_u64(self.horizon.load(Ordering::Acquire)),
+            extended_horizon: Hlc::from_u64(self.extended_horizon.load(Ordering::Acquire)),
         }
     }
 
@@ -41,6 +55,7 @@ impl AtomicGcBounds {
     pub(super) fn raise(&self, gc_bounds: GcBounds) -> GcBounds {
         self.watermark.fetch_max(gc_bounds.watermark.as_u64(), Ordering::AcqRel);
         self.horizon.fetch_max(gc_bounds.horizon.as_u64(), Ordering::AcqRel);
+        self.extended_horizon.fetch_max(gc_bounds.extended_horizon.as_u64(), Ordering::AcqRel);
         self.get()
     }
 }
@@ -91,6 +106,7 @@ mod tests {
         let bounds = |watermark, horizon| GcBounds {
             watermark: Hlc::new(watermark, 0),
             horizon: Hlc::new(horizon, 0),
+            extended_horizon: Hlc::new(horizon, 0),
         };
         let shared = AtomicGcBounds::new(bounds(5, 5));
         assert_eq!(shared.raise(bounds(7, 3)), bounds(7, 5));

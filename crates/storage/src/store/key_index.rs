@@ -192,9 +192,8 @@ impl TokenSumDiff {
             Bound::Unbounded,
             headers_only,
             &mut |engine_key, value| {
-                // A record is live unless it is a tombstone, and only tombstones have a `gc_time`.
                 if let Some((token, _)) = record::split_engine_key(engine_key)
-                    && record::decode_header(value).is_some_and(|header| header.gc_time.is_none())
+                    && record::decode_header(value).is_some_and(|header| header.is_live)
                 {
                     differences.adjust(token, u64::wrapping_sub);
                 }
@@ -223,6 +222,6 @@ impl TokenSumDiff {
 fn is_live(engine: &dyn Engine, key: &Key, digest_key: &DigestKey) -> Result<bool, EngineError> {
     let record = engine.get(Space::Entries, &record::engine_key(key.token().0, key.as_bytes()))?;
     Ok(record.is_some_and(|record| {
-        record::decode(key, &record, digest_key).is_ok_and(|(_, entry)| !entry.siblings().is_empty())
+        record::decode(key, &record, digest_key).is_ok_and(|(_, entry)| entry.is_live())
     }))
 }

@@ -149,11 +149,11 @@ impl Store {
 
     /// Returns the key's entry if it has an unexpired sibling.
     fn unexpired_entry(&self, key: &Key, now: Hlc) -> Result<Option<Entry>, StoreError> {
-        let Some(entry) = self.get(key)?.filter(|entry| !entry.siblings().is_empty()) else {
+        let Some(entry) = self.get(key)?.filter(Entry::is_live) else {
             self.remove_stale_index_key(key);
             return Ok(None);
         };
-        Ok(entry.siblings().iter().any(|sibling| !sibling.expiry().is_expired_at(now)).then_some(entry))
+        Ok((entry.value_count_at(now) > 0).then_some(entry))
     }
 
     /// Reads the next `limit` keys in listing order, from both the stored index and the deferred keys.
@@ -201,7 +201,7 @@ impl Store {
             return;
         }
         let engine_key = record::engine_key(key.token().0, key.as_bytes());
-        if self.read_record(key, &engine_key).is_ok_and(|loaded| loaded.entry.siblings().is_empty()) {
+        if self.read_record(key, &engine_key).is_ok_and(|loaded| !loaded.entry.is_live()) {
             let mut batch = Batch::new();
             batch.remove(Space::KeyIndex, key.as_bytes());
             let _result = self.apply(&batch);

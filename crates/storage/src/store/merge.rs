@@ -8,7 +8,7 @@ use model::{Entry, Hlc, Key, MergeOutcome};
 
 use super::record;
 use crate::store::txn::{PreviousRecord, WriteTxn};
-use crate::store::{GcCursor, LoadedRecord, Seq, Store, StoreError, WriteCount};
+use crate::store::{GcBounds, GcCursor, LoadedRecord, Seq, Store, StoreError, WriteCount};
 
 /// The maximum number of entries per transaction. A transaction holds the write lock, so this limits how long
 /// a merge can delay a client's write.
@@ -95,6 +95,7 @@ impl Store {
     /// - Siblings that expire at or before the horizon are dropped.
     /// - An entry in which every write has expired is ignored if the key has no stored entry. Otherwise its
     ///   causal context is still merged, because the context identifies the writes that were replaced.
+    /// - If either entry has extended siblings, expired data is dropped only after the merge.
     /// - A tombstone whose context is at or below the watermark is stored, but not added to the Merkle tree.
     ///
     /// # Errors
@@ -109,8 +110,13 @@ impl Store {
     ) -> Result<BatchMergeOutcome, StoreError> {
         let (mut changed, mut dot_collisions) = (vec![false; batch.len()], 0);
         self.write_chunks::<A>(batch, |loaded, group, gc_cursor, txn| {
-            let horizon = self.gc_bounds().horizon;
-            dot_collisions += self.merge_key(loaded, group, horizon, gc_cursor, txn, &mut changed);
+            let gc_bounds = self.gc_bounds();
+            let is_extended = loaded.entry.has_extended_siblings()
+                || group.iter().any(|incoming| incoming.entry.has_extended_siblings());
+            dot_collisions += match is_extended {
+                true => self.merge_extended_key(loaded, group, gc_bounds, gc_cursor, txn, &mut changed),
+                false => self.merge_key(loaded, group, gc_bounds.horizon, gc_cursor, txn, &mut changed),
+            };
         })?;
         Ok(BatchMergeOutcome { changed, dot_collisions, seq: self.last_assigned_seq() })
     }
@@ -271,6 +277,38 @@ impl Store {
             (&*current, digest, record)
         });
         txn.replace(first.key, first.token, &first.engine_key, previous, new_record, gc_cursor);
+        dot_collisions
+    }
+
+    /// Like `merge_key`, but removes expired data after each merge instead of before it. A sibling that has expired on
+    /// one side may have a TTL update on the other, and its removal would delete that copy too.
+    fn merge_extended_key<'a>(
+        &self,
+        loaded: LoadedRecord,
+        group: &[IncomingEntry<'a>],
+        gc_bounds: GcBounds,
+        gc_cursor: &GcCursor,
+        txn: &mut WriteTxn<'a>,
+        changed: &mut [bool],
+    ) -> usize {
+        let Some(first) = group.first() else { return 0 };
+        let previous = PreviousRecord::new(&loaded, &first.engine_key, gc_cursor);
+        let (mut entry, mut digest, mut dot_collisions) = (loaded.entry, loaded.digest, 0);
+        for incoming in group {
+            let outcome = entry.merge(incoming.entry);
+            dot_collisions += outcome.dot_collisions;
+            if entry.collect_expired(gc_bounds.horizon, gc_bounds.extended_horizon) || outcome.changed {
+                let new_digest = (!entry.is_blank()).then(|| entry.digest(first.key, &self.digest_key));
+                if let Some(changed) = changed.get_mut(incoming.index) {
+                    *changed = outcome.changed && new_digest != digest;
+                }
+                digest = new_digest;
+            }
+        }
+        if digest != previous.digest {
+            let new_record = digest.map(|digest| (&entry, digest, record::encode(&entry, digest).into()));
+            txn.replace(first.key, first.token, &first.engine_key, previous, new_record, gc_cursor);
+        }
         dot_collisions
     }
 

@@ -1,7 +1,7 @@
 //! The store, which keeps a node's entries, their indexes, the Merkle tree and the counters consistent.
 //!
 //! An *entry* holds the siblings and causal context of one key, and a *record* is its encoding on disk. A
-//! *token* is a key's hash position. A key is *live* if its entry has a sibling; otherwise the entry is a
+//! *token* is a key's hash position. A key is *live* if its entry has a value. An entry without siblings is a
 //! tombstone. A *blank* entry has neither siblings nor a context, and stands for a key that was never
 //! written.
 //!
@@ -110,7 +110,7 @@ pub struct Seq(pub u64);
 /// The numbers of live keys and tombstones in a store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EntryCounts {
-    /// The number of entries that have at least one sibling, even an expired one.
+    /// The number of entries that have a value, even an expired one.
     pub keys: u64,
     /// The number of tombstones that are newer than the watermark, and so not yet garbage-collected.
     pub tombstones: u64,
@@ -203,6 +203,8 @@ struct StoreState {
     stats: EntryStats,
     checksum: Option<Checksum>,
     gc_cursor: GcCursor,
+    /// The last row of the expiry index whose entry had to wait for [`GcBounds::extended_horizon`].
+    last_deferred_expiry: Option<Box<[u8]>>,
     snapshots: BTreeMap<SnapshotId, TreeSnapshot>,
     snapshots_created: u64,
     /// Set by a clean stop, after which the store rejects writes.

@@ -132,6 +132,7 @@ impl Store {
                 gc_cursor,
                 snapshots: Default::default(),
                 snapshots_created: 0,
+                last_deferred_expiry: None,
                 closed: false,
             }),
             last_seq: AtomicU64::new(0),

@@ -35,9 +35,15 @@ pub(crate) struct RecordHeader {
     pub(crate) digest: u128,
     /// See [`tombstone_gc_time`].
     pub(crate) gc_time: Option<Hlc>,
+    /// See [`Entry::is_live`].
+    pub(crate) is_live: bool,
 }
 
 impl RecordHeader {
+    pub(super) fn new(entry: &Entry, digest: u128) -> RecordHeader {
+        RecordHeader { digest, gc_time: tombstone_gc_time(entry), is_live: entry.is_live() }
+    }
+
     /// Returns whether the record is a tombstone that garbage collection has removed from the Merkle tree.
     pub(crate) fn is_collected(&self, engine_key: &[u8], gc_cursor: &GcCursor) -> bool {
         self.gc_time.is_some_and(|time| gc_cursor.has_passed(time, engine_key))
@@ -89,13 +95,15 @@ pub(super) fn decode_trusted(record: &[u8]) -> Option<Entry> {
 /// Decodes only the header of a record.
 pub(crate) fn decode_header(record: &[u8]) -> Option<RecordHeader> {
     let (digest, rest) = record.split_first_chunk::<DIGEST_BYTES>()?;
-    let gc_time = match compact::decode_header(rest) {
+    let compact_header = compact::decode_header(rest);
+    let gc_time = match compact_header {
         Some(header) => (!header.has_siblings()).then(|| gc_time_for(header.newest)),
         None => Some(u64::from_be_bytes(*rest.first_chunk()?))
             .filter(|time| *time != NO_GC_TIME)
             .map(Hlc::from_u64),
     };
-    Some(RecordHeader { digest: u128::from_be_bytes(*digest), gc_time })
+    let is_live = compact_header.map_or(gc_time.is_none(), compact::Header::is_live);
+    Some(RecordHeader { digest: u128::from_be_bytes(*digest), gc_time, is_live })
 }
 
 /// Decodes and verifies a record. Returns its digest and entry, or a description of the damage.

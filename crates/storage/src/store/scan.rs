@@ -237,11 +237,7 @@ impl Scanner<'_> {
                 record::split_engine_key(engine_key).zip(record::decode_header(value)).map_or_else(
                     || Err("it is truncated".to_owned()),
                     |((token, _), header)| {
-                        Ok((
-                            token,
-                            header.digest,
-                            EntryState::new(header.digest, header.gc_time, engine_key, 0, self.gc_cursor),
-                        ))
+                        Ok((token, header.digest, EntryState::new(header, engine_key, 0, self.gc_cursor)))
                     },
                 )
             }
@@ -249,8 +245,12 @@ impl Scanner<'_> {
                 let (digest, entry) = record::decode(&key, value, self.digest_key)?;
                 let times = IndexTimes::from_entry(&entry);
                 times.add_to_fingerprint(&mut chunk.expected_fingerprints.time_indexes, token);
-                let entry_state =
-                    EntryState::new(digest, times.gc_time, engine_key, value.len(), self.gc_cursor);
+                let entry_state = EntryState::new(
+                    record::RecordHeader::new(&entry, digest),
+                    engine_key,
+                    value.len(),
+                    self.gc_cursor,
+                );
                 chunk.stats.add(entry_state);
                 Ok((token, digest, entry_state))
             }),

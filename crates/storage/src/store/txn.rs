@@ -11,7 +11,7 @@ use bytes::Bytes;
 use model::{DigestKey, Entry, Hlc, Key};
 
 use super::GcCursor;
-use super::record::{decode, decode_engine_key, split_engine_key, tombstone_gc_time};
+use super::record::{RecordHeader, decode, decode_engine_key, split_engine_key, tombstone_gc_time};
 use crate::checksum::{self, Checksum};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
 use crate::store::scan::{Fingerprint, for_each_key};
@@ -22,8 +22,11 @@ use crate::store::{EntryCounts, LoadedRecord, Seq, Store, StoreError, StoreState
 pub(super) enum EntryState {
     /// The key has no record.
     Absent,
-    /// The entry has at least one sibling.
+    /// The entry has a value.
     Live { digest: u128 },
+    /// The entry has only the reset markers of a deleted counter. It is in the tree, but is neither listed nor
+    /// counted.
+    Reset { digest: u128 },
     /// The entry has no siblings, and stays in the tree until every member has seen the delete.
     Tombstone { digest: u128, bytes: u64 },
     /// The entry is a tombstone that garbage collection has removed from the tree. It is *purged* (deleted
@@ -32,17 +35,17 @@ pub(super) enum EntryState {
 }
 
 impl EntryState {
-    /// Returns the state of a stored record. See [`IndexTimes`] for `gc_time`.
+    /// Returns the state of a stored record.
     pub(super) fn new(
-        digest: u128,
-        gc_time: Option<Hlc>,
+        RecordHeader { digest, gc_time, is_live }: RecordHeader,
         engine_key: &[u8],
         record_len: usize,
         gc_cursor: &GcCursor,
     ) -> EntryState {
         let bytes = (engine_key.len() + record_len) as u64;
         match gc_time {
-            None => EntryState::Live { digest },
+            None if is_live => EntryState::Live { digest },
+            None => EntryState::Reset { digest },
             Some(time) if gc_cursor.has_passed(time, engine_key) => EntryState::Collected { bytes },
             Some(_) => EntryState::Tombstone { digest, bytes },
         }
@@ -51,7 +54,9 @@ impl EntryState {
     /// Returns the entry's digest if the entry is in the tree.
     pub(super) fn tree_digest(self) -> Option<u128> {
         match self {
-            EntryState::Live { digest } | EntryState::Tombstone { digest, .. } => Some(digest),
+            EntryState::Live { digest }
+            | EntryState::Reset { digest }
+            | EntryState::Tombstone { digest, .. } => Some(digest),
             EntryState::Absent | EntryState::Collected { .. } => None,
         }
     }
@@ -78,7 +83,12 @@ impl PreviousRecord {
     pub(super) fn new(loaded: &LoadedRecord, engine_key: &[u8], gc_cursor: &GcCursor) -> PreviousRecord {
         let times = IndexTimes::from_entry(&loaded.entry);
         let entry_state = loaded.digest.map_or(EntryState::Absent, |digest| {
-            EntryState::new(digest, times.gc_time, engine_key, loaded.record_len, gc_cursor)
+            EntryState::new(
+                RecordHeader::new(&loaded.entry, digest),
+                engine_key,
+                loaded.record_len,
+                gc_cursor,
+            )
         });
         let bytes = loaded.digest.map_or(0, |_| engine_key.len() + loaded.record_len);
         PreviousRecord {
@@ -120,14 +130,18 @@ pub(crate) type NewRecord<'a> = Option<(&'a Entry, u128, Bytes)>;
 /// The properties of a new record that determine its index rows and its effect on the tree and the change log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecordSummary {
-    digest: u128,
+    header: RecordHeader,
     pub(super) times: IndexTimes,
     siblings_hash: u64,
 }
 
 impl RecordSummary {
     pub(super) fn new(entry: &Entry, digest: u128) -> RecordSummary {
-        RecordSummary { digest, times: IndexTimes::from_entry(entry), siblings_hash: hash_siblings(entry) }
+        RecordSummary {
+            header: RecordHeader::new(entry, digest),
+            times: IndexTimes::from_entry(entry),
+            siblings_hash: hash_siblings(entry),
+        }
     }
 }
 
@@ -203,7 +217,7 @@ impl<'a> WriteTxn<'a> {
     ) {
         let times = new_record.as_ref().map_or(IndexTimes::default(), |(summary, _)| summary.times);
         let new_state = new_record.as_ref().map_or(EntryState::Absent, |(summary, record)| {
-            EntryState::new(summary.digest, times.gc_time, engine_key, record.len(), gc_cursor)
+            EntryState::new(summary.header, engine_key, record.len(), gc_cursor)
         });
         for (space, old_time, new_time) in times.old_and_new_times(previous.times) {
             if old_time != new_time {
@@ -216,7 +230,7 @@ impl<'a> WriteTxn<'a> {
         }
         let siblings_hash = new_record.as_ref().map_or(0, |(summary, _)| summary.siblings_hash);
         let change_log_offset = (siblings_hash != previous.siblings_hash).then_some(self.write_count());
-        let (digest, record) = new_record.map(|(summary, record)| (summary.digest, record)).unzip();
+        let (digest, record) = new_record.map(|(summary, record)| (summary.header.digest, record)).unzip();
         let checksum_delta =
             checksum::checksum_term(digest).wrapping_sub(checksum::checksum_term(previous.digest));
         self.written_bytes += record.as_ref().map_or(0, |record| engine_key.len() + record.len());
@@ -378,7 +392,7 @@ impl EntryStats {
     fn adjust(&mut self, entry_state: EntryState, op: fn(u64, u64) -> u64) {
         let tombstone_stats = &mut self.tombstone_stats;
         match entry_state {
-            EntryState::Absent => {}
+            EntryState::Absent | EntryState::Reset { .. } => {}
             EntryState::Live { .. } => self.live_keys = op(self.live_keys, 1),
             EntryState::Tombstone { bytes, .. } => {
                 tombstone_stats.tombstones = op(tombstone_stats.tombstones, 1);

@@ -89,7 +89,11 @@ impl FakeService {
 
 impl FollowerService for FakeService {
     /// Admits only the token `edge`, and echoes the bytes that the follower sends.
-    async fn admit_follower(&self, access_token: Option<String>) -> Result<FollowerAcceptor, ServiceError> {
+    async fn admit_follower(
+        &self,
+        access_token: Option<String>,
+        _: service::FollowFeatures,
+    ) -> Result<FollowerAcceptor, ServiceError> {
         self.start_call().await?;
         if self.followers_view().slots.max == 0 {
             return Err(ServiceError::FollowersDisabled);
@@ -99,7 +103,7 @@ impl FollowerService for FakeService {
             let detail = format!("The access token '{}' is not allowed to follow.", identity.name);
             return Err(AccessError::Forbidden { detail }.into());
         }
-        Ok(Box::new(|connection, _| {
+        Ok(Box::new(|connection| {
             let (mut reader, mut writer) = tokio::io::split(connection);
             tokio::spawn(async move { tokio::io::copy(&mut reader, &mut writer).await });
         }))

@@ -29,9 +29,10 @@ use service::{
     AccessPolicy, AccessToken, AccessTokenRequest, AdminService, BatchOperation, BatchOutcomes, BatchRequest,
     ChangeStream, ClusterView, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventId,
     EventStream, EvictionView, ExportStream, GetResponse, Identity, ImportRequest, Limits, ListPage,
-    ListRequest, MetricsEncoder, NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness,
-    RefusalKind, Rights, SampleView, ServiceError, ServiceHandle, SiblingData, TelemetryService,
-    TracedRequest, TreeComparison, TreePath, UnixMillis, WatchEvent, WatchRequest, WriteOptions,
+    ListRequest, MetricsEncoder, NewAccessToken, PairView, PendingUpdate, PutRequest, PutResponse,
+    ReadOptions, Readiness, RefusalKind, Rights, SampleView, ScanPage, ServiceError, ServiceHandle,
+    SiblingData, TelemetryService, TracedRequest, TreeComparison, TreePath, UnixMillis, UpdateRequest,
+    UpdateResponse, WatchEvent, WatchRequest, WriteOptions,
 };
 use sessions::{aborted_session, running_session};
 
@@ -68,6 +69,7 @@ pub struct FakeState {
     pub last_write_options: WriteOptions,
     /// The options of the last read.
     pub last_read_options: ReadOptions,
+    pub updates: Vec<UpdateRequest>,
     /// The `w` and `timeout` options of the last batch. `HowMany` is the write consistency level.
     pub last_batch_options: (HowMany, Option<Duration>),
     /// If set, every write in a batch is applied but then reports this error.
@@ -286,6 +288,24 @@ impl DataService for FakeService {
         })
     }
 
+    /// Reports that every operation has changed one item. The system tests cover the operations themselves.
+    async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        self.start_member_call().await?;
+        let outcomes = vec![Ok(model::Outcome { number: 1, ..Default::default() }); request.operations.len()];
+        self.state.lock().unwrap().updates.push(request);
+        Ok(PendingUpdate {
+            response: UpdateResponse { outcomes, ..Default::default() },
+            acknowledgement: None,
+        })
+    }
+
+    async fn scan(&self, prefix: Vec<u8>, _: u64) -> Result<ScanPage, ServiceError> {
+        self.start_call().await?;
+        let keys = self.live_keys_in(&KeyRange::prefix(prefix)).into_iter();
+        let keys = keys.map(|key| (Key::new(key).unwrap(), model::ValueType::String)).collect();
+        Ok(ScanPage { keys, next_cursor: 0 })
+    }
+
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
         self.start_call().await?;
         Ok(self.list_page(&request))
@@ -302,7 +322,7 @@ impl DataService for FakeService {
     }
 
     async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
-        if request.operations.iter().all(|operation| matches!(operation, BatchOperation::Get(_))) {
+        if request.operations.iter().all(|operation| matches!(operation, BatchOperation::Get(..))) {
             self.start_call().await?;
         } else {
             self.start_member_call().await?;

@@ -98,7 +98,10 @@ impl FakeService {
                 BatchOperation::Delete(request) => {
                     self.delete(request).await.map(BatchOutcome::Delete).and_then(inject_write_error)
                 }
-                BatchOperation::Get(key) => self.get(key, ReadOptions::default()).await.map(|read| {
+                BatchOperation::Update(request) => {
+                    self.start_update(request).await.map(|pending| BatchOutcome::Update(pending.response))
+                }
+                BatchOperation::Get(key, _) => self.get(key, ReadOptions::default()).await.map(|read| {
                     let Some(read) = read else { return BatchOutcome::Get(BatchGetResponse::default()) };
                     BatchOutcome::Get(BatchGetResponse {
                         winner: read.siblings.into_iter().next(),

@@ -77,7 +77,7 @@ pub fn follower() -> TestFollower {
 pub fn run_upstream(script: &[u8]) -> Vec<UpstreamFrame> {
     let (mut member, mut now, mut sent) = (member(), Duration::ZERO, Vec::new());
     let root = member.store.root();
-    member.handle(Event::Accepted { id: 1, access_token: None, use_compression: true }, now);
+    member.handle(Event::Accepted { id: 1, access_token: None, features: follow::LinkFeatures::ALL }, now);
     for (pause, bytes) in decode_script(script) {
         now += pause;
         member.handle(Event::Received { connection: Connection::Child(1), bytes }, now);

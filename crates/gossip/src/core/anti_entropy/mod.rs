@@ -24,7 +24,7 @@ use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 use crate::session::{
     AbortReason, Direction, FinishedStep, OpenResponse, Session, SessionAction, SessionEnv, SessionError,
-    SessionFrame, SessionId, SessionOutcome,
+    SessionFrame, SessionId, SessionOutcome, TransferOptions,
 };
 use crate::wire::Frame;
 
@@ -144,7 +144,11 @@ impl Core {
     }
 
     fn session_env<'a>(&self, peer: NodeId, env: Env<'a>) -> SessionEnv<'a> {
-        let options = self.transfer_policy.options(peer, self.peers.capabilities(peer));
+        let options = TransferOptions {
+            sends_extended: self.type_support.is_confirmed(peer),
+            sends_ttl_updates: self.node.config.rules.is_enabled(Rule::DeltaCarriesTtlUpdate),
+            ..self.transfer_policy.options(peer, self.peers.capabilities(peer))
+        };
         SessionEnv { now: env.now, store: env.store, budget: self.repair.budget(env.now.mono), options }
     }
 

@@ -46,6 +46,7 @@ impl Core {
 
     pub(super) fn start_session(&mut self, peer: NodeId, env: Env<'_>) {
         self.peers.ensure_membership_sent(peer, &mut self.node);
+        self.type_support.ask(peer, &mut self.node);
         let id = SessionId { initiator: self.node.meta.node, number: self.node.rng.random() };
         let params = self.session_params(peer);
         match Session::initiate(id, params, self.session_env(peer, env)) {

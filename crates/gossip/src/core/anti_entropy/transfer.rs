@@ -31,6 +31,7 @@ impl TransferPolicy {
             },
             sends_records: has_bulk_load && !self.must_verify_records,
             may_resume_load: has_bulk_load && !self.resumed_peers.contains(&peer),
+            ..TransferOptions::default()
         }
     }
 

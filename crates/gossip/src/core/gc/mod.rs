@@ -328,7 +328,7 @@ impl GarbageCollector {
             watermark_result.watermark_ignoring_resync_rule
         };
         self.raise_gc_bounds(
-            GcBounds { watermark: watermark.unwrap_or_default(), horizon },
+            GcBounds { watermark: watermark.unwrap_or_default(), horizon, ..GcBounds::default() },
             node,
             repair,
             env,
@@ -410,6 +410,7 @@ impl GarbageCollector {
         let raised = GcBounds {
             watermark: stability.watermark.max(bounds.watermark),
             horizon: stability.horizon.max(bounds.horizon),
+            ..GcBounds::default()
         };
         if raised == stability.gc_bounds() {
             return;

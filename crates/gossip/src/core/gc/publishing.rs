@@ -198,7 +198,7 @@ impl GarbageCollector {
         if includes_all_unsent {
             self.sent_publication_seq.insert(peer, self.publications.last_seq());
         }
-        let GcBounds { watermark, horizon } = node.meta.stability.gc_bounds();
+        let GcBounds { watermark, horizon, .. } = node.meta.stability.gc_bounds();
         let unvalidated = node.meta.stability.cap_while_unvalidated.is_some();
         StabilityInfo {
             watermark,

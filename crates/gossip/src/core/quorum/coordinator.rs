@@ -399,7 +399,9 @@ impl QuorumCoordinator {
         if !cx.env.store.admit_from_peer(&key, &entry) {
             return;
         }
-        let (key, entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env);
+        let Some(entry) = ingest::filter_rumor_entry(&key, entry, cx.node, cx.env) else {
+            return anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+        };
         let op = PendingOp::ReadResponse { from, request_id, digest, key: key.clone() };
         ingest::merge_entries(from, op, vec![(key, entry)], cx.node, cx.peers, cx.env);
     }

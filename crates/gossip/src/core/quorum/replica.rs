@@ -8,7 +8,7 @@ use storage::Seq;
 use super::QuorumContext;
 use crate::core::local::LocalNode;
 use crate::core::rumors::ENTRY_BYTES_MAX;
-use crate::core::{Action, Env, PendingOp, ingest};
+use crate::core::{Action, Env, PendingOp, anti_entropy, ingest};
 use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, entry_digest};
 use crate::rules::Rule;
 use crate::wire::Frame;
@@ -51,7 +51,10 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
     // acknowledged.
     let newest_timestamp = entry.context().max_timestamp();
     let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest_timestamp);
-    let (key, entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env);
+    let Some(entry) = ingest::filter_rumor_entry(&key, entry, cx.node, cx.env) else {
+        anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+        return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
+    };
     let is_accepted =
         written_dot.is_none_or(|dot| entry.siblings().iter().any(|sibling| sibling.dot() == dot));
     // A request ID of zero suppresses the acknowledgement.

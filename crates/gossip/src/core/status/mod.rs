@@ -158,6 +158,11 @@ pub struct Status {
     pub node: NodeId,
     /// This node's name.
     pub name: String,
+    /// The first timestamp of this node's incarnation.
+    pub started_at: Hlc,
+    /// The names of the members that are not known to support counters, hashes, sets and TTL updates. Such writes are
+    /// refused until this list is empty.
+    pub members_without_types: Vec<String>,
     /// Whether this node serves client requests.
     pub serving: ServingState,
     /// Whether this node, as far as it knows, still has all data that it ever acknowledged. False while the

@@ -77,6 +77,11 @@ impl Core {
             cluster: self.node.meta.cluster,
             node: self.node.meta.node,
             name: self.node.meta.name.clone(),
+            started_at: self.started_at,
+            members_without_types: (members.iter())
+                .filter(|member| self.type_support.blocks_writes(member.id, &self.node))
+                .map(|member| member.name.clone())
+                .collect(),
             serving: self.node.serving_state(),
             membership_version: self.node.meta.membership.member_set_hash(),
             majority_synced_ms: has_complete_data

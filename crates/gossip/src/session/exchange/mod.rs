@@ -33,7 +33,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 pub use local_entries::{DIFF_ENTRIES_MAX, LocalEntries, UnitScan};
-use model::{Delta, Entry, EntrySummary, Key};
+use model::{Delta, DeltaSibling, Entry, EntrySummary, Key};
 pub use offerer::Offerer;
 pub use requester::Requester;
 use storage::{Store, StoreSnapshot, StoredEntry, UnverifiedRecord};
@@ -187,13 +187,34 @@ impl ExchangeEnv<'_> {
     /// Extracts the `Entry` from `current`, which was read from the store. Sets `has_read_newer_entry` if the
     /// entry has changed since the snapshot. An unchanged entry is durable, because the session waited for
     /// the snapshot to be durable.
+    ///
+    /// # Errors
+    /// Returns an error if the peer cannot store the entry.
     pub fn extract_entry(
         &mut self,
         snapshot_digest: Option<u128>,
         current: Option<StoredEntry>,
-    ) -> Option<Entry> {
+    ) -> Result<Option<Entry>, SessionError> {
         self.has_read_newer_entry |= current.as_ref().map(|stored| stored.digest) != snapshot_digest;
-        current.map(|stored| stored.entry)
+        match current.map(|stored| stored.entry) {
+            Some(entry) if !self.options.sends_extended && entry.has_extended_siblings() => {
+                Err(SessionError::PeerOutdated)
+            }
+            entry => Ok(entry),
+        }
+    }
+
+    /// Returns the part of `entry` that a peer with this summary lacks.
+    pub fn delta_for(&self, entry: Entry, remote_summary: &EntrySummary) -> Option<Delta> {
+        let mut delta = entry.into_delta_for(remote_summary)?;
+        if !self.options.sends_ttl_updates {
+            for sibling in
+                delta.siblings.iter_mut().filter(|sibling| remote_summary.sibling(sibling.dot()).is_some())
+            {
+                *sibling = DeltaSibling::Reference(sibling.dot());
+            }
+        }
+        Some(delta)
     }
 
     /// Moves any orphaned siblings of `entry` to `orphans`, and returns the rest of the entry.

@@ -238,7 +238,11 @@ impl Requester {
                 || records.iter().map(|record| record.stored_len).sum::<usize>() >= bytes_min
         };
         let records = may_send_records.then(|| page.unverified_records()).flatten();
-        let Some(records) = records.filter(fills_frame) else {
+        let suits_peer = |records: &Vec<UnverifiedRecord<'_>>| {
+            let mut siblings = records.iter().flat_map(|record| &record.fields.siblings);
+            env.options.sends_extended || siblings.all(|sibling| sibling.extension.is_empty())
+        };
+        let Some(records) = records.filter(fills_frame).filter(suits_peer) else {
             self.local_entries.continue_full_scan(
                 last_token,
                 page.verify().map_err(|_| SessionError::SnapshotLost)?,
@@ -340,7 +344,7 @@ impl Requester {
             self.remainder.exclude(digest);
             env.counters.differing_keys += 1;
             // This also notes whether the entry has changed since the snapshot, and so may not be durable.
-            let entry = env.extract_entry(digest, current_entry).unwrap_or_default();
+            let entry = env.extract_entry(digest, current_entry)?.unwrap_or_default();
             let Some((offer_index, remote_summary)) = offer else {
                 // The key was not offered, so the peer's entry is unknown. Send the whole local entry. If
                 // this node is catching up, it omits *stable* values: those old enough that every member
@@ -356,7 +360,7 @@ impl Requester {
             // deleted, so it is moved to the quarantine file instead of being sent.
             let entry = env.remove_orphans(&key, entry, &remote_summary);
             let local_summary = entry.summary();
-            if let Some(delta) = entry.into_delta_for(&remote_summary) {
+            if let Some(delta) = env.delta_for(entry, &remote_summary) {
                 let key_ref = KeyRef::Offered(offer_index - self.data_cursor);
                 self.data_cursor = offer_index + 1;
                 self.outbox.push(key.as_bytes().len(), key_ref, Some(delta), env);

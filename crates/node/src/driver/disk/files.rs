@@ -338,6 +338,7 @@ mod tests {
         let mut filler = std::fs::File::create(disk.path().join("filler")).unwrap();
         std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
         let meta = Meta {
+            are_types_enabled: false,
             node: NodeId(1),
             name: "n1".into(),
             cluster: ClusterId([7; 16]),

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use client::http::{Http, Response};
 use follow::{Address, DialError};
 use hyper::{Request, StatusCode, header};
-use service::{FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowerConnection};
+use service::{
+    FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FOLLOW_TYPES, FollowerConnection,
+};
 
 use crate::access_token::AccessToken;
 use crate::driver::security::credentials::{read_setting_file, warn_if_world_accessible};
@@ -83,6 +85,7 @@ impl Dialer {
         let mut request = Request::get(format!("{}/v1/follow", address.url))
             .header(header::CONNECTION, "upgrade")
             .header(header::UPGRADE, FOLLOW_PROTOCOL);
+        request = request.header(FOLLOW_FEATURES_HEADER, FOLLOW_TYPES);
         if self.accepts_compression {
             request = request.header(FOLLOW_FEATURES_HEADER, FOLLOW_COMPRESSION);
         }

@@ -231,10 +231,9 @@ async fn is_reached(
         ExpectedState::Covers { key, context } => {
             replica.read_local(key, Some(context), progress.watermark, 1).await?.plan == ReadPlan::Local
         }
-        ExpectedState::HasValue { key, etag } => replica
-            .read_entry(key)
-            .await?
-            .is_some_and(|entry| entry.siblings().iter().any(|sibling| sibling.etag() == *etag)),
+        ExpectedState::HasValue { key, etag } => replica.read_entry(key).await?.is_some_and(|entry| {
+            gossip::coordinator::visible_values(&entry, 0).iter().any(|value| value.etag() == *etag)
+        }),
         ExpectedState::EmptyRange(range) => {
             let request = ListRequest {
                 range: range.clone(),

@@ -13,10 +13,10 @@ use gossip::policy::reads::ReadPlan;
 use model::{ClusterId, HowMany, Key};
 use service::{
     AccessToken, AccessTokenRequest, AdminService, BatchOutcomes, BatchRequest, ChangeStream, DataService,
-    DeleteRequest, DeleteResponse, EventEncoder, EventStream, EvictionView, ExportStream, FollowerAcceptor,
-    FollowerService, Forwarder, GetResponse, Identity, ImportRequest, Limits, ListPage, ListRequest,
-    NewAccessToken, PutRequest, PutResponse, ReadOptions, ServiceError, TreeComparison, TreePath,
-    WatchRequest,
+    DeleteRequest, DeleteResponse, EventEncoder, EventStream, EvictionView, ExportStream, FollowFeatures,
+    FollowerAcceptor, FollowerService, Forwarder, GetResponse, Identity, ImportRequest, Limits, ListPage,
+    ListRequest, NewAccessToken, PendingUpdate, PutRequest, PutResponse, ReadOptions, ScanPage, ServiceError,
+    TreeComparison, TreePath, UpdateRequest, WatchRequest,
 };
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -79,13 +79,28 @@ impl DataService for FollowerNodeService {
         if read.plan != ReadPlan::Local {
             return self.member_required();
         }
-        Ok(read.entry.map(|entry| {
-            replica.build_get_response(&key, &entry, options.siblings, progress.membership_hash)
-        }))
+        let build = |entry| {
+            replica.build_get_response(
+                &key,
+                &entry,
+                options.siblings,
+                options.part.as_ref(),
+                progress.membership_hash,
+            )
+        };
+        read.entry.map(build).transpose()
     }
 
     async fn delete(&self, _: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
         self.member_required()
+    }
+
+    async fn start_update(&self, _: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        self.member_required()
+    }
+
+    async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {
+        listing::scan(self.replica_for_read()?, prefix, cursor).await
     }
 
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
@@ -187,11 +202,16 @@ impl AdminService for FollowerNodeService {
 }
 
 impl FollowerService for FollowerNodeService {
-    async fn admit_follower(&self, access_token: Option<String>) -> Result<FollowerAcceptor, ServiceError> {
+    async fn admit_follower(
+        &self,
+        access_token: Option<String>,
+        features: FollowFeatures,
+    ) -> Result<FollowerAcceptor, ServiceError> {
         let admission = self.admission.as_ref().ok_or(ServiceError::FollowersDisabled)?;
         // A relay that is too stale may not know that a token has been revoked.
         let Serving { replica, progress } = self.state.serving_for_read()?;
-        admission.admit(replica, progress.requires_token, access_token).await
+        let status = self.state.status().relay.unwrap_or_default();
+        admission.admit(replica, progress.requires_token, &status, access_token, features).await
     }
 
     fn followers_view(&self) -> FollowersView {

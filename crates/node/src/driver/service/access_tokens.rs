@@ -12,10 +12,10 @@ use std::time::Duration;
 use api::FollowRight;
 use blake3::Hash;
 use gossip::clock::ExpiryClockReading;
-use gossip::coordinator;
 use gossip::policy::requests::WriteOp;
 use model::{
-    Hlc, HowMany, Key, Preconditions, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent, prefix_to_percent,
+    Entry, Hlc, HowMany, Key, Preconditions, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent,
+    prefix_to_percent,
 };
 use serde::{Deserialize, Serialize};
 use service::{
@@ -125,13 +125,21 @@ pub(crate) fn parse(text: &str) -> Result<AccessToken, ServiceError> {
     })
 }
 
+/// Returns the siblings that have not expired. Each is a token, and their TTLs are never updated.
+fn unexpired_tokens(entry: &Entry, now_ms: u64) -> impl Iterator<Item = &Sibling> {
+    entry
+        .siblings()
+        .iter()
+        .filter(move |sibling| !sibling.expiry().is_expired_at(Hlc::end_of_millisecond(now_ms)))
+}
+
 /// Verifies a stored token. This may block on the disk.
 pub(crate) fn look_up(replica: &Replica, access_token: AccessToken) -> Result<Identity, ServiceError> {
     let (key, hash) = (storage_key(&access_token.name).ok_or_else(unknown_token_error)?, access_token.hash());
     let entry =
         replica.store.get(&key).map_err(|error| to_service_error(&error))?.ok_or_else(unknown_token_error)?;
-    let visible = coordinator::visible_siblings(&entry, replica.now_for_expiry().now_ms);
-    let mut stored_tokens = visible.iter().filter_map(|sibling| StoredAccessToken::decode(sibling));
+    let mut stored_tokens =
+        unexpired_tokens(&entry, replica.now_for_expiry().now_ms).filter_map(StoredAccessToken::decode);
     let (_, rights) =
         stored_tokens.find(|(stored_hash, _)| *stored_hash == hash).ok_or_else(unknown_token_error)?;
     Ok(Identity { name: access_token.name, rights })
@@ -232,8 +240,7 @@ fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>
                 let name = key.as_bytes().strip_prefix(key_prefix().as_slice()).unwrap_or_default();
                 let name = String::from_utf8_lossy(name);
                 access_tokens.extend(
-                    coordinator::visible_siblings(entry, now_for_expiry.now_ms)
-                        .iter()
+                    unexpired_tokens(entry, now_for_expiry.now_ms)
                         .filter_map(|sibling| to_view(&name, sibling, now_for_expiry)),
                 );
             }

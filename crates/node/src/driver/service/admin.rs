@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use api::{Drills, Imported, Leave, RepairBegun, TreeRange};
 use gossip::core::ServingState;
-use gossip::policy::requests::ServingSnapshot;
 use service::{
     AccessToken, AccessTokenRequest, AdminService, EvictionView, ExportStream, Identity, ImportRequest,
     NewAccessToken, ServiceError, TreeComparison, TreePath,
@@ -37,14 +36,13 @@ impl AdminService for NodeService {
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
-        // `watermark` is the time up to which every member has every write.
-        let (member, ServingSnapshot { watermark, .. }) = self.member_for_write()?;
+        let serving_member = self.member_for_write()?;
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
             self.node_state.disk_space.admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
-        let _write_permit = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
-        self.abort_on_disk_hang(export_import::import(&member, watermark, request)).await
+        let _write_permit = serving_member.0.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
+        self.abort_on_disk_hang(export_import::import(&serving_member, request)).await
     }
 
     async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use gossip::policy::requests::WriteOp;
-use model::{Entry, Key};
+use model::{Entry, Key, Part};
 use service::{BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError};
 use storage::Seq;
 
@@ -99,22 +99,7 @@ async fn run_operations(
     let quorum = member.resolve_quorum(w, timeout, trace)?;
     let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
     for (operation, operation_count) in operations.into_iter().zip(1..) {
-        match operation {
-            BatchOperation::Get(key) => {
-                progress.run_get(&member.replica, member.membership_hash(), &key).await
-            }
-            BatchOperation::Put(request) => {
-                match service
-                    .node_state
-                    .disk_space
-                    .admit_write(request.key.as_bytes().len() + request.value.len())
-                {
-                    Ok(()) => progress.run_write(&serving_member, BatchOperation::Put(request)).await,
-                    Err(error) => progress.outcomes.push(Err(error)),
-                }
-            }
-            delete => progress.run_write(&serving_member, delete).await,
-        }
+        progress.run(service, &serving_member, operation).await;
         if operation_count % WRITES_PER_YIELD == 0 {
             tokio::task::yield_now().await;
         }
@@ -124,27 +109,31 @@ async fn run_operations(
 }
 
 /// Returns the keys of a batch that has only gets.
-pub(crate) fn keys_if_read_only(operations: &[BatchOperation]) -> Option<Vec<Key>> {
+pub(crate) fn keys_if_read_only(operations: &[BatchOperation]) -> Option<Vec<(Key, Option<Part>)>> {
     let read_key = |operation: &BatchOperation| match operation {
-        BatchOperation::Get(key) => Some(key.clone()),
-        BatchOperation::Put(_) | BatchOperation::Delete(_) => None,
+        BatchOperation::Get(key, part) => Some((key.clone(), part.clone())),
+        BatchOperation::Put(_) | BatchOperation::Delete(_) | BatchOperation::Update(_) => None,
     };
     operations.iter().map(read_key).collect()
 }
 
-pub(crate) async fn read_keys(replica: &Replica, membership_hash: u64, keys: Vec<Key>) -> BatchOutcomes {
+pub(crate) async fn read_keys(
+    replica: &Replica,
+    membership_hash: u64,
+    keys: Vec<(Key, Option<Part>)>,
+) -> BatchOutcomes {
     let mut progress = BatchProgress::default();
-    for key in keys {
-        progress.run_get(replica, membership_hash, &key).await;
+    for (key, part) in keys {
+        progress.run_get(replica, membership_hash, &key, part.as_ref()).await;
         tokio::task::yield_now().await;
     }
     progress.outcomes
 }
 
 impl BatchProgress {
-    async fn run_get(&mut self, replica: &Replica, membership_hash: u64, key: &Key) {
+    async fn run_get(&mut self, replica: &Replica, membership_hash: u64, key: &Key, part: Option<&Part>) {
         let outcome = replica.read_entry(key).await.and_then(|entry| {
-            let response = replica.build_batch_get_response(key, entry.as_ref(), membership_hash);
+            let response = replica.build_batch_get_response(key, entry.as_ref(), part, membership_hash)?;
             let bytes = response.winner.as_ref().map_or(0, |winner| winner.value.len());
             if self.response_bytes + bytes > RESPONSE_BYTES_MAX {
                 return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
@@ -155,9 +144,18 @@ impl BatchProgress {
         self.outcomes.push(outcome);
     }
 
-    async fn run_write(&mut self, serving_member: &ServingMember, operation: BatchOperation) {
+    async fn run(
+        &mut self,
+        service: &NodeService,
+        serving_member: &ServingMember,
+        operation: BatchOperation,
+    ) {
         let outcome = match operation {
             BatchOperation::Put(request) => {
+                let bytes = request.key.as_bytes().len() + request.value.len();
+                if let Err(error) = service.node_state.disk_space.admit_write(bytes) {
+                    return self.outcomes.push(Err(error));
+                }
                 let (key, context) = (request.key.clone(), request.context.clone());
                 let conditions = request.options.conditions.clone();
                 let applied =
@@ -182,9 +180,18 @@ impl BatchProgress {
                     (key, updated, BatchOutcome::Delete(response))
                 })
             }
-            BatchOperation::Get(key) => {
+            BatchOperation::Update(request) => {
+                let applied = service.apply_update(serving_member, &request).await;
+                applied.map(|(response, updated)| (request.key, updated, BatchOutcome::Update(response)))
+            }
+            BatchOperation::Get(key, part) => {
                 return self
-                    .run_get(&serving_member.0.replica, serving_member.0.membership_hash(), &key)
+                    .run_get(
+                        &serving_member.0.replica,
+                        serving_member.0.membership_hash(),
+                        &key,
+                        part.as_ref(),
+                    )
                     .await;
             }
         };

@@ -6,12 +6,12 @@ use gossip::policy::requests::{AccessKind, ServingSnapshot, WriteOp};
 use model::Key;
 use service::{
     BatchOutcomes, BatchRequest, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,
-    EventStream, GetResponse, Limits, ListPage, ListRequest, PutRequest, PutResponse, ReadOptions,
-    ServiceError, WatchRequest,
+    EventStream, GetResponse, Limits, ListPage, ListRequest, PendingUpdate, PutRequest, PutResponse,
+    ReadOptions, ScanPage, ServiceError, UpdateRequest, WatchRequest,
 };
 
 use super::write::to_put_op;
-use super::{NodeService, batch, listing, watches};
+use super::{NodeService, batch, listing, update, watches};
 use crate::driver::replica::LocalRead;
 use crate::driver::runtime::clock::wall_ms;
 
@@ -54,14 +54,34 @@ impl DataService for NodeService {
             }
         };
         let membership_hash = member.membership_hash();
-        Ok(entry
-            .map(|entry| member.replica.build_get_response(&key, &entry, options.siblings, membership_hash)))
+        let build = |entry| {
+            member.replica.build_get_response(
+                &key,
+                &entry,
+                options.siblings,
+                options.part.as_ref(),
+                membership_hash,
+            )
+        };
+        entry.map(build).transpose()
     }
 
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
         let DeleteRequest { key, context, options } = request;
         let (member, _, entry) = self.write(&key, context.as_deref(), &options, &WriteOp::Delete).await?;
         Ok(member.build_delete_response(&key, &entry))
+    }
+
+    async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        if request.is_write() {
+            return self.start_write(request).await;
+        }
+        let _timer = self.node_state.latency.start_timer();
+        update::read(&self.member_for_read()?.replica, &request).await
+    }
+
+    async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {
+        listing::scan(self.replica_for_read()?, prefix, cursor).await
     }
 
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {

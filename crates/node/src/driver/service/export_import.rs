@@ -5,23 +5,20 @@ use std::sync::Arc;
 use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use gossip::clock::ReservationRequired;
-use gossip::coordinator::{self, NewValue, WriteLimitError};
-use gossip::import::{self, ImportParams, ImportStatus};
+use gossip::import::{ImportOptions, ImportStatus, ImportedEntry, import_entry};
+use gossip::operations::{EntryEditor, OperationError};
 use merkle::RangeDigest;
-use model::{
-    Context, Dot, EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Hlc, Key, Sibling,
-};
+use model::{EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Key, Sibling};
 use service::{ExportStream, ImportRequest, ServiceError};
-use storage::{GcBounds, ListingQuery, ListingRow, Seq, Store, StoreError};
+use storage::{ListingQuery, ListingRow, Seq, Store, StoreError};
 use tokio::sync::{Semaphore, mpsc};
 
+use super::ServingMember;
 use super::to_service_error;
 use super::tree::entry_hash;
-use super::write::reserve_clock;
+use super::write::{reserve_clock, with_coordinator};
 use crate::driver::replica::Replica;
 use crate::driver::runtime::clock::wall_ms;
-use crate::driver::state::ActiveMember;
 
 pub const CONCURRENT_EXPORTS_MAX: usize = 4;
 /// The maximum number of chunks that are buffered for the client.
@@ -169,20 +166,19 @@ impl<'a> Exporter<'a> {
 
 /// Imports exported entries as a bulk load, not atomically. Returns once the writes meet the node's durability
 /// setting.
-///
-/// `watermark` is the time up to which every member has every write.
 pub async fn import(
-    member: &Arc<ActiveMember>,
-    watermark: Hlc,
+    serving_member: &ServingMember,
     request: ImportRequest,
 ) -> Result<Imported, ServiceError> {
+    let member = &serving_member.0;
     let mut importer = Importer {
-        member,
-        watermark,
-        is_same_cluster: request.header.cluster == member.replica.cluster,
-        undelete: request.undelete || request.restore,
-        restore: request.restore,
-        dry_run: request.dry_run,
+        serving_member,
+        options: ImportOptions {
+            is_same_cluster: request.header.cluster == member.replica.cluster,
+            undelete: request.undelete || request.restore,
+            restore: request.restore,
+            dry_run: request.dry_run,
+        },
         report: Imported::default(),
         last_seq: Seq(0),
         changed_keys: Vec::new(),
@@ -205,7 +201,7 @@ pub async fn import(
     Ok(importer.report)
 }
 
-type EntryResult = Result<EntryOutcome, ImportWriteError>;
+type EntryResult = Result<EntryOutcome, OperationError>;
 
 /// What an import did with one exported entry.
 struct EntryOutcome {
@@ -214,53 +210,9 @@ struct EntryOutcome {
     is_changed: bool,
 }
 
-enum ImportWriteError {
-    /// The clock has reached its *reservation*, the persisted upper bound on its timestamps. The node must
-    /// persist a higher bound before it retries the write.
-    ReservationNeeded(ReservationRequired),
-    /// The resulting entry would violate a write limit.
-    LimitExceeded(WriteLimitError),
-}
-
-/// Adds each of `siblings` to `entry` as a separate write. If `replace` is set, the first write replaces the
-/// existing values. Otherwise the existing values remain as siblings.
-fn write_siblings<'a>(
-    member: &ActiveMember,
-    watermark: Hlc,
-    mut entry: Entry,
-    siblings: impl IntoIterator<Item = &'a Sibling>,
-    replace: bool,
-) -> Result<Entry, ImportWriteError> {
-    for (index, sibling) in siblings.into_iter().enumerate() {
-        let hlc = member
-            .clock
-            .try_tick_after(entry.context().max_timestamp())
-            .map_err(ImportWriteError::ReservationNeeded)?;
-        let new_value = NewValue {
-            value: sibling.value().clone(),
-            content_type: sibling.content_type().map(str::to_owned),
-            expiry: sibling.expiry(),
-        };
-        // A dot is the ID of a write. `incarnation` is this node's writer ID for its current run.
-        let (dot, empty_context) = (Dot { hlc, writer: member.incarnation }, Context::default());
-        // A write without a causal context replaces all values. A write with an empty context replaces none.
-        let context = if replace && index == 0 { None } else { Some(&empty_context) };
-        let result = coordinator::put(entry, context, dot, new_value, watermark, &member.limits);
-        entry = result.map_err(ImportWriteError::LimitExceeded)?;
-    }
-    Ok(entry)
-}
-
 struct Importer<'a> {
-    member: &'a Arc<ActiveMember>,
-    watermark: Hlc,
-    /// Whether the export was taken from this cluster.
-    is_same_cluster: bool,
-    /// Whether to import values that have been deleted since the export.
-    undelete: bool,
-    /// Whether the exported values replace the stored values.
-    restore: bool,
-    dry_run: bool,
+    serving_member: &'a ServingMember,
+    options: ImportOptions,
     report: Imported,
     /// The sequence number of the import's latest store write.
     last_seq: Seq,
@@ -288,8 +240,8 @@ impl Importer<'_> {
         // If the export comes from this cluster, the import adds the entry's original dots (write IDs) to the
         // key's causal context, which marks those writes as seen. A forged dot could thus make an unrelated
         // write count as replaced, so the entry's keyed hash is verified first.
-        let digest_key = &self.member.replica.digest_key;
-        if self.is_same_cluster && entry_hash(entry.digest(key, digest_key), &digest_key.0) != *hash {
+        let digest_key = &self.serving_member.0.replica.digest_key;
+        if self.options.is_same_cluster && entry_hash(entry.digest(key, digest_key), &digest_key.0) != *hash {
             return Err("the entry claims to come from this cluster, but its hash is not valid");
         }
         // Content types are returned in a header, so they must pass the same check as in a PUT.
@@ -301,7 +253,7 @@ impl Importer<'_> {
     }
 
     async fn import_chunk(&mut self, mut chunk: Vec<(Key, Entry)>) -> Result<(), ServiceError> {
-        let member = self.member;
+        let member = &self.serving_member.0;
         while !chunk.is_empty() {
             member.wait_for_write_capacity().await;
             let (outcomes, result) = member.replica.blocking_limiter.run_write(|| self.load(&chunk)).await;
@@ -313,13 +265,14 @@ impl Importer<'_> {
                         self.record_dry_run_change(&key, &statuses);
                         self.changed_keys.extend(is_changed.then_some(key));
                     }
-                    Some(Err(ImportWriteError::LimitExceeded(limit_error))) => {
-                        self.reject(&key, limit_error.to_string())
-                    }
-                    Some(Err(ImportWriteError::ReservationNeeded(required))) => {
+                    Some(Err(OperationError::NeedsReservation(required))) => {
                         reservation = Some(required);
                         retries.push((key, exported));
                     }
+                    Some(Err(error @ OperationError::MembersOutdated)) => {
+                        self.reject(&key, member.operation_error(error).to_string())
+                    }
+                    Some(Err(error)) => self.reject(&key, error.to_string()),
                     None => retries.push((key, exported)),
                 }
             }
@@ -335,76 +288,28 @@ impl Importer<'_> {
     /// Loads a chunk, and returns each entry's outcome and the sequence number that covers them. The load skips all
     /// entries after the first that needs a clock reservation, so that writes to the same key keep their order.
     fn load(&self, chunk: &[(Key, Entry)]) -> (Vec<Option<EntryResult>>, Result<Seq, StoreError>) {
-        let store = &self.member.replica.store;
+        let store = &self.serving_member.0.replica.store;
         let mut outcomes: Vec<_> = chunk.iter().map(|_| None).collect();
         let mut needs_reservation = false;
         let result = store.load_with(chunk, |index, stored_entry, exported| {
             let Some(outcome) = outcomes.get_mut(index).filter(|_| !needs_reservation) else {
                 return stored_entry;
             };
-            let mut statuses = Vec::new();
-            match self.merge_exported(&stored_entry, exported, &mut statuses) {
-                Ok(new_entry) => {
+            let import =
+                |editor: &EntryEditor<'_>| import_entry(&stored_entry, exported, self.options, editor);
+            match with_coordinator(self.serving_member, |coordinator| coordinator.with_editor(import)) {
+                Ok(ImportedEntry { statuses, entry: new_entry }) => {
                     *outcome = Some(Ok(EntryOutcome { statuses, is_changed: new_entry.is_some() }));
                     new_entry.unwrap_or(stored_entry)
                 }
                 Err(error) => {
-                    needs_reservation = matches!(error, ImportWriteError::ReservationNeeded(_));
+                    needs_reservation = matches!(error, OperationError::NeedsReservation(_));
                     *outcome = Some(Err(error));
                     stored_entry
                 }
             }
         });
         (outcomes, result.map(|()| store.last_seq()))
-    }
-
-    /// Returns the stored entry with the imported values added, or `None` if there is nothing to write.
-    /// Stores the status of each exported sibling in `statuses`.
-    fn merge_exported(
-        &self,
-        stored_entry: &Entry,
-        exported: &Entry,
-        statuses: &mut Vec<ImportStatus>,
-    ) -> Result<Option<Entry>, ImportWriteError> {
-        let member = self.member;
-        // The horizon is the time up to which expired values may be garbage-collected.
-        let gc_bounds =
-            GcBounds { watermark: self.watermark, horizon: member.replica.store.gc_bounds().horizon };
-        let import_params = ImportParams {
-            is_same_cluster: self.is_same_cluster,
-            gc_bounds,
-            now_ms: member.replica.now_for_expiry().now_ms,
-        };
-        *statuses = match self.restore {
-            true => import::classify_for_restore(stored_entry, exported, import_params),
-            false => import::classify(stored_entry, exported, import_params),
-        };
-        let pairs = exported.siblings().iter().zip(statuses.iter());
-        let to_import: Vec<&Sibling> =
-            pairs.filter(|(_, status)| self.should_import(**status)).map(|(sibling, _)| sibling).collect();
-        if to_import.is_empty() || self.dry_run {
-            return Ok(None);
-        }
-        let mut entry = write_siblings(
-            member,
-            self.watermark,
-            stored_entry.clone(),
-            to_import.iter().copied(),
-            self.restore,
-        )?;
-        if self.is_same_cluster {
-            entry = import::with_imported_dots(entry, exported, to_import.into_iter());
-        }
-        Ok(Some(entry))
-    }
-
-    fn should_import(&self, status: ImportStatus) -> bool {
-        match status {
-            ImportStatus::Missing => true,
-            ImportStatus::Deleted => self.undelete,
-            ImportStatus::Superseded => self.restore,
-            ImportStatus::Present | ImportStatus::Expired => false,
-        }
     }
 
     fn count_sibling(&mut self, status: ImportStatus) {
@@ -414,10 +319,10 @@ impl Importer<'_> {
         // have been deleted, have been overwritten or have expired.
         let counter = match status {
             ImportStatus::Missing => &mut report.brought,
-            ImportStatus::Deleted if self.undelete => &mut report.brought_back,
+            ImportStatus::Deleted if self.options.undelete => &mut report.brought_back,
             ImportStatus::Deleted => &mut report.deleted,
             ImportStatus::Present => &mut report.there,
-            ImportStatus::Superseded if self.restore => &mut report.restored,
+            ImportStatus::Superseded if self.options.restore => &mut report.restored,
             ImportStatus::Superseded => &mut report.newer,
             ImportStatus::Expired => &mut report.expired,
         };
@@ -426,8 +331,10 @@ impl Importer<'_> {
 
     /// In a dry run, adds the key to the report if the import would write it.
     fn record_dry_run_change(&mut self, key: &Key, statuses: &[ImportStatus]) {
-        let Some(status) = statuses.iter().find(|status| self.should_import(**status)) else { return };
-        if self.dry_run && self.report.changes.len() < DRY_RUN_CHANGES_MAX {
+        let Some(status) = statuses.iter().find(|status| self.options.should_import(**status)) else {
+            return;
+        };
+        if self.options.dry_run && self.report.changes.len() < DRY_RUN_CHANGES_MAX {
             // These public labels mean: overwritten by the exported value, undeleted, and imported.
             let change = match status {
                 ImportStatus::Superseded => "restored",

@@ -6,15 +6,29 @@ use api::{FollowersReset, FollowersView};
 use follow::lineage::{Lineage, reset_key, reset_value};
 use gossip::policy::requests::WriteOp;
 use model::ClusterId;
-use service::{FollowerAcceptor, FollowerService, Forwarder, ServiceError, WriteOptions, rfc3339};
+use service::{
+    FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, ServiceError, WriteOptions, rfc3339,
+};
 
 use super::NodeService;
 use crate::driver::upstream::views;
 
 impl FollowerService for NodeService {
-    async fn admit_follower(&self, access_token: Option<String>) -> Result<FollowerAcceptor, ServiceError> {
+    async fn admit_follower(
+        &self,
+        access_token: Option<String>,
+        features: FollowFeatures,
+    ) -> Result<FollowerAcceptor, ServiceError> {
         let admission = self.node_state.fleet.admission().ok_or(ServiceError::FollowersDisabled)?;
-        admission.admit(self.replica_for_read()?, false, access_token).await
+        admission
+            .admit(
+                self.replica_for_read()?,
+                false,
+                &self.node_state.fleet.local_status(),
+                access_token,
+                features,
+            )
+            .await
     }
 
     fn followers_view(&self) -> FollowersView {

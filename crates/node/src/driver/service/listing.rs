@@ -1,4 +1,4 @@
-//! Lists, counts and deletes ranges of keys.
+//! Lists, scans, counts and deletes ranges of keys.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,9 +8,10 @@ use gossip::clock::ExpiryClockReading;
 use gossip::coordinator;
 use gossip::policy::requests::WriteOp;
 use model::{Entry, Hlc, Key, Preconditions};
-use service::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
-use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
+use service::{ListItem, ListPage, ListRequest, ListRow, ScanPage, ServiceError};
+use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
 
+use super::responses::to_sibling_data;
 use super::write::apply_write;
 use super::{NodeService, ServingMember, to_service_error};
 
@@ -18,6 +19,11 @@ use crate::driver::replica::Replica;
 
 /// The number of keys counted per page. If the request is cancelled, counting stops after the current page.
 const COUNT_PAGE_KEYS: usize = 16 * 1024;
+/// The limits on the entries that one page of a scan reads.
+const SCAN_PAGE_ROWS: usize = 512;
+const SCAN_PAGE_BYTES: usize = 4 << 20;
+/// A scan's cursor is a key's hash position without this many low bits, so that every client can parse it as a number.
+const SCAN_CURSOR_SHIFT: u32 = 12;
 /// The number of keys deleted per page. A range delete waits for the disk once per page.
 const DELETE_PAGE_KEYS: usize = 1_024;
 /// How long a range delete may run. It then stops and returns the key at which to continue.
@@ -47,6 +53,36 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
     read_page(replica, query, limit, move |page| ListPage {
         rows: page.rows.into_iter().filter_map(to_list_row).collect(),
         next_page_key: page.next,
+    })
+    .await
+}
+
+/// Reads the keys under `prefix` among the next entries, in the order of their hash positions.
+pub(crate) async fn scan(
+    replica: Arc<Replica>,
+    prefix: Vec<u8>,
+    cursor: u64,
+) -> Result<ScanPage, ServiceError> {
+    let Some(first_token) = cursor.checked_mul(1 << SCAN_CURSOR_SHIFT) else {
+        return Ok(ScanPage::default());
+    };
+    run_blocking(move || {
+        let now_ms = replica.now_for_expiry().now_ms;
+        let page = replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
+        let cursor_of = |key: &Key| key.token().0 >> SCAN_CURSOR_SHIFT;
+        // More keys may share the last key's cursor, so the next page starts with it, unless that makes no progress.
+        let next_cursor =
+            page.rows.last().filter(|_| page.has_more).map(|(key, _)| cursor_of(key).max(cursor + 1));
+        let is_listed = |key: &Key| {
+            key.as_bytes().starts_with(&prefix)
+                && !key.is_reserved()
+                && next_cursor.is_none_or(|next| cursor_of(key) < next)
+        };
+        let rows = page.rows.into_iter().filter(|(key, _)| is_listed(key));
+        let keys = rows.filter_map(|(key, stored)| {
+            Some((key, coordinator::visible_values(&stored.entry, now_ms).pop()?.contents.value_type()))
+        });
+        Ok(ScanPage { keys: keys.collect(), next_cursor: next_cursor.unwrap_or(0) })
     })
     .await
 }
@@ -168,7 +204,12 @@ async fn read_page<T: Send + 'static>(
     limit: usize,
     convert: impl FnOnce(ListingPage) -> T + Send + 'static,
 ) -> Result<T, ServiceError> {
-    let read = move || replica.store.list(&query, limit, LIST_BYTES_MAX).map(convert);
+    run_blocking(move || replica.store.list(&query, limit, LIST_BYTES_MAX).map(convert)).await
+}
+
+async fn run_blocking<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, ServiceError> {
     let result = tokio::task::spawn_blocking(read).await;
     result
         .map_err(|error| ServiceError::Internal { reason: error.to_string() })?
@@ -177,17 +218,8 @@ async fn read_page<T: Send + 'static>(
 
 /// Converts an entry to a listing item. Returns `None` if all of its values have expired.
 fn to_list_item(entry: &Entry, now_for_expiry: ExpiryClockReading, show: Show) -> Option<ListItem> {
-    let visible = coordinator::visible_siblings(entry, now_for_expiry.now_ms);
-    // The *winner* is the sibling that a plain get returns.
-    let winner = *visible.last()?;
-    Some(ListItem {
-        size: winner.value().len() as u64,
-        value: (show == Show::Values).then(|| winner.value().clone()),
-        etag: winner.etag(),
-        content_type: winner.content_type().map(str::to_owned),
-        // The dot is the ID of the write that stored the value.
-        dot: winner.dot(),
-        sibling_count: visible.len(),
-        expires_ms: now_for_expiry.to_wall_ms(winner.expiry()),
-    })
+    let mut visible = coordinator::visible_values(entry, now_for_expiry.now_ms);
+    // The *winner* is the value that a plain get returns.
+    let (sibling_count, winner) = (visible.len(), to_sibling_data(visible.pop()?, now_for_expiry));
+    Some(ListItem::from_winner(&winner, sibling_count, show == Show::Values))
 }

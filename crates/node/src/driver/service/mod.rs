@@ -15,9 +15,10 @@ pub(super) mod leave_evict;
 pub(super) mod listing;
 pub(super) mod quorum;
 pub(super) mod repairs;
-mod responses;
+pub(super) mod responses;
 mod telemetry;
 pub(super) mod tree;
+mod update;
 pub(super) mod watches;
 mod write;
 

@@ -4,10 +4,12 @@
 //! token replaces all values that the token covers. A response therefore includes a token only if the client
 //! has seen all of the values that it covers.
 
+use api::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView};
+use bytes::Bytes;
 use gossip::clock::ExpiryClockReading;
 use gossip::coordinator;
 use gossip::policy::requests::should_issue_context_token;
-use model::{Entry, Key, Sibling, SiblingSelection};
+use model::{Contents, Entry, Key, Kind, Part, Sibling, SiblingSelection, Value};
 use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, SiblingData};
 
 use crate::driver::replica::Replica;
@@ -16,21 +18,42 @@ use crate::driver::state::ActiveMember;
 /// Returns the unexpired siblings of an entry, latest first. The order is that of their dots (write IDs,
 /// which start with a timestamp).
 pub(crate) fn visible_sibling_data(entry: &Entry, time: ExpiryClockReading) -> Vec<SiblingData> {
-    coordinator::visible_siblings(entry, time.now_ms)
+    coordinator::visible_values(entry, time.now_ms)
         .into_iter()
         .rev()
-        .map(|sibling| to_sibling_data(sibling, time))
+        .map(|value| to_sibling_data(value, time))
         .collect()
 }
 
-pub(crate) fn to_sibling_data(sibling: &Sibling, time: ExpiryClockReading) -> SiblingData {
-    SiblingData {
-        value: sibling.value().clone(),
-        content_type: sibling.content_type().map(str::to_owned),
-        etag: sibling.etag(),
-        dot: sibling.dot(),
-        expires_ms: time.to_wall_ms(sibling.expiry()),
+pub(crate) fn to_sibling_data(value: Value, time: ExpiryClockReading) -> SiblingData {
+    let (etag, dot, expires_ms) = (value.etag(), value.dot, time.to_wall_ms(value.ttl.expiry));
+    let (value, content_type) = render(value.contents);
+    SiblingData { value, content_type, etag, dot, expires_ms }
+}
+
+/// Returns the bytes and the content type that represent a value.
+pub(crate) fn render(contents: Contents) -> (Bytes, Option<String>) {
+    let (json, content_type) = match contents {
+        Contents::Plain { bytes, content_type } => return (bytes, content_type),
+        Contents::Counter(number) => (serde_json::to_vec(&number), COUNTER_CONTENT_TYPE),
+        Contents::Hash(fields) => (serde_json::to_vec(&HashView::new(&fields)), HASH_CONTENT_TYPE),
+        Contents::Set(elements) => (serde_json::to_vec(&SetView::new(&elements)), SET_CONTENT_TYPE),
+    };
+    // Serializing strings and numbers cannot fail.
+    (json.unwrap_or_default().into(), Some(content_type.to_owned()))
+}
+
+/// Replaces the contents of a hash or set with those of one part. The metadata still describes the whole value.
+fn narrow_to_part(value: Value, part: &Part) -> Result<Option<Value>, ServiceError> {
+    let found = value.contents.value_type();
+    if found != part.value_type() {
+        return Err(ServiceError::WrongType { found });
     }
+    Ok(value
+        .contents
+        .part(part.name())
+        .cloned()
+        .map(|bytes| Value { contents: Contents::plain(bytes), ..value }))
 }
 
 impl Replica {
@@ -40,17 +63,22 @@ impl Replica {
         key: &Key,
         entry: &Entry,
         selection: SiblingSelection,
+        part: Option<&Part>,
         membership_hash: u64,
-    ) -> GetResponse {
+    ) -> Result<GetResponse, ServiceError> {
         let time = self.now_for_expiry();
-        let outcome = self.read_coordinator(time).select(entry, selection);
-        GetResponse {
-            siblings: outcome.siblings.iter().map(|sibling| to_sibling_data(sibling, time)).collect(),
+        let mut outcome = self.read_coordinator(time).select(entry, selection);
+        if let Some((part, winner)) = part.and_then(|part| Some((part, outcome.siblings.drain(..).next()?))) {
+            outcome.siblings.extend(narrow_to_part(winner, part)?);
+            outcome.issues_context_token = false;
+        }
+        Ok(GetResponse {
+            siblings: outcome.siblings.into_iter().map(|value| to_sibling_data(value, time)).collect(),
             sibling_count: outcome.sibling_count,
             context: outcome
                 .issues_context_token
                 .then(|| self.issue_context_token(key, entry, membership_hash)),
-        }
+        })
     }
 
     /// Builds the response to a get in a batch, which returns only the latest sibling (the *winner*). `entry`
@@ -59,15 +87,17 @@ impl Replica {
         &self,
         key: &Key,
         entry: Option<&Entry>,
+        part: Option<&Part>,
         membership_hash: u64,
-    ) -> BatchGetResponse {
-        let Some(entry) = entry else { return BatchGetResponse::default() };
-        let response = self.build_get_response(key, entry, SiblingSelection::Winner, membership_hash);
-        BatchGetResponse {
+    ) -> Result<BatchGetResponse, ServiceError> {
+        let Some(entry) = entry else { return Ok(BatchGetResponse::default()) };
+        let response =
+            self.build_get_response(key, entry, SiblingSelection::Winner, part, membership_hash)?;
+        Ok(BatchGetResponse {
             winner: response.siblings.into_iter().next(),
             sibling_count: response.sibling_count,
             context: response.context,
-        }
+        })
     }
 }
 
@@ -85,11 +115,11 @@ impl ActiveMember {
         let written_sibling = entry
             .siblings()
             .iter()
-            .filter(|sibling| sibling.dot().writer == self.incarnation)
+            .filter(|sibling| sibling.dot().writer == self.incarnation && sibling.kind() == Kind::Plain)
             .max_by_key(|sibling| sibling.dot());
         PutResponse {
             created,
-            sibling_count: coordinator::visible_siblings(entry, time.now_ms).len(),
+            sibling_count: coordinator::visible_count(entry, time.now_ms),
             etag: written_sibling.map(Sibling::etag).unwrap_or_default(),
             expires_ms: written_sibling.and_then(|sibling| time.to_wall_ms(sibling.expiry())),
             context: self.context_token_if_all_siblings_known(key, entry, 1),
@@ -98,7 +128,7 @@ impl ActiveMember {
 
     /// Builds the response to a DELETE that resulted in `entry`.
     pub(crate) fn build_delete_response(&self, key: &Key, entry: &Entry) -> DeleteResponse {
-        let visible_count = coordinator::visible_siblings(entry, self.replica.now_for_expiry().now_ms).len();
+        let visible_count = coordinator::visible_count(entry, self.replica.now_for_expiry().now_ms);
         DeleteResponse {
             remaining_sibling_count: visible_count,
             context: self.context_token_if_all_siblings_known(key, entry, 0),
@@ -110,7 +140,7 @@ impl ActiveMember {
     /// The error includes a context token only if the key has no stored values. Otherwise the token would let
     /// the client replace values that it has not seen.
     pub(crate) fn condition_failed_error(&self, key: &Key, stored_entry: &Entry) -> ServiceError {
-        let visible = coordinator::visible_siblings(stored_entry, self.replica.now_for_expiry().now_ms);
+        let visible = coordinator::visible_values(stored_entry, self.replica.now_for_expiry().now_ms);
         ServiceError::ConditionFailed {
             etag: visible.last().map(|sibling| sibling.etag()),
             siblings: visible.len(),

@@ -7,17 +7,18 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use gossip::clock::ReservationRequired;
-use gossip::coordinator::WriteLimitError;
+use gossip::coordinator::{COMPONENTS_MAX, WriteLimitError};
 use gossip::core::Event;
-use gossip::policy::requests::{self, WriteOp, WriteRejection};
+use gossip::policy::requests::{WriteCoordinator, WriteOp, WriteRejection};
 use model::{Entry, Key, Preconditions};
 use service::{PutRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 
+use super::quorum::Quorum;
 use super::{NodeService, ServingMember, to_service_error};
 use crate::driver::state::{ActiveMember, NodeState, WritePermit};
 
-/// The local part of a quorum write, which ends when this guard is dropped. The wait for the replicas does not count
+/// The local part of a write, which ends when this guard is dropped. The wait for the replicas does not count
 /// as in flight. It does not count as latency either, because the node throttles repairs only for local load.
 struct LocalWrite {
     node_state: Weak<NodeState>,
@@ -55,36 +56,73 @@ impl NodeService {
         options: &WriteOptions,
         op: &WriteOp,
     ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
+        let write = self.admit_write(options)?;
+        let (created, updated) =
+            apply_write(&write.serving_member, key, context_token, &options.conditions, op).await?;
+        write.announce(key, &updated);
+        let member = write.acknowledge(key, &updated).await?;
+        Ok((member, created, updated.entry))
+    }
+
+    /// Checks that the node can accept a write with these options.
+    pub(super) fn admit_write(&self, options: &WriteOptions) -> Result<AdmittedWrite, ServiceError> {
         let serving_member = self.member_for_write()?;
         let member = &serving_member.0;
         let quorum = member.resolve_quorum(options.w, options.timeout, options.trace)?;
-        let latency_timer = self.node_state.latency.start_timer();
-        let in_flight_guard = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
-        let (created, updated) =
-            apply_write(&serving_member, key, context_token, &options.conditions, op).await?;
-        // Deleting an absent key yields a blank entry (no siblings and no context), which needs no
-        // replication.
-        if quorum.is_local_only() || updated.entry.is_blank() {
-            if updated.changed {
-                // The rumor is prepared during the flush, and leaves the send queue once the write is durable.
-                member.written_keys.push(key.clone());
-            }
-            // With `--durability interval`, a local-only write (`w=1`) is acknowledged before it is on disk.
-            let result = match quorum.is_local_only() {
-                true => member.wait_until_acknowledgeable(updated.seq).await,
-                false => member.replica.flusher.wait_durable(updated.seq).await,
-            };
-            result.map_err(|error| member.handle_write_error(&error))?;
-        } else {
-            let local_write = LocalWrite {
-                node_state: Arc::downgrade(&self.node_state),
-                started_at: latency_timer.into_start_time(),
-                _in_flight_guard: in_flight_guard,
-            };
-            // This future is large, so boxing it keeps the future of a local write small.
-            Box::pin(member.replicate_when_durable(quorum, key, &updated, local_write)).await?;
+        let local_write = LocalWrite {
+            node_state: Arc::downgrade(&self.node_state),
+            started_at: Instant::now(),
+            _in_flight_guard: member.write_gate.enter().ok_or_else(|| self.not_ready_error())?,
+        };
+        Ok(AdmittedWrite { serving_member, quorum, local_write })
+    }
+}
+
+/// A write to one key, from its admission until its acknowledgement.
+pub(super) struct AdmittedWrite {
+    pub serving_member: ServingMember,
+    quorum: Quorum,
+    local_write: LocalWrite,
+}
+
+impl AdmittedWrite {
+    /// Deleting an absent key yields a blank entry (no siblings and no context), which needs no replication.
+    fn needs_replicas(&self, updated: &UpdateOutcome) -> bool {
+        !self.quorum.is_local_only() && !updated.entry.is_blank()
+    }
+
+    /// Queues the rumor of an applied write, unless a quorum request will spread it. The rumor is prepared during the
+    /// flush, and leaves the send queue once the write is durable.
+    pub fn announce(&self, key: &Key, updated: &UpdateOutcome) {
+        if updated.changed && !self.needs_replicas(updated) {
+            self.serving_member.0.written_keys.push(key.clone());
         }
-        Ok((serving_member.0, created, updated.entry))
+    }
+
+    /// Returns whether the write can be acknowledged at once, as a local-only write with `--durability interval` can.
+    pub fn is_acknowledgeable(&self) -> bool {
+        self.quorum.is_local_only() && self.serving_member.0.replica.acknowledges_before_flush
+    }
+
+    /// Waits until the write is durable on enough members, and returns this node's member state.
+    pub async fn acknowledge(
+        self,
+        key: &Key,
+        updated: &UpdateOutcome,
+    ) -> Result<Arc<ActiveMember>, ServiceError> {
+        let member = &self.serving_member.0;
+        if self.needs_replicas(updated) {
+            // This future is large, so boxing it keeps the future of a local write small.
+            Box::pin(member.replicate_when_durable(self.quorum, key, updated, self.local_write)).await?;
+        } else if !self.is_acknowledgeable() {
+            member
+                .replica
+                .flusher
+                .wait_durable(updated.seq)
+                .await
+                .map_err(|error| member.handle_write_error(&error))?;
+        }
+        Ok(self.serving_member.0)
     }
 }
 
@@ -109,25 +147,41 @@ pub(crate) async fn apply_write(
     conditions: &Preconditions,
     op: &WriteOp,
 ) -> Result<(bool, UpdateOutcome), ServiceError> {
-    let (member, protocol_snapshot) = serving_member;
     let client_context =
-        context_token.map(|text| member.replica.decode_context_token(key, text)).transpose()?;
-    let write = || {
-        let write_coordinator = requests::WriteCoordinator {
-            store: &member.replica.store,
-            clock: &*member.clock,
-            now: &|| member.monotonic_clock.now(),
-            // The writer ID, which is new for each run (incarnation) of the node.
-            incarnation: member.incarnation,
-            limits: &member.limits,
-            snapshot: *protocol_snapshot,
-        };
-        write_coordinator.write(key, op, client_context.as_ref(), conditions)
-    };
+        context_token.map(|text| serving_member.0.replica.decode_context_token(key, text)).transpose()?;
+    let outcome = coordinate(serving_member, key, |coordinator| {
+        coordinator.write(key, op, client_context.as_ref(), conditions)
+    });
+    outcome.await.map(|outcome| (outcome.created, outcome.updated))
+}
+
+/// Lends a write coordinator to `write`.
+pub(super) fn with_coordinator<T>(
+    (member, snapshot): &ServingMember,
+    write: impl FnOnce(&WriteCoordinator<'_>) -> T,
+) -> T {
+    write(&WriteCoordinator {
+        store: &member.replica.store,
+        clock: &*member.clock,
+        now: &|| member.monotonic_clock.now(),
+        // The writer ID, which is new for each run (incarnation) of the node.
+        incarnation: member.incarnation,
+        limits: &member.limits,
+        snapshot: *snapshot,
+    })
+}
+
+/// Runs `write`, which updates `key` in the store, once the disk and the clock allow it.
+pub(super) async fn coordinate<T>(
+    serving_member: &ServingMember,
+    key: &Key,
+    write: impl Fn(&WriteCoordinator<'_>) -> Result<T, UpdateError<WriteRejection>>,
+) -> Result<T, ServiceError> {
+    let member = &serving_member.0;
     loop {
         member.wait_for_write_capacity().await;
-        match member.replica.blocking_limiter.run_write(write).await {
-            Ok(outcome) => return Ok((outcome.created, outcome.updated)),
+        match member.replica.blocking_limiter.run_write(|| with_coordinator(serving_member, &write)).await {
+            Ok(outcome) => return Ok(outcome),
             Err(UpdateError::Rejected(WriteRejection::LimitExceeded(limit_error))) => {
                 return Err(write_limit_error(limit_error));
             }
@@ -171,11 +225,12 @@ pub(crate) async fn reserve_clock(
     }
 }
 
-fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
+pub(super) fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
     match limit_error {
         WriteLimitError::ValueTooLarge { max, .. } => ServiceError::ValueTooLarge { limit_bytes: max },
         WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: limit_error.to_string() },
         WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
+        WriteLimitError::TooManyComponents => ServiceError::TooManyComponents { limit: COMPONENTS_MAX },
         WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
         // Front ends reject overlong content types before they call the service.
         WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: limit_error.to_string() },

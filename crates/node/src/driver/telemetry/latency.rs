@@ -80,13 +80,6 @@ impl LatencyTracker {
     }
 }
 
-impl RequestTimer<'_> {
-    /// Returns the start time without recording anything, so that another thread can record the latency.
-    pub fn into_start_time(self) -> Instant {
-        std::mem::ManuallyDrop::new(self).started_at
-    }
-}
-
 impl Drop for RequestTimer<'_> {
     fn drop(&mut self) {
         self.tracker.record(self.started_at.elapsed());

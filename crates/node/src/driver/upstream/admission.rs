@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use api::FollowRight;
-use follow::{Authorizer, Grant};
-use service::{AccessError, FollowerAcceptor, ServiceError};
+use follow::{Authorizer, Grant, LinkFeatures, UpstreamStatus};
+use service::{AccessError, FollowFeatures, FollowerAcceptor, ServiceError};
 use tokio::sync::Semaphore;
 
 use super::connections::{Input, InputSender};
@@ -91,7 +91,9 @@ impl Admission {
         &self,
         replica: Arc<Replica>,
         upstream_requires_token: bool,
+        status: &UpstreamStatus,
         access_token: Option<String>,
+        features: FollowFeatures,
     ) -> Result<FollowerAcceptor, ServiceError> {
         let requires_token = self.requires_token || upstream_requires_token;
         let authorizer = TokenAuthorizer { replica: Some(&replica), requires_token };
@@ -99,13 +101,21 @@ impl Admission {
         checked.inspect_err(|_| {
             self.rejected_tokens.fetch_add(1, Ordering::Relaxed);
         })?;
+        if status.requires_types && !features.types {
+            let reason = "the follower must be upgraded, because it cannot store the counters, hashes, sets or TTL updates \
+                          that this cluster has";
+            return Err(ServiceError::NotReady { reason: reason.into() });
+        }
         let permit = Arc::clone(&self.permits)
             .try_acquire_owned()
             .map_err(|_| ServiceError::NotReady { reason: "too many followers are connecting".into() })?;
-        let (inputs, allows_compression) = (self.inputs.clone(), self.allows_compression);
-        Ok(Box::new(move |stream, features| {
-            let use_compression = allows_compression && features.compression;
-            let _ = inputs.send(Input::Accepted { stream, access_token, use_compression, permit });
+        let inputs = self.inputs.clone();
+        let features = LinkFeatures {
+            compression: self.allows_compression && features.compression,
+            types: features.types,
+        };
+        Ok(Box::new(move |stream| {
+            let _ = inputs.send(Input::Accepted { stream, access_token, features, permit });
         }))
     }
 }

@@ -34,7 +34,7 @@ pub enum Input {
     Accepted {
         stream: Box<dyn FollowerConnection>,
         access_token: Option<String>,
-        use_compression: bool,
+        features: follow::LinkFeatures,
         permit: OwnedSemaphorePermit,
     },
     /// The permit of a read is released when the thread has processed the bytes.
@@ -96,14 +96,14 @@ impl Connections {
                     self.read_permits.extend(permit);
                     events.push(event);
                 }
-                Input::Accepted { stream, access_token, use_compression, permit } => {
+                Input::Accepted { stream, access_token, features, permit } => {
                     self.last_child_id += 1;
                     let task = self.register(Connection::Child(self.last_child_id));
                     self.runtime.spawn(async move {
                         task.run(stream, CHILD_READ_BYTES).await;
                         drop(permit);
                     });
-                    events.push(Event::Accepted { id: self.last_child_id, access_token, use_compression });
+                    events.push(Event::Accepted { id: self.last_child_id, access_token, features });
                 }
             }
         }

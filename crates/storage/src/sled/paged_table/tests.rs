@@ -272,7 +272,7 @@ fn damaged_page_is_reported_and_repaired_like_a_damaged_record() {
         assert!(store.counts().keys > 80);
         store.merge(&entries).unwrap();
         assert_eq!(store.root(), root);
-        let gc_bounds = GcBounds { watermark: Hlc::ZERO, horizon: Hlc::new(10, 0) };
+        let gc_bounds = GcBounds::new(Hlc::ZERO, Hlc::new(10, 0));
         assert!(store.advance_gc(gc_bounds, 1_000).unwrap().done);
         assert_eq!(store.counts().keys, 0, "the expiry index is complete");
     }

@@ -1,0 +1,156 @@
+//! Increments, compacts and resets counters. [`Counter`] computes their values.
+//!
+//! Each run of a member adds to its own contribution for the current day. A contribution is *final* once the
+//! watermark has passed its day, because every member then has its last version.
+
+use std::time::Duration;
+
+use model::{
+    Component, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, Ttl, Value, ValueType, WriterId,
+};
+
+use super::{EntryEditor, OperationError, inherited_ttl};
+use crate::clock::ReservationRequired;
+use crate::rules::Rule;
+
+/// The contributions and reset markers that an entry had before a write which may remove them.
+#[derive(Debug)]
+pub struct CounterSnapshot(Vec<Sibling>);
+
+impl CounterSnapshot {
+    pub fn of(entry: &Entry) -> Self {
+        let is_needed = |sibling: &&Sibling| matches!(sibling.kind(), Kind::Contribution | Kind::ResetMarker);
+        Self(entry.siblings().iter().filter(is_needed).cloned().collect())
+    }
+}
+
+impl EntryEditor<'_> {
+    /// Adds `by` to the counter, and returns its new value.
+    pub(super) fn increment(
+        &self,
+        entry: &mut Entry,
+        current: Option<&Value>,
+        by: i64,
+        initial_ttl: Option<Duration>,
+    ) -> Result<i64, OperationError> {
+        let number = current
+            .map_or(Some(0), |value| value.contents.as_integer())
+            .ok_or(OperationError::NotAnInteger)?;
+        let result = i64::try_from(number.saturating_add(by.into())).map_err(|_| OperationError::Overflow)?;
+        self.prepare(entry, ValueType::String)?;
+
+        let mut ttl = inherited_ttl(current);
+        let initial_ttl =
+            initial_ttl.map(|initial_ttl| self.new_ttl(entry, Some(initial_ttl))).transpose()?;
+        if let Some(initial_ttl) = initial_ttl.filter(|_| ttl.expiry == Expiry::NEVER) {
+            ttl = initial_ttl;
+            current.map_or(Ok(()), |_| self.update_ttl(entry, ttl))?;
+        }
+
+        let (counter, dot) = (Counter::from_siblings(entry.siblings()), self.next_dot(entry)?);
+        // An imported total may come from a cluster whose clocks were ahead. It must not hide this increment.
+        let day_end = self.end_of_day(dot.hlc.max(counter.cutoff()));
+        let writer = match self.is_enabled(Rule::ContributionPerIncarnation) {
+            true => self.incarnation,
+            false => WriterId(self.snapshot.node_writer),
+        };
+        let own =
+            counter.contributions().map(|(own, _)| *own).filter(|own| own.slot() == (writer, day_end)).last();
+        let own = own.unwrap_or(Contribution { writer, day_end, first: dot.hlc, last: dot.hlc, total: 0 });
+        let new = Contribution { last: dot.hlc, total: own.total.wrapping_add(by.into()), ..own };
+        entry.remove_siblings(|sibling| sibling.contribution().is_some_and(|old| old.id() == new.id()));
+        entry.insert(Sibling::from_component(dot, &Component::Contribution(new), ttl));
+        self.compact(entry, ttl)?;
+        Ok(result)
+    }
+
+    fn end_of_day(&self, time: Hlc) -> Hlc {
+        let day_ms = u64::try_from(self.limits.counter_day.as_millis()).unwrap_or(u64::MAX).max(1);
+        Hlc::new((time.millis() / day_ms + 1).saturating_mul(day_ms), 0)
+    }
+
+    /// Replaces the final contributions and the previous total with a new total, if there are enough of them.
+    fn compact(&self, entry: &mut Entry, ttl: Ttl) -> Result<(), OperationError> {
+        let watermark = self.snapshot.watermark;
+        // Until the watermark has passed the start of this run, the disk may be an old backup.
+        if watermark <= self.snapshot.started_at && self.is_enabled(Rule::CompactAfterWatermarkPassesStart) {
+            return Ok(());
+        }
+        let is_final =
+            |day_end: &Hlc| *day_end <= watermark || !self.is_enabled(Rule::CompactOnlyBelowWatermark);
+        let days = entry
+            .siblings()
+            .iter()
+            .filter_map(Sibling::contribution)
+            .map(|contribution| contribution.day_end);
+        let final_days: Vec<Hlc> = days.filter(is_final).collect();
+        if final_days.len() < self.limits.compaction_threshold {
+            return Ok(());
+        }
+        let counter = Counter::from_siblings(entry.siblings());
+        let cutoff = final_days.into_iter().fold(counter.cutoff(), Hlc::max);
+        let total = counter.sum_up_to(cutoff).unwrap_or(0);
+        entry.remove_siblings(|sibling| match sibling.component() {
+            Some(Component::Contribution(old) | Component::ResetMarker(old)) => old.day_end <= cutoff,
+            _ => sibling.kind() == Kind::CompactedTotal,
+        });
+        if self.is_enabled(Rule::LatestCompactedTotalCounts) {
+            return self.insert(entry, &Component::CompactedTotal { cutoff, total }, ttl);
+        }
+        // Without the rule, a total is a summand like any other.
+        let time = self.next_dot(entry)?.hlc;
+        let summand =
+            Contribution { writer: self.incarnation, day_end: cutoff, first: time, last: time, total };
+        self.insert(entry, &Component::Contribution(summand), ttl)
+    }
+
+    /// Completes a write that may have removed contributions or reset markers, which `before` lists.
+    ///
+    /// The markers are put back, and each removed contribution leaves one of its own. That is unnecessary for a final
+    /// contribution and for this run's own, because no concurrent increment can replace those.
+    ///
+    /// # Errors
+    /// Returns an error if the clock cannot issue a timestamp.
+    pub fn leave_reset_markers(
+        &self,
+        entry: &mut Entry,
+        before: CounterSnapshot,
+    ) -> Result<(), ReservationRequired> {
+        let removed = before.0.into_iter().filter(|sibling| entry.sibling(sibling.dot()).is_none());
+        let (markers, contributions): (Vec<_>, Vec<_>) =
+            removed.partition(|sibling| sibling.kind() == Kind::ResetMarker);
+        markers.into_iter().for_each(|marker| entry.insert(marker));
+        let may_grow = |old: &Contribution| {
+            old.writer != self.incarnation
+                && old.day_end > self.snapshot.watermark
+                && self.is_enabled(Rule::ResetLeavesMarkers)
+        };
+        for old in contributions.iter().filter_map(Sibling::contribution).filter(may_grow) {
+            let rivals = entry
+                .siblings()
+                .iter()
+                .filter_map(Sibling::reset_marker)
+                .filter(|marker| marker.slot() == old.slot());
+            if rivals.map(|marker| marker.last).max() < Some(old.last) {
+                entry.remove_siblings(|sibling| {
+                    sibling.reset_marker().is_some_and(|marker| marker.slot() == old.slot())
+                });
+                self.insert_marker(entry, old)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The entry must not be dropped as a whole before the watermark has passed the marker's day.
+    pub(crate) fn insert_marker(
+        &self,
+        entry: &mut Entry,
+        marker: Contribution,
+    ) -> Result<(), ReservationRequired> {
+        let (dot, ttl) =
+            (self.next_dot(entry)?, Ttl { updated: Hlc::ZERO, expiry: Expiry::at(marker.day_end) });
+        entry.insert(Sibling::from_component(dot, &Component::ResetMarker(marker), ttl));
+        entry.record_write(dot, Expiry::NEVER);
+        Ok(())
+    }
+}

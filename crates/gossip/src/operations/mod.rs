@@ -1,0 +1,370 @@
+//! Pure functions that apply an [`Operation`] to a key's entry on the coordinator: writes to counters, hashes and
+//! sets, and TTL updates. `docs/internals/types.md` explains the design.
+//!
+//! An operation removes some siblings and adds others under new dots. [`Entry::merge`] keeps every sibling that the
+//! other side has not seen, so concurrent operations on different components do not conflict.
+//!
+//! A `Rule` is a safety rule that only the simulator can disable.
+
+mod counter;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::{
+    Action, Component, Contents, Dot, Entry, Expiry, Hlc, Kind, NewTtl, Operation, Outcome, Sibling, Ttl,
+    Value, ValueType, WriterId,
+};
+use thiserror::Error;
+
+pub use self::counter::CounterSnapshot;
+use crate::clock::ReservationRequired;
+use crate::coordinator::{self, COMPONENTS_MAX, WriteLimitError, WriteLimits};
+use crate::policy::requests::ServingSnapshot;
+use crate::rules::{Rule, Rules};
+
+/// The reason why an operation failed. A failed operation changes nothing.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum OperationError {
+    #[error("the key holds a {}", .found.name())]
+    WrongType { found: ValueType },
+    #[error("the value is not a 64-bit decimal integer")]
+    NotAnInteger,
+    #[error("the counter would exceed 64 bits")]
+    Overflow,
+    #[error("not all members are known to support counters, hashes, sets and TTL updates")]
+    MembersOutdated,
+    #[error(transparent)]
+    LimitExceeded(#[from] WriteLimitError),
+    /// The caller must persist a higher upper bound for the clock, and then retry.
+    #[error("the clock has reached its reservation")]
+    NeedsReservation(ReservationRequired),
+}
+
+impl From<ReservationRequired> for OperationError {
+    fn from(required: ReservationRequired) -> Self {
+        Self::NeedsReservation(required)
+    }
+}
+
+/// The state of the coordinator during one update of the store.
+#[derive(Clone, Copy)]
+pub struct EntryEditor<'a> {
+    pub limits: &'a WriteLimits,
+    pub snapshot: ServingSnapshot,
+    /// The writer ID of this run of the node.
+    pub incarnation: WriterId,
+    /// Returns a new timestamp, which is later than the argument unless that is too far ahead.
+    pub tick_after: &'a dyn Fn(Hlc) -> Result<Hlc, ReservationRequired>,
+    /// The current time for expiry checks, in Unix milliseconds.
+    pub now_ms: u64,
+    /// The time up to which expired values are removed.
+    pub horizon: Hlc,
+}
+
+/// Evaluates an operation that is not a write.
+///
+/// # Errors
+/// Returns an error if the key has another type than the operation requires.
+pub fn read(
+    entry: &Entry,
+    operation: &Operation,
+    now_ms: u64,
+    rules: Rules,
+) -> Result<Outcome, OperationError> {
+    let current = current_value(entry, operation, now_ms, rules)?;
+    Ok(to_outcome(current.is_some().into(), current, operation, now_ms))
+}
+
+/// Returns the key's winning value, after checking its type.
+fn current_value(
+    entry: &Entry,
+    operation: &Operation,
+    now_ms: u64,
+    rules: Rules,
+) -> Result<Option<Value>, OperationError> {
+    let current = entry.values_at(Hlc::end_of_millisecond(now_ms), rules.ttl_adoption()).pop();
+    match (current.as_ref().map(|value| value.contents.value_type()), operation.required_type) {
+        (Some(found), Some(required)) if found != required => Err(OperationError::WrongType { found }),
+        _ => Ok(current),
+    }
+}
+
+fn to_outcome(number: i64, previous: Option<Value>, operation: &Operation, now_ms: u64) -> Outcome {
+    let previous_ttl = previous.as_ref().and_then(|value| value.ttl.expiry.remaining(now_ms));
+    Outcome { number, previous: previous.filter(|_| operation.returns_previous), previous_ttl }
+}
+
+impl EntryEditor<'_> {
+    /// Applies `operation` to `entry`.
+    ///
+    /// # Errors
+    /// Returns an error, and leaves `entry` unchanged, if the operation fails.
+    pub fn apply(&self, entry: &mut Entry, operation: &Operation) -> Result<Outcome, OperationError> {
+        let current = current_value(entry, operation, self.now_ms, self.limits.rules)?;
+        if !operation.condition.is_met_by(current.as_ref(), self.now_ms) {
+            return Ok(to_outcome(0, current, operation, self.now_ms));
+        }
+        let mut edited = entry.clone();
+        let number = self.run(&mut edited, current.as_ref(), &operation.action)?;
+        if edited != *entry {
+            *entry = match operation.action.added_bytes() {
+                Some(_) => self.finish_addition(edited, entry)?,
+                None => coordinator::compact_context(edited, self.snapshot.watermark, self.limits),
+            };
+        }
+        Ok(to_outcome(number, current, operation, self.now_ms))
+    }
+
+    /// Completes a write that is not a removal, and checks it against the limits. A merge can exceed the limits on
+    /// components, so a write may leave them exceeded as long as it does not add to the excess.
+    pub(crate) fn finish_addition(&self, entry: Entry, previous: &Entry) -> Result<Entry, OperationError> {
+        let is_extended_value =
+            |sibling: &Sibling| sibling.is_extended() && sibling.kind() != Kind::ResetMarker;
+        if !self.snapshot.supports_types && entry.siblings().iter().any(is_extended_value) {
+            return Err(OperationError::MembersOutdated);
+        }
+        let ((count, bytes), (previous_count, previous_bytes)) =
+            (component_size(&entry), component_size(previous));
+        if count > COMPONENTS_MAX.max(previous_count) {
+            return Err(WriteLimitError::TooManyComponents.into());
+        }
+        if bytes > self.limits.value_bytes_max.max(previous_bytes) {
+            return Err(WriteLimitError::ValueTooLarge { bytes, max: self.limits.value_bytes_max }.into());
+        }
+        let entry = coordinator::compact_context(entry, self.snapshot.watermark, self.limits);
+        coordinator::check_writer_limit(&entry, self.limits)?;
+        Ok(entry)
+    }
+
+    /// Performs an action, and returns [`Outcome::number`].
+    fn run(
+        &self,
+        entry: &mut Entry,
+        current: Option<&Value>,
+        action: &Action,
+    ) -> Result<i64, OperationError> {
+        let exists = i64::from(current.is_some());
+        match action {
+            Action::Read => Ok(exists),
+            Action::Replace { contents, ttl } => self.replace(entry, current, contents, *ttl).map(|()| 1),
+            Action::Delete if !entry.is_live() => Ok(0),
+            Action::Delete => self.reset(entry, |entry| self.record_removal(entry)).map(|()| exists),
+            Action::Increment { by, initial_ttl } => self.increment(entry, current, *by, *initial_ttl),
+            Action::UpdateTtl(ttl) => {
+                let ttl = self.new_ttl(entry, *ttl)?;
+                current.map_or(Ok(0), |_| self.update_ttl(entry, ttl).map(|()| 1))
+            }
+            Action::SetFields(fields) => {
+                let components = fields.iter().map(|(name, value)| (name, to_field((name, value))));
+                self.add_components(entry, current, ValueType::Hash, components.collect())
+            }
+            Action::AddElements(names) => {
+                let components = names.iter().map(|name| (name, Component::Element(name.clone())));
+                self.add_components(entry, current, ValueType::Set, components.collect())
+            }
+            Action::RemoveFields(names) => self.remove_components(entry, current, ValueType::Hash, names),
+            Action::RemoveElements(names) => self.remove_components(entry, current, ValueType::Set, names),
+        }
+    }
+
+    fn is_enabled(&self, rule: Rule) -> bool {
+        self.limits.rules.is_enabled(rule)
+    }
+
+    pub(crate) fn next_dot(&self, entry: &Entry) -> Result<Dot, ReservationRequired> {
+        Ok(Dot { hlc: (self.tick_after)(entry.context().max_timestamp())?, writer: self.incarnation })
+    }
+
+    fn insert(&self, entry: &mut Entry, component: &Component, ttl: Ttl) -> Result<(), OperationError> {
+        entry.insert(Sibling::from_component(self.next_dot(entry)?, component, ttl));
+        Ok(())
+    }
+
+    /// Gives a removal its dot. As after a delete, the entry never expires as a whole, because another member may
+    /// extend the removed siblings.
+    fn record_removal(&self, entry: &mut Entry) -> Result<(), OperationError> {
+        entry.record_write(self.next_dot(entry)?, Expiry::NEVER);
+        Ok(())
+    }
+
+    /// Removes all siblings, calls `write`, and then leaves the markers of a counter's reset.
+    pub(crate) fn reset(
+        &self,
+        entry: &mut Entry,
+        write: impl FnOnce(&mut Entry) -> Result<(), OperationError>,
+    ) -> Result<(), OperationError> {
+        let counter = CounterSnapshot::of(entry);
+        entry.remove_siblings(|_| true);
+        write(entry)?;
+        Ok(self.leave_reset_markers(entry, counter)?)
+    }
+
+    fn replace(
+        &self,
+        entry: &mut Entry,
+        current: Option<&Value>,
+        contents: &Contents,
+        ttl: NewTtl,
+    ) -> Result<(), OperationError> {
+        let ttl = match ttl {
+            NewTtl::None => Ttl::NONE,
+            NewTtl::Keep => inherited_ttl(current),
+            NewTtl::After(ttl) => self.new_ttl(entry, Some(ttl))?,
+        };
+        let insert_plain = |entry: &mut Entry, bytes: Bytes, content_type: Option<String>| {
+            coordinator::check_value(&bytes, content_type.as_deref(), self.limits)?;
+            entry.insert(Sibling::with_ttl(self.next_dot(entry)?, bytes, content_type, ttl));
+            Ok(())
+        };
+        self.reset(entry, |entry| match contents {
+            Contents::Plain { bytes, content_type } => {
+                insert_plain(entry, bytes.clone(), content_type.clone())
+            }
+            Contents::Counter(number) => insert_plain(entry, number.to_string().into(), None),
+            Contents::Hash(fields) => {
+                fields.iter().try_for_each(|field| self.insert(entry, &to_field(field), ttl))
+            }
+            Contents::Set(names) => {
+                names.iter().try_for_each(|name| self.insert(entry, &Component::Element(name.clone()), ttl))
+            }
+        })
+    }
+
+    /// Returns a TTL that starts now, and that wins against every update that `entry` has.
+    fn new_ttl(&self, entry: &Entry, ttl: Option<Duration>) -> Result<Ttl, OperationError> {
+        let expiry = coordinator::compute_expiry(ttl, self.now_ms, self.horizon, self.limits.rules)?;
+        if !self.is_enabled(Rule::LaterTtlUpdateWins) {
+            return Ok(Ttl { updated: expiry.time().unwrap_or(Hlc::MAX), expiry });
+        }
+        let observed = entry.siblings().iter().map(|sibling| sibling.ttl().updated).max().unwrap_or_default();
+        Ok(Ttl { updated: observed.next().unwrap_or(observed).max(Hlc::new(self.now_ms, 0)), expiry })
+    }
+
+    /// Sets the TTL of all unexpired siblings except reset markers. The expired ones stay, because this node's clock
+    /// may be fast.
+    fn update_ttl(&self, entry: &mut Entry, ttl: Ttl) -> Result<(), OperationError> {
+        entry.store_adopted_ttls(self.limits.rules.ttl_adoption());
+        let is_updated =
+            |sibling: &Sibling| sibling.kind() != Kind::ResetMarker && !self.has_expired(sibling);
+        if !self.is_enabled(Rule::TtlUpdateKeepsDot) {
+            return self.rewrite(entry, is_updated, |_| ttl);
+        }
+        let new_ttl = |sibling: &Sibling| if is_updated(sibling) { ttl } else { sibling.ttl() };
+        entry.set_ttls(&entry.siblings().iter().map(new_ttl).collect::<Vec<_>>());
+        entry.record_write(self.next_dot(entry)?, ttl.expiry);
+        Ok(())
+    }
+
+    /// Copies siblings to new dots. Only the simulator reaches this function, when it disables a rule.
+    fn rewrite(
+        &self,
+        entry: &mut Entry,
+        predicate: impl Fn(&Sibling) -> bool,
+        new_ttl: impl Fn(&Sibling) -> Ttl,
+    ) -> Result<(), OperationError> {
+        for sibling in entry.remove_siblings(predicate) {
+            entry.insert(sibling.rewritten(self.next_dot(entry)?, new_ttl(&sibling)));
+        }
+        Ok(())
+    }
+
+    /// The entry must have stored its adopted TTLs.
+    fn has_expired(&self, sibling: &Sibling) -> bool {
+        sibling.expiry().is_expired_at(Hlc::end_of_millisecond(self.now_ms))
+    }
+
+    /// Removes what a write to a component must not build on or expose: expired siblings, and those of other types.
+    fn prepare(&self, entry: &mut Entry, value_type: ValueType) -> Result<(), OperationError> {
+        entry.store_adopted_ttls(self.limits.rules.ttl_adoption());
+        if self.is_enabled(Rule::WriteRemovesExpiredSiblings) {
+            entry.remove_siblings(|sibling| sibling.kind() != Kind::ResetMarker && self.has_expired(sibling));
+        }
+        let has_other_type = |sibling: &Sibling| {
+            sibling.kind().value_type() != value_type && sibling.kind() != Kind::ResetMarker
+        };
+        if self.is_enabled(Rule::WriteRemovesOtherTypes) && entry.siblings().iter().any(has_other_type) {
+            let counter = CounterSnapshot::of(entry);
+            entry.remove_siblings(has_other_type);
+            self.record_removal(entry)?;
+            self.leave_reset_markers(entry, counter)?;
+        }
+        Ok(())
+    }
+
+    /// Writes fields or elements, given by name, and returns the number of new ones. An existing element gets a new dot
+    /// too, so that it survives a concurrent removal.
+    fn add_components(
+        &self,
+        entry: &mut Entry,
+        current: Option<&Value>,
+        value_type: ValueType,
+        components: BTreeMap<&Bytes, Component>,
+    ) -> Result<i64, OperationError> {
+        if components.len() > COMPONENTS_MAX {
+            return Err(WriteLimitError::TooManyComponents.into());
+        }
+        self.prepare(entry, value_type)?;
+        entry.remove_siblings(|sibling| {
+            name_of(sibling, value_type).is_some_and(|name| components.contains_key(&name))
+        });
+        if !self.is_enabled(Rule::SiblingPerField) {
+            self.rewrite(entry, |sibling| name_of(sibling, value_type).is_some(), Sibling::ttl)?;
+        }
+        components
+            .values()
+            .try_for_each(|component| self.insert(entry, component, inherited_ttl(current)))?;
+        Ok(components.keys().filter(|name| !has_name(current, name)).count() as i64)
+    }
+
+    /// Removes fields or elements, and returns the number of those that existed.
+    fn remove_components(
+        &self,
+        entry: &mut Entry,
+        current: Option<&Value>,
+        value_type: ValueType,
+        names: &[Bytes],
+    ) -> Result<i64, OperationError> {
+        let names: BTreeSet<&Bytes> = names.iter().filter(|name| has_name(current, name)).collect();
+        if !names.is_empty() {
+            self.prepare(entry, value_type)?;
+            entry.remove_siblings(|sibling| {
+                name_of(sibling, value_type).is_some_and(|name| names.contains(&name))
+            });
+            self.record_removal(entry)?;
+        }
+        Ok(names.len() as i64)
+    }
+}
+
+/// Returns the TTL of a new component.
+fn inherited_ttl(current: Option<&Value>) -> Ttl {
+    current.map_or(Ttl::NONE, |value| value.ttl)
+}
+
+fn to_field((name, value): (&Bytes, &Bytes)) -> Component {
+    Component::Field { name: name.clone(), value: value.clone() }
+}
+
+/// Returns the name of a sibling if it is a field or an element of a value with the given type.
+fn name_of(sibling: &Sibling, value_type: ValueType) -> Option<Bytes> {
+    sibling.component().filter(|component| component.kind().value_type() == value_type)?.into_name()
+}
+
+fn has_name(value: Option<&Value>, name: &[u8]) -> bool {
+    value.is_some_and(|value| value.contents.part(name).is_some())
+}
+
+/// Returns the number of components, and the total size of the names and values among them. Reset markers do not
+/// count, so that a key can always be replaced.
+fn component_size(entry: &Entry) -> (usize, usize) {
+    let size = |component| match component {
+        Component::Field { name, value } => Some(name.len() + value.len()),
+        Component::Element(name) => Some(name.len()),
+        Component::Contribution(_) | Component::CompactedTotal { .. } => Some(0),
+        Component::ResetMarker(_) => None,
+    };
+    let sizes = entry.siblings().iter().filter_map(Sibling::component).filter_map(size);
+    sizes.fold((0, 0), |(count, total), bytes| (count + 1, total + bytes))
+}

@@ -1,0 +1,112 @@
+//! Executes a client's operations on a counter, hash, set or TTL.
+
+use futures_util::FutureExt;
+use gossip::coordinator;
+use gossip::operations::{self, OperationError};
+use gossip::policy::requests::{OperationsOutcome, should_issue_context_token};
+use model::{Action, Entry, Operation};
+use service::{KeyState, PendingUpdate, ServiceError, UpdateRequest, UpdateResponse};
+use storage::UpdateOutcome;
+
+use super::write::{coordinate, write_limit_error};
+use super::{NodeService, ServingMember};
+use crate::driver::replica::Replica;
+use crate::driver::state::ActiveMember;
+
+/// An error names at most this many members.
+const NAMED_MEMBERS_MAX: usize = 10;
+
+/// Evaluates operations that are not writes.
+pub(super) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+    let entry = replica.read_entry(&request.key).await?.unwrap_or_default();
+    let now_ms = replica.now_for_expiry().now_ms;
+    let read = |operation| {
+        operations::read(&entry, operation, now_ms, replica.rules)
+            .map_err(|error| to_service_error(error, &[]))
+    };
+    let response = UpdateResponse {
+        outcomes: request.operations.iter().map(read).collect(),
+        ..UpdateResponse::default()
+    };
+    Ok(PendingUpdate { response, acknowledgement: None })
+}
+
+impl NodeService {
+    pub(super) async fn start_write(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        let write = self.admit_write(&request.options)?;
+        let (response, updated) =
+            self.abort_on_disk_hang(self.apply_update(&write.serving_member, &request)).await?;
+        write.announce(&request.key, &updated);
+        let acknowledgement = (!write.is_acknowledgeable()).then(|| {
+            let (service, key) = (self.clone(), request.key);
+            async move { service.abort_on_disk_hang(write.acknowledge(&key, &updated)).await.map(drop) }
+                .boxed()
+        });
+        Ok(PendingUpdate { response, acknowledgement })
+    }
+
+    /// Applies an update to the store, without waiting for the disk or notifying peers.
+    pub(super) async fn apply_update(
+        &self,
+        serving_member: &ServingMember,
+        request: &UpdateRequest,
+    ) -> Result<(UpdateResponse, UpdateOutcome), ServiceError> {
+        let UpdateRequest { key, operations, options, describes_key } = request;
+        let added_bytes = operations.iter().filter_map(|operation| operation.action.added_bytes());
+        if let Some(bytes) = added_bytes.reduce(usize::saturating_add) {
+            self.node_state.disk_space.admit_write(key.as_bytes().len() + bytes)?;
+        }
+        let OperationsOutcome { updated, outcomes } = coordinate(serving_member, key, |coordinator| {
+            coordinator.run_operations(key, operations, &options.conditions)
+        })
+        .await?;
+        let member = &serving_member.0;
+        let outcomes = outcomes
+            .into_iter()
+            .map(|outcome| outcome.map_err(|error| member.operation_error(error)))
+            .collect();
+        let key_state =
+            if *describes_key { member.describe_key(request, &updated.entry) } else { KeyState::default() };
+        Ok((UpdateResponse { outcomes, key_state }, updated))
+    }
+}
+
+impl ActiveMember {
+    fn describe_key(&self, request: &UpdateRequest, entry: &Entry) -> KeyState {
+        let time = self.replica.now_for_expiry();
+        let values = coordinator::visible_values(entry, time.now_ms);
+        let is_increment = |operation: &Operation| matches!(operation.action, Action::Increment { .. });
+        let known = values.last().filter(|_| request.operations.last().is_some_and(is_increment));
+        KeyState {
+            etag: values.last().map(|value| value.etag()),
+            expires_ms: values.last().and_then(|value| time.to_wall_ms(value.ttl.expiry)),
+            sibling_count: values.len(),
+            context: should_issue_context_token(entry, known.map_or(0, |value| value.sibling_count))
+                .then(|| self.replica.issue_context_token(&request.key, entry, self.membership_hash())),
+        }
+    }
+
+    pub(super) fn operation_error(&self, error: OperationError) -> ServiceError {
+        to_service_error(error, &self.status.borrow().members_without_types)
+    }
+}
+
+fn to_service_error(error: OperationError, outdated_members: &[String]) -> ServiceError {
+    match error {
+        OperationError::WrongType { found } => ServiceError::WrongType { found },
+        OperationError::NotAnInteger => ServiceError::NotAnInteger,
+        OperationError::Overflow => ServiceError::CounterOverflow,
+        OperationError::LimitExceeded(error) => write_limit_error(error),
+        OperationError::NeedsReservation(_) => ServiceError::Internal { reason: error.to_string() },
+        OperationError::MembersOutdated => {
+            let members = match outdated_members.split_at_checked(NAMED_MEMBERS_MAX) {
+                Some((named, others @ [_, ..])) => format!("{} and {} more", named.join(", "), others.len()),
+                _ if outdated_members.is_empty() => {
+                    return ServiceError::NotReady { reason: error.to_string() };
+                }
+                _ => outdated_members.join(", "),
+            };
+            ServiceError::MembersOutdated { members }
+        }
+    }
+}

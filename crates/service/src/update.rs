@@ -1,0 +1,67 @@
+//! Requests and responses of *updates*, which apply operations to a counter, hash, set or TTL.
+
+use futures_util::future::BoxFuture;
+use model::{Key, Operation, Outcome};
+
+use crate::{ServiceError, WriteOptions};
+
+/// Operations on one key, which take effect together.
+#[derive(Debug, Clone)]
+pub struct UpdateRequest {
+    pub key: Key,
+    /// The operations, in order. A failed operation does not stop the later ones.
+    pub operations: Vec<Operation>,
+    /// The replication requirement, and the preconditions for all operations.
+    pub options: WriteOptions,
+    /// Whether the response describes the key's state after the update.
+    pub describes_key: bool,
+}
+
+impl UpdateRequest {
+    pub fn is_write(&self) -> bool {
+        self.operations.iter().any(Operation::is_write)
+    }
+}
+
+/// The result of an update.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UpdateResponse {
+    /// The result of each operation.
+    pub outcomes: Vec<Result<Outcome, ServiceError>>,
+    /// The default, unless [`UpdateRequest::describes_key`] is set.
+    pub key_state: KeyState,
+}
+
+/// The metadata of a key after an update.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeyState {
+    /// The entity tag of the value that a get returns, without quotes, if there is such a value.
+    pub etag: Option<String>,
+    /// The expiry time of that value in Unix milliseconds, if it has one.
+    pub expires_ms: Option<u64>,
+    /// The number of concurrent values.
+    pub sibling_count: usize,
+    /// A context token. It is set only if the client knows every value: after an increment, or if none remains.
+    pub context: Option<String>,
+}
+
+/// Completes once a write is as durable as its options require.
+pub type Acknowledgement = BoxFuture<'static, Result<(), ServiceError>>;
+
+/// An update that has been applied locally. Its response must not reach the client before the acknowledgement has
+/// completed. A front end can start several updates first, so that they share a flush.
+pub struct PendingUpdate {
+    pub response: UpdateResponse,
+    /// `None` if there is nothing to wait for.
+    pub acknowledgement: Option<Acknowledgement>,
+}
+
+impl PendingUpdate {
+    /// Waits for the acknowledgement, and returns the response.
+    pub async fn finish(self) -> Result<UpdateResponse, ServiceError> {
+        if let Some(acknowledgement) = self.acknowledgement {
+            acknowledgement.await?;
+        }
+        Ok(self.response)
+    }
+}
