@@ -8,13 +8,12 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
+use listener::{BudgetReservation, ClientDrain, RequestLimits};
 use service::{Access, AccessError, Service, ServiceHandle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::access::{self, AuditLog, AuthRequirement};
 use crate::body::{BodyLimits, RequestBody};
-use crate::budget::{BodyBudget, BudgetReservation};
-use crate::drain::ClientDrain;
 use crate::metrics::RequestMetrics;
 use crate::middleware::{AllowedHosts, AuthFailureLog};
 use crate::options::{AS_OF, timestamp_header};
@@ -41,12 +40,8 @@ pub struct RouterOptions {
     pub client_drain: ClientDrain,
     /// Whether the API is served over HTTPS. If so, the access token cookie is restricted to HTTPS.
     pub https: bool,
-    /// The maximum number of concurrent requests, at least 1. Health probes, watches and long polls do not
-    /// count.
-    pub requests_max: usize,
-    /// The memory budget for all request bodies together. Large responses that are waiting to be sent have a
-    /// separate budget of the same size. Each budget is at least as large as the maximum value size.
-    pub body_budget_bytes: usize,
+    /// The limits on concurrent requests and their memory. Health probes, watches and long polls need no permit.
+    pub limits: RequestLimits,
     /// The maximum time between two chunks of a request body.
     pub body_idle_timeout: Duration,
     /// The initial time limit for a whole request body. The limit grows as bytes arrive, so that a large
@@ -61,8 +56,7 @@ impl Default for RouterOptions {
             ready_when_isolated: true,
             client_drain: ClientDrain::default(),
             https: false,
-            requests_max: 1_024,
-            body_budget_bytes: 256 * 1024 * 1024,
+            limits: RequestLimits::default(),
             body_idle_timeout: Duration::from_secs(30),
             body_total_timeout: Duration::from_secs(120),
         }
@@ -76,30 +70,21 @@ pub(crate) struct App<S> {
     pub body_limits: BodyLimits,
     pub auth_failure_log: AuthFailureLog,
     pub audit_log: AuditLog,
-    pub request_permits: Arc<Semaphore>,
     pub sign_in_permits: Arc<Semaphore>,
-    /// The memory budget for request bodies.
-    request_budget: BodyBudget,
-    /// The memory budget for large responses.
-    pub response_budget: BodyBudget,
     stream_permits: Arc<Semaphore>,
     pub metrics: RequestMetrics,
 }
 
 /// Returns a router that serves the API for `service`.
-pub fn router<S: Service>(service: ServiceHandle<S>, mut options: RouterOptions) -> Router {
+pub fn router<S: Service>(service: ServiceHandle<S>, options: RouterOptions) -> Router {
     let value_bytes_max = service.limits().value_bytes_max;
-    options.requests_max = options.requests_max.clamp(1, Semaphore::MAX_PERMITS);
     let (idle_timeout, total_timeout) = (options.body_idle_timeout, options.body_total_timeout);
     let app = Arc::new(App {
         service,
         body_limits: BodyLimits { bytes_max: value_bytes_max, idle_timeout, total_timeout },
         auth_failure_log: AuthFailureLog::default(),
         audit_log: AuditLog::default(),
-        request_permits: Arc::new(Semaphore::new(options.requests_max)),
         sign_in_permits: Arc::new(Semaphore::new(SIGN_INS_MAX)),
-        request_budget: BodyBudget::new(options.body_budget_bytes.max(value_bytes_max)),
-        response_budget: BodyBudget::new(options.body_budget_bytes.max(value_bytes_max)),
         stream_permits: Arc::new(Semaphore::new(STREAMS_MAX)),
         metrics: RequestMetrics::default(),
         options,
@@ -151,9 +136,9 @@ impl<S: Service> App<S> {
     ) -> Result<(bytes::Bytes, BudgetReservation), Problem> {
         // Memory is reserved as bytes arrive. Otherwise a client could exhaust the budget just by declaring a
         // large `Content-Length`.
-        let mut reservation = self.request_budget.empty_reservation(body.client_ip);
-        let bytes =
-            body.read_with_budget(limits, |bytes| self.request_budget.grow(&mut reservation, bytes)).await?;
+        let budget = &self.options.limits.request_memory;
+        let mut reservation = budget.empty_reservation(body.client_ip);
+        let bytes = body.read_with_budget(limits, |bytes| Ok(budget.grow(&mut reservation, bytes)?)).await?;
         Ok((bytes, reservation))
     }
 
@@ -166,11 +151,6 @@ impl<S: Service> App<S> {
     /// Like `as_of`, but only on a follower. A member sends the header only for the read of a single key.
     pub fn follower_as_of(&self) -> AsOf {
         if self.service.is_follower() { self.as_of() } else { AsOf(None) }
-    }
-
-    /// Returns the number of request permits in use, and the total number of permits.
-    pub fn permit_usage(&self) -> (usize, usize) {
-        (self.options.requests_max - self.request_permits.available_permits(), self.options.requests_max)
     }
 
     /// Acquires a permit for one streamed listing.

@@ -62,7 +62,8 @@ pub(crate) async fn run_batch<S: Service>(
     // A member frees the body here. A follower may have to forward it.
     let forwarding = Forwarding::new(&app, &parts).zip(Some(bytes));
     let client_ip = body.client_ip;
-    let charge_budget = |response| reserve_response_memory(response, client_ip, &app.response_budget);
+    let charge_budget =
+        |response| reserve_response_memory(response, client_ip, &app.options.limits.response_memory);
     let as_of = app.follower_as_of();
     let request = BatchRequest { operations, w: write_replicas, timeout, trace: trace_span };
     match (app.service.batch(&access, request).await, forwarding) {

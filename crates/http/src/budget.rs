@@ -1,81 +1,21 @@
-//! Memory budgets for request and response bodies, and per-address limits.
-//!
-//! Each body reserves memory from a shared budget, and its request is rejected if the budget is exhausted.
-//! Each client address is limited to a share of that memory and a share of the server's connections, so that
-//! one client cannot starve the others.
+//! Charges large responses to a memory budget until they have been sent.
 
-use std::collections::HashMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::{Body, HttpBody};
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use listener::{BudgetExhausted, BudgetReservation, MemoryBudget};
 
 use crate::problem::{Problem, overloaded};
 
-/// A budget counts memory in *units* of this size. Each unit is one semaphore permit.
-const UNIT_BYTES: usize = 1_024;
-
-/// A memory budget shared by all requests. The requests from one address may use three quarters of it.
-#[derive(Debug)]
-pub(crate) struct BodyBudget {
-    available_units: Arc<Semaphore>,
-    total_units: usize,
-    address_limits: AddressLimits,
-}
-
-/// Memory reserved from a budget. It is released on drop.
-#[derive(Debug)]
-pub(crate) struct BudgetReservation {
-    memory_permit: Option<OwnedSemaphorePermit>,
-    /// The same units, counted towards the limit of the client's address.
-    address_permit: Option<AddressPermit>,
-}
-
-impl BodyBudget {
-    pub fn new(bytes: usize) -> BodyBudget {
-        let units_max = Semaphore::MAX_PERMITS.min(u32::MAX as usize);
-        let units = bytes.div_ceil(UNIT_BYTES).clamp(1, units_max);
-        BodyBudget {
-            available_units: Arc::new(Semaphore::new(units)),
-            total_units: units,
-            address_limits: AddressLimits::new(units - units / 4),
-        }
-    }
-
-    /// Returns a reservation of zero bytes for a request from this address.
-    pub fn empty_reservation(&self, client_ip: Option<IpAddr>) -> BudgetReservation {
-        BudgetReservation {
-            memory_permit: None,
-            address_permit: client_ip.map(|address| self.address_limits.empty_permit(address)),
-        }
-    }
-
-    /// Grows a reservation to a total of `bytes`, or to the size of the whole budget if that is smaller.
-    pub fn grow(&self, reservation: &mut BudgetReservation, bytes: usize) -> Result<(), Problem> {
-        let reserved_units = reservation.memory_permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let additional_units =
-            bytes.div_ceil(UNIT_BYTES).min(self.total_units).saturating_sub(reserved_units);
-        if additional_units == 0 {
-            return Ok(());
-        }
-        let permit_count = u32::try_from(additional_units).unwrap_or(u32::MAX);
-        let additional_permit = Arc::clone(&self.available_units)
-            .try_acquire_many_owned(permit_count)
-            .map_err(|_| overloaded())?;
-        if reservation.address_permit.as_mut().is_some_and(|permit| !permit.try_grow(additional_units)) {
-            return Err(overloaded());
-        }
-        match &mut reservation.memory_permit {
-            Some(existing) => existing.merge(additional_permit),
-            None => reservation.memory_permit = Some(additional_permit),
-        }
-        Ok(())
+impl From<BudgetExhausted> for Problem {
+    fn from(_: BudgetExhausted) -> Self {
+        overloaded()
     }
 }
 
@@ -89,7 +29,7 @@ const BUDGETED_RESPONSE_BYTES_MIN: usize = 64 * 1024;
 pub(crate) fn reserve_response_memory(
     response: Response,
     client_ip: Option<IpAddr>,
-    budget: &BodyBudget,
+    budget: &MemoryBudget,
 ) -> Result<Response, Problem> {
     let length = response.body().size_hint().exact().and_then(|length| usize::try_from(length).ok());
     let Some(length) = length.filter(|length| *length >= BUDGETED_RESPONSE_BYTES_MIN) else {
@@ -139,127 +79,5 @@ struct BudgetedBytes {
 impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
-    }
-}
-
-/// Tracks and limits how much of a resource each client address uses. The resource is counted in units, such
-/// as connections or kibibytes of memory.
-#[derive(Debug, Clone)]
-pub(crate) struct AddressLimits {
-    usage_by_address: Arc<Mutex<HashMap<IpAddr, usize>>>,
-    per_address_max: usize,
-}
-
-/// An amount that is charged to an address until the permit is dropped.
-#[derive(Debug)]
-pub(crate) struct AddressPermit {
-    limits: AddressLimits,
-    address: IpAddr,
-    amount: usize,
-}
-
-impl AddressLimits {
-    pub fn new(per_address_max: usize) -> Self {
-        AddressLimits { usage_by_address: Arc::default(), per_address_max }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
-        self.usage_by_address.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Acquires one unit, or returns `None` if the address has reached its limit.
-    pub fn try_acquire(&self, address: IpAddr) -> Option<AddressPermit> {
-        let mut permit = self.empty_permit(address);
-        permit.try_grow(1).then_some(permit)
-    }
-
-    /// Returns a permit for zero units, which can be grown later.
-    pub fn empty_permit(&self, address: IpAddr) -> AddressPermit {
-        AddressPermit { limits: self.clone(), address: client_network(address), amount: 0 }
-    }
-}
-
-impl AddressPermit {
-    /// Adds units to this permit. Returns false and adds nothing if the address would exceed its limit. As an
-    /// exception, a permit may exceed the limit if no other permit of its address holds any units. This lets
-    /// a single large request succeed.
-    pub fn try_grow(&mut self, additional_units: usize) -> bool {
-        let mut usage_by_address = self.limits.lock();
-        let address_total = usage_by_address.entry(self.address).or_default();
-        let has_other_permits = *address_total > self.amount;
-        if has_other_permits && *address_total + additional_units > self.limits.per_address_max {
-            return false;
-        }
-        *address_total += additional_units;
-        self.amount += additional_units;
-        true
-    }
-}
-
-impl Drop for AddressPermit {
-    fn drop(&mut self) {
-        let mut usage_by_address = self.limits.lock();
-        if let Some(address_total) = usage_by_address.get_mut(&self.address) {
-            *address_total -= self.amount;
-            if *address_total == 0 {
-                usage_by_address.remove(&self.address);
-            }
-        }
-    }
-}
-
-/// Returns the address that a client's usage is counted against. IPv6 addresses are grouped by /64, because
-/// one client usually controls a whole /64 network.
-pub(crate) fn client_network(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reservation_reduces_budget_until_dropped() {
-        let budget = BodyBudget::new(8 * UNIT_BYTES);
-        let reserve = |client_ip: Option<u8>, units: usize| {
-            let mut reservation =
-                budget.empty_reservation(client_ip.map(|last_octet| [10, 0, 0, last_octet].into()));
-            budget.grow(&mut reservation, units * UNIT_BYTES).map(|()| reservation)
-        };
-        let mut reservation = reserve(None, 1).unwrap();
-        budget.grow(&mut reservation, 5 * UNIT_BYTES - 1).unwrap();
-        budget.grow(&mut reservation, UNIT_BYTES).unwrap();
-        assert!(reserve(None, 4).is_err() && reserve(None, 3).is_ok());
-        drop(reservation);
-        let first_client = reserve(Some(1), 5).unwrap();
-        assert!(reserve(Some(1), 2).is_err(), "one address may use only three quarters");
-        assert!(reserve(Some(2), 3).is_ok() && reserve(Some(1), 1).is_ok());
-        drop(first_client);
-        assert!(reserve(Some(1), 100).is_ok(), "an oversized reservation is capped at the whole budget");
-    }
-
-    #[test]
-    fn enforces_per_address_limit() {
-        let limits = AddressLimits::new(2);
-        let [first, second] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-        let permits = [limits.try_acquire(first).unwrap(), limits.try_acquire(first).unwrap()];
-        assert!(limits.try_acquire(first).is_none() && limits.try_acquire(second).is_some());
-        drop(permits);
-        let mut large_permit = limits.try_acquire(first).unwrap();
-        assert!(
-            large_permit.try_grow(7) && limits.try_acquire(first).is_none(),
-            "a sole permit may exceed the limit"
-        );
-        drop((large_permit, limits.empty_permit(second)));
-        assert!(limits.lock().is_empty(), "dropped permits leave no entries");
-        let [first, same_network, other_network, ipv4_mapped] =
-            ["2001:db8::1", "2001:db8::ffff:1", "2001:db8:0:1::1", "::ffff:10.0.0.1"]
-                .map(|text| client_network(text.parse().unwrap()));
-        assert!(
-            first == same_network && first != other_network && ipv4_mapped == IpAddr::from([10, 0, 0, 1])
-        );
     }
 }

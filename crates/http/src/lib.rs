@@ -3,7 +3,7 @@
 //!
 //! The requests are documented in docs/http.md and docs/http-cluster.md. The table in `routes` maps each
 //! request to its handler. Before the handler runs, `middleware` checks the request's size, host name and
-//! access token, and applies the concurrency limit. The main handlers are in `kv` (one key), `list` and
+//! access token, and applies the concurrency limit. The main handlers are in `kv` and `update` (one key), `list` and
 //! `batch` (many keys), `watch` (change notifications) and `transfer` (export and import).
 //! `followers` accepts the connections of followers, and `forward` sends a follower's writes to a member.
 //!
@@ -23,9 +23,7 @@ mod batch;
 mod body;
 mod budget;
 mod cluster;
-mod connections;
 mod dashboard;
-mod drain;
 mod followers;
 mod forward;
 mod kv;
@@ -37,7 +35,6 @@ mod options;
 mod problem;
 mod routes;
 mod server;
-mod socket;
 mod target;
 mod transfer;
 mod tree;
@@ -47,12 +44,12 @@ mod watch;
 pub use api::operations::BATCH_OPERATIONS_MAX;
 
 pub use app::{RouterOptions, router};
-pub use drain::{ClientDrain, DrainGuard};
+pub use listener::{ClientDrain, RequestLimits, ServeOptions};
 pub use metrics::{METRICS, MetricGroup, table as metric};
 pub use middleware::AllowedHosts;
 pub use options::{ParseDurationError, parse_duration};
 pub use problem::ProblemKind;
-pub use server::{ServeOptions, serve};
+pub use server::{port, serve};
 pub use transfer::{EXPORT_MEDIA_TYPE, IMPORT_BYTES_MAX};
 pub use watch::LONG_POLL_TIMEOUT_MAX;
 

@@ -7,7 +7,7 @@
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody};
@@ -18,6 +18,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, heade
 use axum::response::Response;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use listener::LogThrottle;
 use service::{Access, Service, ServiceHandle, TracedRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -140,7 +141,7 @@ async fn admit_and_run<S: Service>(
         _ if matches!(route.kind(&parts), RequestKind::Watch | RequestKind::Wait) => None,
         // If the request has a body, the permit moves into the body. The body can then release the permit
         // while the upload is stalled.
-        _ => match (try_acquire_permit(&app.request_permits)?, body.as_mut()) {
+        _ => match (try_acquire_permit(&app.options.limits.permits)?, body.as_mut()) {
             (permit, None) => Some(permit),
             (permit, Some(body)) => {
                 body.attach_permit(permit);
@@ -168,9 +169,11 @@ async fn admit_and_run<S: Service>(
     match problem {
         Some(problem) => Err(access::redact_problem(problem, is_admin)),
         // A large response counts against a memory budget until it has been sent.
-        None if is_get => {
-            reserve_response_memory(response, client_addr.map(|addr| addr.ip()), &app.response_budget)
-        }
+        None if is_get => reserve_response_memory(
+            response,
+            client_addr.map(|addr| addr.ip()),
+            &app.options.limits.response_memory,
+        ),
         None => Ok(response),
     }
 }
@@ -196,20 +199,20 @@ impl RequestInfo {
     }
 }
 
-/// Logs rejected access tokens and host names. The field holds the time of the last log line. Lines are
-/// rate-limited, so that a client cannot flood the log by guessing tokens.
-#[derive(Default)]
-pub(crate) struct AuthFailureLog(Mutex<Option<Instant>>);
+/// Logs rejected access tokens and host names. Lines are rate-limited, so that a client cannot flood the log by
+/// guessing tokens.
+pub(crate) struct AuthFailureLog(LogThrottle);
+
+impl Default for AuthFailureLog {
+    fn default() -> Self {
+        Self(LogThrottle::new(AUTH_FAILURE_LOG_INTERVAL))
+    }
+}
 
 impl AuthFailureLog {
     fn log(&self, problem: &Problem, request_info: &RequestInfo) {
         use ProblemKind::{Forbidden, Unauthorized, UnknownHost};
-        if !matches!(problem.kind, Unauthorized | Forbidden | UnknownHost) {
-            return;
-        }
-        let mut last_logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if last_logged.is_none_or(|logged_at| logged_at.elapsed() >= AUTH_FAILURE_LOG_INTERVAL) {
-            *last_logged = Some(Instant::now());
+        if matches!(problem.kind, Unauthorized | Forbidden | UnknownHost) && self.0.allows() {
             let from = request_info.client_addr.map_or_else(String::new, |addr| addr.to_string());
             let (method, path, reason) = (&request_info.method, request_info.uri.path(), &problem.detail);
             tracing::warn!(target: LOG_TARGET, from, %method, path, %reason, "a request was refused");

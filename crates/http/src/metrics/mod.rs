@@ -53,7 +53,7 @@ pub(crate) async fn all_metrics<S: Service>(
     }
     followers::encode_followers(&mut encoder, &followers);
     app.metrics.encode(&mut encoder);
-    let (in_flight, requests_max) = app.permit_usage();
+    let (in_flight, requests_max) = app.options.limits.permit_usage();
     encoder.write_value(&REQUESTS_IN_FLIGHT, in_flight);
     encoder.write_value(&REQUESTS_MAX, requests_max);
     app.service.write_metrics(&access, &mut encoder).await?;

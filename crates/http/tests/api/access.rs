@@ -8,7 +8,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use futures_util::future::{Either, join_all, select};
 use futures_util::stream::pending;
-use http_api::RouterOptions;
+use http_api::{RequestLimits, RouterOptions};
 use test_support::router::TestApi;
 use tower::ServiceExt;
 
@@ -212,7 +212,10 @@ async fn long_poll_returns_401_after_access_token_is_revoked() {
 
 #[tokio::test]
 async fn slow_sign_ins_hold_no_request_permits_and_cross_site_sign_in_is_forbidden() {
-    let api = TestApi::with_access_tokens(RouterOptions { requests_max: 1, ..RouterOptions::default() });
+    let api = TestApi::with_access_tokens(RouterOptions {
+        limits: RequestLimits::new(1, usize::MAX),
+        ..RouterOptions::default()
+    });
     let stalled_body = || Body::from_stream(pending::<Result<&str, Infallible>>());
     let form_headers = [("content-type", "application/x-www-form-urlencoded")];
     let stalled_sign_ins =

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use api::FollowersView;
-use http_api::{AllowedHosts, RouterOptions, ServeOptions};
+use http_api::{AllowedHosts, RequestLimits, RouterOptions, ServeOptions};
 use model::ClusterId;
 use test_support::fake::sample_fleet_view;
 use test_support::router::TestApi;
@@ -52,7 +52,8 @@ async fn upgrade_hands_all_bytes_after_the_request_to_the_service() {
 
 #[tokio::test]
 async fn upgraded_connections_hold_no_permits_and_are_not_evicted() {
-    let router_options = RouterOptions { requests_max: 1, ..RouterOptions::default() };
+    let router_options =
+        RouterOptions { limits: RequestLimits::new(1, usize::MAX), ..RouterOptions::default() };
     let options = ServeOptions { connections_max: 1, ..ServeOptions::default() };
     let server = start_member(router_options, options).await;
     let mut followers = Vec::new();

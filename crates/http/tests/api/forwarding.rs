@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::KeyRange;
 use bytes::Bytes;
-use http_api::RouterOptions;
+use http_api::{RequestLimits, RouterOptions};
 use model::Key;
 use service::{ExpectedState, ForwardedRequest, ForwardedResponse, ServiceError};
 use test_support::fake::{FakeForwarder, VALUE_BYTES_MAX};
@@ -276,7 +276,8 @@ async fn batch_with_a_write_waits_for_the_last_result_of_each_key() {
 
 #[tokio::test]
 async fn forwarded_batch_reports_its_writes_even_if_its_reads_exceed_the_memory_budget() {
-    let options = RouterOptions { body_budget_bytes: VALUE_BYTES_MAX, ..RouterOptions::default() };
+    let options =
+        RouterOptions { limits: RequestLimits::new(1_024, VALUE_BYTES_MAX), ..RouterOptions::default() };
     let pair = Pair::of(TestApi::new(), TestApi::with_options(options));
     pair.member.fake.add_sibling(b"large", &[0; VALUE_BYTES_MAX], None);
     // The body of this response holds the whole budget.

@@ -9,7 +9,7 @@ use axum::http::Request;
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use futures_util::{StreamExt, stream};
-use http_api::RouterOptions;
+use http_api::{RequestLimits, RouterOptions};
 use service::ServiceError;
 use test_support::fake::{InjectedFailure, VALUE_BYTES_MAX};
 use test_support::router::TestApi;
@@ -256,7 +256,10 @@ async fn panic_fails_only_one_request() {
 
 #[tokio::test]
 async fn rejects_requests_over_concurrency_limit() {
-    let api = TestApi::with_options(RouterOptions { requests_max: 1, ..RouterOptions::default() });
+    let api = TestApi::with_options(RouterOptions {
+        limits: RequestLimits::new(1, usize::MAX),
+        ..RouterOptions::default()
+    });
     api.fake.inject_failure(InjectedFailure::Hang);
     let mut hanging_request = Box::pin(api.get("/v1/kv/a"));
     assert!(poll_immediate(&mut hanging_request).await.is_none());
@@ -273,7 +276,7 @@ async fn rejects_requests_over_concurrency_limit() {
 #[tokio::test]
 async fn stalled_uploads_hold_no_permits_or_memory() {
     let options =
-        RouterOptions { requests_max: 1, body_budget_bytes: VALUE_BYTES_MAX, ..RouterOptions::default() };
+        RouterOptions { limits: RequestLimits::new(1, VALUE_BYTES_MAX), ..RouterOptions::default() };
     let api = TestApi::with_options(options);
     let json_headers = [("content-type", "application/json")];
     let stalled_body = || Body::from_stream(stream::pending::<Result<&str, std::io::Error>>());
@@ -292,7 +295,7 @@ async fn stalled_uploads_hold_no_permits_or_memory() {
 #[tokio::test]
 async fn large_responses_share_memory_budget_and_small_ones_are_exempt() {
     let api = TestApi::with_options(RouterOptions {
-        body_budget_bytes: VALUE_BYTES_MAX,
+        limits: RequestLimits::new(1_024, VALUE_BYTES_MAX),
         ..RouterOptions::default()
     });
     assert_eq!(api.call("PUT", "/v1/kv/long", &[], vec![7; VALUE_BYTES_MAX]).await.status, 201);
@@ -320,7 +323,7 @@ async fn large_responses_share_memory_budget_and_small_ones_are_exempt() {
 #[tokio::test]
 async fn request_bodies_share_memory_budget() {
     let api = TestApi::with_options(RouterOptions {
-        body_budget_bytes: VALUE_BYTES_MAX,
+        limits: RequestLimits::new(1_024, VALUE_BYTES_MAX),
         ..RouterOptions::default()
     });
     api.fake.inject_failure(InjectedFailure::Hang);

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::raw_http::{RawConnection, TestServer};
-use http_api::{RouterOptions, ServeOptions};
+use http_api::{RequestLimits, RouterOptions, ServeOptions};
 use test_support::fake::{InjectedFailure, VALUE_BYTES_MAX};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpSocket, TcpStream};
@@ -266,7 +266,8 @@ async fn connections_over_limit_wait_for_free_slot() {
 
 #[tokio::test]
 async fn large_response_holds_memory_budget_until_read() {
-    let options = RouterOptions { body_budget_bytes: VALUE_BYTES_MAX, ..RouterOptions::default() };
+    let options =
+        RouterOptions { limits: RequestLimits::new(1_024, VALUE_BYTES_MAX), ..RouterOptions::default() };
     let server = TestServer::start(options, ServeOptions::default()).await;
     // The value is larger than the socket's buffers.
     server.fake.add_sibling(b"long", &vec![7; 64 << 20], None);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http_api::RouterOptions;
+use http_api::{RequestLimits, RouterOptions};
 use model::WriterId;
 use service::{EventId, ServiceError, WatchRequest};
 use test_support::fake::InjectedFailure;
@@ -163,7 +163,10 @@ async fn long_poll_times_out() {
 
 #[tokio::test]
 async fn long_polls_hold_no_request_permits() {
-    let api = Arc::new(TestApi::with_options(RouterOptions { requests_max: 1, ..RouterOptions::default() }));
+    let api = Arc::new(TestApi::with_options(RouterOptions {
+        limits: RequestLimits::new(1, usize::MAX),
+        ..RouterOptions::default()
+    }));
     let tasks = [
         start_long_poll(&api, "/v1/kv/a?wait=1m", None).await,
         start_long_poll(&api, "/v1/kv/a?wait=1m", None).await,

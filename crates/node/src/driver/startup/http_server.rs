@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http_api::{ClientDrain, RouterOptions, ServeOptions};
+use http_api::{ClientDrain, RequestLimits, RouterOptions, ServeOptions};
 use service::{AccessPolicy, Service, ServiceHandle};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -64,8 +64,10 @@ pub(crate) fn spawn_server<S: Service>(
         ready_when_isolated: settings.ready_isolated,
         client_drain: client_drain.clone(),
         https: tls.is_some(),
-        requests_max: settings.requests_max,
-        body_budget_bytes: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
+        limits: RequestLimits::new(
+            settings.requests_max,
+            usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
+        ),
         ..RouterOptions::default()
     };
     let router = http_api::router(service, router_options);

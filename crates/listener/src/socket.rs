@@ -11,11 +11,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_io_timeout::TimeoutStream;
 
+use crate::accept::ServeOptions;
 use crate::connections::ConnectionActivity;
-use crate::server::ServeOptions;
 
-/// The socket underneath the TLS and HTTP layers.
-pub(crate) struct ClientSocket {
+/// The socket underneath TLS and the client protocol.
+pub struct ClientSocket {
     stream: Pin<Box<TimeoutStream<TcpStream>>>,
     activity: Arc<ConnectionActivity>,
     write_timeout: Duration,
@@ -26,7 +26,7 @@ pub(crate) struct ClientSocket {
 }
 
 impl ClientSocket {
-    pub fn new(stream: TcpStream, activity: Arc<ConnectionActivity>, options: &ServeOptions) -> Self {
+    pub(crate) fn new(stream: TcpStream, activity: Arc<ConnectionActivity>, options: &ServeOptions) -> Self {
         // Responses are written in one piece, so Nagle's algorithm would only delay them.
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
@@ -44,7 +44,15 @@ impl ClientSocket {
         socket
     }
 
-    pub fn tcp(&self) -> &TcpStream {
+    /// Makes the kernel probe an idle connection, for protocols that never send a heartbeat.
+    pub fn enable_keepalive(&self, idle_time: Duration) {
+        let keepalive = socket2::TcpKeepalive::new().with_time(idle_time);
+        if let Err(error) = socket2::SockRef::from(self.tcp()).set_tcp_keepalive(&keepalive) {
+            tracing::debug!(%error, "failed to set SO_KEEPALIVE");
+        }
+    }
+
+    pub(crate) fn tcp(&self) -> &TcpStream {
         self.stream.get_ref()
     }
 

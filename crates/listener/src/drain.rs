@@ -2,7 +2,7 @@
 //!
 //! A load balancer needs several probes to notice that a node is going away, and it does not move the
 //! connections that are already open. A *draining* node therefore keeps serving, but fails `/readyz` and closes
-//! each connection after its next response.
+//! each HTTP connection after its next response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,7 +47,8 @@ impl ClientDrain {
         Some(guard)
     }
 
-    pub(crate) fn is_active(&self) -> bool {
+    /// Returns whether the node is draining.
+    pub fn is_active(&self) -> bool {
         self.0.guards.load(Ordering::Relaxed) > 0
     }
 

@@ -15,7 +15,7 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks whether a connection is in use. The connection's task updates it, and the table reads it.
 #[derive(Debug)]
-pub(crate) struct ConnectionActivity(Mutex<ActivityState>);
+pub struct ConnectionActivity(Mutex<ActivityState>);
 
 #[derive(Debug)]
 struct ActivityState {
@@ -31,12 +31,12 @@ struct ActivityState {
 
 /// Prevents the eviction of a connection until this guard is dropped and the socket is flushed.
 #[derive(Debug)]
-pub(crate) struct ActiveRequest(Arc<ConnectionActivity>);
+pub struct ActiveRequest(Arc<ConnectionActivity>);
 
 impl ConnectionActivity {
     /// Creates the state of a new connection, which counts as idle until the headers of its first request
     /// have arrived.
-    pub fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         let idle_since = Some(Instant::now());
         Arc::new(Self(Mutex::new(ActivityState {
             requests_in_flight: 0,
