@@ -24,7 +24,10 @@ impl Reconciler {
             return self.combine(self.without_expired(local), self.without_expired(upstream.clone()));
         }
         // A sibling that has expired on one side may have a TTL update on the other, so it is removed afterwards.
-        let (entry, is_exact) = self.combine(local, upstream.clone());
+        // An entry that has expired as a whole is not kept for an upstream without it, which may never receive it.
+        let is_obsolete = upstream.is_blank() && local.is_fully_expired_at(self.gc_bounds.horizon);
+        let (entry, is_exact) =
+            self.combine(if is_obsolete { Entry::default() } else { local }, upstream.clone());
         (self.without_expired(entry), is_exact)
     }
 

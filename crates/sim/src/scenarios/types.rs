@@ -12,7 +12,7 @@ use crate::client::{OpRequest, OpResult, RequestOptions, key};
 use crate::disk::SurvivingWrites;
 use crate::fault::Fault;
 use crate::host::HostId;
-use crate::typed::TypedOp::{self, Delete, HttpPut, Increment, RemoveField, Set, SetField, UpdateTtl};
+use crate::typed::TypedOp::{self, Delete, Increment, RemoveField, Set, SetField, UpdateTtl};
 use crate::world::{SimConfig, World};
 
 const KEY: u16 = 1;
@@ -338,18 +338,19 @@ fn advance_horizon(world: &mut World, hosts: &[HostId], delay: Duration) -> Resu
 }
 
 /// Ends a scenario without automatic sessions, in which the value must have survived.
-fn expect_survival(world: &mut World) -> Result<(), Violation> {
+fn expect_survival(world: &mut World, value: &str) -> Result<(), Violation> {
     world.restart_with_automatic_sessions()?;
     world.run_for(secs(20))?;
-    expect(world, &ALL, Some("0"))
+    expect(world, &ALL, Some(value))
 }
 
 fn stale_copy_is_merged(world: &mut World) -> Result<(), Violation> {
     start(world)?;
-    write(world, 1, &[HttpPut(Some(secs(10)))])?;
+    write(world, 1, &[SetField('a'), UpdateTtl(Some(secs(10)))])?;
     world.sync_all_pairs(&ALL)?;
-    // Host 3 does not learn the new horizon, so it keeps its copy.
     world.inject(&partition(&[3], secs(45)));
+    // The new field makes the read merge the copy of host 3.
+    write(world, 3, &[SetField('b')])?;
     write(world, 1, &[UpdateTtl(HOUR)])?;
     advance_horizon(world, &[h(1), h(2)], secs(10))?;
     let (key, options) = (key(KEY), Some(RequestOptions::new(HowMany::All)));
@@ -358,7 +359,7 @@ fn stale_copy_is_merged(world: &mut World) -> Result<(), Violation> {
         .wait_until("host 1 can reach all members", |world| world.required_members(h(1), options).is_ok())?;
     world.get_with_options(request, /* all_siblings */ false);
     world.run_for(secs(1))?;
-    expect_survival(world)
+    expect_survival(world, "a,b")
 }
 
 fn member_misses_extension(world: &mut World) -> Result<(), Violation> {
@@ -382,7 +383,7 @@ fn rumor_of_dropped_value(world: &mut World) -> Result<(), Violation> {
         return world.scenario_error("host 2 still has the entry, or has it again");
     }
     write(world, 1, &[UpdateTtl(HOUR)])?;
-    expect_survival(world)
+    expect_survival(world, "0")
 }
 
 fn extension_spreads_by_session(world: &mut World) -> Result<(), Violation> {
