@@ -3,11 +3,12 @@
 #     docker compose -f deploy/compose.yaml up --build
 #     curl -T /etc/hosts http://127.0.0.1:7710/v1/kv/etc/hosts
 #     curl http://127.0.0.1:7730/v1/kv/etc/hosts
+#     redis-cli -p 7722 get etc/hosts
 #     docker compose -f deploy/compose.yaml down        # add --volumes to delete the data, too
 #
 # This file works with the Compose plugin and with docker-compose 1.29. It therefore has no `version:`, which the plugin
 # warns about, and no `name:`, which docker-compose refuses.
-# N1_PORT, N2_PORT and N3_PORT choose other ports on this machine.
+# N1_PORT, N2_PORT and N3_PORT choose other HTTP ports on this machine, and N1_REDIS_PORT and so on other Redis ports.
 #
 # To measure the cost of repair on these three nodes, from a temporary fourth container:
 #
@@ -68,7 +69,9 @@ x-settings: &settings
   MANGROVE_FOUND: together
   # Only nodes that have the secret can join, and their traffic is encrypted. The service `secret` generates it.
   MANGROVE_SECRET_FILE: /secret/secret
-  # This setting confirms that HTTP is unauthenticated and unencrypted. That is safe here, because the ports below are
+  # Serves the Redis protocol: see docs/redis.md.
+  MANGROVE_REDIS: 0.0.0.0:7712
+  # This setting confirms that clients are unauthenticated and unencrypted. That is safe here, because the ports below are
   # published only on 127.0.0.1. To serve other machines, replace it with MANGROVE_REQUIRE_TOKEN, MANGROVE_HTTP_CERT and
   # MANGROVE_HTTP_KEY: see docs/security.md.
   MANGROVE_INSECURE: "true"
@@ -104,6 +107,7 @@ services:
       MANGROVE_ADVERTISE: n1:7711
     ports:
       - "127.0.0.1:${N1_PORT:-7710}:7710"
+      - "127.0.0.1:${N1_REDIS_PORT:-7712}:7712"
     volumes:
       - n1:/data
       - secret:/secret:ro
@@ -117,6 +121,7 @@ services:
       MANGROVE_ADVERTISE: n2:7711
     ports:
       - "127.0.0.1:${N2_PORT:-7720}:7710"
+      - "127.0.0.1:${N2_REDIS_PORT:-7722}:7712"
     volumes:
       - n2:/data
       - secret:/secret:ro
@@ -130,6 +135,7 @@ services:
       MANGROVE_ADVERTISE: n3:7711
     ports:
       - "127.0.0.1:${N3_PORT:-7730}:7710"
+      - "127.0.0.1:${N3_REDIS_PORT:-7732}:7712"
     volumes:
       - n3:/data
       - secret:/secret:ro

@@ -18,6 +18,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("service", &["api", "model"]),
     ("listener", &[]),
     ("http", &["api", "listener", "model", "service"]),
+    ("redis", &["api", "listener", "model", "service"]),
     ("client", &["api", "model"]),
     ("command", &["api", "client"]),
     ("bench", &["client", "command", "gossip", "model", "sim"]),
@@ -31,15 +32,17 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "follow",
             "gossip",
             "http",
+            "listener",
             "merkle",
             "model",
+            "redis",
             "service",
             "storage",
             "transport",
         ],
     ),
     ("benches", &["gossip", "merkle", "model", "storage"]),
-    ("test-support", &["api", "follow", "gossip", "http", "merkle", "model", "service", "storage"]),
+    ("test-support", &["api", "follow", "gossip", "http", "merkle", "model", "redis", "service", "storage"]),
 ];
 
 /// The crates that perform no I/O. `clippy-no-io.toml` restricts their use of the standard library.

@@ -183,7 +183,8 @@ impl ComposeCluster {
             .args(["-p", &self.project, "-f"])
             .arg(repo_root().join("deploy/compose.yaml"));
         for (name, port) in ["N1_PORT", "N2_PORT", "N3_PORT"].into_iter().zip(self.ports) {
-            command.env(name, port.to_string());
+            // With port 0, Docker chooses a free one.
+            command.env(name, port.to_string()).env(name.replace("_PORT", "_REDIS_PORT"), "0");
         }
         // With one slot per member, a few followers are enough to need relays.
         run(command.env("MANGROVE_FOLLOWERS_MAX", "1").args(arguments))

@@ -200,7 +200,9 @@ fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
         WatchEvent::Put { id, key, ref item } => {
             encode_event("put", Some(id), &list::to_key_view(key.clone(), item.clone()))
         }
-        WatchEvent::Delete { id, key } => encode_event("delete", Some(id), &KeyRepr { key: key.clone() }),
+        WatchEvent::Delete { id, key } | WatchEvent::Expire { id, key } => {
+            encode_event("delete", Some(id), &KeyRepr { key: key.clone() })
+        }
         WatchEvent::Reset { id, reason } => encode_event(
             "reset",
             Some(id),

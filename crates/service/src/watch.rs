@@ -34,8 +34,10 @@ pub type ChangeStream = BoxStream<'static, ()>;
 pub enum WatchEvent<'a> {
     /// The key has changed, and `item` describes its current value.
     Put { id: EventId, key: &'a Key, item: ListItem },
-    /// The key was deleted or has expired.
+    /// The key was deleted.
     Delete { id: EventId, key: &'a Key },
+    /// The key has expired.
+    Expire { id: EventId, key: &'a Key },
     /// Earlier changes may be missing. The client must list the keys again before it continues.
     Reset { id: EventId, reason: ResetReason },
     /// Keeps the connection alive and advances the client's position.

@@ -98,6 +98,13 @@ table! {
             "Requests in flight, excluding watches and long polls.";
         REQUESTS_MAX Gauge "mangrove_http_requests_max" []
             "The limit on concurrent requests. Further requests get a 503.";
+        REDIS_CONNECTIONS Gauge "mangrove_redis_connections" [] "Open connections to the Redis port.";
+        REDIS_COMMANDS Counter "mangrove_redis_commands_total" ["command"]
+            "Commands received on the Redis port. A command is absent until its first use.";
+        REDIS_ERRORS Counter "mangrove_redis_errors_total" ["prefix"]
+            "Error replies on the Redis port, by their first word.";
+        REDIS_PIPELINE_DURATION Histogram "mangrove_redis_pipeline_duration_seconds" []
+            "Time to run the Redis commands that arrived together, including the wait for the disk.";
         WATCHES Gauge "mangrove_watches" [] "Open watches and long polls.";
         WATCHES_MAX Gauge "mangrove_watches_max" [] "The limit on open watches and long polls.";
         WATCH_QUEUED_BYTES Gauge "mangrove_watch_waiting_bytes" []

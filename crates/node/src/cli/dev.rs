@@ -31,11 +31,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The child nodes do not inherit these environment variables, because `dev` chooses the corresponding
 /// settings for each node.
-const OVERRIDDEN_VARIABLES: [&str; 14] = [
+const OVERRIDDEN_VARIABLES: [&str; 15] = [
     "MANGROVE_CONFIG",
     "MANGROVE_DATA_DIR",
     "MANGROVE_HTTP",
     "MANGROVE_GOSSIP",
+    "MANGROVE_REDIS",
     "MANGROVE_ADVERTISE",
     "MANGROVE_JOIN",
     // `--found` creates (founds) a new cluster.
@@ -74,8 +75,8 @@ pub(crate) struct DevArgs {
     #[arg(long)]
     fresh: bool,
 
-    /// HTTP port of the first node. The nodes' HTTP ports are 10 apart, and each node gossips on its HTTP
-    /// port plus 1
+    /// HTTP port of the first node. The nodes' HTTP ports are 10 apart. Each node gossips on its HTTP
+    /// port plus 1, and serves the Redis protocol on its HTTP port plus 2 if that port is free
     #[arg(long, value_name = "PORT", default_value_t = 7710, value_parser = clap::value_parser!(u16).range(1..))]
     http_base: u16,
 

@@ -140,9 +140,10 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<Node
     let Some(resources) = shutdown.run_until_cancelled(acquire).await.transpose()? else {
         return Ok(NodeExit::Stopped);
     };
-    let NodeResources { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
+    let NodeResources { files, meta, node: node_id, runtime: _runtime, listeners, transport, mut inbox } =
         resources;
-    let bound_http_address = listener.local_addr().unwrap_or(settings.http);
+    let bound_http_address = listeners.http.local_addr().unwrap_or(settings.http);
+    let bound_redis_address = listeners.redis.as_ref().and_then(|listener| listener.local_addr().ok());
     // The marker lets a later start detect that the data volume is not mounted.
     files.write_volume_marker(/* is_needed */ !settings.require_data && !settings.rejoin);
     let name = meta.as_ref().map_or_else(|| settings.name.to_string(), |meta| meta.name.clone());
@@ -193,17 +194,17 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<Node
     let client_drain = ClientDrain::new(settings.drain_time);
     let node = Node { settings, files, clock, transport, node_state, join_request, client_drain };
     let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
-    tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
+    tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), redis = bound_redis_address.map(tracing::field::display), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     // The guard lives until this function returns, so the watchdog also covers the final flush.
     let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir);
     upstream::member::spawn(&node.node_state, &node.settings, draining.clone())?;
-    let server = node.spawn_http_server(listener, tls, &draining);
+    let server = node.spawn_client_server(listeners, tls, &draining);
     telemetry::readiness::log_if_removed(meta.as_ref().filter(|_| !node.settings.rejoin));
     let run_node =
         async |stop: &CancellationToken| node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
     let node_state = Arc::clone(&node.node_state);
     let is_ready = move || node_state.not_ready_reason().is_none();
-    let stop = startup::http_server::stop_after_drain(shutdown, node.client_drain.clone(), is_ready);
+    let stop = startup::client_server::stop_after_drain(shutdown, node.client_drain.clone(), is_ready);
     // The check stops the node if its data directory is moved.
     let result = startup::resources::run_with_data_dir_check(&node.files, &stop, run_node).await;
     draining.cancel();

@@ -126,6 +126,15 @@ pub(super) const BIND_ADDRESS: Syntax<SocketAddr> = Syntax {
     format: |address| Some(address.to_string()),
 };
 
+/// An address to listen on, or `off`.
+pub(super) const OPTIONAL_BIND_ADDRESS: Syntax<Option<SocketAddr>> = Syntax {
+    value_name: "ADDRESS",
+    parse: |text, _| {
+        if parse_switch(text) == Some(false) { Some(None) } else { parse_bind_address(text).map(Some) }
+    },
+    format: |address| Some(address.map_or("off".to_owned(), |address| address.to_string())),
+};
+
 /// The address that the node advertises to its peers. The port defaults to the port of the `gossip` setting.
 pub(super) const ADVERTISED_ADDRESS: Syntax<Option<String>> = Syntax {
     value_name: "HOST:PORT",

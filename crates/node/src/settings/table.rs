@@ -31,8 +31,8 @@ use super::setting::{ImplicitDefault, Setting, SettingGroup};
 use super::syntax::{
     ACCESS_TOKEN, ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, EVICTION_DELAY,
     FILE, FOLLOWER_SLOTS, FOUNDING_POLICY, HOST_NAMES, LIMIT, LOG_FORMAT, LOG_LEVEL, NODE_NAME, NODE_URL,
-    NODE_URLS, NUMBER, OPTIONAL_SIZE, RATIO, REPAIR_METHOD, REPAIR_RATE, SCRUB_RATE, SECRETS, SEEDS, SIZE,
-    STALENESS_LIMIT, SWITCH, Syntax, URL, ZONE,
+    NODE_URLS, NUMBER, OPTIONAL_BIND_ADDRESS, OPTIONAL_SIZE, RATIO, REPAIR_METHOD, REPAIR_RATE, SCRUB_RATE,
+    SECRETS, SEEDS, SIZE, STALENESS_LIMIT, SWITCH, Syntax, URL, ZONE,
 };
 use super::values::{NodeName, PATH_EXPECTED, in_range};
 use super::{
@@ -85,6 +85,23 @@ define_settings! {
             default: Vec::new(),
             default_help: "only `localhost` if HTTP is served on loopback, otherwise any name",
             example: "store.example",
+        }
+
+        redis: Option<SocketAddr> {
+            summary: "The address on which a member serves the Redis protocol",
+            details: "The port uses the certificate, the access tokens and the limits of HTTP. Port 0 selects a \
+                free port.",
+            syntax: OPTIONAL_BIND_ADDRESS,
+            expected: "an IP address of this machine (or localhost) and a port, like 127.0.0.1:7712, or off",
+            default: None,
+        }
+
+        redis_flush_all: bool {
+            summary: "Allow the Redis commands FLUSHALL, and FLUSHDB on database 0",
+            details: "Both delete every key of the cluster, including those written over HTTP. Many frameworks \
+                send FLUSHDB to clear their cache.",
+            syntax: SWITCH,
+            default: false,
         }
 
         gossip: SocketAddr {
@@ -163,7 +180,7 @@ define_settings! {
 
         insecure: bool {
             summary: "Allow listening on non-loopback addresses without authentication or encryption",
-            details: "This applies to the HTTP address without `require_token` and `http_cert`, and the \
+            details: "This applies to the HTTP and Redis addresses without `require_token` and `http_cert`, and the \
                 gossip address without a cluster secret. Anyone who can reach these addresses can read and \
                 write data, or join the cluster. Use it on private networks only.",
             syntax: SWITCH,

@@ -1,5 +1,7 @@
 //! Checks the constraints that involve several settings.
 
+use std::net::SocketAddr;
+
 use super::{FoundingPolicy, Settings, SettingsError};
 use crate::secret;
 
@@ -22,9 +24,11 @@ pub(super) fn validate(
     // A follower does not open the gossip port.
     let is_gossip_protected = settings.has_secret() || settings.is_follower();
     for (key, address, is_protected, risk, hint) in [
-        ("http", settings.http, is_http_protected, "anyone could read and write data", http_hint),
-        ("gossip", settings.gossip, is_gossip_protected, "anyone could join the cluster", gossip_hint),
+        ("http", Some(settings.http), is_http_protected, "anyone could read and write data", http_hint),
+        ("redis", settings.redis, is_http_protected, "anyone could read and write data", http_hint),
+        ("gossip", Some(settings.gossip), is_gossip_protected, "anyone could join the cluster", gossip_hint),
     ] {
+        let Some(address) = address else { continue };
         if !is_protected && !settings.insecure && !address.ip().is_loopback() {
             return Err(SettingsError(format!(
                 "{} is {address}, which other machines can reach, and {risk}: {hint}choose a loopback address like \
@@ -49,14 +53,20 @@ pub(super) fn validate(
             settings.gossip.port()
         )));
     }
-    if settings.http.port() != 0
-        && settings.http.port() == settings.gossip.port()
-        && http_and_gossip_ips_overlap(settings)
+    let (http, gossip) =
+        (("HTTP", "--http", Some(settings.http)), ("gossip", "--gossip", Some(settings.gossip)));
+    let redis = ("Redis", "--redis", settings.redis);
+    for ((name, flag, address), (other_name, other_flag, other_address)) in
+        [(http, gossip), (http, redis), (gossip, redis)]
     {
-        return Err(SettingsError(format!(
-            "HTTP and gossip cannot both listen on port {}: change --http or --gossip",
-            settings.http.port()
-        )));
+        if let Some((address, _)) =
+            address.zip(other_address).filter(|(address, other)| addresses_conflict(*address, *other))
+        {
+            return Err(SettingsError(format!(
+                "{name} and {other_name} cannot both listen on port {}: change {flag} or {other_flag}",
+                address.port()
+            )));
+        }
     }
     Ok(())
 }
@@ -106,6 +116,11 @@ fn validate_follower(
             "{follow} makes this node a follower, which must not hold the cluster secret: remove {}, and give it \
              an access token with --follow-token-file",
             describe_source(key)
+        )
+    } else if settings.redis.is_some() {
+        format!(
+            "{follow} makes this node a follower, but only members serve the Redis protocol: remove {}",
+            describe_source("redis")
         )
     } else if settings.follow_token.is_some() && settings.follow_token_file.is_some() {
         format!(
@@ -239,7 +254,8 @@ fn validate_client_security(
     Ok(())
 }
 
-fn http_and_gossip_ips_overlap(settings: &Settings) -> bool {
-    let (http, gossip) = (settings.http.ip(), settings.gossip.ip());
-    http == gossip || http.is_unspecified() || gossip.is_unspecified()
+fn addresses_conflict(first: SocketAddr, second: SocketAddr) -> bool {
+    let ips_overlap =
+        first.ip() == second.ip() || first.ip().is_unspecified() || second.ip().is_unspecified();
+    first.port() != 0 && first.port() == second.port() && ips_overlap
 }

@@ -12,3 +12,5 @@ pub mod diff;
 pub mod follower_link;
 #[cfg(feature = "http")]
 pub mod http;
+#[cfg(feature = "redis")]
+pub mod redis;

@@ -35,7 +35,7 @@ use self::forward::SeedForwarder;
 use self::replication::Replicator;
 use self::service::FollowerNodeService;
 use self::state::FollowerState;
-use super::startup::http_server::{access_policy, spawn_server, stop_after_drain};
+use super::startup::client_server::{access_policy, spawn_server, stop_after_drain};
 use super::startup::retry::Retry;
 use super::startup::systemd;
 use super::telemetry::metrics::MetricsCollector;
@@ -71,7 +71,7 @@ pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Resu
     let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
     let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
     let client_drain = ClientDrain::new(settings.drain_time);
-    let server = spawn_server(handle, &settings, listener, tls, &client_drain, &draining);
+    let server = spawn_server(handle, &settings, listener, None, tls, &client_drain, &draining);
     let (status_state, readiness_state) = (Arc::clone(&state), Arc::clone(&state));
     let stop = stop_after_drain(shutdown, client_drain, move || readiness_state.not_ready_reason().is_none());
     systemd::spawn_notifier(move || status_state.describe(), draining.clone());

@@ -1,4 +1,4 @@
-//! Starts the HTTP server and the background tasks that run alongside it.
+//! Starts the server for HTTP and Redis clients, and the background tasks that run alongside it.
 
 use std::sync::Arc;
 
@@ -14,19 +14,20 @@ use crate::driver::disk::disk_space;
 use crate::driver::service::NodeService;
 use crate::driver::startup::connection_limits;
 use crate::driver::startup::connection_limits::ConnectionLimits;
+use crate::driver::startup::resources::ClientListeners;
 use crate::driver::startup::systemd;
 use crate::driver::telemetry::history;
 use crate::settings::Settings;
 
 impl Node {
-    /// Spawns the HTTP server, the task that samples the node's status for the dashboard, the disk space
+    /// Spawns the server, the task that samples the node's status for the dashboard, the disk space
     /// monitor and the systemd notifier.
     ///
     /// All of them run until `draining` is cancelled at the start of shutdown. The returned task finishes
     /// when the last connection has closed.
-    pub(crate) fn spawn_http_server(
+    pub(crate) fn spawn_client_server(
         &self,
-        listener: TcpListener,
+        listeners: ClientListeners,
         tls: Option<Arc<ServerConfig>>,
         draining: &CancellationToken,
     ) -> JoinHandle<()> {
@@ -41,7 +42,8 @@ impl Node {
             self.client_drain.clone(),
             draining.clone(),
         );
-        spawn_server(service, settings, listener, tls, &self.client_drain, draining)
+        let redis = listeners.redis.map(|listener| (listener, Arc::clone(&self.node_state.metrics.redis)));
+        spawn_server(service, settings, listeners.http, redis, tls, &self.client_drain, draining)
     }
 }
 
@@ -49,11 +51,12 @@ pub(crate) fn access_policy(settings: &Settings) -> AccessPolicy {
     if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open }
 }
 
-/// Serves HTTP until `draining` is cancelled. The returned task finishes when the last connection has closed.
+/// Serves clients until `draining` is cancelled. The returned task finishes when the last connection has closed.
 pub(crate) fn spawn_server<S: Service>(
     service: ServiceHandle<S>,
     settings: &Settings,
-    listener: TcpListener,
+    http: TcpListener,
+    redis: Option<(TcpListener, Arc<redis_api::Metrics>)>,
     tls: Option<Arc<ServerConfig>>,
     client_drain: &ClientDrain,
     draining: &CancellationToken,
@@ -70,11 +73,18 @@ pub(crate) fn spawn_server<S: Service>(
         ),
         ..RouterOptions::default()
     };
-    let router = http_api::router(service, router_options);
+    let redis_port = redis.map(|(listener, metrics)| {
+        let options = redis_api::Options {
+            allows_flush_all: settings.redis_flush_all,
+            limits: router_options.limits.clone(),
+            metrics,
+        };
+        redis_api::port(listener, service.clone(), options)
+    });
+    let http_port = http_api::port(http, http_api::router(service, router_options));
     let options = serve_options(settings, &connection_limits::from_settings(settings));
-    let server = http_api::serve(
-        listener,
-        router,
+    let server = listener::serve(
+        [http_port].into_iter().chain(redis_port).collect(),
         ServeOptions { tls, client_drain: client_drain.clone(), ..options },
         draining.clone().cancelled_owned(),
     );

@@ -2,9 +2,9 @@
 //! store and starting the HTTP server.
 
 pub(super) mod bootstrap;
+pub(super) mod client_server;
 pub(super) mod connection_limits;
 pub(super) mod duplicate_node;
-pub(super) mod http_server;
 pub(super) mod open_store;
 mod rejoin;
 pub(super) mod resources;

@@ -30,10 +30,32 @@ pub struct NodeResources {
     pub node: NodeId,
     /// The runtime on which the transport runs.
     pub runtime: TransportRuntime,
-    pub http: TcpListener,
+    pub listeners: ClientListeners,
     pub transport: Transport,
     /// Receives the messages and connection events from the transport.
     pub inbox: Inbox,
+}
+
+/// The ports on which a node accepts clients.
+pub struct ClientListeners {
+    pub http: TcpListener,
+    pub redis: Option<TcpListener>,
+}
+
+impl ClientListeners {
+    async fn bind(settings: &Settings) -> Result<Self, FatalError> {
+        let bind = async |name, address, flag| {
+            TcpListener::bind(address)
+                .await
+                .map_err(|error| FatalError::from_bind_error(name, address, flag, &error))
+        };
+        let http = bind("HTTP", settings.http, "--http").await?;
+        let redis = match settings.redis {
+            Some(address) => Some(bind("Redis", address, "--redis").await?),
+            None => None,
+        };
+        Ok(Self { http, redis })
+    }
 }
 
 impl NodeResources {
@@ -55,20 +77,18 @@ impl NodeResources {
         let node = files.load_or_create_node_id(meta.as_ref())?;
         let (reloader, keys) = CredentialReloader::load(settings, node).await?.unzip();
         let runtime = TransportRuntime::new()?;
-        // If the gossip port is unavailable, the HTTP port is released until the next attempt, so that
-        // clients do not hang on an open HTTP port that nothing serves yet.
+        // If the gossip port is unavailable, the client ports are released until the next attempt, so that
+        // clients do not hang on an open port that nothing serves yet.
         let bind_ports = async || {
-            let http = TcpListener::bind(settings.http).await;
-            let http =
-                http.map_err(|error| FatalError::from_bind_error("HTTP", settings.http, "--http", &error))?;
+            let listeners = ClientListeners::bind(settings).await?;
             let (transport, inbox) = runtime.start(settings, gate.clone(), keys.clone()).await?;
-            Ok((http, transport, inbox))
+            Ok((listeners, transport, inbox))
         };
-        let (http, transport, inbox) = retry.run(bind_ports).await?;
+        let (listeners, transport, inbox) = retry.run(bind_ports).await?;
         if let Some(reloader) = reloader {
             runtime.spawn_reloader(reloader, &transport);
         }
-        Ok(Self { files: Arc::new(files), meta, node, runtime, http, transport, inbox })
+        Ok(Self { files: Arc::new(files), meta, node, runtime, listeners, transport, inbox })
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::unfold;
-use model::{Key, RESERVED_PREFIX};
+use model::{Key, Kind, RESERVED_PREFIX};
 use service::{
     ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, ResetReason, ServiceError,
     SiblingData, WatchEvent, WatchRequest,
@@ -352,12 +352,12 @@ async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> 
         if index % READS_PER_YIELD == READS_PER_YIELD - 1 {
             tokio::task::yield_now().await;
         }
-        let siblings =
-            if formats.is_empty() { Vec::new() } else { read_visible_siblings(replica, &key).await? };
+        let state =
+            if formats.is_empty() { KeyState::default() } else { KeyState::read(replica, &key).await? };
         let id = replica.watches.event_id(seq);
         let mut rendered = Vec::with_capacity(formats.len());
         for format in formats {
-            let event = format.encode(&WatchEvent::from_change(id, &key, &siblings, format.with_values));
+            let event = state.encode(id, &key, format);
             value_event_bytes += if format.with_values { event.len() } else { 0 };
             rendered.push((format, event));
         }
@@ -384,10 +384,30 @@ async fn deliver_when_durable(
     Ok(())
 }
 
-/// Returns the unexpired siblings of a key, newest first.
-async fn read_visible_siblings(replica: &Replica, key: &Key) -> Result<Vec<SiblingData>, StoreError> {
-    let stored_entry = replica.blocking_limiter.run(|| replica.store.get(key)).await?;
-    Ok(stored_entry.map(|entry| visible_sibling_data(&entry, replica.now_for_expiry())).unwrap_or_default())
+/// The state of a key after a change.
+#[derive(Default)]
+struct KeyState {
+    /// The unexpired values, newest first.
+    siblings: Vec<SiblingData>,
+    has_expired: bool,
+}
+
+impl KeyState {
+    async fn read(replica: &Replica, key: &Key) -> Result<Self, StoreError> {
+        let entry = replica.blocking_limiter.run(|| replica.store.get(key)).await?.unwrap_or_default();
+        let siblings = visible_sibling_data(&entry, replica.now_for_expiry());
+        // A delete leaves nothing but the reset markers of a counter.
+        let has_expired =
+            siblings.is_empty() && entry.siblings().iter().any(|sibling| sibling.kind() != Kind::ResetMarker);
+        Ok(Self { siblings, has_expired })
+    }
+
+    fn encode(&self, id: EventId, key: &Key, format: EventFormat) -> Bytes {
+        format.encode(&match self.has_expired {
+            true => WatchEvent::Expire { id, key },
+            false => WatchEvent::from_change(id, key, &self.siblings, format.with_values),
+        })
+    }
 }
 
 /// Renders events for the first keys of `changed`, up to about `bytes_max`, and waits until their values are
@@ -400,13 +420,8 @@ async fn render_backlog(
 ) -> Result<(Vec<u8>, usize), StoreError> {
     let (mut chunk, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
-        let (id, siblings) = (replica.watches.event_id(*seq), read_visible_siblings(replica, key).await?);
-        chunk.extend_from_slice(&format.encode(&WatchEvent::from_change(
-            id,
-            key,
-            &siblings,
-            format.with_values,
-        )));
+        let state = KeyState::read(replica, key).await?;
+        chunk.extend_from_slice(&state.encode(replica.watches.event_id(*seq), key, format));
         count += 1;
         if chunk.len() >= bytes_max {
             break;

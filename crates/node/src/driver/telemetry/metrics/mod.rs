@@ -34,6 +34,7 @@ pub struct MetricsCollector {
     /// The server certificate, if HTTPS is enabled.
     certificate: Option<Arc<CertificateResolver>>,
     flushes: Arc<FlushMetrics>,
+    pub redis: Arc<redis_api::Metrics>,
     /// Allows one read of the disk and process statistics at a time. Without this limit, each scrape would
     /// block one more thread while the disk is hung.
     system_stats_permit: Arc<Semaphore>,
@@ -74,7 +75,14 @@ impl MetricsCollector {
     ) -> Self {
         let system_stats_permit = Arc::new(Semaphore::new(1));
         let data_dir = data_dir.map(Path::to_owned);
-        Self { data_dir, transport, certificate, flushes: Arc::default(), system_stats_permit }
+        Self {
+            data_dir,
+            transport,
+            certificate,
+            flushes: Arc::default(),
+            redis: Arc::default(),
+            system_stats_permit,
+        }
     }
 
     /// Starts measuring the flushes of `store`. Also reports them to `tracker`, so that the watchdog can
@@ -134,6 +142,7 @@ impl MetricsCollector {
         encoder.write_value(&metric::WATCHES, watch_stats.open);
         encoder.write_value(&metric::WATCHES_MAX, watch_stats.max);
         encoder.write_value(&metric::WATCH_QUEUED_BYTES, watch_stats.queued_bytes);
+        encode_redis_metrics(encoder, &self.redis);
         encoder.write_histogram(&metric::FLUSH_DURATION, [([], &self.flushes.durations)]);
         encoder.write_value(
             &metric::FLUSH_AGE,
@@ -177,6 +186,13 @@ impl NodeState {
             .encode(encoder, member.as_ref().map(|member| &*member.replica), self.tracer.as_deref())
             .await;
     }
+}
+
+fn encode_redis_metrics(encoder: &mut MetricsEncoder, redis: &redis_api::Metrics) {
+    encoder.write_value(&metric::REDIS_CONNECTIONS, redis.connections());
+    encoder.write_series(&metric::REDIS_COMMANDS, redis.commands().map(|(name, count)| ([name], count)));
+    encoder.write_series(&metric::REDIS_ERRORS, redis.errors().map(|(prefix, count)| ([prefix], count)));
+    encoder.write_histogram(&metric::REDIS_PIPELINE_DURATION, [([], &redis.durations)]);
 }
 
 fn encode_transport_metrics(encoder: &mut MetricsEncoder, counters: &CounterSnapshot) {

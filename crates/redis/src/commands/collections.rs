@@ -1,0 +1,132 @@
+//! The commands for hashes and sets.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use model::{Action, Condition, Contents, Key, Operation, Outcome, ValueType};
+
+use super::arguments::{Arguments, ScanOptions};
+use super::{Translated, on_key, read, reply_with_number, scan_reply};
+use crate::error::CommandError;
+use crate::reply::Reply;
+
+type Fields = BTreeMap<Bytes, Bytes>;
+
+/// Reads a hash. A missing key is an empty hash.
+fn read_hash(key: Key, to_reply: impl FnOnce(Fields) -> Reply + Send + Sync + 'static) -> Translated {
+    on_key(key, read(ValueType::Hash), |outcome| match contents(outcome) {
+        Some(Contents::Hash(fields)) => to_reply(fields),
+        _ => to_reply(Fields::new()),
+    })
+}
+
+/// Reads a set. A missing key is an empty set.
+fn read_set(key: Key, to_reply: impl FnOnce(BTreeSet<Bytes>) -> Reply + Send + Sync + 'static) -> Translated {
+    on_key(key, read(ValueType::Set), |outcome| match contents(outcome) {
+        Some(Contents::Set(elements)) => to_reply(elements),
+        _ => to_reply(BTreeSet::new()),
+    })
+}
+
+fn contents(outcome: Outcome) -> Option<Contents> {
+    outcome.previous.map(|value| value.contents)
+}
+
+fn to_bulks(items: impl IntoIterator<Item = Bytes>) -> Vec<Reply> {
+    items.into_iter().map(Reply::Bulk).collect()
+}
+
+pub(super) fn hset(mut arguments: Arguments) -> Translated {
+    on_key(arguments.key()?, Action::SetFields(arguments.pairs()?), reply_with_number)
+}
+
+pub(super) fn hmset(mut arguments: Arguments) -> Translated {
+    on_key(arguments.key()?, Action::SetFields(arguments.pairs()?), |_| Reply::OK)
+}
+
+pub(super) fn hsetnx(mut arguments: Arguments) -> Translated {
+    let (key, name, value) = (arguments.key()?, arguments.bytes()?, arguments.bytes()?);
+    let condition = Condition::FieldAbsent(name.clone());
+    on_key(key, Operation { condition, ..Action::SetFields(vec![(name, value)]).into() }, reply_with_number)
+}
+
+pub(super) fn hdel(mut arguments: Arguments) -> Translated {
+    on_key(arguments.key()?, Action::RemoveFields(arguments.rest()), reply_with_number)
+}
+
+pub(super) fn hget(mut arguments: Arguments) -> Translated {
+    let (key, name) = (arguments.key()?, arguments.bytes()?);
+    read_hash(key, move |mut fields| fields.remove(&name).into())
+}
+
+pub(super) fn hmget(mut arguments: Arguments) -> Translated {
+    let (key, names) = (arguments.key()?, arguments.rest());
+    read_hash(key, move |fields| {
+        Reply::Array(names.iter().map(|name| fields.get(name).cloned().into()).collect())
+    })
+}
+
+pub(super) fn hexists(mut arguments: Arguments) -> Translated {
+    let (key, name) = (arguments.key()?, arguments.bytes()?);
+    read_hash(key, move |fields| Reply::Integer(fields.contains_key(&name).into()))
+}
+
+pub(super) fn hgetall(mut arguments: Arguments) -> Translated {
+    read_hash(arguments.key()?, |fields| {
+        Reply::Map(to_bulks(fields.into_iter().flat_map(<[Bytes; 2]>::from)))
+    })
+}
+
+pub(super) fn hkeys(mut arguments: Arguments) -> Translated {
+    read_hash(arguments.key()?, |fields| Reply::Array(to_bulks(fields.into_keys())))
+}
+
+pub(super) fn hvals(mut arguments: Arguments) -> Translated {
+    read_hash(arguments.key()?, |fields| Reply::Array(to_bulks(fields.into_values())))
+}
+
+pub(super) fn hlen(mut arguments: Arguments) -> Translated {
+    read_hash(arguments.key()?, |fields| Reply::count(fields.len()))
+}
+
+pub(super) fn sadd(mut arguments: Arguments) -> Translated {
+    on_key(arguments.key()?, Action::AddElements(arguments.rest()), reply_with_number)
+}
+
+pub(super) fn srem(mut arguments: Arguments) -> Translated {
+    on_key(arguments.key()?, Action::RemoveElements(arguments.rest()), reply_with_number)
+}
+
+pub(super) fn smembers(mut arguments: Arguments) -> Translated {
+    read_set(arguments.key()?, |elements| Reply::Set(to_bulks(elements)))
+}
+
+pub(super) fn sismember(mut arguments: Arguments) -> Translated {
+    let (key, name) = (arguments.key()?, arguments.bytes()?);
+    read_set(key, move |elements| Reply::Integer(elements.contains(&name).into()))
+}
+
+pub(super) fn scard(mut arguments: Arguments) -> Translated {
+    read_set(arguments.key()?, |elements| Reply::count(elements.len()))
+}
+
+/// Reads the arguments of `HSCAN` or `SSCAN`. Both return all matches at once, whatever the cursor is.
+fn parse_scan(mut arguments: Arguments) -> Result<(Key, ScanOptions), CommandError> {
+    let (key, _) = (arguments.key()?, arguments.cursor()?);
+    Ok((key, arguments.scan_options()?))
+}
+
+pub(super) fn hscan(arguments: Arguments) -> Translated {
+    let (key, ScanOptions { pattern, .. }) = parse_scan(arguments)?;
+    read_hash(key, move |fields| {
+        let matches = fields.into_iter().filter(|(name, _)| pattern.matches(name));
+        scan_reply(0, to_bulks(matches.flat_map(<[Bytes; 2]>::from)))
+    })
+}
+
+pub(super) fn sscan(arguments: Arguments) -> Translated {
+    let (key, ScanOptions { pattern, .. }) = parse_scan(arguments)?;
+    read_set(key, move |elements| {
+        scan_reply(0, to_bulks(elements.into_iter().filter(|name| pattern.matches(name))))
+    })
+}

@@ -1,0 +1,164 @@
+//! Translates a request into a [`Command`], which says what to do and how to reply. This module performs no I/O.
+
+mod arguments;
+mod collections;
+mod connection;
+mod keys;
+mod strings;
+mod table;
+mod unsupported;
+
+use bytes::Bytes;
+use model::{Action, Key, Operation, Outcome, ValueType};
+use service::{Access, AccessError, Permission};
+
+pub use self::table::command_names;
+pub(crate) use self::table::{COMMANDS, CommandSpec, Flag, look_up};
+use crate::database::Database;
+use crate::error::CommandError;
+use crate::notifications::SubscriptionKind;
+use crate::pattern::Pattern;
+use crate::reply::{Protocol, Reply};
+
+type Translated = Result<Command, CommandError>;
+
+pub(crate) enum Command {
+    Data(DataCommand),
+    Session(SessionCommand),
+    /// The reply depends only on the arguments.
+    Reply(Reply),
+    Exec,
+}
+
+/// A command that accesses keys.
+pub(crate) enum DataCommand {
+    Key(KeyCommand),
+    /// Runs a command on each of several keys, and combines the replies.
+    Each(Vec<KeyCommand>, fn(Vec<Reply>) -> Reply),
+    Rename {
+        from: Key,
+        to: Key,
+    },
+    Keys(KeyFilter),
+    Scan {
+        cursor: u64,
+        filter: KeyFilter,
+        type_name: Option<Bytes>,
+    },
+    Count(Database),
+    Flush(Database),
+}
+
+/// One operation on one key.
+pub(crate) struct KeyCommand {
+    pub key: Key,
+    pub operation: Operation,
+    pub to_reply: Box<dyn FnOnce(Outcome) -> Reply + Send + Sync>,
+}
+
+/// The keys of a database whose names match a pattern.
+pub(crate) struct KeyFilter {
+    pub database: Database,
+    pub pattern: Pattern,
+}
+
+/// A command that uses or changes the state of its connection.
+pub(crate) enum SessionCommand {
+    Ping(Option<Bytes>),
+    Auth(Bytes),
+    Hello(Hello),
+    Select(Database),
+    Quit,
+    SetName(Bytes),
+    GetName,
+    ClientId,
+    Info(Vec<Bytes>),
+    Multi,
+    Discard,
+    Subscribe(SubscriptionKind, Vec<Bytes>),
+    Unsubscribe(SubscriptionKind, Vec<Bytes>),
+}
+
+#[derive(Default)]
+pub(crate) struct Hello {
+    pub protocol: Option<Protocol>,
+    pub password: Option<Bytes>,
+    pub name: Option<Bytes>,
+}
+
+impl DataCommand {
+    /// Checks all permissions in advance, so that a command is never refused halfway. The service checks them again.
+    pub fn check_access(&self, access: &Access) -> Result<(), AccessError> {
+        let check = |command: &KeyCommand| {
+            access.check_operations(&command.key, std::slice::from_ref(&command.operation))
+        };
+        match self {
+            Self::Key(command) => check(command),
+            Self::Each(commands, _) => commands.iter().try_for_each(check),
+            Self::Rename { from, to } => {
+                access.check_key(Permission::Read, from)?;
+                access.check_key(Permission::Write, from)?;
+                access.check_key(Permission::Write, to)
+            }
+            Self::Keys(filter) | Self::Scan { filter, .. } => {
+                access.check_prefix(Permission::Read, &filter.prefix())
+            }
+            Self::Count(database) => access.check_prefix(Permission::Read, &database.prefix(b"")),
+            Self::Flush(database) => access.check_prefix(Permission::Write, &database.prefix(b"")),
+        }
+    }
+}
+
+impl KeyCommand {
+    fn new(
+        key: Key,
+        operation: impl Into<Operation>,
+        to_reply: impl FnOnce(Outcome) -> Reply + Send + Sync + 'static,
+    ) -> Self {
+        Self { key, operation: operation.into(), to_reply: Box::new(to_reply) }
+    }
+}
+
+impl KeyFilter {
+    /// Returns the start of all matching keys in the store.
+    pub fn prefix(&self) -> Vec<u8> {
+        self.database.prefix(&self.pattern.literal_prefix())
+    }
+}
+
+fn on_key(
+    key: Key,
+    operation: impl Into<Operation>,
+    to_reply: impl FnOnce(Outcome) -> Reply + Send + Sync + 'static,
+) -> Translated {
+    Ok(Command::Data(DataCommand::Key(KeyCommand::new(key, operation, to_reply))))
+}
+
+/// Combines commands on several keys. A single one stays a [`KeyCommand`], which a transaction can run atomically
+/// with its neighbors.
+fn on_each_key(commands: Vec<KeyCommand>, combine: fn(Vec<Reply>) -> Reply) -> Translated {
+    match <[KeyCommand; 1]>::try_from(commands) {
+        Ok([KeyCommand { key, operation, to_reply }]) => {
+            on_key(key, operation, move |outcome| combine(vec![to_reply(outcome)]))
+        }
+        Err(commands) => Ok(Command::Data(DataCommand::Each(commands, combine))),
+    }
+}
+
+/// Returns the operation that reads a value of this type.
+fn read(value_type: ValueType) -> Operation {
+    Operation { required_type: Some(value_type), ..Action::Read.into() }
+}
+
+/// Returns the operation that only checks whether a key exists.
+fn check_existence() -> Operation {
+    Operation { returns_previous: false, ..Action::Read.into() }
+}
+
+fn reply_with_number(outcome: Outcome) -> Reply {
+    Reply::Integer(outcome.number)
+}
+
+pub(crate) fn scan_reply(next_cursor: u64, items: Vec<Reply>) -> Reply {
+    Reply::Array(vec![Reply::Bulk(next_cursor.to_string().into()), Reply::Array(items)])
+}

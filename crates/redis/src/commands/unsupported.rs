@@ -1,0 +1,63 @@
+//! Explains why a command is not supported, and what to use instead.
+
+use crate::error::{CommandError, excerpt};
+
+/// Groups of commands, each with its explanation.
+const EXPLANATIONS: &[(&str, &str)] = &[
+    (
+        "eval evalsha eval_ro evalsha_ro script function fcall fcall_ro",
+        "Mangrove runs no scripts, because a script cannot be atomic across members. Use MULTI for commands on one key, \
+         and a store with a leader for locks",
+    ),
+    (
+        "watch unwatch msetnx renamenx",
+        "Members accept writes independently, so none can guarantee that a key is unchanged. Use INCR, HSET or SADD, \
+         whose concurrent writes merge",
+    ),
+    (
+        "lpush rpush lpushx rpushx lpop rpop blpop brpop lrange llen lindex lset lrem ltrim linsert lpos lmove blmove \
+         lmpop blmpop rpoplpush brpoplpush xadd xread xreadgroup xrange xrevrange xlen xgroup xack xdel xtrim xinfo spop",
+        "Lists, streams and queues need a leader, and Mangrove has none. Use a message queue, or one key per item",
+    ),
+    (
+        "zadd zrem zscore zrange zrevrange zrangebyscore zrevrangebyscore zrank zcard zcount zincrby zremrangebyscore \
+         zremrangebyrank zpopmin zpopmax bzpopmin bzpopmax zscan geoadd geosearch",
+        "Mangrove has no sorted sets. Put the score into the key, and list the keys in order over HTTP",
+    ),
+    (
+        "publish spublish ssubscribe pubsub",
+        "Mangrove delivers only keyspace notifications. SET a key, and SUBSCRIBE to __keyspace@N__:KEY",
+    ),
+    (
+        "hincrby hincrbyfloat incrbyfloat pfadd pfcount",
+        "Only whole keys can be counters, and they hold integers. Use INCRBY with one key per counter",
+    ),
+    (
+        "append setrange getrange setbit getbit bitcount bitfield getset",
+        "A string is read and written as a whole. Use GET, and SET with its option GET",
+    ),
+    (
+        "sinter sunion sdiff sinterstore sunionstore sdiffstore smove smismember srandmember",
+        "A command works on one set at a time. Use SMEMBERS or SISMEMBER, and combine the results in the client",
+    ),
+    (
+        "cluster sentinel replicaof slaveof role psync sync readonly readwrite failover",
+        "Every member has all keys and accepts writes. Connect to any member as to a standalone server",
+    ),
+    ("wait waitaof", "A reply confirms a write on one member. Use the HTTP parameter w to wait for more"),
+    (
+        "save bgsave bgrewriteaof lastsave dump restore migrate",
+        "Every write goes to disk. Use mangrove export and mangrove import for backups",
+    ),
+    ("acl", "Access tokens hold the permissions. Use mangrove token"),
+];
+
+pub(super) fn explain(name: &[u8]) -> CommandError {
+    let is_listed = |names: &str| names.split(' ').any(|listed| listed.as_bytes().eq_ignore_ascii_case(name));
+    let explanation = EXPLANATIONS.iter().find(|(names, _)| is_listed(names)).map_or(
+        "Mangrove supports the common commands for strings, counters, hashes and sets. COMMAND LIST names them",
+        |(_, explanation)| explanation,
+    );
+    // Clients recognize these first words, and some then fall back to other commands.
+    CommandError::new(format!("unknown command '{}'. {explanation}.", excerpt(name)))
+}

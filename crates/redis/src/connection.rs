@@ -1,0 +1,170 @@
+//! Moves bytes between a client's socket and its session.
+
+use std::future::poll_fn;
+use std::io;
+use std::ops::Range;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use listener::{CloseSignal, Connection, ConnectionActivity};
+use service::Service;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::Server;
+use crate::parser::Parser;
+use crate::session::Session;
+
+const READ_BUFFER_BYTES: usize = 16 * 1024;
+/// The kernel probes a connection that has been idle for this long, as it does for Redis.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
+/// How long a closing connection discards input, so that unread bytes do not reset it before the last reply arrives.
+const LINGER_TIME: Duration = Duration::from_secs(1);
+
+/// Serves one connection until it closes.
+pub(crate) async fn serve<S: Service>(connection: Connection, server: Arc<Server<S>>) -> io::Result<()> {
+    let Connection { mut socket, address, is_over_limit, activity, mut close_signal, options } = connection;
+    if is_over_limit {
+        return socket.refuse(b"-ERR max number of clients reached\r\n").await;
+    }
+    socket.enable_keepalive(KEEPALIVE_TIME);
+    let _counted = server.options.metrics.open_connection();
+    let (session, input_timeout) = (Session::new(server, address), options.header_timeout);
+    let Some(tls) = options.tls.clone() else {
+        return Client::new(socket, session).run(&activity, close_signal, input_timeout).await;
+    };
+    let refusal = b"-ERR this port requires TLS; use rediss:// or redis-cli --tls\r\n";
+    let Some(stream) = socket.accept_tls(tls, refusal, &mut close_signal).await? else { return Ok(()) };
+    Client::new(stream, session).run(&activity, close_signal, input_timeout).await
+}
+
+struct Client<T, S> {
+    stream: T,
+    session: Session<S>,
+    parser: Parser,
+    input: Box<[u8]>,
+    /// The part of `input` that the parser has not seen.
+    unparsed: Range<usize>,
+}
+
+enum Event {
+    Input,
+    Notifications,
+    Closed,
+}
+
+impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
+    fn new(stream: T, session: Session<S>) -> Self {
+        Self {
+            stream,
+            session,
+            parser: Parser::default(),
+            input: vec![0; READ_BUFFER_BYTES].into(),
+            unparsed: 0..0,
+        }
+    }
+
+    async fn run(
+        mut self,
+        activity: &Arc<ConnectionActivity>,
+        mut close_signal: CloseSignal,
+        input_timeout: Duration,
+    ) -> io::Result<()> {
+        let mut should_close = pin!(close_signal.wait());
+        // A subscriber is never idle, so it keeps this guard, which prevents its eviction.
+        let mut active_request = None;
+        let mut deadline = None;
+        while !self.session.is_closing {
+            // As in Redis, an idle connection stays open. One that holds memory or has no access must make progress.
+            let must_progress = self.parser.is_inside_request() || self.session.must_progress();
+            deadline = must_progress.then(|| deadline.unwrap_or_else(|| Instant::now() + input_timeout));
+            let event = tokio::select! {
+                biased;
+                () = &mut should_close => Event::Closed,
+                event = poll_fn(|context| self.poll_event(context)) => event?,
+                Some(()) = async { sleep_until(deadline?).await; Some(()) } => Event::Closed,
+            };
+            match event {
+                Event::Closed => break,
+                Event::Notifications => continue,
+                Event::Input => {}
+            }
+            // An evicted connection must not run commands, because their replies would be lost.
+            let Some(request) = active_request.take().or_else(|| activity.start_request()) else {
+                return Ok(());
+            };
+            if self.run_pipeline().await? {
+                deadline = None;
+            }
+            active_request = self.session.is_subscribed().then_some(request);
+        }
+        poll_fn(|context| self.poll_send(context)).await?;
+        self.stream.shutdown().await?;
+        if self.session.is_closing {
+            let _ = timeout(LINGER_TIME, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
+        }
+        Ok(())
+    }
+
+    /// Sends replies and waits for something to do. It reads even while the client does not, because many clients send
+    /// a whole pipeline first.
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Event>> {
+        if self.poll_send(context)?.is_pending() && self.session.output.is_full() {
+            return Poll::Pending;
+        }
+        if self.unparsed.is_empty() {
+            let mut buffer = ReadBuf::new(&mut self.input);
+            if Pin::new(&mut self.stream).poll_read(context, &mut buffer)?.is_pending() {
+                ready!(self.session.poll_notifications(context));
+                return Poll::Ready(Ok(Event::Notifications));
+            }
+            self.unparsed = 0..buffer.filled().len();
+        }
+        Poll::Ready(Ok(if self.unparsed.is_empty() { Event::Closed } else { Event::Input }))
+    }
+
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let output = &mut self.session.output;
+        while !output.sendable().is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, output.sendable()))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                sent_bytes => output.advance(sent_bytes),
+            }
+        }
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    /// Runs the commands that have arrived, and then waits for the disk. Returns whether there were any.
+    async fn run_pipeline(&mut self) -> io::Result<bool> {
+        let mut pipeline = None;
+        while !self.session.is_closing && !self.session.output.should_acknowledge() {
+            let mut unparsed = self.input.get(self.unparsed.clone()).unwrap_or_default();
+            let parsed = self.parser.parse(&mut unparsed, self.session.parser_limits());
+            self.unparsed.start = self.unparsed.end - unparsed.len();
+            match parsed {
+                Ok(Some(request)) => {
+                    if pipeline.is_none() {
+                        pipeline = Some(self.session.begin_pipeline().await);
+                    }
+                    self.session.handle(request).await;
+                }
+                Ok(None) => {
+                    if self.session.charge_input(self.parser.buffered_bytes()).is_err() {
+                        self.parser.skip_request();
+                    }
+                    // A full buffer suggests that more of the pipeline has arrived.
+                    let may_have_more = self.unparsed.end == self.input.len();
+                    let read = may_have_more.then(|| self.stream.read(&mut self.input).now_or_never());
+                    let Some(read_bytes) = read.flatten() else { break };
+                    self.unparsed = 0..read_bytes?;
+                }
+                Err(error) => self.session.handle_protocol_error(error),
+            }
+        }
+        self.session.output.acknowledge().await;
+        Ok(pipeline.map(|pipeline| self.session.end_pipeline(pipeline)).is_some())
+    }
+}

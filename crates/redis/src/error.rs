@@ -1,0 +1,122 @@
+//! Error replies.
+
+use std::borrow::Cow;
+
+use service::{AccessError, ServiceError};
+
+/// The first word of an error reply, from which clients choose their exception.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ErrorPrefix {
+    Generic,
+    WrongType,
+    NoAuth,
+    NoPerm,
+    WrongPass,
+    NoProto,
+    ExecAbort,
+    Loading,
+    OutOfSpace,
+}
+
+impl ErrorPrefix {
+    /// The prefixes, in the order of the variants.
+    pub const NAMES: [&str; 9] =
+        ["ERR", "WRONGTYPE", "NOAUTH", "NOPERM", "WRONGPASS", "NOPROTO", "EXECABORT", "LOADING", "OOM"];
+
+    pub fn name(self) -> &'static str {
+        Self::NAMES.get(self as usize).copied().unwrap_or_default()
+    }
+}
+
+/// An error reply. Where Redis has the same error, the message is the same too, because some clients match on it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CommandError {
+    pub prefix: ErrorPrefix,
+    pub message: Cow<'static, str>,
+}
+
+impl CommandError {
+    pub fn new(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::with_prefix(ErrorPrefix::Generic, message)
+    }
+
+    pub fn with_prefix(prefix: ErrorPrefix, message: impl Into<Cow<'static, str>>) -> Self {
+        Self { prefix, message: message.into() }
+    }
+
+    pub fn syntax() -> Self {
+        Self::new("syntax error")
+    }
+
+    pub fn not_an_integer() -> Self {
+        Self::new("value is not an integer or out of range")
+    }
+
+    pub fn wrong_arity(command: &str) -> Self {
+        Self::new(format!("wrong number of arguments for '{command}' command"))
+    }
+
+    pub fn overloaded() -> Self {
+        Self::new("this node is at capacity; try again, or use another node")
+    }
+
+    pub fn unauthenticated() -> Self {
+        Self::with_prefix(
+            ErrorPrefix::NoAuth,
+            "Authentication required. Use an access token as the password.",
+        )
+    }
+}
+
+/// Returns the start of a client's argument, for use in a message.
+pub(crate) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(argument.get(..128).unwrap_or(argument))
+}
+
+impl From<AccessError> for CommandError {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Unauthenticated => Self::unauthenticated(),
+            error => Self::with_prefix(ErrorPrefix::NoPerm, error.to_string()),
+        }
+    }
+}
+
+impl From<ServiceError> for CommandError {
+    fn from(error: ServiceError) -> Self {
+        match error {
+            ServiceError::AccessDenied(error) => error.into(),
+            ServiceError::BadAccessToken { reason } => Self::with_prefix(ErrorPrefix::WrongPass, reason),
+            ServiceError::WrongType { .. } => Self::with_prefix(
+                ErrorPrefix::WrongType,
+                "Operation against a key holding the wrong kind of value",
+            ),
+            ServiceError::NotAnInteger => Self::not_an_integer(),
+            ServiceError::CounterOverflow => Self::new("increment or decrement would overflow"),
+            ServiceError::BadTtl { reason } => Self::new(format!("invalid expire time: {reason}")),
+            ServiceError::ValueTooLarge { limit_bytes } => Self::new(format!(
+                "a value, hash or set may have at most {limit_bytes} bytes, as set by --value-bytes-max"
+            )),
+            ServiceError::TooManyComponents { limit } => Self::new(format!(
+                "a key may have at most {limit} fields, elements or counter contributions; use one key per item"
+            )),
+            ServiceError::NotReady { reason } => {
+                Self::with_prefix(ErrorPrefix::Loading, format!("this node is not ready: {reason}"))
+            }
+            ServiceError::DiskNearlyFull { .. } => Self::with_prefix(
+                ErrorPrefix::OutOfSpace,
+                "command not allowed when the disk is nearly full; nothing is evicted, so delete keys or add space",
+            ),
+            ServiceError::WritesStopped { reason } | ServiceError::DiskStalled { reason } => {
+                Self::new(format!(
+                    "this node cannot write to its disk, and the command may or may not take effect: {reason}"
+                ))
+            }
+            ServiceError::Internal { reason } => {
+                tracing::warn!(reason, "a Redis command failed");
+                Self::new("internal error; the node's log has the details")
+            }
+            error => Self::new(error.to_string()),
+        }
+    }
+}

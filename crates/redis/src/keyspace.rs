@@ -1,0 +1,185 @@
+//! Runs the commands that access keys.
+
+use std::time::Duration;
+
+use api::{KeyRange, Show};
+use bytes::Bytes;
+use model::{Action, Condition, Key, NewTtl, Operation, Outcome};
+use service::{Access, ListRequest, ListRow, Service, ServiceError, UpdateRequest, WriteOptions};
+use tokio::task::coop::consume_budget;
+
+use crate::Server;
+use crate::commands::{DataCommand, KeyCommand, KeyFilter, scan_reply};
+use crate::database::Database;
+use crate::error::CommandError;
+use crate::output::Output;
+use crate::reply::Reply;
+
+/// The number of keys that `KEYS` reads at a time.
+const LIST_PAGE_KEYS: usize = 1_000;
+
+/// A client's view of the store during one command.
+pub(crate) struct Keyspace<'a, S> {
+    pub server: &'a Server<S>,
+    pub access: &'a Access,
+    pub output: &'a mut Output,
+}
+
+impl<S: Service> Keyspace<'_, S> {
+    pub async fn run(&mut self, command: DataCommand) -> Result<Reply, CommandError> {
+        match command {
+            DataCommand::Key(command) => self.run_on_key(command).await,
+            // This future is large, so boxing it keeps the common one small.
+            command => Box::pin(self.run_on_many_keys(command)).await,
+        }
+    }
+
+    async fn run_on_many_keys(&mut self, command: DataCommand) -> Result<Reply, CommandError> {
+        command.check_access(self.access)?;
+        match command {
+            DataCommand::Key(command) => self.run_on_key(command).await,
+            DataCommand::Each(commands, combine) => {
+                let mut replies = Vec::with_capacity(commands.len());
+                for command in commands {
+                    replies.push(self.run_on_key(command).await?);
+                }
+                Ok(combine(replies))
+            }
+            DataCommand::Rename { from, to } => self.rename(from, to).await,
+            DataCommand::Keys(filter) => self.list(&filter).await,
+            DataCommand::Scan { cursor, filter, type_name } => self.scan(cursor, &filter, type_name).await,
+            DataCommand::Count(database) => {
+                let count =
+                    self.server.service.count(self.access, KeyRange::prefix(database.prefix(b""))).await?;
+                Ok(Reply::Integer(count.cast_signed()))
+            }
+            DataCommand::Flush(database) => self.flush(database).await,
+        }
+    }
+
+    /// Runs commands on one key as a single update.
+    pub async fn run_atomically(&mut self, commands: Vec<KeyCommand>) -> Result<Vec<Reply>, CommandError> {
+        let Some(key) = commands.first().map(|command| command.key.clone()) else { return Ok(Vec::new()) };
+        let (operations, converters): (_, Vec<_>) =
+            commands.into_iter().map(|command| (command.operation, command.to_reply)).unzip();
+        let outcomes = self.update(key, operations).await?.into_iter().zip(converters);
+        let replies = outcomes.map(|(outcome, to_reply)| self.output.admit(to_reply(outcome?)));
+        Ok(replies.map(Reply::from).collect())
+    }
+
+    async fn run_on_key(
+        &mut self,
+        KeyCommand { key, operation, to_reply }: KeyCommand,
+    ) -> Result<Reply, CommandError> {
+        let outcome = self.apply(key, operation).await?;
+        self.output.admit(to_reply(outcome))
+    }
+
+    async fn apply(&mut self, key: Key, operation: Operation) -> Result<Outcome, ServiceError> {
+        let outcome = self.update(key, vec![operation]).await?.pop();
+        outcome.ok_or_else(|| ServiceError::Internal { reason: "an update has no outcome".into() })?
+    }
+
+    async fn update(
+        &mut self,
+        key: Key,
+        operations: Vec<Operation>,
+    ) -> Result<Vec<Result<Outcome, ServiceError>>, ServiceError> {
+        // An update rarely waits, so a long pipeline would otherwise keep other connections from running.
+        consume_budget().await;
+        let request =
+            UpdateRequest { key, operations, options: WriteOptions::default(), describes_key: false };
+        let pending = self.server.service.start_update(self.access, request).await?;
+        self.output.hold_for(pending.acknowledgement);
+        Ok(pending.response.outcomes)
+    }
+
+    /// Copies a value, and then deletes the original unless another client has changed it meanwhile.
+    async fn rename(&mut self, from: Key, to: Key) -> Result<Reply, CommandError> {
+        let source = self.apply(from.clone(), Action::Read.into()).await?;
+        let value = source.previous.ok_or_else(|| CommandError::new("no such key"))?;
+        if from != to {
+            let ttl = source
+                .previous_ttl
+                .map_or(NewTtl::None, |ttl| NewTtl::After(ttl.max(Duration::from_millis(1))));
+            self.apply(to, Action::Replace { contents: value.contents, ttl }.into()).await?;
+            self.apply(
+                from,
+                Operation { condition: Condition::Unchanged(value.hash), ..Action::Delete.into() },
+            )
+            .await?;
+        }
+        Ok(Reply::OK)
+    }
+
+    async fn list(&mut self, filter: &KeyFilter) -> Result<Reply, CommandError> {
+        let (mut range, mut names) = (KeyRange::prefix(filter.prefix()), Vec::new());
+        loop {
+            let request = ListRequest {
+                range: range.clone(),
+                reverse: false,
+                delimiter: Vec::new(),
+                show: Show::Keys,
+                limit: LIST_PAGE_KEYS,
+            };
+            let page = self.server.service.list(self.access, request).await?;
+            let keys = page
+                .rows
+                .into_iter()
+                .filter_map(|row| if let ListRow::Key(key, _) = row { Some(key) } else { None });
+            self.collect_names(keys.collect(), filter, &mut names).await?;
+            let Some(next) = page.next_page_key else { return Ok(Reply::Array(names)) };
+            range.start = Some(next.as_bytes().to_vec());
+        }
+    }
+
+    async fn scan(
+        &mut self,
+        cursor: u64,
+        filter: &KeyFilter,
+        type_name: Option<Bytes>,
+    ) -> Result<Reply, CommandError> {
+        let page = self.server.service.scan(self.access, filter.prefix(), cursor).await?;
+        let keys = page.keys.into_iter().filter_map(|(key, value_type)| {
+            type_name
+                .as_ref()
+                .is_none_or(|name| name.eq_ignore_ascii_case(value_type.name().as_bytes()))
+                .then_some(key)
+        });
+        let mut names = Vec::new();
+        self.collect_names(keys.collect(), filter, &mut names).await?;
+        Ok(scan_reply(page.next_cursor, names))
+    }
+
+    async fn collect_names(
+        &mut self,
+        keys: Vec<Key>,
+        filter: &KeyFilter,
+        names: &mut Vec<Reply>,
+    ) -> Result<(), CommandError> {
+        for key in keys {
+            consume_budget().await;
+            let name = filter.database.name(key.as_bytes());
+            if filter.pattern.matches(name) {
+                names.push(self.output.admit(Reply::Bulk(Bytes::copy_from_slice(name)))?);
+            }
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self, database: Database) -> Result<Reply, CommandError> {
+        if database.is_whole_store() && !self.server.options.allows_flush_all {
+            return Err(CommandError::new(
+                "this would delete every key of the cluster, including those written over HTTP; use FLUSHDB on a database \
+                 from 1 to 15, or start the node with --redis-flush-all",
+            ));
+        }
+        let mut range = KeyRange::prefix(database.prefix(b""));
+        while let Some(next) =
+            self.server.service.delete_range(self.access, range.clone(), u64::MAX).await?.next
+        {
+            range.start = Some(next.as_bytes().to_vec());
+        }
+        Ok(Reply::OK)
+    }
+}

@@ -1,0 +1,66 @@
+//! Mangrove's Redis port. It parses commands, calls the node through a [`service::ServiceHandle`] and encodes the
+//! replies in RESP2 or RESP3. `docs/redis.md` describes the port for its users.
+//!
+//! | module | job |
+//! |---|---|
+//! | `connection` | moves bytes between the socket and a session |
+//! | [`parser`] | splits the input into requests, with bounded memory |
+//! | `commands` | defines every command, and translates its arguments without any I/O |
+//! | `session` | keeps a connection's state, and runs its commands |
+//! | `keyspace` | runs the commands that access keys |
+//! | `notifications` | turns watches into keyspace notifications |
+//! | `output` | holds replies back until their writes are durable |
+
+mod commands;
+mod connection;
+mod database;
+mod error;
+mod keyspace;
+mod memory;
+mod metrics;
+mod notifications;
+mod output;
+pub mod parser;
+mod pattern;
+mod reply;
+mod server_info;
+mod session;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::time::Duration;
+
+use listener::{LogThrottle, Port, RequestLimits};
+use service::{Service, ServiceHandle};
+use tokio::net::TcpListener;
+
+pub use self::commands::command_names;
+pub use self::metrics::Metrics;
+
+/// The minimum time between two log lines about refused clients. The metrics still count every error.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The settings of the port.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// Whether `FLUSHALL`, and `FLUSHDB` on database 0, may delete all keys.
+    pub allows_flush_all: bool,
+    /// A group of pipelined commands needs one permit.
+    pub limits: RequestLimits,
+    pub metrics: Arc<Metrics>,
+}
+
+/// The state that all connections share.
+struct Server<S> {
+    service: ServiceHandle<S>,
+    options: Options,
+    last_client_id: AtomicI64,
+    refusal_log: LogThrottle,
+}
+
+/// Returns a port that serves the Redis protocol for `service`.
+pub fn port<S: Service>(listener: TcpListener, service: ServiceHandle<S>, options: Options) -> Port {
+    let refusal_log = LogThrottle::new(REFUSAL_LOG_INTERVAL);
+    let server = Arc::new(Server { service, options, last_client_id: AtomicI64::new(0), refusal_log });
+    Port::new(listener, move |connection| connection::serve(connection, Arc::clone(&server)))
+}

@@ -1,0 +1,80 @@
+//! The statistics of the port.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use service::Histogram;
+
+use crate::commands::{COMMANDS, command_names};
+use crate::error::ErrorPrefix;
+
+/// The statistics since the process started.
+#[derive(Debug)]
+pub struct Metrics {
+    connections: AtomicU64,
+    commands: [AtomicU64; COMMANDS.len()],
+    errors: [AtomicU64; ErrorPrefix::NAMES.len()],
+    /// The time to run each group of commands that arrived together, including the wait for the disk.
+    pub durations: Histogram,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        Self {
+            connections: AtomicU64::new(0),
+            commands: [const { AtomicU64::new(0) }; COMMANDS.len()],
+            errors: Default::default(),
+            durations: Histogram::default(),
+        }
+    }
+}
+
+/// Counts a connection until it is dropped.
+pub(crate) struct OpenConnection(Arc<Metrics>);
+
+impl Drop for OpenConnection {
+    fn drop(&mut self) {
+        self.0.connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Metrics {
+    /// Returns the number of open connections.
+    pub fn connections(&self) -> u64 {
+        self.connections.load(Ordering::Relaxed)
+    }
+
+    /// Returns the name and the count of each command that was received.
+    pub fn commands(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        command_names().zip(load(&self.commands)).filter(|(_, count)| *count > 0)
+    }
+
+    /// Returns each error prefix and its count.
+    pub fn errors(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        ErrorPrefix::NAMES.into_iter().zip(load(&self.errors))
+    }
+
+    pub(crate) fn open_connection(self: &Arc<Self>) -> OpenConnection {
+        self.connections.fetch_add(1, Ordering::Relaxed);
+        OpenConnection(Arc::clone(self))
+    }
+
+    /// Counts a command by its position in the table.
+    pub(crate) fn record_command(&self, index: usize) {
+        increment(self.commands.get(index));
+    }
+
+    pub(crate) fn record_error(&self, prefix: ErrorPrefix) {
+        increment(self.errors.get(prefix as usize));
+    }
+}
+
+fn load(counters: &[AtomicU64]) -> impl Iterator<Item = u64> {
+    counters.iter().map(|counter| counter.load(Ordering::Relaxed))
+}
+
+fn increment(counter: Option<&AtomicU64>) {
+    if let Some(counter) = counter {
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,173 @@
+//! The replies of a connection, from their creation until they are sent.
+//!
+//! A command does not wait for the disk. Its reply is buffered together with the acknowledgements of its writes, and
+//! [`Output::acknowledge`] waits for all of them before anything is sent. A pipeline therefore needs one flush.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use service::Acknowledgement;
+
+use crate::error::CommandError;
+use crate::memory::{MemoryCharge, UNCHARGED_BYTES_MAX};
+use crate::metrics::Metrics;
+use crate::reply::{Protocol, Reply};
+
+/// The maximum size of the reply to one command.
+const REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Once this much output waits for the client, no more commands run. Many clients send a whole pipeline before they
+/// read, so a small limit would block both sides.
+const UNSENT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// A reply up to this size is never refused, so that the client always learns the result of a write.
+const SMALL_REPLY_BYTES_MAX: usize = 64;
+/// Once this much output waits for acknowledgements, it is sent before more commands run.
+const HELD_BYTES_MAX: usize = 256 * 1024;
+const HELD_WRITES_MAX: usize = 4_096;
+
+pub(crate) struct Output {
+    pub protocol: Protocol,
+    buffer: Vec<u8>,
+    /// The part of `buffer` that may be sent. The bytes before it were sent already.
+    sendable: Range<usize>,
+    /// The positions of the replies that depend on writes, each with one of those writes.
+    held_writes: Vec<(Range<usize>, Acknowledgement)>,
+    current_writes: Vec<Acknowledgement>,
+    /// The size of the parts that the current command has collected for its reply.
+    current_bytes: usize,
+    memory: MemoryCharge,
+    is_over_budget: bool,
+    metrics: Arc<Metrics>,
+}
+
+impl Output {
+    pub fn new(memory: MemoryCharge, metrics: Arc<Metrics>) -> Self {
+        Self {
+            protocol: Protocol::Resp2,
+            buffer: Vec::new(),
+            sendable: 0..0,
+            held_writes: Vec::new(),
+            current_writes: Vec::new(),
+            current_bytes: 0,
+            memory,
+            is_over_budget: false,
+            metrics,
+        }
+    }
+
+    /// Makes the reply to the current command wait for a write.
+    pub fn hold_for(&mut self, acknowledgement: Option<Acknowledgement>) {
+        self.current_writes.extend(acknowledgement);
+    }
+
+    /// Reserves memory for a part of the current command's reply.
+    pub fn admit(&mut self, part: Reply) -> Result<Reply, CommandError> {
+        let size = part.size();
+        if size > SMALL_REPLY_BYTES_MAX && self.current_bytes + size > REPLY_BYTES_MAX {
+            return Err(reply_too_large());
+        }
+        let is_charged = self.memory.set(self.buffer.len() + self.current_bytes + size).is_ok();
+        if size > SMALL_REPLY_BYTES_MAX && !is_charged {
+            return Err(CommandError::overloaded());
+        }
+        self.current_bytes += size;
+        Ok(part)
+    }
+
+    /// Appends the reply to the current command.
+    pub fn push(&mut self, reply: &Reply) {
+        let start = self.buffer.len();
+        self.record_errors(reply);
+        reply.encode(self.protocol, &mut self.buffer);
+        let position = start..self.buffer.len();
+        self.held_writes.extend(self.current_writes.drain(..).map(|write| (position.clone(), write)));
+        self.current_bytes = 0;
+        self.is_over_budget = self.memory.set(self.buffer.len()).is_err();
+    }
+
+    fn record_errors(&self, reply: &Reply) {
+        match reply {
+            Reply::Error(error) => self.metrics.record_error(error.prefix),
+            Reply::Array(replies) => replies.iter().for_each(|reply| self.record_errors(reply)),
+            _ => {}
+        }
+    }
+
+    /// Appends notifications, which wait for nothing.
+    pub fn push_messages(&mut self, messages: &Reply) {
+        self.push(messages);
+        self.sendable.end = self.buffer.len();
+    }
+
+    /// Waits for the writes of all commands so far, and releases their replies. If a write fails, an error replaces
+    /// its command's reply.
+    pub async fn acknowledge(&mut self) {
+        // A replacement moves the later replies, so this goes backwards.
+        let mut replaced_start = None;
+        while let Some((position, acknowledgement)) = self.held_writes.pop() {
+            if let Err(error) = acknowledgement.await
+                && replaced_start.replace(position.start) != Some(position.start)
+            {
+                let (reply, mut encoded) = (Reply::Error(error.into()), Vec::new());
+                self.record_errors(&reply);
+                reply.encode(self.protocol, &mut encoded);
+                self.buffer.splice(position, encoded);
+            }
+        }
+        self.sendable.end = self.buffer.len();
+    }
+
+    /// Returns whether [`Self::acknowledge`] should be called before the next command.
+    pub fn should_acknowledge(&self) -> bool {
+        self.buffer.len() - self.sendable.end >= HELD_BYTES_MAX
+            || self.held_writes.len() >= HELD_WRITES_MAX
+            || self.is_full()
+    }
+
+    /// Returns whether the client must read some replies before more commands run.
+    pub fn is_full(&self) -> bool {
+        self.is_over_budget || self.buffer.len() >= UNSENT_BYTES_MAX
+    }
+
+    pub fn sendable(&self) -> &[u8] {
+        self.buffer.get(self.sendable.clone()).unwrap_or_default()
+    }
+
+    /// Removes bytes that were sent. All replies must have been released.
+    pub fn advance(&mut self, sent_bytes: usize) {
+        self.sendable.start += sent_bytes;
+        if self.sendable.start >= self.sendable.len() {
+            self.buffer.drain(..self.sendable.start);
+            self.buffer.shrink_to(UNCHARGED_BYTES_MAX.max(2 * self.buffer.len()));
+            self.sendable = 0..self.buffer.len();
+            self.is_over_budget = self.memory.set(self.buffer.len()).is_err();
+        }
+    }
+}
+
+fn reply_too_large() -> CommandError {
+    CommandError::new(format!("the reply would exceed {REPLY_BYTES_MAX} bytes; request fewer keys at a time"))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use listener::MemoryBudget;
+    use service::ServiceError;
+
+    use super::*;
+
+    #[test]
+    fn replies_wait_for_their_writes_and_report_each_failure_once() {
+        let memory = MemoryCharge::new(&MemoryBudget::new(1), [127, 0, 0, 1].into());
+        let mut output = Output::new(memory, Arc::default());
+        let failure = || Err(ServiceError::NotAnInteger);
+        for results in [vec![failure()], vec![Ok(())], vec![failure(), Ok(()), failure()], vec![]] {
+            results.into_iter().for_each(|result| output.hold_for(Some(async { result }.boxed())));
+            output.push(&Reply::OK);
+        }
+        assert_eq!(output.sendable(), b"");
+        output.acknowledge().now_or_never().unwrap();
+        let expected = "-ERR value is not an integer or out of range\r\n+OK\r\n".repeat(2);
+        assert_eq!(output.sendable(), expected.as_bytes());
+    }
+}

@@ -1,0 +1,389 @@
+//! The state of one connection, and the commands that change it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use bytes::Bytes;
+use listener::BudgetExhausted;
+use service::{Access, Service, ServiceError};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::commands::{self, Command, CommandSpec, DataCommand, Flag, Hello, KeyCommand, SessionCommand};
+use crate::database::Database;
+use crate::error::{CommandError, ErrorPrefix};
+use crate::keyspace::Keyspace;
+use crate::memory::MemoryCharge;
+use crate::notifications::Subscriptions;
+use crate::output::Output;
+use crate::parser::{ARGUMENT_OVERHEAD_BYTES, Limits, ProtocolError, Request, Skipped};
+use crate::reply::{Protocol, Reply};
+use crate::{Server, server_info};
+
+/// The maximum size of one command, and of all commands in a transaction.
+const REQUEST_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// An argument may have this size even if values are limited to less, so that keys and tokens always fit.
+const ARGUMENT_BYTES_MIN: usize = 4 * 1024;
+const UNAUTHENTICATED_LIMITS: Limits =
+    Limits { argument_bytes_max: ARGUMENT_BYTES_MIN, request_bytes_max: 16 * 1024 };
+/// The maximum number of a transaction's commands that form one update, which holds the store's write lock.
+const ATOMIC_COMMANDS_MAX: usize = 128;
+
+pub(crate) struct Session<S> {
+    server: Arc<Server<S>>,
+    address: SocketAddr,
+    id: i64,
+    name: Option<Bytes>,
+    database: Database,
+    access_token: Option<String>,
+    /// The client's permissions, or the error for the commands that need any.
+    access: Result<Access, CommandError>,
+    /// Whether the node had no capacity for the current pipeline.
+    is_overloaded: bool,
+    transaction: Option<Transaction>,
+    subscriptions: Subscriptions,
+    input_memory: MemoryCharge,
+    pub output: Output,
+    /// Whether the connection closes once its output is sent.
+    pub is_closing: bool,
+}
+
+/// The commands between `MULTI` and `EXEC`.
+struct Transaction {
+    /// The commands are translated only when they run, because some depend on the time.
+    requests: Vec<(&'static CommandSpec, Vec<Bytes>)>,
+    bytes: usize,
+    /// The database that the next queued command will use.
+    database: Database,
+    /// Whether a command was refused. `EXEC` then runs none.
+    has_failed: bool,
+}
+
+/// A group of commands that arrived together.
+pub(crate) struct Pipeline {
+    started_at: Instant,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl<S: Service> Session<S> {
+    pub fn new(server: Arc<Server<S>>, address: SocketAddr) -> Self {
+        let (service, limits) = (&server.service, &server.options.limits);
+        let output_memory = MemoryCharge::new(&limits.response_memory, address.ip());
+        Self {
+            address,
+            id: server.last_client_id.fetch_add(1, Ordering::Relaxed) + 1,
+            name: None,
+            database: Database::default(),
+            access_token: None,
+            access: match service.requires_access_token() {
+                true => Err(CommandError::unauthenticated()),
+                false => Ok(service.unauthenticated_access()),
+            },
+            is_overloaded: false,
+            transaction: None,
+            subscriptions: Subscriptions::default(),
+            input_memory: MemoryCharge::new(&limits.request_memory, address.ip()),
+            output: Output::new(output_memory, Arc::clone(&server.options.metrics)),
+            is_closing: false,
+            server,
+        }
+    }
+
+    pub fn parser_limits(&self) -> Limits {
+        if self.access.is_err() {
+            return UNAUTHENTICATED_LIMITS;
+        }
+        let argument_bytes_max = self.server.service.limits().value_bytes_max.max(ARGUMENT_BYTES_MIN);
+        Limits { argument_bytes_max, request_bytes_max: REQUEST_BYTES_MAX }
+    }
+
+    /// Charges the open transaction and an unfinished command of this size to the memory budget.
+    pub fn charge_input(&mut self, command_bytes: usize) -> Result<(), BudgetExhausted> {
+        self.input_memory
+            .set(command_bytes + self.transaction.as_ref().map_or(0, |transaction| transaction.bytes))
+    }
+
+    /// Returns whether the client may not stay idle.
+    pub fn must_progress(&self) -> bool {
+        self.access.is_err() || self.transaction.is_some()
+    }
+
+    pub fn is_subscribed(&self) -> bool {
+        !self.subscriptions.is_empty()
+    }
+
+    /// Moves the next notifications to the output.
+    pub fn poll_notifications(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.subscriptions.poll_messages(context).map(|(messages, has_ended)| {
+            self.output.push_messages(&Reply::Sequence(messages));
+            self.is_closing |= has_ended;
+        })
+    }
+
+    /// Admits a pipeline, as the HTTP server admits a request. The token is verified again, because it may have been
+    /// revoked.
+    pub async fn begin_pipeline(&mut self) -> Pipeline {
+        let started_at = Instant::now();
+        let permit = Arc::clone(&self.server.options.limits.permits).try_acquire_owned().ok();
+        self.is_overloaded = permit.is_none();
+        if let Some(access_token) = self.access_token.as_deref().filter(|_| !self.is_overloaded) {
+            self.access = self.server.service.authenticate(access_token).await.map_err(|error| match error {
+                ServiceError::BadAccessToken { reason } => {
+                    CommandError::with_prefix(ErrorPrefix::NoAuth, reason)
+                }
+                error => error.into(),
+            });
+        }
+        Pipeline { started_at, _permit: permit }
+    }
+
+    pub fn end_pipeline(&self, pipeline: Pipeline) {
+        self.server.options.metrics.durations.observe(pipeline.started_at.elapsed());
+    }
+
+    pub fn handle_protocol_error(&mut self, error: ProtocolError) {
+        self.is_closing = true;
+        if error == ProtocolError::Http {
+            self.log_refusal(&error.to_string());
+        }
+        self.output.push(&Reply::Error(CommandError::new(format!("Protocol error: {error}"))));
+    }
+
+    fn log_refusal(&self, reason: &str) {
+        if self.server.refusal_log.allows() {
+            tracing::warn!(from = %self.address, reason, "a Redis command was refused");
+        }
+    }
+
+    /// Runs or queues a request, and appends its reply to the output.
+    pub async fn handle(&mut self, request: Request) {
+        let result = match self.admit(request) {
+            Ok((spec, arguments)) if self.transaction.is_some() && !spec.has(Flag::NeverQueued) => {
+                self.queue(spec, arguments).inspect_err(|_| self.fail_transaction())
+            }
+            Ok((spec, arguments)) => match spec.translate(arguments, self.database) {
+                Ok(Command::Exec) => Box::pin(self.exec()).await,
+                Ok(command) => self.run(command).await,
+                Err(error) => Err(error),
+            },
+            Err(error) => {
+                self.fail_transaction();
+                Err(error)
+            }
+        };
+        if let Err(CommandError {
+            prefix: ErrorPrefix::NoAuth | ErrorPrefix::NoPerm | ErrorPrefix::WrongPass,
+            message,
+        }) = &result
+        {
+            self.log_refusal(message);
+        }
+        self.output.push(&result.into());
+    }
+
+    /// Looks up a command, and checks that it may run in the connection's state.
+    fn admit(&self, request: Request) -> Result<(&'static CommandSpec, Vec<Bytes>), CommandError> {
+        let arguments = request.map_err(|skipped| self.skipped_error(skipped))?;
+        let (index, spec) = commands::look_up(&arguments)?;
+        self.server.options.metrics.record_command(index);
+        // `EXEC` and `DISCARD` must end the transaction, or the client's next commands would be queued unnoticed.
+        if self.transaction.is_some() && spec.has(Flag::NeverQueued) {
+            return Ok((spec, arguments));
+        }
+        if self.is_overloaded {
+            return Err(CommandError::overloaded());
+        }
+        if !spec.has(Flag::NoAuth) {
+            self.access.as_ref().map_err(Clone::clone)?;
+        }
+        if self.is_in_subscribed_mode() && !spec.has(Flag::WhileSubscribed) {
+            return Err(CommandError::new(format!(
+                "Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT are allowed in this context",
+                spec.name
+            )));
+        }
+        Ok((spec, arguments))
+    }
+
+    /// RESP2 cannot tell notifications from replies, so a subscriber can use only a few commands.
+    fn is_in_subscribed_mode(&self) -> bool {
+        self.output.protocol == Protocol::Resp2 && self.is_subscribed()
+    }
+
+    fn skipped_error(&self, skipped: Skipped) -> CommandError {
+        match (&self.access, skipped) {
+            (Err(error), _) => error.clone(),
+            (_, Skipped::ArgumentTooLong) => {
+                ServiceError::ValueTooLarge { limit_bytes: self.server.service.limits().value_bytes_max }
+                    .into()
+            }
+            (_, Skipped::RequestTooLong) => request_too_long(),
+            (_, Skipped::OutOfMemory) => CommandError::overloaded(),
+        }
+    }
+
+    fn fail_transaction(&mut self) {
+        if let Some(transaction) = &mut self.transaction {
+            (transaction.has_failed, transaction.requests, transaction.bytes) = (true, Vec::new(), 0);
+        }
+    }
+
+    /// Adds a command to the transaction. As in Redis, a missing permission fails the whole transaction, but an invalid
+    /// argument fails only its command.
+    fn queue(&mut self, spec: &'static CommandSpec, arguments: Vec<Bytes>) -> Result<Reply, CommandError> {
+        if let Some(transaction) = self.transaction.as_mut().filter(|transaction| !transaction.has_failed) {
+            match spec.translate(arguments.clone(), transaction.database) {
+                Ok(Command::Data(command)) => {
+                    command.check_access(self.access.as_ref().map_err(Clone::clone)?)?
+                }
+                Ok(Command::Session(SessionCommand::Select(database))) => transaction.database = database,
+                Ok(Command::Session(SessionCommand::Subscribe(..) | SessionCommand::Unsubscribe(..))) => {
+                    return Err(CommandError::new("Command not allowed inside a transaction"));
+                }
+                _ => {}
+            }
+            transaction.bytes +=
+                arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum::<usize>();
+            if transaction.bytes > REQUEST_BYTES_MAX {
+                return Err(request_too_long());
+            }
+            transaction.requests.push((spec, arguments));
+            self.charge_input(0).map_err(|BudgetExhausted| CommandError::overloaded())?;
+        }
+        Ok(Reply::Status("QUEUED"))
+    }
+
+    /// Runs a transaction. Consecutive commands on one key form one atomic update.
+    async fn exec(&mut self) -> Result<Reply, CommandError> {
+        let transaction = self.transaction.take().ok_or_else(|| CommandError::new("EXEC without MULTI"))?;
+        let abort = |reason: &str| {
+            CommandError::with_prefix(
+                ErrorPrefix::ExecAbort,
+                format!("Transaction discarded because of{reason}"),
+            )
+        };
+        if transaction.has_failed {
+            return Err(abort(" previous errors."));
+        }
+        if let Some(error) =
+            self.access.clone().err().or_else(|| self.is_overloaded.then(CommandError::overloaded))
+        {
+            return Err(abort(&format!(": {}", error.message)));
+        }
+        let mut replies = Vec::with_capacity(transaction.requests.len());
+        let mut group: Vec<KeyCommand> = Vec::new();
+        for (spec, arguments) in transaction.requests {
+            let command = spec.translate(arguments, self.database);
+            let extends_group = matches!(&command, Ok(Command::Data(DataCommand::Key(next)))
+                if group.len() < ATOMIC_COMMANDS_MAX && group.last().is_none_or(|last| last.key == next.key));
+            if !extends_group {
+                self.run_group(&mut group, &mut replies).await;
+            }
+            match command {
+                Ok(Command::Data(DataCommand::Key(command))) => group.push(command),
+                Ok(command) => replies.push(self.run(command).await.into()),
+                Err(error) => replies.push(Reply::Error(error)),
+            }
+        }
+        self.run_group(&mut group, &mut replies).await;
+        Ok(Reply::Array(replies))
+    }
+
+    async fn run_group(&mut self, group: &mut Vec<KeyCommand>, replies: &mut Vec<Reply>) {
+        let (count, commands) = (group.len(), std::mem::take(group));
+        match async { self.keyspace()?.run_atomically(commands).await }.await {
+            Ok(group_replies) => replies.extend(group_replies),
+            Err(error) => replies.extend(std::iter::repeat_n(Reply::Error(error), count)),
+        }
+    }
+
+    fn keyspace(&mut self) -> Result<Keyspace<'_, S>, CommandError> {
+        let access = self.access.as_ref().map_err(Clone::clone)?;
+        Ok(Keyspace { server: &self.server, access, output: &mut self.output })
+    }
+
+    async fn run(&mut self, command: Command) -> Result<Reply, CommandError> {
+        match command {
+            Command::Data(command) => self.keyspace()?.run(command).await,
+            Command::Session(command) => {
+                // This future is large, and rarely needed.
+                let reply = Box::pin(self.run_session_command(command)).await?;
+                self.output.admit(reply)
+            }
+            Command::Reply(reply) => self.output.admit(reply),
+            Command::Exec => Err(CommandError::new("EXEC cannot be queued")),
+        }
+    }
+
+    async fn run_session_command(&mut self, command: SessionCommand) -> Result<Reply, CommandError> {
+        match command {
+            SessionCommand::Ping(message) if self.is_in_subscribed_mode() => {
+                return Ok(Reply::Array(vec!["pong".into(), Reply::Bulk(message.unwrap_or_default())]));
+            }
+            SessionCommand::Ping(message) => return Ok(message.map_or(Reply::Status("PONG"), Reply::Bulk)),
+            SessionCommand::Auth(password) => self.authenticate(&password).await?,
+            SessionCommand::Hello(hello) => return self.hello(hello).await,
+            SessionCommand::Select(database) => self.database = database,
+            SessionCommand::Quit => self.is_closing = true,
+            SessionCommand::SetName(name) => self.name = Some(name).filter(|name| !name.is_empty()),
+            SessionCommand::GetName => return Ok(self.name.clone().into()),
+            SessionCommand::ClientId => return Ok(Reply::Integer(self.id)),
+            SessionCommand::Info(sections) => {
+                return Ok(server_info::info(&sections, self.server.options.metrics.connections()));
+            }
+            SessionCommand::Multi if self.transaction.is_some() => {
+                return Err(CommandError::new("MULTI calls can not be nested"));
+            }
+            SessionCommand::Multi => {
+                self.transaction = Some(Transaction {
+                    requests: Vec::new(),
+                    bytes: 0,
+                    database: self.database,
+                    has_failed: false,
+                });
+            }
+            SessionCommand::Discard => {
+                drop(self.transaction.take().ok_or_else(|| CommandError::new("DISCARD without MULTI"))?)
+            }
+            SessionCommand::Subscribe(kind, names) => {
+                let access = self.access.as_ref().map_err(Clone::clone)?;
+                return self.subscriptions.subscribe(&self.server.service, access, kind, names).await;
+            }
+            SessionCommand::Unsubscribe(kind, names) => {
+                return Ok(self.subscriptions.unsubscribe(kind, names));
+            }
+        }
+        Ok(Reply::OK)
+    }
+
+    /// A node that requires no tokens accepts any password, as it ignores tokens over HTTP. A wrong password leaves
+    /// the connection's access unchanged.
+    async fn authenticate(&mut self, password: &[u8]) -> Result<(), CommandError> {
+        if self.server.service.requires_access_token() {
+            let access_token = String::from_utf8_lossy(password).trim().to_owned();
+            self.access = Ok(self.server.service.authenticate(&access_token).await?);
+            self.access_token = Some(access_token);
+        }
+        Ok(())
+    }
+
+    async fn hello(&mut self, Hello { protocol, password, name }: Hello) -> Result<Reply, CommandError> {
+        if let Some(password) = password {
+            self.authenticate(&password).await?;
+        }
+        self.access.as_ref().map_err(Clone::clone)?;
+        if let Some(name) = name {
+            self.name = Some(name).filter(|name| !name.is_empty());
+        }
+        self.output.protocol = protocol.unwrap_or(self.output.protocol);
+        Ok(server_info::hello(self.output.protocol, self.id))
+    }
+}
+
+fn request_too_long() -> CommandError {
+    CommandError::new(format!(
+        "a command or transaction may have at most {REQUEST_BYTES_MAX} bytes, counting {ARGUMENT_OVERHEAD_BYTES} more for each argument"
+    ))
+}
