@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::{RepairMethod, RepairOutcome, RepairSession};
 use gossip::capabilities::Capabilities;
 use gossip::core::Event;
-use model::{Entry, Key};
+use model::{Component, Context, Dot, Entry, Expiry, Hlc, Key, Sibling, Ttl, WriterId};
 use storage::{Engine, MemoryEngine, Space};
 
 use crate::cost::{sample_entries, two_member_cluster};
@@ -66,6 +66,26 @@ fn transfer_with_an_older_release_resumes_through_the_diff() {
     assert!(
         matches!(&repairs[..], [only] if only.method != Some(RepairMethod::Bulk) && only.received == 11_000)
     );
+}
+
+/// The summaries of these keys exceed the size limit of one frame.
+#[test]
+fn repair_of_many_large_sets_is_split_into_frames() {
+    let mut set = Entry::default();
+    let ttl = Ttl { updated: Hlc::new(1_700_000_000_000, 0), expiry: Expiry::NEVER };
+    for number in 0..1_000 {
+        let dot = Dot { hlc: Hlc::new(1_699_999_999_000 + number, 0), writer: WriterId(99) };
+        set.insert(Sibling::from_component(dot, &Component::Element(number.to_string().into()), ttl));
+    }
+    let entries: Vec<_> = (0..350).map(|number| (key(&number.to_string()), set.clone())).collect();
+    let mut cluster = connected_cluster(&entries, entries.len());
+    for (key, _) in &entries {
+        for node in [1, 2] {
+            cluster.put_without_rumor(id(node), key, "concurrent", Some(&Context::default()));
+        }
+    }
+    cluster.run_for(Duration::from_secs(10));
+    cluster.assert_converged();
 }
 
 /// A resumed transfer that stores nothing must not keep the rest of the token range from being repaired.

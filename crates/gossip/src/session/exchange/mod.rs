@@ -48,6 +48,9 @@ use crate::stability::{MergeFilter, split_siblings};
 
 /// The number of offers or requests sent per frame.
 const OFFERS_PER_FRAME: usize = 1_024;
+/// A frame of offers or requests ends once its summaries name this many siblings and writers. A hash or a set can have
+/// thousands, so a limit on keys alone does not keep the frame within the size that the transport accepts.
+const SUMMARY_ITEMS_PER_FRAME: usize = 32_768;
 /// The number of entries in one batched read.
 const ENTRIES_PER_READ: usize = 512;
 /// The maximum number of entries read in one step, so that the node's other work is not delayed for long.
@@ -322,6 +325,15 @@ const FRAME_BYTES_MIN: usize = 16 << 10;
 const FRAME_ITEMS_MAX: usize = 4_096;
 /// An entry larger than this gets its own frame, which is split into chunks of this size if necessary.
 const CHUNK_BYTES: usize = 512 << 10;
+
+/// Returns how many of the first summaries fill a frame of offers or requests, or `None` if all of them do not.
+fn full_frame_length<'a>(summaries: impl Iterator<Item = &'a EntrySummary>) -> Option<usize> {
+    let mut item_count = 0;
+    summaries.zip(1..).find_map(|(summary, length)| {
+        item_count += summary.siblings.len() + summary.context.writer_count();
+        (length == OFFERS_PER_FRAME || item_count >= SUMMARY_ITEMS_PER_FRAME).then_some(length)
+    })
+}
 
 /// Buffers outgoing data items and packs them into frames.
 #[derive(Debug, Default)]

@@ -17,7 +17,7 @@ use super::super::{DiffEntry, SessionCounters, SessionError};
 use super::entry_cache::EntryCache;
 use super::{
     DeltaCoverage, ENTRIES_PER_READ, EntryLookup, ExchangeEnv, ExchangePoll, OFFERS_PER_FRAME, Outbox,
-    ReceivedDelta, UnitScan,
+    ReceivedDelta, UnitScan, full_frame_length,
 };
 use crate::stability::MergeFilter;
 
@@ -302,32 +302,12 @@ impl Offerer {
             && env.flow.can_send_offers()
             && self.pending_replies.len() < PENDING_REPLIES_MAX
         {
-            let start = self.offered_count + self.offer_batch.len();
-            if start == self.entries.len() {
-                self.scan_next_page(env)?;
+            if self.next_frame_length().is_none() {
+                self.read_offers(env)?;
             }
-            let end = self
-                .entries
-                .len()
-                .min(start + (OFFERS_PER_FRAME - self.offer_batch.len()).min(ENTRIES_PER_READ));
-            let batch = self.entries.get(start..end).into_iter().flatten();
-            let lookups =
-                batch.clone().zip(start..).map(|(entry, index)| self.lookup(&entry.key, Some(index)));
-            let stored_entries = env.current_entries(&lookups.collect::<Vec<_>>())?;
-            env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len().max(1));
-            for (diff_entry, stored) in batch.zip(stored_entries) {
-                // `extract_entry` also records whether the entry has changed since the snapshot. If it has,
-                // the session holds the offer back until the change is durable.
-                let entry = env.extract_entry(Some(diff_entry.digest), stored)?;
-                let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
-                self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });
-            }
-            let is_last =
-                self.unit_scan.is_none() && self.offered_count + self.offer_batch.len() >= self.entries.len();
-            if !is_last && self.offer_batch.len() < OFFERS_PER_FRAME {
-                continue;
-            }
-            let offers = std::mem::take(&mut self.offer_batch);
+            let Some(length) = self.next_frame_length() else { continue };
+            let is_last = self.has_read_all_offers() && length == self.offer_batch.len();
+            let offers: Vec<Offer> = self.offer_batch.drain(..length).collect();
             let offered =
                 self.entries.get(self.offered_count..self.offered_count + offers.len()).into_iter().flatten();
             offered.for_each(|diff_entry| self.remainder.exclude(Some(diff_entry.digest)));
@@ -341,6 +321,38 @@ impl Offerer {
                 is_last,
                 truncated: is_last && self.is_truncated,
             }));
+        }
+        Ok(())
+    }
+
+    fn has_read_all_offers(&self) -> bool {
+        self.unit_scan.is_none() && self.offered_count + self.offer_batch.len() >= self.entries.len()
+    }
+
+    /// Returns the number of offers in the next frame, or `None` if more must be read first.
+    fn next_frame_length(&self) -> Option<usize> {
+        full_frame_length(self.offer_batch.iter().map(|offer| &offer.summary))
+            .or(self.has_read_all_offers().then_some(self.offer_batch.len()))
+    }
+
+    /// Adds the next differing keys to the batch of offers.
+    fn read_offers(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+        let start = self.offered_count + self.offer_batch.len();
+        if start == self.entries.len() {
+            self.scan_next_page(env)?;
+        }
+        let end =
+            self.entries.len().min(start + (OFFERS_PER_FRAME - self.offer_batch.len()).min(ENTRIES_PER_READ));
+        let batch = self.entries.get(start..end).into_iter().flatten();
+        let lookups = batch.clone().zip(start..).map(|(entry, index)| self.lookup(&entry.key, Some(index)));
+        let stored_entries = env.current_entries(&lookups.collect::<Vec<_>>())?;
+        env.entry_budget = env.entry_budget.saturating_sub(stored_entries.len().max(1));
+        for (diff_entry, stored) in batch.zip(stored_entries) {
+            // `extract_entry` also records whether the entry has changed since the snapshot. If it has,
+            // the session holds the offer back until the change is durable.
+            let entry = env.extract_entry(Some(diff_entry.digest), stored)?;
+            let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
+            self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });
         }
         Ok(())
     }

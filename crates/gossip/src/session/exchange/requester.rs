@@ -18,7 +18,7 @@ use super::super::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_requests,
 use super::local_entries::EntrySource;
 use super::{
     DeltaCoverage, ENTRIES_PER_READ, EntryLookup, ExchangeEnv, ExchangePoll, LocalEntries, OFFERS_PER_FRAME,
-    Outbox, ReceivedDelta,
+    Outbox, ReceivedDelta, full_frame_length,
 };
 use crate::stability::MergeMode;
 
@@ -378,8 +378,11 @@ impl Requester {
     }
 
     fn send_requests(&mut self, env: &mut ExchangeEnv<'_>) {
-        for requests in std::mem::take(&mut self.unsent_requests).chunks(OFFERS_PER_FRAME) {
-            env.outgoing.push(SessionFrame::Requests(pack_requests(requests)));
+        while !self.unsent_requests.is_empty() {
+            let length = full_frame_length(self.unsent_requests.iter().map(|request| &request.summary));
+            let requests: Vec<_> =
+                self.unsent_requests.drain(..length.unwrap_or(self.unsent_requests.len())).collect();
+            env.outgoing.push(SessionFrame::Requests(pack_requests(&requests)));
         }
     }
 }
