@@ -21,3 +21,4 @@ mod space_reclamation;
 mod stability;
 mod support;
 mod sync_evidence;
+mod type_support;

@@ -8,6 +8,7 @@ use super::local::LocalNode;
 use super::quorum::{ranges, replica};
 use super::rumors::StoredRumor;
 use super::{Core, Env, PendingOp, eviction, rumors};
+use crate::capabilities::Capabilities;
 use crate::quorum::KeyResponse;
 use crate::session::{AbortReason, SessionFrame};
 use crate::wire::Frame;
@@ -78,7 +79,12 @@ impl Core {
             Frame::TypeSupportRequest(members) => {
                 self.type_support.handle_request(from, members, &mut self.node)
             }
-            Frame::TypeSupportResponse { members, are_types_enabled } => {
+            Frame::TypeSupportResponse { mut members, are_types_enabled } => {
+                // The responder may describe an earlier run of a member, so this node's own handshake takes precedence.
+                members.retain(|member| {
+                    !self.peers.has_known_incarnation(*member)
+                        || self.peers.capabilities(*member).contains(Capabilities::TYPES)
+                });
                 self.type_support.handle_response(members, are_types_enabled, &mut self.node)
             }
             Frame::Goodbye => self.handle_goodbye(from, env),

@@ -1,0 +1,36 @@
+//! Tests how members learn whether all others can store counters, hashes, sets and TTL updates.
+
+use std::time::Duration;
+
+use gossip::capabilities::Capabilities;
+
+use crate::support::{TestCluster, id, sessions_only};
+
+fn members_without_types(cluster: &mut TestCluster, node: u64) -> Vec<String> {
+    cluster.run_for(Duration::from_secs(30));
+    cluster.nodes[&id(node)].status.as_ref().unwrap().members_without_types.clone()
+}
+
+#[test]
+fn support_is_learned_indirectly_and_remembered_until_an_old_member_connects() {
+    let mut cluster = TestCluster::new(3, 1, sessions_only());
+    cluster.connect(id(1), id(2));
+    assert_eq!(members_without_types(&mut cluster, 1), ["n3"]);
+    cluster.connect(id(2), id(3));
+    assert!(members_without_types(&mut cluster, 1).is_empty(), "n2 has passed on what it learned");
+
+    cluster.kill(id(1));
+    cluster.partitioned.insert(id(1));
+    cluster.restart(id(1));
+    assert!(
+        members_without_types(&mut cluster, 1).is_empty(),
+        "a restart during a partition changes nothing"
+    );
+
+    cluster.partitioned.clear();
+    cluster.connect(id(1), id(2));
+    cluster.capabilities = Capabilities::ALL.without(Capabilities::TYPES);
+    cluster.connect(id(1), id(3));
+    // n2 still believes that n3 has support, but the handshake of n1 is more reliable.
+    assert_eq!(members_without_types(&mut cluster, 1), ["n3"]);
+}
