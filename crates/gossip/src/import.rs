@@ -97,7 +97,7 @@ pub fn import_entry(
         }
         entry.insert(copy(sibling, &entry, editor)?);
     }
-    let mut entry = editor.finish_addition(entry, stored)?;
+    let mut entry = editor.finish_addition(entry, &[stored, exported])?;
     coordinator::check_limits(&entry, editor.limits)?;
     if options.is_same_cluster {
         entry = with_imported_dots(entry, exported, selected.into_iter().map(|(sibling, _)| sibling));

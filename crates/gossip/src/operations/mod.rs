@@ -110,7 +110,7 @@ impl EntryEditor<'_> {
         let number = self.run(&mut edited, current.as_ref(), &operation.action)?;
         if edited != *entry {
             *entry = match operation.action.added_bytes() {
-                Some(_) => self.finish_addition(edited, entry)?,
+                Some(_) => self.finish_addition(edited, &[entry])?,
                 None => coordinator::compact_context(edited, self.snapshot.watermark, self.limits),
             };
         }
@@ -118,19 +118,20 @@ impl EntryEditor<'_> {
     }
 
     /// Completes a write that is not a removal, and checks it against the limits. A merge can exceed the limits on
-    /// components, so a write may leave them exceeded as long as it does not add to the excess.
-    pub(crate) fn finish_addition(&self, entry: Entry, previous: &Entry) -> Result<Entry, OperationError> {
+    /// components, so the result may be as large as any of the `sources` from which it was built.
+    pub(crate) fn finish_addition(&self, entry: Entry, sources: &[&Entry]) -> Result<Entry, OperationError> {
         let is_extended_value =
             |sibling: &Sibling| sibling.is_extended() && sibling.kind() != Kind::ResetMarker;
         if !self.snapshot.supports_types && entry.siblings().iter().any(is_extended_value) {
             return Err(OperationError::MembersOutdated);
         }
-        let ((count, bytes), (previous_count, previous_bytes)) =
-            (component_size(&entry), component_size(previous));
-        if count > COMPONENTS_MAX.max(previous_count) {
+        let (count, bytes) = component_size(&entry);
+        let source_sizes = || sources.iter().map(|source| component_size(source));
+        if count > COMPONENTS_MAX && source_sizes().all(|(source_count, _)| count > source_count) {
             return Err(WriteLimitError::TooManyComponents.into());
         }
-        if bytes > self.limits.value_bytes_max.max(previous_bytes) {
+        if bytes > self.limits.value_bytes_max && source_sizes().all(|(_, source_bytes)| bytes > source_bytes)
+        {
             return Err(WriteLimitError::ValueTooLarge { bytes, max: self.limits.value_bytes_max }.into());
         }
         let entry = coordinator::compact_context(entry, self.snapshot.watermark, self.limits);
