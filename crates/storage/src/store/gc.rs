@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-use model::{Hlc, Key};
+use model::{Hlc, Key, TtlAdoption};
 
 use super::{GcBounds, GcCursor, Seq, record, txn};
 use crate::engine::Space;
@@ -194,19 +194,18 @@ impl Store {
                 txn.delete_index_row(Space::Expiry, std::mem::take(row));
                 continue;
             }
-            let sibling_count = loaded.entry.siblings().len();
+            // The change log, which feeds watches, reports an expiry as soon as the local clock reaches the expiry
+            // time. If the log has already reported the expiry of all siblings, it must not report their removal too.
+            let ttls = loaded.entry.ttls(TtlAdoption::default());
+            let already_in_change_log = ttls.iter().all(|ttl| ttl.expiry.time() == Some(*time))
+                && self.expiry_notifier.is_in_change_log(*time);
+            let previous = if already_in_change_log { previous.without_siblings() } else { *previous };
             if !loaded.entry.collect_expired(gc_bounds.horizon, gc_bounds.extended_horizon) {
                 state.last_deferred_expiry = Some(std::mem::take(row));
                 continue;
             }
             if loaded.entry.is_blank() {
                 progress.expired += 1;
-                // The change log, which feeds watches, reports an expiry as soon as the local clock reaches
-                // the expiry time. If the log has already reported this expiry, it must not report the
-                // removal too.
-                let already_in_change_log =
-                    sibling_count == 1 && self.expiry_notifier.is_in_change_log(*time);
-                let previous = if already_in_change_log { previous.without_siblings() } else { *previous };
                 txn.replace(key, *token, engine_key, previous, None, &state.gc_cursor);
                 continue;
             }
@@ -217,7 +216,7 @@ impl Store {
                 key,
                 *token,
                 engine_key,
-                *previous,
+                previous,
                 Some((&loaded.entry, digest, record)),
                 &state.gc_cursor,
             );

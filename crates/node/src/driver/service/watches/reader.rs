@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::unfold;
-use model::{Key, Kind, RESERVED_PREFIX};
+use model::{Key, RESERVED_PREFIX};
 use service::{
     ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, ResetReason, ServiceError,
     SiblingData, WatchEvent, WatchRequest,
@@ -353,7 +353,7 @@ async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> 
             tokio::task::yield_now().await;
         }
         let state =
-            if formats.is_empty() { KeyState::default() } else { KeyState::read(replica, &key).await? };
+            if formats.is_empty() { ChangedKey::default() } else { ChangedKey::read(replica, &key).await? };
         let id = replica.watches.event_id(seq);
         let mut rendered = Vec::with_capacity(formats.len());
         for format in formats {
@@ -386,19 +386,17 @@ async fn deliver_when_durable(
 
 /// The state of a key after a change.
 #[derive(Default)]
-struct KeyState {
+struct ChangedKey {
     /// The unexpired values, newest first.
     siblings: Vec<SiblingData>,
     has_expired: bool,
 }
 
-impl KeyState {
+impl ChangedKey {
     async fn read(replica: &Replica, key: &Key) -> Result<Self, StoreError> {
         let entry = replica.blocking_limiter.run(|| replica.store.get(key)).await?.unwrap_or_default();
         let siblings = visible_sibling_data(&entry, replica.now_for_expiry());
-        // A delete leaves nothing but the reset markers of a counter.
-        let has_expired =
-            siblings.is_empty() && entry.siblings().iter().any(|sibling| sibling.kind() != Kind::ResetMarker);
+        let has_expired = siblings.is_empty() && entry.is_live();
         Ok(Self { siblings, has_expired })
     }
 
@@ -420,7 +418,7 @@ async fn render_backlog(
 ) -> Result<(Vec<u8>, usize), StoreError> {
     let (mut chunk, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
-        let state = KeyState::read(replica, key).await?;
+        let state = ChangedKey::read(replica, key).await?;
         chunk.extend_from_slice(&state.encode(replica.watches.event_id(*seq), key, format));
         count += 1;
         if chunk.len() >= bytes_max {
