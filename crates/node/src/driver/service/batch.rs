@@ -23,6 +23,9 @@ use crate::driver::state::ActiveMember;
 /// value.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
+/// The maximum total size of the entries that a batch holds for a quorum. A small update can have a large entry.
+const HELD_BYTES_MAX: usize = 128 << 20;
+
 /// The maximum number of running batches, including those whose clients have disconnected. Further batches
 /// wait.
 pub(crate) const CONCURRENT_BATCHES_MAX: usize = 8;
@@ -40,6 +43,9 @@ struct BatchProgress {
     successful_writes: Vec<(usize, Key)>,
     /// For each written key, the entry after its last write, and whether any of the writes changed the entry.
     written_entries: BTreeMap<Key, (Entry, bool)>,
+    /// Whether the entries are needed for a quorum. Otherwise `written_entries` holds blank ones.
+    holds_entries: bool,
+    held_bytes: usize,
     /// The store's sequence number for the latest write of the batch.
     last_seq: Option<Seq>,
     /// The total size of the values read so far.
@@ -98,6 +104,7 @@ async fn run_operations(
     // `w` is the number of members that must have each write on disk.
     let quorum = member.resolve_quorum(w, timeout, trace)?;
     let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
+    progress.holds_entries = !quorum.is_local_only();
     for (operation, operation_count) in operations.into_iter().zip(1..) {
         progress.run(service, &serving_member, operation).await;
         if operation_count % WRITES_PER_YIELD == 0 {
@@ -180,6 +187,9 @@ impl BatchProgress {
                     (key, updated, BatchOutcome::Delete(response))
                 })
             }
+            BatchOperation::Update(_) if self.held_bytes > HELD_BYTES_MAX => {
+                Err(ServiceError::ResponseTooLarge { limit_bytes: HELD_BYTES_MAX })
+            }
             BatchOperation::Update(request) => {
                 let applied = service.apply_update(serving_member, &request).await;
                 applied.map(|(response, updated)| (request.key, updated, BatchOutcome::Update(response)))
@@ -198,8 +208,13 @@ impl BatchProgress {
         let outcome = outcome.map(|(key, updated, outcome)| {
             self.successful_writes.push((self.outcomes.len(), key.clone()));
             self.last_seq = self.last_seq.max(Some(updated.seq));
-            let changed_before = self.written_entries.get(&key).is_some_and(|(_, changed)| *changed);
-            self.written_entries.insert(key, (updated.entry, updated.changed || changed_before));
+            let (held_entry, changed) = self.written_entries.entry(key).or_default();
+            *changed |= updated.changed;
+            if self.holds_entries {
+                self.held_bytes = self.held_bytes.saturating_sub(held_entry.estimated_size())
+                    + updated.entry.estimated_size();
+                *held_entry = updated.entry;
+            }
             outcome
         });
         self.outcomes.push(outcome);

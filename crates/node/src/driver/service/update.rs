@@ -34,9 +34,13 @@ pub(super) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<P
 impl NodeService {
     pub(super) async fn start_write(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
         let write = self.admit_write(&request.options)?;
-        let (response, updated) =
+        let (response, mut updated) =
             self.abort_on_disk_hang(self.apply_update(&write.serving_member, &request)).await?;
         write.announce(&request.key, &updated);
+        if !write.needs_replicas(&updated) {
+            // A pipeline holds thousands of acknowledgements, and a small update can have a large entry.
+            updated.entry = Entry::default();
+        }
         let acknowledgement = (!write.is_acknowledgeable()).then(|| {
             let (service, key) = (self.clone(), request.key);
             async move { service.abort_on_disk_hang(write.acknowledge(&key, &updated)).await.map(drop) }

@@ -87,7 +87,7 @@ pub(super) struct AdmittedWrite {
 
 impl AdmittedWrite {
     /// Deleting an absent key yields a blank entry (no siblings and no context), which needs no replication.
-    fn needs_replicas(&self, updated: &UpdateOutcome) -> bool {
+    pub fn needs_replicas(&self, updated: &UpdateOutcome) -> bool {
         !self.quorum.is_local_only() && !updated.entry.is_blank()
     }
 
