@@ -348,18 +348,21 @@ fn stale_copy_is_merged(world: &mut World) -> Result<(), Violation> {
     start(world)?;
     write(world, 1, &[SetField('a'), UpdateTtl(Some(secs(10)))])?;
     world.sync_all_pairs(&ALL)?;
-    world.inject(&partition(&[3], secs(45)));
-    // The new field makes the read merge the copy of host 3.
+    world.inject(&partition(&[3], secs(75)));
+    // This field expires, but it makes the read merge the copy of host 3.
     write(world, 3, &[SetField('b')])?;
     write(world, 1, &[UpdateTtl(HOUR)])?;
-    advance_horizon(world, &[h(1), h(2)], secs(10))?;
+    world.run_for(secs(20))?;
+    // An idle member does not publish its clock, so the horizon passes the old expiry only after another write.
+    write(world, 1, &[UpdateTtl(HOUR)])?;
+    advance_horizon(world, &[h(1), h(2)], Duration::ZERO)?;
     let (key, options) = (key(KEY), Some(RequestOptions::new(HowMany::All)));
     let request = OpRequest { host: h(1), key: &key, context_token: None, options };
     world
         .wait_until("host 1 can reach all members", |world| world.required_members(h(1), options).is_ok())?;
     world.get_with_options(request, /* all_siblings */ false);
     world.run_for(secs(1))?;
-    expect_survival(world, "a,b")
+    expect_survival(world, "a")
 }
 
 fn member_misses_extension(world: &mut World) -> Result<(), Violation> {
