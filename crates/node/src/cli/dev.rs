@@ -4,6 +4,7 @@ mod directory;
 mod followers;
 mod messages;
 mod plan;
+mod redis;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ use self::directory::DevDirectory;
 use self::followers::plan_cluster;
 use self::messages::{exit_message, followers_message, ready_message, started_message};
 use self::plan::{NodePlan, NodeRole, check_ports};
+use self::redis::add_redis_ports;
 use super::endpoint;
 use super::error::CliError;
 use super::output::{self, Screen};
@@ -108,7 +110,8 @@ pub(crate) async fn run(arguments: DevArgs) -> Result<(), CliError> {
     if arguments.secret {
         settings.splice(..0, ["--secret-file".into(), dev_dir.ensure_secret()?.into_os_string()]);
     }
-    let plans = plan_cluster(nodes, followers, http_base, &dev_dir.path, &settings)?;
+    let mut plans = plan_cluster(nodes, followers, http_base, &dev_dir.path, &settings)?;
+    let redis_message = add_redis_ports(&mut plans);
     let mut cluster = DevCluster::start(executable, plans, signals)?;
     print_ignoring_errors(&started_message(
         Screen::stdout(),
@@ -116,6 +119,7 @@ pub(crate) async fn run(arguments: DevArgs) -> Result<(), CliError> {
         &dev_dir.path,
         &cluster.plans_and_pids(),
     ));
+    print_ignoring_errors(&redis_message);
     let result = cluster.supervise().await;
     let stop_result = cluster.stop().await;
     result.and(stop_result)

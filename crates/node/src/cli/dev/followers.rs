@@ -62,12 +62,7 @@ pub(super) fn plan_cluster(
         let relay = index < follower_count.div_ceil(FOLLOWERS_PER_RELAY);
         let mut arguments = slot.follower_arguments(&FollowerOptions { seeds: seeds.clone(), relay, memory });
         arguments.extend_from_slice(&for_followers);
-        plans.push(NodePlan {
-            slot,
-            role: if relay { NodeRole::Relay } else { NodeRole::Leaf },
-            redis_address: None,
-            arguments,
-        });
+        plans.push(NodePlan { slot, role: if relay { NodeRole::Relay } else { NodeRole::Leaf }, arguments });
     }
     Ok(plans)
 }

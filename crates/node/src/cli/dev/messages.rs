@@ -21,10 +21,8 @@ pub(super) fn started_message(
     let count = if nodes.len() == 1 { "1 node".to_owned() } else { format!("{} nodes", nodes.len()) };
     let mut text = format!("{count}, with data and logs in {}\n", dev_dir.display());
     for (plan, pid) in nodes {
-        let redis =
-            plan.redis_address.map_or("no Redis port".to_owned(), |address| format!("redis://{address}"));
         text.push_str(&format!(
-            "\n{}  http://{}  {redis}  gossip {}  pid {pid}\n    to restart it after killing it:\n    {}\n",
+            "\n{}  http://{}  gossip {}  pid {pid}\n    to restart it after killing it:\n    {}\n",
             screen.paint(Colour::Bold, &plan.slot.name),
             plan.slot.client_address,
             plan.slot.peer_address,

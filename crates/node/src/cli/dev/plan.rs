@@ -15,10 +15,6 @@ pub(super) const PORT_STEP: u16 = 10;
 /// The flag that allows drills (deliberately injected faults), such as isolating a node temporarily.
 const ALLOW_DRILLS_FLAG: &str = "--allow-drills";
 
-const REDIS_FLAG: &str = "--redis";
-/// The difference between a node's Redis port and its HTTP port.
-const REDIS_PORT_OFFSET: u16 = 2;
-
 /// The role of a node. The nodes start in this order, so that each follower finds an upstream at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeRole {
@@ -33,7 +29,6 @@ pub(super) struct NodePlan {
     /// The node's name, paths and addresses.
     pub(super) slot: NodeSlot,
     pub(super) role: NodeRole,
-    pub(super) redis_address: Option<SocketAddr>,
     /// The command-line arguments, without the program name.
     pub(super) arguments: Vec<OsString>,
 }
@@ -82,23 +77,10 @@ pub(super) fn plan_nodes(
         if !extra_args.iter().any(|argument| argument.to_string_lossy().starts_with(ALLOW_DRILLS_FLAG)) {
             arguments.push(ALLOW_DRILLS_FLAG.into());
         }
-        let is_redis_flag =
-            |argument: &OsString| argument.to_string_lossy().split('=').next() == Some(REDIS_FLAG);
-        let redis_address = free_redis_address(slot).filter(|_| !extra_args.iter().any(is_redis_flag));
-        arguments.extend(
-            redis_address.into_iter().flat_map(|address| [REDIS_FLAG.into(), address.to_string().into()]),
-        );
         arguments.extend(extra_args.iter().cloned());
-        NodePlan { slot: slot.clone(), role: NodeRole::Member, redis_address, arguments }
+        NodePlan { slot: slot.clone(), role: NodeRole::Member, arguments }
     };
     Ok(slots.iter().map(plan_node).collect())
-}
-
-/// Returns the node's Redis address unless it is in use. The cluster is useful without it, so that is no error.
-fn free_redis_address(slot: &NodeSlot) -> Option<SocketAddr> {
-    let address =
-        SocketAddr::new(slot.client_address.ip(), slot.client_address.port().checked_add(REDIS_PORT_OFFSET)?);
-    TcpListener::bind(address).is_ok().then_some(address)
 }
 
 /// Checks that every address can be bound. This runs before any node starts, to avoid a partial cluster.
