@@ -79,7 +79,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
         let mut deadline = None;
         while !self.session.is_closing {
             // As in Redis, an idle connection stays open. One that holds memory or has no access must make progress.
-            let must_progress = self.parser.is_inside_request() || self.session.must_progress();
+            let must_progress = self.parser.is_inside_request()
+                || self.session.is_in_transaction()
+                || !self.session.has_access();
             deadline = must_progress.then(|| deadline.unwrap_or_else(|| Instant::now() + input_timeout));
             let event = tokio::select! {
                 biased;
@@ -96,14 +98,16 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
             let Some(request) = active_request.take().or_else(|| activity.start_request()) else {
                 return Ok(());
             };
-            if self.run_pipeline().await? {
+            if self.run_pipeline().await? && self.session.has_access() {
                 deadline = None;
             }
             active_request = self.session.is_subscribed().then_some(request);
         }
         poll_fn(|context| self.poll_send(context)).await?;
         self.stream.shutdown().await?;
-        if self.session.is_closing {
+        let has_input =
+            self.stream.read(&mut self.input).now_or_never().is_some_and(|read| matches!(read, Ok(1..)));
+        if self.session.is_closing || has_input {
             let _ = timeout(LINGER_TIME, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
         }
         Ok(())
@@ -152,9 +156,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
                     self.session.handle(request).await;
                 }
                 Ok(None) => {
-                    if self.session.charge_input(self.parser.buffered_bytes()).is_err() {
-                        self.parser.skip_request();
-                    }
+                    self.charge_input();
                     // A full buffer suggests that more of the pipeline has arrived.
                     let may_have_more = self.unparsed.end == self.input.len();
                     let read = may_have_more.then(|| self.stream.read(&mut self.input).now_or_never());
@@ -164,7 +166,14 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
                 Err(error) => self.session.handle_protocol_error(error),
             }
         }
+        self.charge_input();
         self.session.output.acknowledge().await;
         Ok(pipeline.map(|pipeline| self.session.end_pipeline(pipeline)).is_some())
+    }
+
+    fn charge_input(&mut self) {
+        if self.session.charge_input(self.parser.buffered_bytes()).is_err() {
+            self.parser.skip_request();
+        }
     }
 }

@@ -100,6 +100,9 @@ impl From<ServiceError> for CommandError {
             ServiceError::TooManyComponents { limit } => Self::new(format!(
                 "a key may have at most {limit} fields, elements or counter contributions; use one key per item"
             )),
+            ServiceError::ContextTooLarge { limit } => Self::new(format!(
+                "more than {limit} runs of members have written this key since garbage collection last advanced; see mangrove status"
+            )),
             ServiceError::NotReady { reason } => {
                 Self::with_prefix(ErrorPrefix::Loading, format!("this node is not ready: {reason}"))
             }

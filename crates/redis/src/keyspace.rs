@@ -60,10 +60,15 @@ impl<S: Service> Keyspace<'_, S> {
     /// Runs commands on one key as a single update.
     pub async fn run_atomically(&mut self, commands: Vec<KeyCommand>) -> Result<Vec<Reply>, CommandError> {
         let Some(key) = commands.first().map(|command| command.key.clone()) else { return Ok(Vec::new()) };
-        let (operations, converters): (_, Vec<_>) =
+        let (operations, converters): (Vec<_>, Vec<_>) =
             commands.into_iter().map(|command| (command.operation, command.to_reply)).unzip();
-        let outcomes = self.update(key, operations).await?.into_iter().zip(converters);
-        let replies = outcomes.map(|(outcome, to_reply)| self.output.admit(to_reply(outcome?)));
+        let is_destructive: Vec<bool> = operations.iter().map(returns_removed_value).collect();
+        if is_destructive.contains(&true) {
+            self.reserve_for_value()?;
+        }
+        let outcomes = self.update(key, operations).await?.into_iter().zip(converters).zip(is_destructive);
+        let replies = outcomes
+            .map(|((outcome, to_reply), is_destructive)| self.admit(to_reply(outcome?), is_destructive));
         Ok(replies.map(Reply::from).collect())
     }
 
@@ -71,8 +76,21 @@ impl<S: Service> Keyspace<'_, S> {
         &mut self,
         KeyCommand { key, operation, to_reply }: KeyCommand,
     ) -> Result<Reply, CommandError> {
+        let is_destructive = returns_removed_value(&operation);
+        if is_destructive {
+            self.reserve_for_value()?;
+        }
         let outcome = self.apply(key, operation).await?;
-        self.output.admit(to_reply(outcome))
+        self.admit(to_reply(outcome), is_destructive)
+    }
+
+    /// A command that returns the value which it removes must be refused before it runs, or the value would be lost.
+    fn reserve_for_value(&mut self) -> Result<(), CommandError> {
+        self.output.reserve(self.server.service.limits().value_bytes_max)
+    }
+
+    fn admit(&mut self, reply: Reply, is_destructive: bool) -> Result<Reply, CommandError> {
+        if is_destructive { Ok(self.output.admit_unchecked(reply)) } else { self.output.admit(reply) }
     }
 
     async fn apply(&mut self, key: Key, operation: Operation) -> Result<Outcome, ServiceError> {
@@ -182,4 +200,8 @@ impl<S: Service> Keyspace<'_, S> {
         }
         Ok(Reply::OK)
     }
+}
+
+fn returns_removed_value(operation: &Operation) -> bool {
+    operation.returns_previous && matches!(operation.action, Action::Delete | Action::Replace { .. })
 }

@@ -56,11 +56,15 @@ struct Subscription {
 
 /// The subscriptions of one connection, by their channel or pattern.
 #[derive(Default)]
-pub(crate) struct Subscriptions(BTreeMap<(SubscriptionKind, Bytes), Subscription>);
+pub(crate) struct Subscriptions {
+    by_name: BTreeMap<(SubscriptionKind, Bytes), Subscription>,
+    /// Decides which subscription is polled first, so that a busy one cannot starve the others.
+    turn: usize,
+}
 
 impl Subscriptions {
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.by_name.is_empty()
     }
 
     /// Subscribes to all of `names` or, after an error, to none.
@@ -72,8 +76,8 @@ impl Subscriptions {
         names: Vec<Bytes>,
     ) -> Result<Reply, CommandError> {
         let new_names: BTreeSet<&Bytes> =
-            names.iter().filter(|&name| !self.0.contains_key(&(kind, name.clone()))).collect();
-        if self.0.len() + new_names.len() > SUBSCRIPTIONS_MAX {
+            names.iter().filter(|&name| !self.by_name.contains_key(&(kind, name.clone()))).collect();
+        if self.by_name.len() + new_names.len() > SUBSCRIPTIONS_MAX {
             return Err(CommandError::new(format!(
                 "a connection may have at most {SUBSCRIPTIONS_MAX} subscriptions; use a pattern"
             )));
@@ -84,8 +88,9 @@ impl Subscriptions {
         }
         let verb = if kind == SubscriptionKind::Channel { "subscribe" } else { "psubscribe" };
         let confirm = |name: Bytes| {
-            self.0.extend(opened.remove(&name).map(|subscription| ((kind, name.clone()), subscription)));
-            Reply::Push(vec![verb.into(), Reply::Bulk(name), Reply::count(self.0.len())])
+            self.by_name
+                .extend(opened.remove(&name).map(|subscription| ((kind, name.clone()), subscription)));
+            Reply::Push(vec![verb.into(), Reply::Bulk(name), Reply::count(self.by_name.len())])
         };
         Ok(Reply::Sequence(names.into_iter().map(confirm).collect()))
     }
@@ -95,22 +100,28 @@ impl Subscriptions {
         let verb = if kind == SubscriptionKind::Channel { "unsubscribe" } else { "punsubscribe" };
         if names.is_empty() {
             names.extend(
-                self.0.keys().filter(|(other_kind, _)| *other_kind == kind).map(|(_, name)| name.clone()),
+                self.by_name
+                    .keys()
+                    .filter(|(other_kind, _)| *other_kind == kind)
+                    .map(|(_, name)| name.clone()),
             );
         }
         if names.is_empty() {
-            return Reply::Push(vec![verb.into(), Reply::Null, Reply::count(self.0.len())]);
+            return Reply::Push(vec![verb.into(), Reply::Null, Reply::count(self.by_name.len())]);
         }
         let confirm = |name: Bytes| {
-            self.0.remove(&(kind, name.clone()));
-            Reply::Push(vec![verb.into(), Reply::Bulk(name), Reply::count(self.0.len())])
+            self.by_name.remove(&(kind, name.clone()));
+            Reply::Push(vec![verb.into(), Reply::Bulk(name), Reply::count(self.by_name.len())])
         };
         Reply::Sequence(names.into_iter().map(confirm).collect())
     }
 
     /// Returns the next messages of one subscription, and whether it has ended.
     pub fn poll_messages(&mut self, context: &mut Context<'_>) -> Poll<(Vec<Reply>, bool)> {
-        for ((_, name), subscription) in &mut self.0 {
+        let mut subscriptions: Vec<_> = self.by_name.iter_mut().collect();
+        self.turn = (self.turn + 1).checked_rem(subscriptions.len()).unwrap_or(0);
+        subscriptions.rotate_left(self.turn);
+        for ((_, name), subscription) in subscriptions {
             let Poll::Ready(chunk) = subscription.events.poll_next_unpin(context) else { continue };
             let (mut messages, mut has_ended) = (Vec::new(), chunk.is_none());
             let mut events = chunk.unwrap_or_default();

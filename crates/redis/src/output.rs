@@ -59,18 +59,30 @@ impl Output {
         self.current_writes.extend(acknowledgement);
     }
 
-    /// Reserves memory for a part of the current command's reply.
+    /// Checks that the current command's reply may grow by `size` bytes, and reserves the memory.
+    pub fn reserve(&mut self, size: usize) -> Result<(), CommandError> {
+        if self.current_bytes + size > REPLY_BYTES_MAX {
+            return Err(CommandError::new(format!(
+                "the reply would exceed {REPLY_BYTES_MAX} bytes; request fewer keys at a time"
+            )));
+        }
+        self.memory.set(self.buffer.len() + self.current_bytes + size).map_err(|_| CommandError::overloaded())
+    }
+
+    /// Accepts a part of the current command's reply, unless it exceeds a limit.
     pub fn admit(&mut self, part: Reply) -> Result<Reply, CommandError> {
         let size = part.size();
-        if size > SMALL_REPLY_BYTES_MAX && self.current_bytes + size > REPLY_BYTES_MAX {
-            return Err(reply_too_large());
-        }
-        let is_charged = self.memory.set(self.buffer.len() + self.current_bytes + size).is_ok();
-        if size > SMALL_REPLY_BYTES_MAX && !is_charged {
-            return Err(CommandError::overloaded());
+        if size > SMALL_REPLY_BYTES_MAX {
+            self.reserve(size)?;
         }
         self.current_bytes += size;
         Ok(part)
+    }
+
+    /// Accepts a part of the current command's reply, whatever its size.
+    pub fn admit_unchecked(&mut self, part: Reply) -> Reply {
+        self.current_bytes += part.size();
+        part
     }
 
     /// Appends the reply to the current command.
@@ -142,10 +154,6 @@ impl Output {
             self.is_over_budget = self.memory.set(self.buffer.len()).is_err();
         }
     }
-}
-
-fn reply_too_large() -> CommandError {
-    CommandError::new(format!("the reply would exceed {REPLY_BYTES_MAX} bytes; request fewer keys at a time"))
 }
 
 #[cfg(test)]

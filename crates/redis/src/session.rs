@@ -105,9 +105,12 @@ impl<S: Service> Session<S> {
             .set(command_bytes + self.transaction.as_ref().map_or(0, |transaction| transaction.bytes))
     }
 
-    /// Returns whether the client may not stay idle.
-    pub fn must_progress(&self) -> bool {
-        self.access.is_err() || self.transaction.is_some()
+    pub fn has_access(&self) -> bool {
+        self.access.is_ok()
+    }
+
+    pub fn is_in_transaction(&self) -> bool {
+        self.transaction.is_some()
     }
 
     pub fn is_subscribed(&self) -> bool {
@@ -159,6 +162,7 @@ impl<S: Service> Session<S> {
 
     /// Runs or queues a request, and appends its reply to the output.
     pub async fn handle(&mut self, request: Request) {
+        let is_exec = request.iter().flatten().next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"));
         let result = match self.admit(request) {
             Ok((spec, arguments)) if self.transaction.is_some() && !spec.has(Flag::NeverQueued) => {
                 self.queue(spec, arguments).inspect_err(|_| self.fail_transaction())
@@ -168,6 +172,11 @@ impl<S: Service> Session<S> {
                 Ok(command) => self.run(command).await,
                 Err(error) => Err(error),
             },
+            // A refused `EXEC` must end the transaction, or the client's next commands would be queued unnoticed.
+            Err(error) if is_exec => {
+                self.transaction = None;
+                Err(transaction_aborted(&format!(": {}", error.message)))
+            }
             Err(error) => {
                 self.fail_transaction();
                 Err(error)
@@ -188,15 +197,20 @@ impl<S: Service> Session<S> {
         let arguments = request.map_err(|skipped| self.skipped_error(skipped))?;
         let (index, spec) = commands::look_up(&arguments)?;
         self.server.options.metrics.record_command(index);
-        // `EXEC` and `DISCARD` must end the transaction, or the client's next commands would be queued unnoticed.
-        if self.transaction.is_some() && spec.has(Flag::NeverQueued) {
-            return Ok((spec, arguments));
+        if self.transaction.is_some() && spec.has(Flag::NoMulti) {
+            return Err(CommandError::new(format!(
+                "Command '{}' not allowed inside a transaction",
+                spec.name
+            )));
         }
-        if self.is_overloaded {
-            return Err(CommandError::overloaded());
-        }
-        if !spec.has(Flag::NoAuth) {
-            self.access.as_ref().map_err(Clone::clone)?;
+        let has_signed_in = self.access.is_ok() || self.access_token.is_some();
+        if !(spec.has(Flag::SetsMode) && has_signed_in) {
+            if self.is_overloaded {
+                return Err(CommandError::overloaded());
+            }
+            if !spec.has(Flag::NoAuth) {
+                self.access.as_ref().map_err(Clone::clone)?;
+            }
         }
         if self.is_in_subscribed_mode() && !spec.has(Flag::WhileSubscribed) {
             return Err(CommandError::new(format!(
@@ -239,9 +253,6 @@ impl<S: Service> Session<S> {
                     command.check_access(self.access.as_ref().map_err(Clone::clone)?)?
                 }
                 Ok(Command::Session(SessionCommand::Select(database))) => transaction.database = database,
-                Ok(Command::Session(SessionCommand::Subscribe(..) | SessionCommand::Unsubscribe(..))) => {
-                    return Err(CommandError::new("Command not allowed inside a transaction"));
-                }
                 _ => {}
             }
             transaction.bytes +=
@@ -258,19 +269,8 @@ impl<S: Service> Session<S> {
     /// Runs a transaction. Consecutive commands on one key form one atomic update.
     async fn exec(&mut self) -> Result<Reply, CommandError> {
         let transaction = self.transaction.take().ok_or_else(|| CommandError::new("EXEC without MULTI"))?;
-        let abort = |reason: &str| {
-            CommandError::with_prefix(
-                ErrorPrefix::ExecAbort,
-                format!("Transaction discarded because of{reason}"),
-            )
-        };
         if transaction.has_failed {
-            return Err(abort(" previous errors."));
-        }
-        if let Some(error) =
-            self.access.clone().err().or_else(|| self.is_overloaded.then(CommandError::overloaded))
-        {
-            return Err(abort(&format!(": {}", error.message)));
+            return Err(transaction_aborted(" previous errors."));
         }
         let mut replies = Vec::with_capacity(transaction.requests.len());
         let mut group: Vec<KeyCommand> = Vec::new();
@@ -333,9 +333,6 @@ impl<S: Service> Session<S> {
             SessionCommand::Info(sections) => {
                 return Ok(server_info::info(&sections, self.server.options.metrics.connections()));
             }
-            SessionCommand::Multi if self.transaction.is_some() => {
-                return Err(CommandError::new("MULTI calls can not be nested"));
-            }
             SessionCommand::Multi => {
                 self.transaction = Some(Transaction {
                     requests: Vec::new(),
@@ -386,4 +383,8 @@ fn request_too_long() -> CommandError {
     CommandError::new(format!(
         "a command or transaction may have at most {REQUEST_BYTES_MAX} bytes, counting {ARGUMENT_OVERHEAD_BYTES} more for each argument"
     ))
+}
+
+fn transaction_aborted(reason: &str) -> CommandError {
+    CommandError::with_prefix(ErrorPrefix::ExecAbort, format!("Transaction discarded because of{reason}"))
 }

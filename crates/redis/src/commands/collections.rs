@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use model::{Action, Condition, Contents, Key, Operation, Outcome, ValueType};
+use model::{Action, Condition, Contents, KEY_BYTES_MAX, Key, Operation, Outcome, ValueType};
 
 use super::arguments::{Arguments, ScanOptions};
 use super::{Translated, on_key, read, reply_with_number, scan_reply};
@@ -36,18 +36,33 @@ fn to_bulks(items: impl IntoIterator<Item = Bytes>) -> Vec<Reply> {
     items.into_iter().map(Reply::Bulk).collect()
 }
 
+/// Names have the same limit as over HTTP. It also bounds the time to match them against a pattern.
+fn check_name(name: &Bytes) -> Result<(), CommandError> {
+    if name.len() > KEY_BYTES_MAX {
+        return Err(CommandError::new(format!(
+            "a field name or an element may have at most {KEY_BYTES_MAX} bytes"
+        )));
+    }
+    Ok(())
+}
+
+fn set_fields(fields: Vec<(Bytes, Bytes)>) -> Result<Action, CommandError> {
+    fields.iter().try_for_each(|(name, _)| check_name(name))?;
+    Ok(Action::SetFields(fields))
+}
+
 pub(super) fn hset(mut arguments: Arguments) -> Translated {
-    on_key(arguments.key()?, Action::SetFields(arguments.pairs()?), reply_with_number)
+    on_key(arguments.key()?, set_fields(arguments.pairs()?)?, reply_with_number)
 }
 
 pub(super) fn hmset(mut arguments: Arguments) -> Translated {
-    on_key(arguments.key()?, Action::SetFields(arguments.pairs()?), |_| Reply::OK)
+    on_key(arguments.key()?, set_fields(arguments.pairs()?)?, |_| Reply::OK)
 }
 
 pub(super) fn hsetnx(mut arguments: Arguments) -> Translated {
     let (key, name, value) = (arguments.key()?, arguments.bytes()?, arguments.bytes()?);
     let condition = Condition::FieldAbsent(name.clone());
-    on_key(key, Operation { condition, ..Action::SetFields(vec![(name, value)]).into() }, reply_with_number)
+    on_key(key, Operation { condition, ..set_fields(vec![(name, value)])?.into() }, reply_with_number)
 }
 
 pub(super) fn hdel(mut arguments: Arguments) -> Translated {
@@ -90,7 +105,9 @@ pub(super) fn hlen(mut arguments: Arguments) -> Translated {
 }
 
 pub(super) fn sadd(mut arguments: Arguments) -> Translated {
-    on_key(arguments.key()?, Action::AddElements(arguments.rest()), reply_with_number)
+    let (key, names) = (arguments.key()?, arguments.rest());
+    names.iter().try_for_each(check_name)?;
+    on_key(key, Action::AddElements(names), reply_with_number)
 }
 
 pub(super) fn srem(mut arguments: Arguments) -> Translated {

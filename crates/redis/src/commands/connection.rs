@@ -13,8 +13,6 @@ use crate::reply::{Protocol, Reply};
 use crate::server_info;
 
 const CLIENT_NAME_BYTES_MAX: usize = 1_024;
-/// The maximum number of names in `COMMAND INFO` and `CONFIG GET`. Each costs far more memory than its bytes.
-const NAMES_MAX: usize = 256;
 
 pub(super) fn ping(mut arguments: Arguments) -> Translated {
     if arguments.remaining.len() > 1 {
@@ -69,56 +67,33 @@ pub(super) fn select(mut arguments: Arguments) -> Translated {
 }
 
 pub(super) fn client(mut arguments: Arguments) -> Translated {
-    let subcommand = arguments.keyword().unwrap_or_default();
-    match (subcommand.as_str(), arguments.remaining.len()) {
-        ("SETNAME", 1) => Ok(Command::Session(SessionCommand::SetName(client_name(arguments.bytes()?)?))),
-        ("GETNAME", 0) => Ok(Command::Session(SessionCommand::GetName)),
-        ("ID", 0) => Ok(Command::Session(SessionCommand::ClientId)),
-        // No command lists clients, so the library's name and version are not kept.
-        ("SETINFO", 2) => match arguments.keyword().as_deref() {
-            Some("LIB-NAME" | "LIB-VER") => Ok(Command::Reply(Reply::OK)),
+    match arguments.keyword().as_deref() {
+        Some("SETNAME") => Ok(Command::Session(SessionCommand::SetName(client_name(arguments.bytes()?)?))),
+        Some("GETNAME") => Ok(Command::Session(SessionCommand::GetName)),
+        Some("ID") => Ok(Command::Session(SessionCommand::ClientId)),
+        // This is `SETINFO`. No command lists clients, so the library's name and version are not kept.
+        _ => match arguments.keyword().as_deref() {
+            Some("LIB-NAME" | "LIB-VER") => {
+                client_name(arguments.bytes()?).map(|_| Command::Reply(Reply::OK))
+            }
             option => Err(CommandError::new(format!("Unrecognized option '{}'", option.unwrap_or_default()))),
         },
-        _ => Err(subcommand_error("client", &subcommand, &["SETNAME", "GETNAME", "SETINFO", "ID"])),
     }
 }
 
-/// `COMMAND DOCS` is refused, so that redis-cli uses its own help texts.
 pub(super) fn command(mut arguments: Arguments) -> Translated {
-    let subcommand = arguments.keyword().unwrap_or_else(|| "INFO".to_owned());
-    Ok(Command::Reply(match (subcommand.as_str(), arguments.remaining.len()) {
-        ("INFO", 0) => Reply::Array(COMMANDS.iter().map(CommandSpec::describe).collect()),
-        ("INFO", ..=NAMES_MAX) => {
+    Ok(Command::Reply(match (arguments.keyword().as_deref(), arguments.remaining.len()) {
+        (Some("COUNT"), _) => Reply::count(COMMANDS.len()),
+        (Some("LIST"), _) => Reply::Array(table::command_names().map(Reply::from).collect()),
+        (_, 0) => Reply::Array(COMMANDS.iter().map(CommandSpec::describe).collect()),
+        _ => {
             let describe = |name: Bytes| table::find(&name).map_or(Reply::Null, |(_, spec)| spec.describe());
             Reply::Array(arguments.remaining.map(describe).collect())
         }
-        ("COUNT", 0) => Reply::count(COMMANDS.len()),
-        ("LIST", 0) => Reply::Array(table::command_names().map(Reply::from).collect()),
-        _ => return Err(subcommand_error("command", &subcommand, &["COUNT", "INFO", "LIST"])),
     }))
 }
 
-pub(super) fn config(mut arguments: Arguments) -> Translated {
-    let subcommand = arguments.keyword().unwrap_or_default();
-    match (subcommand.as_str(), arguments.remaining.len()) {
-        ("GET", 1..=NAMES_MAX) => {
-            let patterns = arguments.remaining.map(|pattern| Pattern::parse(&pattern.to_ascii_lowercase()));
-            Ok(Command::Reply(server_info::config(&patterns.collect::<Result<Vec<_>, _>>()?)))
-        }
-        ("SET", _) => Err(CommandError::new(
-            "CONFIG SET is not supported, because a node takes its settings at startup; see mangrove serve --help. Keyspace \
-             notifications are always on",
-        )),
-        _ => Err(subcommand_error("config", &subcommand, &["GET"])),
-    }
-}
-
-fn subcommand_error(command: &str, subcommand: &str, supported: &[&str]) -> CommandError {
-    if supported.contains(&subcommand) {
-        return CommandError::wrong_arity(&format!("{command}|{}", subcommand.to_ascii_lowercase()));
-    }
-    CommandError::new(format!(
-        "unknown subcommand '{subcommand}'. Mangrove supports only {}.",
-        supported.join(", ")
-    ))
+pub(super) fn config_get(arguments: Arguments) -> Translated {
+    let patterns = arguments.remaining.skip(1).map(|pattern| Pattern::parse(&pattern.to_ascii_lowercase()));
+    Ok(Command::Reply(server_info::config(&patterns.collect::<Result<Vec<_>, _>>()?)))
 }

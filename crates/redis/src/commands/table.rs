@@ -1,10 +1,11 @@
 //! The table of all commands. Dispatch, arity checks, `COMMAND` and the metrics all use it.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::Flag::{NeverQueued, NoAuth, ReadOnly, WhileSubscribed, Write};
+use self::Flag::{NeverQueued, NoAuth, NoMulti, ReadOnly, SetsMode, WhileSubscribed, Write};
 use super::SessionCommand::{Subscribe, Unsubscribe};
 use super::arguments::Arguments;
 use super::arguments::ExpiryUnit::{Millis, Seconds, UnixMillis, UnixSeconds};
@@ -22,6 +23,11 @@ pub(crate) enum Flag {
     NoAuth,
     /// The command runs at once inside a transaction.
     NeverQueued,
+    /// The command decides how later ones run, so a temporary failure never refuses it. The rest of a pipeline could
+    /// otherwise run in the wrong database, or outside its transaction.
+    SetsMode,
+    /// The command is refused inside a transaction.
+    NoMulti,
     /// A RESP2 connection may use the command while it has subscriptions.
     WhileSubscribed,
 }
@@ -48,13 +54,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec("ping", -1, &[WhileSubscribed], NO_KEYS, connection::ping),
     spec("echo", 2, &[], NO_KEYS, |mut arguments| Ok(Command::Reply(Reply::Bulk(arguments.bytes()?)))),
     spec("auth", -2, &[NoAuth], NO_KEYS, connection::auth),
-    spec("hello", -1, &[NoAuth], NO_KEYS, connection::hello),
-    spec("select", 2, &[], NO_KEYS, connection::select),
+    spec("hello", -1, &[NoAuth, NoMulti], NO_KEYS, connection::hello),
+    spec("select", 2, &[SetsMode], NO_KEYS, connection::select),
     spec("quit", -1, &[NoAuth, NeverQueued, WhileSubscribed], NO_KEYS, |_| session(SessionCommand::Quit)),
     spec("client", -2, &[], NO_KEYS, connection::client),
     spec("command", -1, &[], NO_KEYS, connection::command),
     spec("info", -1, &[], NO_KEYS, |arguments| session(SessionCommand::Info(arguments.rest()))),
-    spec("config", -2, &[], NO_KEYS, connection::config),
+    spec("config", -2, &[], NO_KEYS, connection::config_get),
     spec("del", -2, &[Write], ALL_KEYS, keys::del),
     spec("unlink", -2, &[Write], ALL_KEYS, keys::del),
     spec("exists", -2, &[ReadOnly], ALL_KEYS, keys::exists),
@@ -104,21 +110,34 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec("sismember", 3, &[ReadOnly], ONE_KEY, collections::sismember),
     spec("scard", 2, &[ReadOnly], ONE_KEY, collections::scard),
     spec("sscan", -3, &[ReadOnly], ONE_KEY, collections::sscan),
-    spec("multi", 1, &[NeverQueued], NO_KEYS, |_| session(SessionCommand::Multi)),
+    spec("multi", 1, &[NoMulti, SetsMode], NO_KEYS, |_| session(SessionCommand::Multi)),
     spec("exec", 1, &[NeverQueued], NO_KEYS, |_| Ok(Command::Exec)),
-    spec("discard", 1, &[NeverQueued], NO_KEYS, |_| session(SessionCommand::Discard)),
-    spec("subscribe", -2, &[WhileSubscribed], NO_KEYS, |arguments| {
+    spec("discard", 1, &[NeverQueued, SetsMode], NO_KEYS, |_| session(SessionCommand::Discard)),
+    spec("subscribe", -2, &[NoMulti, WhileSubscribed], NO_KEYS, |arguments| {
         session(Subscribe(Channel, arguments.rest()))
     }),
-    spec("psubscribe", -2, &[WhileSubscribed], NO_KEYS, |arguments| {
+    spec("psubscribe", -2, &[NoMulti, WhileSubscribed], NO_KEYS, |arguments| {
         session(Subscribe(Pattern, arguments.rest()))
     }),
-    spec("unsubscribe", -1, &[WhileSubscribed], NO_KEYS, |arguments| {
+    spec("unsubscribe", -1, &[NoMulti, WhileSubscribed], NO_KEYS, |arguments| {
         session(Unsubscribe(Channel, arguments.rest()))
     }),
-    spec("punsubscribe", -1, &[WhileSubscribed], NO_KEYS, |arguments| {
+    spec("punsubscribe", -1, &[NoMulti, WhileSubscribed], NO_KEYS, |arguments| {
         session(Unsubscribe(Pattern, arguments.rest()))
     }),
+];
+
+/// Each command that has subcommands, a subcommand, and its number of arguments. The number of names is limited, because
+/// each costs far more memory than its bytes. `COMMAND DOCS` is missing so that redis-cli uses its own help texts.
+const SUBCOMMANDS: [(&str, &str, RangeInclusive<usize>); 8] = [
+    ("client", "setname", 1..=1),
+    ("client", "getname", 0..=0),
+    ("client", "setinfo", 2..=2),
+    ("client", "id", 0..=0),
+    ("command", "count", 0..=0),
+    ("command", "info", 0..=256),
+    ("command", "list", 0..=0),
+    ("config", "get", 1..=256),
 ];
 
 const fn spec(
@@ -151,7 +170,23 @@ pub(crate) fn look_up(request: &[Bytes]) -> Result<(usize, &'static CommandSpec)
     let (index, spec) = find(name).ok_or_else(|| unsupported::explain(name))?;
     let count = i64::try_from(request.len()).unwrap_or(i64::MAX);
     let has_valid_count = if spec.arity < 0 { count >= -spec.arity } else { count == spec.arity };
-    if has_valid_count { Ok((index, spec)) } else { Err(CommandError::wrong_arity(spec.name)) }
+    if !has_valid_count {
+        return Err(CommandError::wrong_arity(spec.name));
+    }
+    check_subcommand(spec.name, request)?;
+    Ok((index, spec))
+}
+
+fn check_subcommand(command: &str, request: &[Bytes]) -> Result<(), CommandError> {
+    let supported = || SUBCOMMANDS.iter().filter(|(parent, ..)| *parent == command);
+    let ([_, requested, arguments @ ..], Some(_)) = (request, supported().next()) else { return Ok(()) };
+    match supported().find(|(_, name, _)| name.as_bytes().eq_ignore_ascii_case(requested)) {
+        Some((_, _, counts)) if counts.contains(&arguments.len()) => Ok(()),
+        Some((_, name, _)) => Err(CommandError::wrong_arity(&format!("{command}|{name}"))),
+        None => {
+            Err(unsupported::explain_subcommand(command, requested, supported().map(|(_, name, _)| *name)))
+        }
+    }
 }
 
 impl CommandSpec {
@@ -172,7 +207,8 @@ impl CommandSpec {
             ReadOnly => Some(Reply::Status("readonly")),
             Write => Some(Reply::Status("write")),
             NoAuth => Some(Reply::Status("no_auth")),
-            NeverQueued | WhileSubscribed => None,
+            NoMulti => Some(Reply::Status("no_multi")),
+            NeverQueued | SetsMode | WhileSubscribed => None,
         });
         let mut fields = vec![self.name.into(), Reply::Integer(self.arity), Reply::Set(flags.collect())];
         fields.extend(self.keys.map(Reply::Integer));

@@ -10,13 +10,13 @@ const EXPLANATIONS: &[(&str, &str)] = &[
          and a store with a leader for locks",
     ),
     (
-        "watch unwatch msetnx renamenx",
+        "watch unwatch",
         "Members accept writes independently, so none can guarantee that a key is unchanged. Use INCR, HSET or SADD, \
          whose concurrent writes merge",
     ),
     (
         "lpush rpush lpushx rpushx lpop rpop blpop brpop lrange llen lindex lset lrem ltrim linsert lpos lmove blmove \
-         lmpop blmpop rpoplpush brpoplpush xadd xread xreadgroup xrange xrevrange xlen xgroup xack xdel xtrim xinfo spop",
+         lmpop blmpop rpoplpush brpoplpush xadd xread xreadgroup xrange xrevrange xlen xgroup xack xdel xtrim xinfo",
         "Lists, streams and queues need a leader, and Mangrove has none. Use a message queue, or one key per item",
     ),
     (
@@ -33,11 +33,11 @@ const EXPLANATIONS: &[(&str, &str)] = &[
         "Only whole keys can be counters, and they hold integers. Use INCRBY with one key per counter",
     ),
     (
-        "append setrange getrange setbit getbit bitcount bitfield getset",
-        "A string is read and written as a whole. Use GET, and SET with its option GET",
+        "append setrange getrange setbit getbit bitcount bitfield",
+        "A string is read and written as a whole. Use GET and SET",
     ),
     (
-        "sinter sunion sdiff sinterstore sunionstore sdiffstore smove smismember srandmember",
+        "sinter sunion sdiff sinterstore sunionstore sdiffstore smove",
         "A command works on one set at a time. Use SMEMBERS or SISMEMBER, and combine the results in the client",
     ),
     (
@@ -48,6 +48,14 @@ const EXPLANATIONS: &[(&str, &str)] = &[
     (
         "save bgsave bgrewriteaof lastsave dump restore migrate",
         "Every write goes to disk. Use mangrove export and mangrove import for backups",
+    ),
+    ("msetnx renamenx", "Nothing is atomic across keys. Use SETNX for each key, or RENAME"),
+    ("spop", "Two members could pop the same element. Use SMEMBERS and SREM"),
+    ("getset", "Redis has deprecated it. Use SET with the option GET"),
+    ("smismember srandmember", "Sets are small, so use SMEMBERS or SISMEMBER"),
+    (
+        "hexpire hpexpire hexpireat hpexpireat httl hpttl hpersist",
+        "A field has no TTL of its own. Use EXPIRE for the whole key",
     ),
     ("acl", "Access tokens hold the permissions. Use mangrove token"),
 ];
@@ -60,4 +68,20 @@ pub(super) fn explain(name: &[u8]) -> CommandError {
     );
     // Clients recognize these first words, and some then fall back to other commands.
     CommandError::new(format!("unknown command '{}'. {explanation}.", excerpt(name)))
+}
+
+pub(super) fn explain_subcommand<'a>(
+    command: &str,
+    name: &[u8],
+    supported: impl Iterator<Item = &'a str>,
+) -> CommandError {
+    let supported = supported.collect::<Vec<_>>().join(", ").to_ascii_uppercase();
+    let advice = match command {
+        "config" => " A node takes its settings at startup, and keyspace notifications are always on.",
+        _ => "",
+    };
+    CommandError::new(format!(
+        "unknown subcommand '{}'. Mangrove supports only {supported}.{advice}",
+        excerpt(name)
+    ))
 }
