@@ -1,10 +1,10 @@
 //! The protocol's safety rules, which the simulator can disable one at a time.
 //!
 //! Each rule prevents a hazard, such as a lost write or a resurrected value, and has that hazard's ID (`H1`,
-//! `H2`, ..., or `T1`, `T2`, ... for counters, hashes, sets and TTL updates). A real node always enforces every rule; no setting or message can disable one. The simulator
-//! disables a rule to confirm that its checkers detect the resulting failure. This shows that the checkers
-//! would also notice that failure in a normal run. Each rule has such a scenario in
-//! `crates/sim/src/scenarios/`.
+//! `H2`, ..., or `T1`, `T2`, ... for counters, hashes, sets and TTL updates). A real node always enforces every
+//! rule; no setting or message can disable one. The simulator disables a rule to confirm that its checkers detect
+//! the resulting failure. This shows that the checkers would also notice that failure in a normal run. Each rule
+//! has such a scenario in `crates/sim/src/scenarios/`.
 //!
 //! Rules are disabled at run time rather than by a build feature, so the simulator runs the same code that
 //! ships.

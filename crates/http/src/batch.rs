@@ -524,7 +524,7 @@ mod tests {
             ("{\"op\":\"put\",\"key\":\"a\"}", BadField, "either 'value'"),
             ("{\"op\":\"put\",\"key\":\"a\",\"value\":\"\",\"text\":\"\"}", BadField, "either 'value'"),
             ("{\"op\":\"put\",\"key\":\"a\",\"value\":\"a b\"}", BadField, "not valid base64"),
-            ("{\"op\":\"get\",\"key\":\"a\",\"if_match\":\"*\"}", BadField, "only valid in a put or"),
+            ("{\"op\":\"get\",\"key\":\"a\",\"if_match\":\"*\"}", BadField, "only valid in a put, a delete"),
             ("{\"op\":\"delete\",\"key\":\"a\",\"if_match\":[]}", BadField, "'if_match' must be \"*\""),
             ("{\"op\":\"delete\",\"key\":\"a\",\"if_none_match\":[\"*\"]}", BadField, "'if_none_match' must"),
             ("{\"op\":\"delete\",\"key\":\"a\",\"if_match\":\"\\\"a\\\"\"}", BadField, "without quotes"),

@@ -213,7 +213,8 @@ async fn read_key<S: Service>(
         return Err(key_not_found(key, "Nothing is stored under"));
     };
     if let Some(label) = part_label.filter(|_| entry.siblings.is_empty() && entry.sibling_count > 0) {
-        return Err(key_not_found(key, &format!("No such {label} is stored under")));
+        let detail = format!("The key has no such {label}. Omit '{label}' to read the whole key.");
+        return Err(Problem::new(ProblemKind::KeyNotFound, detail));
     }
     let Some(winner) = entry.winner() else {
         return tombstone_response(key, entry.context);

@@ -189,13 +189,18 @@ fn type_problem(error: &ServiceError) -> Problem {
     let (kind, reason, advice) = match error {
         ServiceError::WrongType { found } => (
             ProblemKind::WrongType,
-            format!("The key holds a {}, to which this request does not apply", found.name()),
-            "delete the key first, or use another one",
+            match found {
+                model::ValueType::String => {
+                    "The key holds a plain value or a counter, not a hash or a set".to_owned()
+                }
+                found => format!("The key holds a {}, to which this request does not apply", found.name()),
+            },
+            "use another key, or a request for this type",
         ),
         ServiceError::NotAnInteger => (
             ProblemKind::NotAnInteger,
             "The key's value is not a 64-bit decimal integer".to_owned(),
-            "PUT a number without spaces or leading zeros, or delete the key",
+            "PUT a number without spaces, newlines or leading zeros, or delete the key",
         ),
         ServiceError::CounterOverflow => (
             ProblemKind::CounterOverflow,

@@ -76,7 +76,7 @@ impl Update {
                 "'ttl' and 'add' apply only to a whole key; a patch with 'ttl' sets the TTL of a hash or a set",
             )),
             Part::Element(_) if !value.is_empty() => {
-                Err(InvalidUpdate::Parameters("An element has no value besides its name"))
+                Err(InvalidUpdate::Parameters("An element is only a name, so its value must be empty"))
             }
             part => Ok(Self { action: part.into_write(value), kind: UpdateKind::PutPart }),
         }

@@ -240,8 +240,8 @@ impl Entry {
     /// context decides: a covered sibling was replaced and is dropped, and an uncovered sibling survives. The
     /// result has the union of both contexts and the greater `max_expiry`.
     ///
-    /// Of two siblings with the same dot, the one with the later TTL update wins, and then the one with the
-    /// greater hash. This is a total order, so the merge is commutative, associative and idempotent.
+    /// Of two siblings with the same dot, the one with the later TTL update wins, then the later expiry, and then
+    /// the greater hash. This is a total order, so the merge is commutative, associative and idempotent.
     pub fn merge(&mut self, other: &Self) -> MergeOutcome {
         let mut outcome = MergeOutcome::default();
         let mut survivors = Vec::with_capacity(self.siblings.len().max(other.siblings.len()));

@@ -93,7 +93,7 @@ pub enum ServiceError {
     },
     /// Some members may be unable to store counters, hashes, sets and TTL updates. Nothing was stored.
     #[error(
-        "counters, hashes, sets and TTL updates need a current version on every member; upgrade or start {members}"
+        "counters, hashes, sets and TTL updates need a current version on every member; upgrade, start or evict {members}"
     )]
     MembersOutdated {
         /// The names of those members, separated by commas. A long list is abbreviated.

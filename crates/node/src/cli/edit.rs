@@ -66,8 +66,8 @@ pub(crate) async fn run(arguments: EditArgs) -> Result<(), CliError> {
         original.siblings.iter().find_map(|sibling| api::type_name(sibling.content_type.as_deref()?))
     {
         return Err(CliError::Refused(format!(
-            "{key} is a {name}, which cannot be edited as a whole: use mangrove incr, or --field and --element with \
-             mangrove put and mangrove delete"
+            "{key} is a {name}, which cannot be edited as a whole: see mangrove {} --help",
+            if name == "counter" { "incr" } else { "put" }
         )));
     }
     if !arguments.force && !original.is_text() {

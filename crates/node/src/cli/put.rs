@@ -21,7 +21,7 @@ use super::output;
 use super::update::{self, PartArgs};
 use crate::settings::VALUE_BYTES_LIMIT;
 
-/// Write a value from an argument, a file or stdin
+/// Write a value or a hash field from an argument, a file or stdin, or add an element to a set
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
     /// The key, percent-encoded as in the output of mangrove list

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use clap::{Args, Subcommand};
 use client::{PutOptions, Siblings};
 use command::explain::ValueError;
@@ -238,10 +239,9 @@ fn list(arguments: &ListArgs) -> Result<(), CliError> {
     output::print(Screen::stdout().table(&header, rows.collect()))
 }
 
-fn build_row(item: &QuarantinedValue) -> ValueRow {
-    let QuarantinedValue { quarantined_at_ms, key, sibling } = item;
-    // A component is shown as a counter, hash or set that has no other components.
-    let (value, content_type) = match sibling.component() {
+/// Returns the value and the content type. A component is shown as a counter, hash or set that has no other components.
+fn render_sibling(sibling: &Sibling) -> (Bytes, Option<String>) {
+    match sibling.component() {
         None => (sibling.value().clone(), sibling.content_type().map(str::to_owned)),
         Some(Component::Contribution(part) | Component::ResetMarker(part)) => {
             render(Contents::Counter(part.total))
@@ -249,7 +249,12 @@ fn build_row(item: &QuarantinedValue) -> ValueRow {
         Some(Component::CompactedTotal { total, .. }) => render(Contents::Counter(total)),
         Some(Component::Field { name, value }) => render(Contents::Hash([(name, value)].into())),
         Some(Component::Element(name)) => render(Contents::Set([name].into())),
-    };
+    }
+}
+
+fn build_row(item: &QuarantinedValue) -> ValueRow {
+    let QuarantinedValue { quarantined_at_ms, key, sibling } = item;
+    let (value, content_type) = render_sibling(sibling);
     ValueRow {
         key: key.to_percent(),
         dot: sibling.dot().to_string(),
@@ -273,7 +278,7 @@ fn show(arguments: &ShowArgs) -> Result<(), CliError> {
         [] => Err(CliError::Failed(
             "the file has no such value; list its values with `mangrove quarantine list`".into(),
         )),
-        [only] => output::print(only.sibling.value()),
+        [only] => output::print(render_sibling(&only.sibling).0),
         several => {
             let dots: Vec<String> = several.iter().map(|item| item.sibling.dot().to_string()).collect();
             Err(CliError::Refused(format!(
@@ -435,8 +440,8 @@ async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<I
     {
         // The cluster may still count part of a contribution, and a field would replace the current one.
         Ok(current) if item.sibling.component().is_some() => {
-            let reason = "it is part of a counter, hash or set; `mangrove quarantine list --json` shows it, so that \
-                              you can write it again if it is missing";
+            let reason = "it is part of a counter, hash or set, which the cluster may already have counted or removed; \
+                          compare `mangrove quarantine show` with the key, and write what is missing";
             output::print_stderr(&format!("{} was refused: {reason}", value_row.key));
             (ImportOutcome::Refused, current.siblings.len(), Some(reason.to_owned()))
         }

@@ -62,10 +62,10 @@ fn parse_new_ttl(text: &str) -> Result<Update, String> {
 #[derive(Debug, Args)]
 #[group(id = "part", multiple = false)]
 pub(crate) struct PartArgs {
-    /// Use only this field of a hash. The name is percent-encoded like keys
+    /// Apply the command to this field of a hash instead of the whole key. The name is percent-encoded like keys
     #[arg(long, value_name = "NAME")]
     field: Option<OsString>,
-    /// Use only this element of a set. It is percent-encoded like keys
+    /// Apply the command to this element of a set, which is percent-encoded like keys and has no value
     #[arg(long, value_name = "NAME")]
     element: Option<OsString>,
 }
