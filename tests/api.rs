@@ -21,6 +21,7 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
     ("`PUT /v1/kv/{key}`", keys::put),
     ("`GET`, `HEAD /v1/kv/{key}`", keys::get),
     ("`DELETE /v1/kv/{key}`", keys::delete),
+    ("`PATCH /v1/kv/{key}`", keys::patch),
     ("`GET /v1/kv?prefix=&start=&end=&limit=`", keys::list),
     ("`DELETE /v1/kv?prefix=`", keys::delete_range),
     ("`POST /v1/batch`", keys::batch),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::support::{
-    Api, ChildGuard, PortBlock, WAIT_TIMEOUT, is_running, mangrove, run, send_signal, wait_until,
+    Api, ChildGuard, PortBlock, RedisClient, WAIT_TIMEOUT, is_running, mangrove, run, send_signal, wait_until,
 };
 use jiff::Timestamp;
 use tempfile::TempDir;
@@ -135,6 +135,8 @@ fn killed_node_rejoins_with_printed_command() {
         assert_eq!(info.http, format!("http://127.0.0.1:{port}"));
         assert_eq!(info.gossip, format!("127.0.0.1:{}", port + 1));
         assert!(is_running(info.pid));
+        assert!(dev.read_output().contains(&format!("redis://127.0.0.1:{}", port + 2)));
+        RedisClient::connect(([127, 0, 0, 1], port + 2).into()).expect(&[("PING", "PONG")]);
     }
     assert!(
         dev.read_output().contains(dev.dir.to_str().unwrap()),

@@ -16,8 +16,9 @@ use serde_json::Value;
 use service::MetricKind;
 
 /// Metrics that can be absent on a healthy node, or during its first minute.
-const OPTIONAL_METRICS: [&str; 5] = [
+const OPTIONAL_METRICS: [&str; 6] = [
     "mangrove_certificate_expiry_timestamp_seconds",
+    "mangrove_redis_commands_total",
     "mangrove_repair_failures_total",
     "mangrove_repair_limit_bytes_per_second",
     "mangrove_repair_remaining_seconds",

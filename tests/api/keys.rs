@@ -112,6 +112,14 @@ pub fn delete(cluster: &mut Cluster) {
     cluster.assert_everywhere("delete/s", None);
 }
 
+pub fn patch(cluster: &mut Cluster) {
+    for (api, expected) in cluster.apis().into_iter().zip(["2", "4", "6"]) {
+        assert_eq!(request(api, Method::PATCH, "/v1/kv/patch/n?incr=2&w=all", &[], "", 200).text(), expected);
+    }
+    let extension = request(cluster.api(0), Method::PATCH, "/v1/kv/patch/n?ttl=1h&w=all", &[], "", 204);
+    assert_eq!(header(&cluster.api(2).get("patch/n"), "etag"), header(&extension, "etag"));
+}
+
 pub fn list(cluster: &mut Cluster) {
     let keys = ["list/a", "list/b/1", "list/b/2", "list/c"];
     keys.iter().for_each(|key| {

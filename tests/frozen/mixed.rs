@@ -4,10 +4,15 @@ use std::process::Command;
 
 use jiff::Timestamp;
 
-use crate::support::{Cluster, FAST_REPAIR, Node, run_cli};
+use crate::support::{Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, run_cli, wait_until};
 
 /// The environment variable that holds the path of the earlier binary.
 const OLD_PROGRAM_VAR: &str = "MANGROVE_OLD_PROGRAM";
+
+fn old_binary() -> String {
+    std::env::var(OLD_PROGRAM_VAR)
+        .expect("MANGROVE_OLD_PROGRAM must be the path of a binary of an earlier version")
+}
 
 /// Returns the node's start command with a different binary.
 fn command_with_binary(program: &str, node: &Node) -> Command {
@@ -25,8 +30,7 @@ fn command_with_binary(program: &str, node: &Node) -> Command {
 #[test]
 #[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
 fn rolling_upgrade_from_earlier_version() {
-    let old_binary = std::env::var(OLD_PROGRAM_VAR)
-        .expect("MANGROVE_OLD_PROGRAM must be the path of a binary of an earlier version");
+    let old_binary = old_binary();
     let mut cluster = Cluster::new(3, FAST_REPAIR);
     for node in &mut cluster.nodes {
         let command = command_with_binary(&old_binary, node);
@@ -64,7 +68,7 @@ fn rolling_upgrade_from_earlier_version() {
     node.stop();
     node.start_with(command_with_binary(&old_binary, node));
     assert_eq!(node.wait_exit().code(), Some(2));
-    assert!(node.log().contains("the node's record has version 7"), "{}", node.log());
+    assert!(node.log().contains("the node's record has version 8"), "{}", node.log());
     let mut convert = Command::new(&old_binary);
     assert!(!convert.arg("convert").arg(&node.data_dir).arg("fjall").status().unwrap().success());
     node.start_and_wait();
@@ -74,6 +78,44 @@ fn rolling_upgrade_from_earlier_version() {
     node.start_with(command_with_binary(&old_binary, node));
     cluster.start_all();
     cluster.wait_in_sync(Timestamp::now());
+}
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn typed_writes_wait_for_old_members_and_stop_old_followers() {
+    let old_binary = old_binary();
+    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    cluster.nodes[0].flags.extend(["--followers-max".to_owned(), "4".to_owned()]);
+    let command = command_with_binary(&old_binary, &cluster.nodes[1]);
+    cluster.nodes[1].start_with(command);
+    cluster.start_all();
+    let api = cluster.api(0);
+    let increment = || api.send(hyper::Method::PATCH, "/v1/kv/visits?incr=1", &[], "").unwrap();
+    let refusal = increment();
+    assert_eq!(refusal.problem_type().as_deref(), Some("members-outdated"));
+    assert!(refusal.text().contains("n2"), "{}", refusal.text());
+    let help = Command::new(&old_binary).args(["serve", "--help"]).output().unwrap().stdout;
+    let follower =
+        String::from_utf8_lossy(&help).contains("--follow ").then(|| cluster.add_follower("f1", &[0], &[]));
+    if let Some(follower) = follower.map(|index| &mut cluster.nodes[index]) {
+        follower.start_with(command_with_binary(&old_binary, follower));
+        follower.wait_ready();
+    }
+    api.put("plain", "x");
+    cluster.wait_everywhere("plain", Some("x"));
+    cluster.nodes[1].stop();
+    cluster.nodes[1].start_and_wait();
+    wait_until("typed writes are accepted", WAIT_TIMEOUT, || match increment() {
+        response if response.is_success() => Ok(()),
+        response => Err(response.text()),
+    });
+    if let Some(follower) = follower.map(|index| &cluster.nodes[index]) {
+        wait_until("the follower asks for an upgrade", WAIT_TIMEOUT, || {
+            let text = follower.api().fetch("/v1/followers")?.text();
+            if text.contains("must be upgraded") { Ok(()) } else { Err(text) }
+        });
+        assert_eq!(follower.api().get_text("visits"), None);
+    }
 }
 
 /// Performs every kind of write on each running node. The batch sizes vary, so that repair uses both the

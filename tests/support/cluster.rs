@@ -135,6 +135,13 @@ impl Cluster {
         })
     }
 
+    /// Shortens the drill that isolates the node at `index` to one more second, and waits until the roots are equal.
+    #[track_caller]
+    pub fn heal(&self, index: usize) {
+        self.api(index).isolate("1s");
+        self.wait_equal_roots();
+    }
+
     /// Waits until every pair of running nodes has been verified in sync later than `since` and the roots are
     /// equal. This function only polls and does not trigger a repair.
     #[track_caller]

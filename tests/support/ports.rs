@@ -52,15 +52,16 @@ impl PortBlock {
         }
     }
 
-    /// Returns a base port for `mangrove dev` with three nodes. The nodes are ten ports apart and use two
+    /// Returns a base port for `mangrove dev` with three nodes. The nodes are ten ports apart and use three
     /// ports each.
     pub fn next_dev_base(&mut self) -> u16 {
-        while self.next + 22 < self.end {
+        while self.next + 23 < self.end {
             let base = self.next;
             self.next += 1;
-            let mut addresses = [0, 1, 10, 11, 20, 21].map(|offset| loopback(base + offset)).into_iter();
+            let mut addresses =
+                [0, 1, 2, 10, 11, 12, 20, 21, 22].map(|offset| loopback(base + offset)).into_iter();
             if addresses.all(is_free) {
-                self.next = base + 22;
+                self.next = base + 23;
                 return base;
             }
         }

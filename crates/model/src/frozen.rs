@@ -4,9 +4,9 @@
 use test_support::golden::GoldenFile;
 
 use crate::{
-    ClientContext, ClusterId, Context, ContextTokenKey, DigestKey, Dot, Entry, Expiry, ExportEntry,
-    ExportHeader, ExportItem, ExportReader, ExportTrailer, ExportWriter, Hlc, Key, Sibling, WriterId,
-    canonical, context_token, stored,
+    ClientContext, ClusterId, Component, Context, ContextTokenKey, Contribution, DigestKey, Dot, Entry,
+    Expiry, ExportEntry, ExportHeader, ExportItem, ExportReader, ExportTrailer, ExportWriter, Hlc, Key,
+    Sibling, Ttl, WriterId, canonical, context_token, stored,
 };
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -54,7 +54,33 @@ fn sample_entries() -> Vec<(&'static str, Entry)> {
         ("a tombstone", deleted),
         ("a tombstone for a missing key", delete_of_missing_key),
         ("an empty entry", Entry::default()),
+        ("every kind of extended sibling", extended_entry()),
     ]
+}
+
+fn extended_entry() -> Entry {
+    let at = |offset: u64| Hlc::new(1_700_000_000_000 + offset, 0);
+    let contribution =
+        Contribution { writer: WriterId(4), day_end: at(900), first: at(1), last: at(2), total: -3 };
+    let components = [
+        Component::Contribution(contribution),
+        Component::ResetMarker(contribution),
+        Component::CompactedTotal { cutoff: at(0), total: 1 << 70 },
+        Component::Field { name: "name".into(), value: "value".into() },
+        Component::Element("element".into()),
+    ];
+    let mut entry = Entry::default();
+    for (component, counter) in components.iter().zip(0..) {
+        entry.insert(Sibling::from_component(dot(at(5).millis(), counter, 1), component, Ttl::NONE));
+    }
+    let ttl = Ttl { updated: at(7), expiry: Expiry::at(at(800)) };
+    entry.insert(Sibling::with_ttl(
+        dot(at(6).millis(), 0, 2),
+        "plain".into(),
+        Some("text/plain".into()),
+        ttl,
+    ));
+    entry
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Property tests for the data model's invariants, on random entries drawn from a small set of writers and
 //! timestamps.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use model::{
-    ClientContext, ClusterId, Context, ContextTokenError, ContextTokenKey, DigestKey, Dot, Entry, Expiry,
-    Hlc, Key, Sibling, WriterId, compact, context_token, stored,
+    ClientContext, ClusterId, Component, Context, ContextTokenError, ContextTokenKey, Contribution,
+    DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, Ttl, WriterId, compact, context_token, stored,
 };
 use proptest::prelude::*;
 
@@ -16,7 +16,32 @@ fn sibling(dot: Dot) -> Sibling {
     let n = dot.hlc.as_u64() * 31 + dot.writer.0;
     let content_type = n.is_multiple_of(3).then(|| format!("text/{n}"));
     let expiry = if n.is_multiple_of(4) { Expiry::at(Hlc::new(n, 0)) } else { Expiry::NEVER };
-    Sibling::new(dot, Bytes::from(format!("value {n}")), content_type, expiry)
+    let value = Bytes::from(format!("value {n}"));
+    let contribution = Contribution {
+        writer: dot.writer,
+        day_end: Hlc::new(99, 0),
+        first: dot.hlc,
+        last: dot.hlc,
+        total: -7,
+    };
+    let component = match n % 11 {
+        0 => Component::Contribution(contribution),
+        1 => Component::ResetMarker(contribution),
+        2 => Component::CompactedTotal { cutoff: dot.hlc, total: 7 },
+        3 => Component::Field { name: "name".into(), value },
+        4 => Component::Element(value),
+        _ => return Sibling::new(dot, value, content_type, expiry),
+    };
+    Sibling::from_component(dot, &component, Ttl { updated: Hlc::ZERO, expiry })
+}
+
+/// Returns the sibling of a dot, half of the time after a TTL update. Different updates may have the same time.
+fn any_sibling() -> impl Strategy<Value = Sibling> {
+    (any_dot(), proptest::option::of((1u64..3, 20u64..23))).prop_map(|(dot, update)| match update {
+        Some((updated, expiry)) => sibling(dot)
+            .rewritten(dot, Ttl { updated: Hlc::new(updated, 0), expiry: Expiry::at(Hlc::new(expiry, 0)) }),
+        None => sibling(dot),
+    })
 }
 
 fn any_dot() -> impl Strategy<Value = Dot> {
@@ -25,20 +50,22 @@ fn any_dot() -> impl Strategy<Value = Dot> {
 }
 
 fn any_entry() -> impl Strategy<Value = Entry> {
-    (0u64..8, proptest::collection::vec((any_dot(), any::<bool>()), 0..6)).prop_map(|(floor, dots)| {
-        let mut context = Context::default();
-        context.raise_floor(Hlc::new(floor, 0));
-        let mut live = BTreeSet::new();
-        let mut max_expiry = Expiry::UNSET;
-        for (dot, is_live) in dots {
-            context.insert(dot);
-            max_expiry = max_expiry.max(sibling(dot).expiry());
-            if is_live {
-                live.insert(dot);
+    (0u64..8, proptest::collection::vec((any_sibling(), any::<bool>()), 0..6)).prop_map(
+        |(floor, siblings)| {
+            let mut context = Context::default();
+            context.raise_floor(Hlc::new(floor, 0));
+            let mut live = BTreeMap::new();
+            let mut max_expiry = Expiry::UNSET;
+            for (sibling, is_live) in siblings {
+                context.insert(sibling.dot());
+                max_expiry = max_expiry.max(sibling.expiry());
+                if is_live {
+                    live.insert(sibling.dot(), sibling);
+                }
             }
-        }
-        Entry::from_parts(context, live.into_iter().map(sibling).collect(), max_expiry).unwrap()
-    })
+            Entry::from_parts(context, live.into_values().collect(), max_expiry).unwrap()
+        },
+    )
 }
 
 fn merged(a: &Entry, b: &Entry) -> Entry {
@@ -68,7 +95,9 @@ proptest! {
             prop_assert!(result.siblings().contains(s));
         }
         for s in result.siblings() {
-            let (in_a, in_b) = (a.siblings().contains(s), b.siblings().contains(s));
+            let copies = [a.sibling(s.dot()), b.sibling(s.dot())];
+            prop_assert_eq!(copies.iter().flatten().map(|copy| copy.ttl().updated).max(), Some(s.ttl().updated));
+            let [in_a, in_b] = copies.map(|copy| copy.is_some());
             prop_assert!(in_a && (in_b || !b.context().covers(s.dot())) || in_b && (in_a || !a.context().covers(s.dot())));
         }
     }
@@ -129,7 +158,7 @@ proptest! {
             // to the original entry.
             prop_assert_ne!(&decoded, &a);
             for s in decoded.siblings() {
-                prop_assert_eq!(s, &Sibling::new(s.dot(), s.value().clone(), s.content_type().map(str::to_owned), s.expiry()));
+                prop_assert_eq!(s, &s.rewritten(s.dot(), s.ttl()));
             }
         }
         prop_assert!(stored::decode(&bytes[..bytes.len() - 1]).is_err());

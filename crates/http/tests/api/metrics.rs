@@ -134,7 +134,7 @@ async fn counts_requests_by_call_and_status() {
     api.get("/v1/kv?prefix=a").await;
     api.call("DELETE", "/v1/kv?prefix=a", &[], "").await;
     api.call("DELETE", "/v1/kv/a", &[], "").await;
-    api.call("PATCH", "/v1/kv/a", &[], "").await;
+    api.call("TRACE", "/v1/kv/a", &[], "").await;
     api.get("/nowhere").await;
     api.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewCopies { stored: 1, required: 2 }));
     api.put("/v1/kv/a?w=2", "1").await;

@@ -70,7 +70,7 @@ async fn rejects_invalid_targets_without_storing() {
         ("GET", "/v1/cluster/", 404, "no-such-route"),
         ("GET", "/v1/kv/never", 404, "key-not-found"),
         ("POST", "/v1/kv/a", 405, "method-not-allowed"),
-        ("PATCH", "/v1/kv/a", 405, "method-not-allowed"),
+        ("TRACE", "/v1/kv/a", 405, "method-not-allowed"),
         ("BREW", "/v1/kv/", 405, "method-not-allowed"),
         ("PUT", "/v1/cluster", 405, "method-not-allowed"),
         ("POST", "/healthz", 405, "method-not-allowed"),
@@ -89,15 +89,15 @@ async fn rejects_invalid_targets_without_storing() {
 async fn errors_list_known_parameters_and_allowed_methods() {
     let api = TestApi::new();
     for (target, expected_detail) in [
-        ("/v1/kv/a?x=1", "Known: siblings, r, timeout, wait."),
-        ("/v1/kv?key=a&x=1", "Known: key, siblings, r, timeout, wait."),
+        ("/v1/kv/a?x=1", "Known: siblings, r, timeout, wait, field, element."),
+        ("/v1/kv?key=a&x=1", "Known: key, siblings, r, timeout, wait, field, element."),
         ("/v1/kv?x=1", "Known: prefix, start, end, limit,"),
     ] {
         let document = api.get(target).await.assert_problem(400, "unknown-parameter");
         assert!(document["detail"].as_str().unwrap().contains(expected_detail), "{document}");
     }
     let post_response = api.call("POST", "/v1/kv/a", &[], "").await;
-    assert_eq!(post_response.header("allow"), Some("PUT, GET, HEAD, DELETE, OPTIONS"));
+    assert_eq!(post_response.header("allow"), Some("PUT, GET, HEAD, DELETE, PATCH, OPTIONS"));
     assert_eq!(api.put("/v1/cluster", "").await.header("allow"), Some("GET, HEAD, OPTIONS"));
     assert_eq!(api.put("/v1/repairs", "").await.header("allow"), Some("GET, HEAD, POST, OPTIONS"));
 }

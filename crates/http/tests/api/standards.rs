@@ -124,7 +124,7 @@ async fn requires_exactly_one_host_header() {
 async fn options_lists_allowed_methods() {
     let api = TestApi::new();
     for (target, methods) in [
-        ("/v1/kv/a", "PUT, GET, HEAD, DELETE, OPTIONS"),
+        ("/v1/kv/a", "PUT, GET, HEAD, DELETE, PATCH, OPTIONS"),
         ("/v1/cluster", "GET, HEAD, OPTIONS"),
         ("/v1/tokens/web", "DELETE, OPTIONS"),
     ] {
