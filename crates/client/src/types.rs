@@ -123,16 +123,19 @@ impl Client {
     ) -> Result<Vec<Result<Updated, Problem>>, Error> {
         let operations = updates.iter().map(|(key, update)| update.to_operation(key)).collect();
         let (_, results) = self.send_batch(operations, options).await?;
-        let decode = |result: api::ResultView| match result.problem {
-            Some(problem) => Err(problem),
-            None => Ok(Updated {
-                counter: result.content.text.and_then(|text| text.parse().ok()),
-                created: result.status == 201,
-                etag: result.etag,
-                expires: result.expires,
-            }),
-        };
-        Ok(results.into_iter().map(decode).collect())
+        let mut decoded = Vec::with_capacity(results.len());
+        for result in results {
+            decoded.push(match result.problem {
+                Some(problem) => Err(problem),
+                None => Ok(Updated {
+                    counter: result.content.text.and_then(|text| text.parse().ok()),
+                    created: result.status == 201,
+                    etag: result.etag,
+                    expires: result.expires,
+                }),
+            });
+        }
+        Ok(decoded)
     }
 
     /// Reads the value of one field, or an element if the set has it. Returns `None` if the key or the part is missing.
