@@ -39,9 +39,22 @@ def before_call(ctx, case, kwargs):
     if isinstance(case.body, dict):
         for operation in case.body.get("operations", []):
             operation.pop("context", None)
+            # JSON Schema also counts 5.0 as an integer.
+            if isinstance(operation.get("incr"), float):
+                operation["incr"] = 5
     # Parameters that do not go together.
     if "siblings" in query:
         query.pop("wait", None)
+    if "field" in query:
+        query.pop("element", None)
+    if "field" in query or "element" in query:
+        for name in ("ttl", "add", "siblings", "wait"):
+            query.pop(name, None)
+    if "element" in query and case.method.upper() == "PUT":
+        case.body = b""
+    if case.method.upper() == "PATCH" and query.get("ttl", "none") == "none":
+        query.pop("ttl", None)
+        query.setdefault("incr", "1")
     if "count" in query:
         for name in ("limit", "reverse", "delimiter", "keys", "values"):
             query.pop(name, None)

@@ -439,7 +439,9 @@ pub(crate) mod spec {
         let required = |schema: ObjectBuilder, name: &str, field: RefOr<Schema>| {
             schema.property(name, field).required(name)
         };
-        let with_part = |schema, part| required(schema, part, params::percent_encoded_key_schema().into());
+        let with_part = |schema, part| {
+            required(schema, part, params::percent_encoded_key_schema().min_length(None).into())
+        };
         let get = || base_schema("get").property("text", nullable(params::boolean(), Type::Boolean));
         let base64 = || params::string().format(Some(SchemaFormat::KnownFormat(KnownFormat::Byte)));
         let put_field = || with_part(conditional("put"), "field");
@@ -522,6 +524,8 @@ mod tests {
             ("{\"op\":\"get\",\"key\":\"a\",\"text\":\"x\"}", BadField, "true or false"),
             ("{\"op\":\"delete\",\"key\":\"a\",\"text\":true}", BadField, "'text' is only valid"),
             ("{\"op\":\"put\",\"key\":\"a\"}", BadField, "either 'value'"),
+            (r#"{"op":"put","key":"a","element":"b","content_type":"c"}"#, BadField, "only to a whole key"),
+            (r#"{"op":"put","key":"a","element":"b","text":""}"#, BadField, "only a name"),
             ("{\"op\":\"put\",\"key\":\"a\",\"value\":\"\",\"text\":\"\"}", BadField, "either 'value'"),
             ("{\"op\":\"put\",\"key\":\"a\",\"value\":\"a b\"}", BadField, "not valid base64"),
             ("{\"op\":\"get\",\"key\":\"a\",\"if_match\":\"*\"}", BadField, "only valid in a put, a delete"),

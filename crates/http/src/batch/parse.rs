@@ -115,8 +115,8 @@ pub(super) fn parse_operation(
         (OperationKind::Delete, Some(part)) => Ok(Update::delete_part(part)),
         (OperationKind::Patch, _) => Update::patch(repr.incr, repr.ttl.as_deref()),
         (OperationKind::Put, part) => {
-            if repr.element.is_some() && repr.value.is_none() {
-                repr.text.get_or_insert(TextField::Value(String::new()));
+            if repr.element.is_some() {
+                repr.text = Some(TextField::Value(String::new()));
             }
             let put = parse_put(repr, key.clone(), options.clone(), position, &field_error)?;
             meta.value_may_be_plain_text = value_looks_like_word && std::str::from_utf8(&put.value).is_err();
@@ -150,6 +150,13 @@ fn check_fields(repr: &OperationRepr) -> Result<(), String> {
         (repr.field.is_some(), "field", &[Put, Get, Delete], "a put, a get or a delete"),
         (repr.element.is_some(), "element", &[Put, Get, Delete], "a put, a get or a delete"),
     ];
+    if (repr.field.is_some() || repr.element.is_some()) && (repr.content_type.is_some() || repr.add.is_some())
+    {
+        return Err("'content_type' and 'add' apply only to a whole key".to_owned());
+    }
+    if repr.op == Put && repr.element.is_some() && (repr.value.is_some() || repr.text.is_some()) {
+        return Err("an element is only a name, so it has no 'value' or 'text'".to_owned());
+    }
     match fields.into_iter().find(|(is_present, _, kinds, _)| *is_present && !kinds.contains(&repr.op)) {
         Some((_, name, _, kinds)) => Err(format!("'{name}' is only valid in {kinds}")),
         None => Ok(()),

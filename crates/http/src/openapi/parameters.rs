@@ -165,7 +165,7 @@ pub(crate) fn part_params(purpose: &str) -> [Parameter; 2] {
         query(
             "element",
             key_bytes_schema(),
-            &format!("The element of a set {purpose}, instead of the whole key."),
+            &format!("The element of a set {purpose}, instead of the whole key. It excludes `field`."),
         ),
     ]
 }
@@ -174,6 +174,8 @@ pub(crate) fn amount_schema() -> ObjectBuilder {
     ObjectBuilder::new()
         .schema_type(Type::Integer)
         .format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)))
+        .minimum(Some(i64::MIN))
+        .maximum(Some(i64::MAX))
 }
 
 pub(crate) fn new_ttl_schema() -> AnyOfBuilder {
