@@ -18,10 +18,11 @@ fn seed_range_has_no_violations() {
     assert!(acknowledged > 1_000, "too few writes were acknowledged: {acknowledged}");
 }
 
-/// Seed 190 leaves a follower with an expired entry whose other copy was lost.
+/// Seed 190 leaves a follower with an expired entry whose other copy was lost. In seed 1,006,945, a peer connects before
+/// it is known to be a member.
 #[test]
 fn typed_operations_cause_no_violations() {
-    for (seed, followers) in (0..40).map(|seed| (seed, 0)).chain([(1, 2), (190, 2)]) {
+    for (seed, followers) in (0..40).map(|seed| (seed, 0)).chain([(1, 2), (190, 2), (1_006_945, 0)]) {
         let plan = Plan::random(seed, PlanOptions { use_types: true, followers, ..PlanOptions::default() });
         assert_eq!(run_untraced(&plan).0, None, "seed {seed}");
     }

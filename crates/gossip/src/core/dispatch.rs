@@ -8,7 +8,6 @@ use super::local::LocalNode;
 use super::quorum::{ranges, replica};
 use super::rumors::StoredRumor;
 use super::{Core, Env, PendingOp, eviction, rumors};
-use crate::capabilities::Capabilities;
 use crate::quorum::KeyResponse;
 use crate::session::{AbortReason, SessionFrame};
 use crate::wire::Frame;
@@ -79,12 +78,7 @@ impl Core {
             Frame::TypeSupportRequest(members) => {
                 self.type_support.handle_request(from, members, &mut self.node)
             }
-            Frame::TypeSupportResponse { mut members, are_types_enabled } => {
-                // The responder may describe an earlier run of a member, so this node's own handshake takes precedence.
-                members.retain(|member| {
-                    !self.peers.has_known_incarnation(*member)
-                        || self.peers.capabilities(*member).contains(Capabilities::TYPES)
-                });
+            Frame::TypeSupportResponse { members, are_types_enabled } => {
                 self.type_support.handle_response(members, are_types_enabled, &mut self.node)
             }
             Frame::Goodbye => self.handle_goodbye(from, env),

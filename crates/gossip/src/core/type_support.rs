@@ -14,6 +14,9 @@ use super::local::LocalNode;
 use crate::capabilities::Capabilities;
 use crate::wire::Frame;
 
+/// The number of former and future members that are remembered.
+const NON_MEMBERS_MAX: usize = 1_024;
+
 #[derive(Debug, Default)]
 pub(super) struct TypeSupport {
     /// Whether each member supports extended siblings, as far as that is known.
@@ -36,11 +39,12 @@ impl TypeSupport {
         capabilities: Capabilities,
         node: &mut LocalNode,
     ) {
+        // A peer may connect before this node knows that it is a member, and the connection is not reported again.
+        let has_support = capabilities.contains(Capabilities::TYPES);
+        self.record(peer, has_support, node);
         if !node.meta.membership.contains(peer) {
             return;
         }
-        let has_support = capabilities.contains(Capabilities::TYPES);
-        self.record(peer, has_support, node);
         if has_support {
             self.ask(peer, node);
         } else {
@@ -49,7 +53,7 @@ impl TypeSupport {
     }
 
     fn record(&mut self, member: NodeId, has_support: bool, node: &mut LocalNode) {
-        if self.members.len() > 2 * node.meta.membership.len() {
+        if self.members.len() > node.meta.membership.len() + NON_MEMBERS_MAX {
             self.members.retain(|id, _| node.meta.membership.contains(*id));
         }
         node.status_dirty |= self.members.insert(member, has_support) != Some(has_support);
@@ -88,7 +92,8 @@ impl TypeSupport {
         node: &mut LocalNode,
     ) {
         for member in members {
-            if node.meta.membership.contains(member) {
+            // The responder may describe an earlier run of a member, so this node's own handshake takes precedence.
+            if node.meta.membership.contains(member) && !self.members.contains_key(&member) {
                 self.record(member, true, node);
             }
         }

@@ -20,7 +20,6 @@ pub(super) use self::transfer::TransferPolicy;
 use super::local::LocalNode;
 use super::timers::Timer;
 use super::{Action, Core, Env, PendingOp, ingest};
-use crate::capabilities::Capabilities;
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 use crate::session::{
@@ -146,7 +145,7 @@ impl Core {
 
     fn session_env<'a>(&self, peer: NodeId, env: Env<'a>) -> SessionEnv<'a> {
         let options = TransferOptions {
-            sends_extended: self.peers.capabilities(peer).contains(Capabilities::TYPES),
+            sends_extended: self.type_support.is_confirmed(peer),
             sends_ttl_updates: self.node.config.rules.is_enabled(Rule::DeltaCarriesTtlUpdate),
             ..self.transfer_policy.options(peer, self.peers.capabilities(peer))
         };
