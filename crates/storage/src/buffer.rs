@@ -9,9 +9,11 @@
 //! The batches of a bulk load may stay sealed for longer, until they are worth a file (see `ingestion`).
 //!
 //! Reads check the buffered batches first and then the engine. A batch leaves the buffer only after it has
-//! been applied to the engine, so no read misses it. A *space* is one of the engine's keyspaces.
+//! been applied to the engine, so no read misses it. A read of a single record tries a cache before both (see
+//! `record_cache`). A *space* is one of the engine's keyspaces.
 
 mod ingestion;
+mod record_cache;
 mod sealed;
 
 use std::collections::VecDeque;
@@ -23,6 +25,7 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 
 use self::ingestion::IngestionPolicy;
+use self::record_cache::RecordCache;
 use self::sealed::{BufferedValue, OverlayCursor, SealedBatch};
 use crate::checksum;
 use crate::engine::{
@@ -48,6 +51,7 @@ const SEALED_BYTES_MAX: usize = 4 << 20;
 /// writes, unless the engine has failed.
 pub(crate) struct WriteBuffer<E: Engine + 'static> {
     shared: Arc<Shared<E>>,
+    record_cache: Option<RecordCache>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -86,8 +90,8 @@ struct BufferState {
 }
 
 impl<E: Engine + 'static> WriteBuffer<E> {
-    pub(crate) fn start(engine: E) -> Result<WriteBuffer<E>, EngineError> {
-        let mut buffer = WriteBuffer::new(engine);
+    pub(crate) fn start(engine: E, record_cache_bytes: u64) -> Result<WriteBuffer<E>, EngineError> {
+        let mut buffer = WriteBuffer::new(engine, record_cache_bytes);
         let thread_shared = Arc::clone(&buffer.shared);
         let thread = std::thread::Builder::new().name("writes".into()).spawn(move || thread_shared.run());
         buffer.thread = Some(thread.map_err(|error| EngineError::io("start a thread for writes", &error))?);
@@ -95,7 +99,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
     }
 
     /// Creates a buffer without starting its background thread.
-    fn new(engine: E) -> WriteBuffer<E> {
+    fn new(engine: E, record_cache_bytes: u64) -> WriteBuffer<E> {
         let shared = Arc::new(Shared {
             ingestion_policy: IngestionPolicy::new(&engine),
             engine,
@@ -106,7 +110,12 @@ impl<E: Engine + 'static> WriteBuffer<E> {
             batch_applied: Condvar::new(),
             reserve: OnceLock::new(),
         });
-        WriteBuffer { shared, thread: None }
+        let record_cache = (record_cache_bytes > 0).then(|| RecordCache::new(record_cache_bytes));
+        WriteBuffer { shared, record_cache, thread: None }
+    }
+
+    fn cache_for(&self, space: Space) -> Option<&RecordCache> {
+        self.record_cache.as_ref().filter(|_| space == Space::Entries)
     }
 }
 
@@ -333,10 +342,18 @@ impl<E: Engine> Shared<E> {
 
 impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.shared.get_buffered(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok)
+        let read =
+            || self.shared.get_buffered(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok);
+        match self.cache_for(space) {
+            Some(cache) => cache.get_or_read(key, read),
+            None => read(),
+        }
     }
 
     fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        if let Some(record) = self.cache_for(space).and_then(|cache| cache.get(key)) {
+            return Ok(Some(record));
+        }
         self.shared.get_buffered(space, key).map_or_else(|| self.shared.engine.get_value_head(space, key), Ok)
     }
 
@@ -384,6 +401,11 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
             return Ok(());
         }
         self.shared.buffered_spaces.fetch_or(space_mask(batch.writes().iter()), Ordering::Release);
+        // A reader that misses the cache from now on waits for the lock, and then finds the batch. Large batches
+        // come from repairs and loads, whose records would evict those that clients use.
+        if let Some(cache) = &self.record_cache {
+            cache.apply(batch, sealed_batch.is_none());
+        }
         // A small batch is added to the active batches. `add` returns whether they are large enough to seal.
         if sealed_batch.is_none() && !state.active.add(batch, bytes) {
             return Ok(());
@@ -414,7 +436,10 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     }
 
     fn clear_page(&self, page: &DamagedPage) -> Result<(), EngineError> {
-        self.shared.engine.clear_page(page)
+        let result = self.shared.engine.clear_page(page);
+        // The keys of a damaged page are unknown.
+        self.record_cache.iter().for_each(RecordCache::clear);
+        result
     }
 
     fn has_write_capacity(&self) -> bool {
@@ -542,11 +567,15 @@ fn value_bytes(batch: &Batch) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicU64;
+
     use model::{DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
     use proptest::prelude::*;
 
     use super::*;
     use crate::{GcBounds, MemoryEngine, Store};
+
+    const CACHE_BYTES: u64 = 1 << 20;
 
     type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -573,6 +602,36 @@ mod tests {
         (rows, reversed_keys)
     }
 
+    #[test]
+    fn cached_reads_never_return_a_record_older_than_the_last_write() {
+        let buffer = WriteBuffer::start(MemoryEngine::new(), CACHE_BYTES).unwrap();
+        let (written, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+        let check = |read: &dyn Fn() -> Result<Option<Bytes>, EngineError>| {
+            let oldest_allowed = written.load(Ordering::SeqCst);
+            let version =
+                read().unwrap().map_or(0, |record| u64::from_be_bytes(record[..].try_into().unwrap()));
+            assert!(version >= oldest_allowed, "read {version} after {oldest_allowed} was written");
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..2 {
+                scope.spawn(|| {
+                    while !is_done.load(Ordering::SeqCst) {
+                        check(&|| buffer.get(Space::Entries, b"the hot key"));
+                        check(&|| buffer.get_value_head(Space::Entries, b"the hot key"));
+                    }
+                });
+            }
+            for version in 1..=3_000_u64 {
+                // A small batch replaces the cached record, and a large one removes it.
+                let mut batch = batch_of_puts(0..if version % 3 == 0 { 0 } else { SEAL_WRITES_MIN });
+                batch.put(Space::Entries, &b"the hot key"[..], version.to_be_bytes().to_vec());
+                buffer.apply(&batch).unwrap();
+                written.store(version, Ordering::SeqCst);
+            }
+            is_done.store(true, Ordering::SeqCst);
+        });
+    }
+
     fn key() -> impl Strategy<Value = Vec<u8>> {
         // Some keys are long enough to have a distinct `key_prefix`.
         let prefix = prop_oneof![Just(Vec::new()), (0..2_u8).prop_map(|byte| vec![byte; 7])];
@@ -591,7 +650,7 @@ mod tests {
             applied_count in 0..6_u64,
             ranges in prop::collection::vec((bound(), bound(), 1..20_usize), 8),
         ) {
-            let (buffer, reference) = (WriteBuffer::new(MemoryEngine::new()), MemoryEngine::new());
+            let (buffer, reference) = (WriteBuffer::new(MemoryEngine::new(), CACHE_BYTES), MemoryEngine::new());
             for writes in &batches {
                 let mut batch = Batch::new();
                 for (space, key, value) in writes {
@@ -635,8 +694,10 @@ mod tests {
     #[test]
     fn failed_engine_rejects_writes_and_keeps_buffered_data_readable() {
         for write_count in [1, SEAL_WRITES_MIN, SEALED_WRITES_MAX] {
-            let (buffer, batch) =
-                (WriteBuffer::start(MemoryEngine::new()).unwrap(), batch_of_puts(0..write_count));
+            let (buffer, batch) = (
+                WriteBuffer::start(MemoryEngine::new(), CACHE_BYTES).unwrap(),
+                batch_of_puts(0..write_count),
+            );
             buffer.shared.engine.fail_next_apply(0);
             buffer.apply(&batch).unwrap();
             assert!(matches!(buffer.flush(), Err(EngineError::Injected(_))));
@@ -652,7 +713,7 @@ mod tests {
 
     #[test]
     fn rejects_writes_after_failed_flush() {
-        let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
+        let buffer = WriteBuffer::start(MemoryEngine::new(), CACHE_BYTES).unwrap();
         buffer.shared.engine.fail_next_flush();
         assert!(buffer.flush().is_err());
         assert!(matches!(buffer.apply(&batch_of_puts(0..1)), Err(EngineError::Injected(_))));
@@ -664,7 +725,8 @@ mod tests {
             |engine| Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
         // Try every crash point, until all writes survive.
         for surviving_writes in 0.. {
-            let buffer = Arc::new(WriteBuffer::new(MemoryEngine::with_out_of_order_write_loss()));
+            let buffer =
+                Arc::new(WriteBuffer::new(MemoryEngine::with_out_of_order_write_loss(), CACHE_BYTES));
             let (store, engine) = (open(buffer.clone()), &buffer.shared.engine);
             // These writes create, replace and delete keys. A dot is the unique ID of a write.
             for timestamp in 1..12 {
@@ -695,7 +757,7 @@ mod tests {
 
     #[test]
     fn dropping_buffer_applies_active_batches() {
-        let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
+        let buffer = WriteBuffer::start(MemoryEngine::new(), CACHE_BYTES).unwrap();
         let shared = Arc::clone(&buffer.shared);
         let is_written = || shared.engine.get(Space::Entries, &0_usize.to_be_bytes()).unwrap().is_some();
         buffer.apply(&batch_of_puts(0..1)).unwrap();
@@ -706,7 +768,7 @@ mod tests {
 
     #[test]
     fn flush_covers_all_earlier_writes() {
-        let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
+        let buffer = WriteBuffer::start(MemoryEngine::new(), CACHE_BYTES).unwrap();
         std::thread::scope(|scope| {
             for (writer, writes_per_batch) in
                 [1, 3, SEAL_WRITES_MIN, SEALED_WRITES_MAX].into_iter().enumerate()

@@ -18,6 +18,7 @@ use crate::small_file::SmallFileError;
 /// The number of retries if the directory is locked. Together they take about two seconds.
 const LOCK_RETRIES_MAX: u32 = 40;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
+const CACHE_BYTES_MIN: u64 = 8 << 20;
 
 /// The options for opening a disk engine.
 #[derive(Debug, Clone)]
@@ -48,6 +49,22 @@ impl Default for EngineOptions {
             cache_bytes: 256 << 20,
             allow_empty_replacement: true,
             profile: EngineProfile::Member,
+        }
+    }
+}
+
+impl EngineOptions {
+    /// Returns the size of all caches together.
+    pub(crate) fn total_cache_bytes(&self) -> u64 {
+        self.cache_bytes.max(CACHE_BYTES_MIN)
+    }
+
+    /// Returns the part of the cache that holds single records in front of the engine. The engine keeps at least
+    /// the minimum size for itself.
+    pub(crate) fn record_cache_bytes(&self) -> u64 {
+        match self.profile {
+            EngineProfile::Member => (self.total_cache_bytes() - CACHE_BYTES_MIN) / 8,
+            EngineProfile::Follower => 0,
         }
     }
 }
@@ -228,19 +245,21 @@ impl EngineKind {
         dir: &Path,
         options: &EngineOptions,
     ) -> Result<OpenedEngine<Arc<dyn Engine>>, EngineError> {
-        fn wrap_in_buffer<E: DiskEngine>(
-            opened: OpenedEngine<E>,
+        fn open_buffered<E: DiskEngine>(
+            dir: &Path,
+            options: &EngineOptions,
         ) -> Result<OpenedEngine<Arc<dyn Engine>>, EngineError> {
-            let OpenedEngine { engine, loss_description, created } = opened;
-            Ok(OpenedEngine { engine: Arc::new(WriteBuffer::start(engine)?), loss_description, created })
+            let OpenedEngine { engine, loss_description, created } = open::<E>(dir, options)?;
+            let buffer = WriteBuffer::start(engine, options.record_cache_bytes())?;
+            Ok(OpenedEngine { engine: Arc::new(buffer), loss_description, created })
         }
         match self {
-            EngineKind::Sled => open::<SledEngine>(dir, options).and_then(wrap_in_buffer),
+            EngineKind::Sled => open_buffered::<SledEngine>(dir, options),
             EngineKind::Fjall if options.profile == EngineProfile::Follower => {
                 let OpenedEngine { engine, loss_description, created } = open::<FjallEngine>(dir, options)?;
                 Ok(OpenedEngine { engine: Arc::new(engine), loss_description, created })
             }
-            EngineKind::Fjall => open::<FjallEngine>(dir, options).and_then(wrap_in_buffer),
+            EngineKind::Fjall => open_buffered::<FjallEngine>(dir, options),
         }
     }
 

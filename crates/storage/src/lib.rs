@@ -22,7 +22,7 @@
 //! |---|---|
 //! | `engine` | the interface between the store and an engine |
 //! | `sled`, `fjall` | the disk engines |
-//! | `buffer` | the write buffer in front of a disk engine |
+//! | `buffer` | the write buffer and the record cache in front of a disk engine |
 //! | `chunks` | the splitting of large values into chunks |
 //! | `flusher`, `sync_thread` | group commit, and background syncs of the engine's log |
 //! | `marker` | a persisted count of flushes, which reveals lost writes |

@@ -226,7 +226,7 @@ pub(super) fn open(
     gate: &MergeGate,
     threads: WorkerThreads,
 ) -> fjall::Result<(Database, Trees)> {
-    let cache_bytes = options.cache_bytes.max(8 << 20);
+    let cache_bytes = options.total_cache_bytes();
     // The two main trees each have an active memtable, and often a sealed one. A small cache cannot spare that much.
     let memtable_bytes = memtable_size_limit(cache_bytes);
     let memtable_share = (cache_bytes / 4).clamp(memtable_bytes, 4 * memtable_bytes);
@@ -237,7 +237,7 @@ pub(super) fn open(
         (WorkerThreads::Enabled, EngineProfile::Member) => WORKER_THREADS,
     };
     let db = database_builder(dir)
-        .cache_size(cache_bytes - memtable_share)
+        .cache_size(cache_bytes - memtable_share - options.record_cache_bytes())
         .max_cached_files(Some(OPEN_TABLES_MAX))
         .max_journaling_size(JOURNAL_BYTES_MAX)
         .worker_threads_unchecked(worker_threads)
