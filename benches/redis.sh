@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Compares the Redis port of one node with Redis and with the node's own HTTP port. See README.md in this directory.
 #
-# Usage: benches/redis.sh MANGROVE_BINARY [ROUNDS [REQUESTS]]. It needs redis-server, redis-benchmark and wrk.
+# Usage: benches/redis.sh MANGROVE_BINARY [ROUNDS [REQUESTS]]. It needs Linux, redis-server, redis-benchmark and wrk.
 set -euo pipefail
 mangrove=$1 rounds=${2:-3} requests=${3:-100000}
 port=${BASE_PORT:-17710} connections=50 keys=100000 value_bytes=64
@@ -20,6 +20,24 @@ benchmark() {
     redis-benchmark -p "$((port + 2))" -c "$connections" -r "$keys" -d "$value_bytes" --csv "$@" | awk -F'"' 'END { print $4 }'
 }
 
+# Usage: server_cpu PATTERN. Prints the CPU seconds of the server's threads whose names match.
+server_cpu() {
+    cat "/proc/$server"/task/*/stat | awk -v pattern="$1" -v hz="$(getconf CLK_TCK)" \
+        '$2 ~ pattern { ticks += $14 + $15 } END { print ticks / hz }'
+}
+
+# Usage: measure_command NAME LABEL TEST. Prints the rate, and the microseconds of CPU time per request.
+measure_command() {
+    local storage_threads='writes|flusher|sync|sled-io|fjall' TIMEFORMAT='%U %S' before
+    before="$(server_cpu .) $(server_cpu "$storage_threads")"
+    { time benchmark -t "$3" -n "$requests" >"$directory/rate" 2>&3; } 3>&2 2>"$directory/time"
+    printf '%s\t%s\t%s\n' "$1" "$2" "$(cat "$directory/rate")"
+    echo "$(cat "$directory/time") $before $(server_cpu .) $(server_cpu "$storage_threads")" |
+        awk -v label="$1\t$2" -v requests="$requests" '
+            function report(part, seconds) { printf "%s, CPU of %s\t%f\n", label, part, seconds * 1e6 / requests }
+            { report("client", $1 + $2); report("server", $5 - $3); report("storage threads", $6 - $4) }'
+}
+
 # Usage: measure NAME COMMAND... Starts a server, stores nearly all keys, and prints one line per measurement.
 measure() {
     mkdir "$directory/data"
@@ -30,8 +48,9 @@ measure() {
         sleep 0.1
     done
     benchmark -t set -P 100 -n "$((3 * keys))" >/dev/null
-    printf '%s\tSET\t%s\n' "$1" "$(benchmark -t set -n "$requests")"
-    printf '%s\tGET\t%s\n' "$1" "$(benchmark -t get -n "$requests")"
+    measure_command "$1" SET set
+    measure_command "$1" GET get
+    measure_command "$1" PING ping_mbulk
     if [ "$2" = "$mangrove" ]; then
         for method in PUT GET; do
             rate=$(wrk -t 1 -c "$connections" -d 3s -s "$directory/requests.lua" "http://127.0.0.1:$port" -- "$method" | awk '/^Requests/ { print $2 }')
@@ -53,6 +72,6 @@ for _ in $(seq "$rounds"); do
     measure 'Redis, always' "${redis[@]}" always
     for engine in sled fjall; do measure "$engine, durable" "${node[@]}" --engine "$engine"; done
 done >"$directory/results"
-echo "medians of $rounds rounds, in requests per second:"
+echo "medians of $rounds rounds, in requests per second and in microseconds of CPU time per request:"
 sort -t $'\t' -k1,2 -k3,3n "$directory/results" |
-    awk -F'\t' -v rounds="$rounds" '(NR - 1) % rounds == int(rounds / 2) { printf "%-16s %-9s %7d\n", $1, $2, $3 }'
+    awk -F'\t' -v rounds="$rounds" '(NR - 1) % rounds == int(rounds / 2) { printf "%-16s %-29s %7.0f\n", $1, $2, $3 }'
