@@ -220,7 +220,7 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
 
 fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError> {
     let now_for_expiry = replica.now_for_expiry();
-    let now = Hlc::new(now_for_expiry.now_ms, u16::MAX);
+    let now = Hlc::end_of_millisecond(now_for_expiry.now_ms);
     let mut query = ListingQuery {
         prefix: key_prefix(),
         include_entries: true,

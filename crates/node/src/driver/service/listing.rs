@@ -35,7 +35,7 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
     let ListRequest { range, reverse, delimiter, show, limit } = request;
     let now_for_expiry = replica.now_for_expiry();
     // The maximum logical counter makes the timestamp cover the whole current millisecond.
-    let now = Hlc::new(now_for_expiry.now_ms, u16::MAX);
+    let now = Hlc::end_of_millisecond(now_for_expiry.now_ms);
     let query = ListingQuery {
         reverse,
         delimiter,
@@ -92,7 +92,7 @@ pub(crate) async fn count(
     replica_for_read: impl Fn() -> Result<Arc<Replica>, ServiceError>,
     range: KeyRange,
 ) -> Result<u64, ServiceError> {
-    let now = Hlc::new(replica_for_read()?.now_for_expiry().now_ms, u16::MAX);
+    let now = Hlc::end_of_millisecond(replica_for_read()?.now_for_expiry().now_ms);
     let mut query = ListingQuery { now, ..to_listing_query(range) };
     let mut count = 0;
     loop {

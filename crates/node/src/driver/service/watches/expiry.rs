@@ -32,7 +32,9 @@ async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {
         let Some(strong_replica) = replica.upgrade() else { return };
         let append_to_change_log = move || {
             // The maximum logical counter makes the timestamp cover the whole current millisecond.
-            strong_replica.store.log_expired_keys(Hlc::new(strong_replica.now_for_expiry().now_ms, u16::MAX))
+            strong_replica
+                .store
+                .log_expired_keys(Hlc::end_of_millisecond(strong_replica.now_for_expiry().now_ms))
         };
         // An error means that the store has failed or closed, so there is nothing more to report.
         let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(append_to_change_log).await else { return };
