@@ -110,7 +110,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
             batch_applied: Condvar::new(),
             reserve: OnceLock::new(),
         });
-        let record_cache = (record_cache_bytes > 0).then(|| RecordCache::new(record_cache_bytes));
+        let record_cache = RecordCache::new(record_cache_bytes);
         WriteBuffer { shared, record_cache, thread: None }
     }
 

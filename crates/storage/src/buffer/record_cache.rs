@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quick_cache::Weighter;
-use quick_cache::sync::{Cache, GuardResult};
+use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
+use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 
 use super::key_prefix;
 use crate::engine::{Batch, EngineError, Space, WriteOp};
@@ -23,6 +23,10 @@ const RECORD_BYTES_MAX: usize = 2 << 10;
 const OVERHEAD_BYTES: usize = 128;
 /// The typical weight of a record, which determines for how many evicted keys the cache keeps statistics.
 const TYPICAL_WEIGHT: u64 = 512;
+/// The approximate size of a shard. Every record must fit into one, because an insertion that is refused leaves a
+/// reader's placeholder in place. A much larger shard would block writes while its table grows.
+const SHARD_BYTES: u64 = 1 << 20;
+const SHARDS_MAX: u64 = 4_096;
 
 /// The records of `Space::Entries`, indexed by the token with which their keys start. Keys with the same token evict
 /// each other.
@@ -59,9 +63,23 @@ impl Weighter<u64, CachedRecord> for RecordWeighter {
 }
 
 impl RecordCache {
-    pub fn new(capacity_bytes: u64) -> Self {
-        let expected_records = usize::try_from(capacity_bytes / TYPICAL_WEIGHT).unwrap_or(usize::MAX);
-        Self(Cache::with_weighter(expected_records, capacity_bytes, RecordWeighter))
+    /// Returns `None` if the capacity is less than one shard.
+    pub fn new(capacity_bytes: u64) -> Option<Self> {
+        if capacity_bytes < SHARD_BYTES {
+            return None;
+        }
+        let options = OptionsBuilder::new()
+            .shards((capacity_bytes / SHARD_BYTES).min(SHARDS_MAX) as usize)
+            .estimated_items_capacity(usize::try_from(capacity_bytes / TYPICAL_WEIGHT).ok()?)
+            .weight_capacity(capacity_bytes)
+            .build()
+            .ok()?;
+        Some(Self(Cache::with_options(
+            options,
+            RecordWeighter,
+            DefaultHashBuilder::default(),
+            DefaultLifecycle::default(),
+        )))
     }
 
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
@@ -126,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_read_is_cached_until_its_key_is_written() {
-        let cache = RecordCache::new(1 << 20);
+        let cache = RecordCache::new(1 << 20).unwrap();
         assert_eq!(fill(&cache, KEY, "first").unwrap(), "first");
         assert_eq!(fill(&cache, KEY, "not read").unwrap(), "first");
         cache.apply(&write(KEY, Some(b"second")), true);
@@ -141,7 +159,7 @@ mod tests {
         for (record, should_cache) in
             [(Some(small), true), (Some(small), false), (Some(large), true), (None, true)]
         {
-            let cache = RecordCache::new(1 << 20);
+            let cache = RecordCache::new(1 << 20).unwrap();
             let slow_read = || {
                 assert_eq!(fill(&cache, KEY, "old").unwrap(), "old", "a second reader does not wait");
                 cache.apply(&write(KEY, record), should_cache);
@@ -153,8 +171,17 @@ mod tests {
     }
 
     #[test]
+    fn a_cache_of_any_size_admits_the_largest_record() {
+        let (key, record) = ([1; 8 + model::KEY_BYTES_MAX], [2; RECORD_BYTES_MAX]);
+        for cache in (0..=37).filter_map(|bits| RecordCache::new((1 << bits) + (1 << bits) / 2)) {
+            cache.apply(&write(&key, Some(&record)), true);
+            assert_eq!(cache.get(&key).as_deref(), Some(&record[..]));
+        }
+    }
+
+    #[test]
     fn keys_with_the_same_token_are_kept_apart() {
-        let (cache, other_key) = (RecordCache::new(1 << 20), b"a token, then another key");
+        let (cache, other_key) = (RecordCache::new(1 << 20).unwrap(), b"a token, then another key");
         fill(&cache, KEY, "first");
         assert_eq!(cache.get(other_key), None);
         assert_eq!(fill(&cache, other_key, "other").unwrap(), "other");
@@ -164,7 +191,7 @@ mod tests {
 
     #[test]
     fn the_cache_stays_within_its_capacity() {
-        let (cache, keys) = (RecordCache::new(1 << 20), || (0..10_000_u64).map(u64::to_be_bytes));
+        let (cache, keys) = (RecordCache::new(1 << 20).unwrap(), || (0..10_000_u64).map(u64::to_be_bytes));
         keys().for_each(|key| cache.apply(&write(&key, Some(&[7; 1_000])), true));
         let cached_bytes: usize = keys().filter_map(|key| cache.get(&key)).map(|record| record.len()).sum();
         assert!((1 << 19..1 << 20).contains(&cached_bytes), "{cached_bytes}");
