@@ -438,8 +438,12 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     fn clear_page(&self, page: &DamagedPage) -> Result<(), EngineError> {
         let result = self.shared.engine.clear_page(page);
         // The keys of a damaged page are unknown.
-        self.record_cache.iter().for_each(RecordCache::clear);
+        self.clear_record_cache();
         result
+    }
+
+    fn clear_record_cache(&self) {
+        self.record_cache.iter().for_each(RecordCache::clear);
     }
 
     fn has_write_capacity(&self) -> bool {
@@ -630,6 +634,27 @@ mod tests {
             }
             is_done.store(true, Ordering::SeqCst);
         });
+    }
+
+    #[test]
+    fn a_store_that_reuses_the_buffer_reads_only_what_the_engine_has() {
+        let buffer = Arc::new(WriteBuffer::new(MemoryEngine::new(), CACHE_BYTES));
+        let open =
+            || Store::open(buffer.clone(), DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
+        let (store, key) = (open(), Key::new("lost").unwrap());
+        let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
+        let write = |mut entry: Entry| {
+            entry.insert(Sibling::new(dot, "v".into(), None, Expiry::NEVER));
+            Ok::<_, ()>(Some(entry))
+        };
+        store.update(&key, write).unwrap();
+        store.flush().unwrap();
+        let engine_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
+        buffer.shared.engine.apply(Batch::new().remove(Space::Entries, engine_key)).unwrap();
+        assert!(store.get(&key).unwrap().is_some(), "the record is cached");
+
+        let store = open();
+        assert_eq!((store.counts().keys, store.get(&key).unwrap()), (0, None));
     }
 
     fn key() -> impl Strategy<Value = Vec<u8>> {

@@ -307,6 +307,9 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
+    /// Forgets any copies of records that only gets use, so that gets and scans agree again after damage.
+    fn clear_record_cache(&self) {}
+
     /// Returns whether the disk is keeping up with writes. If it is not, the next write may block.
     fn has_write_capacity(&self) -> bool {
         true

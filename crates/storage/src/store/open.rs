@@ -93,6 +93,8 @@ impl Store {
         progress: &mut dyn FnMut(u64),
         mut on_loss: Option<LossHandler<'_>>,
     ) -> Result<Store, StoreError> {
+        // A recovery reuses the engine, and the tree is built from a scan, which does not see cached records.
+        engine.clear_record_cache();
         let (mut scan_result, mut gc_cursor) = scan_records(&*engine, &digest_key, gc_bounds, progress);
         if scan_result.report.read_failure.as_ref().is_some_and(|failure| failure.is_damage)
             && let Some(on_loss) = &mut on_loss
