@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use gossip::capabilities::Capabilities;
+use gossip::core::Event;
 
 use crate::support::{TestCluster, id, sessions_only};
 
@@ -33,4 +34,20 @@ fn support_is_learned_indirectly_and_remembered_until_an_old_member_connects() {
     cluster.connect(id(1), id(3));
     // n2 still believes that n3 has support, but the handshake of n1 is more reliable.
     assert_eq!(members_without_types(&mut cluster, 1), ["n3"]);
+}
+
+#[test]
+fn an_upgrade_is_learned_from_a_peer_once_the_old_connection_has_ended() {
+    let mut cluster = TestCluster::new(3, 1, sessions_only());
+    cluster.connect(id(1), id(2));
+    cluster.capabilities = Capabilities::ALL.without(Capabilities::TYPES);
+    cluster.connect(id(1), id(3));
+    assert_eq!(members_without_types(&mut cluster, 1), ["n3"]);
+
+    for is_outbound in [false, true] {
+        cluster.handle_event(id(1), Event::Disconnected { peer: id(3), is_outbound });
+    }
+    cluster.capabilities = Capabilities::ALL;
+    cluster.connect(id(2), id(3));
+    assert!(members_without_types(&mut cluster, 1).is_empty());
 }

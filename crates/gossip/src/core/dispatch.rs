@@ -78,9 +78,12 @@ impl Core {
             Frame::TypeSupportRequest(members) => {
                 self.type_support.handle_request(from, members, &mut self.node)
             }
-            Frame::TypeSupportResponse { members, are_types_enabled } => {
-                self.type_support.handle_response(members, are_types_enabled, &mut self.node)
-            }
+            Frame::TypeSupportResponse { members, are_types_enabled } => self.type_support.handle_response(
+                members,
+                are_types_enabled,
+                self.peers.liveness(),
+                &mut self.node,
+            ),
             Frame::Goodbye => self.handle_goodbye(from, env),
             Frame::KeyRequest(request) => {
                 self.with_quorum_coordinator(env, |_, cx| replica::handle_key_request(from, *request, cx))

@@ -12,6 +12,7 @@ use model::NodeId;
 
 use super::local::LocalNode;
 use crate::capabilities::Capabilities;
+use crate::liveness::Liveness;
 use crate::wire::Frame;
 
 /// The number of former and future members that are remembered.
@@ -40,15 +41,9 @@ impl TypeSupport {
         node: &mut LocalNode,
     ) {
         // A peer may connect before this node knows that it is a member, and the connection is not reported again.
-        let has_support = capabilities.contains(Capabilities::TYPES);
-        self.record(peer, has_support, node);
-        if !node.meta.membership.contains(peer) {
-            return;
-        }
-        if has_support {
+        self.record(peer, capabilities.contains(Capabilities::TYPES), node);
+        if node.meta.membership.contains(peer) {
             self.ask(peer, node);
-        } else {
-            set_enabled(false, node);
         }
     }
 
@@ -59,9 +54,12 @@ impl TypeSupport {
         node.status_dirty |= self.members.insert(member, has_support) != Some(has_support);
     }
 
-    /// Enables types if all members are confirmed. Returns the members that keep them disabled.
+    /// Enables types if all members are confirmed, and disables them if one is known to be old. Returns the members that
+    /// keep them disabled.
     pub(super) fn enable_if_confirmed(&self, node: &mut LocalNode) -> Vec<NodeId> {
-        if node.meta.are_types_enabled {
+        let is_old_member =
+            |(id, has_support): (&NodeId, &bool)| !has_support && node.meta.membership.contains(*id);
+        if node.meta.are_types_enabled && !self.members.iter().any(is_old_member) {
             return Vec::new();
         }
         let unconfirmed: Vec<NodeId> = node.other_members().filter(|id| !self.is_confirmed(*id)).collect();
@@ -89,11 +87,14 @@ impl TypeSupport {
         &mut self,
         members: Vec<NodeId>,
         are_types_enabled: bool,
+        liveness: &Liveness,
         node: &mut LocalNode,
     ) {
         for member in members {
-            // The responder may describe an earlier run of a member, so this node's own handshake takes precedence.
-            if node.meta.membership.contains(member) && !self.members.contains_key(&member) {
+            // The responder may describe an earlier run of a member, so the handshake of an open connection takes
+            // precedence. Once that connection has ended, the member may have been upgraded.
+            let is_known = self.members.contains_key(&member) && liveness.is_connected(member);
+            if node.meta.membership.contains(member) && !is_known {
                 self.record(member, true, node);
             }
         }
