@@ -14,6 +14,8 @@ use model::parse_integer;
 pub const LINE_BYTES_MAX: usize = 64 * 1024;
 /// The memory that an argument needs besides its bytes. [`Limits::request_bytes_max`] includes it.
 pub const ARGUMENT_OVERHEAD_BYTES: usize = 64;
+/// A request is not skipped for lack of memory while it is this small, so that an `EXEC` always ends its transaction.
+const SMALL_REQUEST_BYTES_MAX: usize = 2 * ARGUMENT_OVERHEAD_BYTES;
 /// A greater length or argument count is a protocol error. Redis has the same limit on lengths.
 const DECLARED_LENGTH_MAX: usize = 512 * 1024 * 1024;
 
@@ -126,9 +128,9 @@ impl Parser {
         self.request_bytes
     }
 
-    /// Frees the arguments of the current request, and skips its remainder.
+    /// Frees the arguments of the current request, and skips its remainder, unless it is very small.
     pub fn skip_request(&mut self) {
-        if self.state != State::RequestLine {
+        if self.state != State::RequestLine && self.request_bytes > SMALL_REQUEST_BYTES_MAX {
             self.skip(Skipped::OutOfMemory);
         }
     }
@@ -314,6 +316,18 @@ mod tests {
             parse_in_chunks(input, 3),
             Ok(vec![request(&["set", "ab A\n", "it's"]), request(&["get", ""])])
         );
+    }
+
+    #[test]
+    fn lack_of_memory_skips_a_large_request_but_never_an_exec() {
+        let parse_without_memory = |mut start: &[u8], mut end: &[u8]| {
+            let mut parser = Parser::default();
+            assert_eq!(parser.parse(&mut start, LIMITS), Ok(None));
+            parser.skip_request();
+            parser.parse(&mut end, LIMITS).unwrap().unwrap()
+        };
+        assert_eq!(parse_without_memory(b"*1\r\n$4\r\nEX", b"EC\r\n"), request(&["EXEC"]));
+        assert_eq!(parse_without_memory(b"*2\r\n$3\r\nGET\r\n$2\r\nk", b"1\r\n"), Err(Skipped::OutOfMemory));
     }
 
     #[test]
