@@ -251,8 +251,8 @@ pub(crate) fn parse_content_type(headers: &HeaderMap) -> Result<Option<String>, 
 pub(crate) fn check_content_type(content_type: &str) -> Result<(), String> {
     api::type_name(content_type).map_or(Ok(()), |name| {
         Err(format!(
-            "This content type is reserved for a {name}. Change a {name} with 'incr', 'field' or 'element', or replace it \
-             with a value of another content type"
+            "This content type is reserved for a {name}. Use 'incr' for a counter, 'field' for a hash and 'element' for a \
+             set, or store a value of another content type"
         ))
     })
 }

@@ -431,8 +431,8 @@ pub(crate) fn bad_ttl(reason: &str) -> Problem {
     Problem::new(
         ProblemKind::BadTtl,
         format!(
-            "{} Nothing was stored. Use a duration such as ttl=30s, 5m, 12h or 7d, or omit it for a value \
-             that does not expire.",
+            "{} Nothing was stored. Use a duration such as ttl=30s, 5m, 12h or 7d. For a value that does not \
+             expire, omit the TTL from a PUT, or use ttl=none in a PATCH.",
             to_sentence(reason)
         ),
     )

@@ -52,7 +52,7 @@ pub(crate) fn percent_encode(bytes: &[u8]) -> String {
 fn percent_decode(argument: &OsStr) -> Result<Vec<u8>, CliError> {
     let invalid_escape = || {
         CliError::Refused(format!(
-            "{} is not a valid key: a '%' must be followed by two hexadecimal digits; a '%' itself is written %25",
+            "{} is not validly percent-encoded: a '%' must be followed by two hexadecimal digits; a '%' itself is written %25",
             argument.to_string_lossy()
         ))
     };
