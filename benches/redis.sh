@@ -20,19 +20,22 @@ benchmark() {
     redis-benchmark -p "$((port + 2))" -c "$connections" -r "$keys" -d "$value_bytes" --csv "$@" | awk -F'"' 'END { print $4 }'
 }
 
-# Usage: server_cpu PATTERN. Prints the CPU seconds of the server's threads whose names match.
+# Prints the CPU seconds of the server with its children, and those of its storage threads.
 server_cpu() {
-    cat "/proc/$server"/task/*/stat | awk -v pattern="$1" -v hz="$(getconf CLK_TCK)" \
-        '$2 ~ pattern { ticks += $14 + $15 } END { print ticks / hz }'
+    # A thread may exit before its file is read.
+    { cat "/proc/$server/stat" "/proc/$server"/task/*/stat 2>/dev/null || true; } | awk -v hz="$(getconf CLK_TCK)" '
+        NR == 1 { total = $14 + $15 + $16 + $17 }
+        $2 ~ /writes|flusher|sync|merge|reclaim|sled-io|fjall/ { storage += $14 + $15 }
+        END { print total / hz, storage / hz }'
 }
 
 # Usage: measure_command NAME LABEL TEST. Prints the rate, and the microseconds of CPU time per request.
 measure_command() {
-    local storage_threads='writes|flusher|sync|sled-io|fjall' TIMEFORMAT='%U %S' before
-    before="$(server_cpu .) $(server_cpu "$storage_threads")"
+    local TIMEFORMAT='%U %S' before
+    before=$(server_cpu)
     { time benchmark -t "$3" -n "$requests" >"$directory/rate" 2>&3; } 3>&2 2>"$directory/time"
     printf '%s\t%s\t%s\n' "$1" "$2" "$(cat "$directory/rate")"
-    echo "$(cat "$directory/time") $before $(server_cpu .) $(server_cpu "$storage_threads")" |
+    echo "$(cat "$directory/time") $before $(server_cpu)" |
         awk -v label="$1\t$2" -v requests="$requests" '
             function report(part, seconds) { printf "%s, CPU of %s\t%f\n", label, part, seconds * 1e6 / requests }
             { report("client", $1 + $2); report("server", $5 - $3); report("storage threads", $6 - $4) }'
