@@ -72,8 +72,11 @@ fn secured_release_scales_feeds_followers_and_restores_an_export() {
     let token = release.mangrove("mangrove-0", &["token", "new", "followers", "--relay"]).expect_code(0);
     create_secret(&release, "followers", &json!({"token": token.stdout_text()}));
     release.upgrade(&["followers.deployment.enabled=true,followers.existingTokenSecret=followers"]);
+    // A follower can connect before Kubernetes reports that its container runs, and `kubectl logs` fails until then.
+    release.wait_for_rollout("deployment/mangrove-follower");
     wait_follower_count(&release, 2);
-    let log = release.kubectl(&["logs", "deployment/mangrove-follower"]);
+    let log = release.kubectl(&["logs", "--selector=app.kubernetes.io/component=follower", "--tail=-1"]);
+    assert!(log.contains("the initial sync is complete"), "{log}");
     assert!(!log.contains("is not valid for"), "a relay's certificate need not cover its address: {log}");
 
     release.upgrade(&["replicaCount=1"]);
