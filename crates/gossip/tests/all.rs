@@ -22,3 +22,4 @@ mod stability;
 mod support;
 mod sync_evidence;
 mod type_support;
+mod write_coordinator;

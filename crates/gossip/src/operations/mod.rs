@@ -21,6 +21,7 @@ use thiserror::Error;
 pub use self::counter::CounterSnapshot;
 use crate::clock::ReservationRequired;
 use crate::coordinator::{self, COMPONENTS_MAX, WriteLimitError, WriteLimits};
+use crate::core::TimeSource;
 use crate::policy::requests::ServingSnapshot;
 use crate::rules::{Rule, Rules};
 
@@ -55,8 +56,9 @@ pub struct EntryEditor<'a> {
     pub snapshot: ServingSnapshot,
     /// The writer ID of this run of the node.
     pub incarnation: WriterId,
-    /// Returns a new timestamp, which is later than the argument unless that is too far ahead.
-    pub tick_after: &'a dyn Fn(Hlc) -> Result<Hlc, ReservationRequired>,
+    pub clock: &'a dyn TimeSource,
+    /// The wall-clock time, in Unix milliseconds.
+    pub wall_ms: u64,
     /// The current time for expiry checks, in Unix milliseconds.
     pub now_ms: u64,
     /// The time up to which expired values are removed.
@@ -175,7 +177,20 @@ impl EntryEditor<'_> {
     }
 
     pub(crate) fn next_dot(&self, entry: &Entry) -> Result<Dot, ReservationRequired> {
-        Ok(Dot { hlc: (self.tick_after)(entry.context().max_timestamp())?, writer: self.incarnation })
+        self.next_dot_after(entry, Hlc::ZERO)
+    }
+
+    /// Returns the dot for a new write to `entry`. It is later than `observed` and than the entry's writes, unless they
+    /// are too far ahead of the wall clock.
+    pub(crate) fn next_dot_after(&self, entry: &Entry, observed: Hlc) -> Result<Dot, ReservationRequired> {
+        // The floor is the watermark of some member, which a restored node may not have learned yet. The context already
+        // covers every dot up to the floor, so the other replicas would discard such a write as replaced.
+        let floor = entry.context().floor();
+        if floor > self.snapshot.watermark && self.is_enabled(Rule::ClockStartsAboveWatermark) {
+            self.clock.advance_past(floor);
+        }
+        let hlc = self.clock.tick_after(entry.context().max_timestamp().max(observed), self.wall_ms)?;
+        Ok(Dot { hlc, writer: self.incarnation })
     }
 
     fn insert(&self, entry: &mut Entry, component: &Component, ttl: Ttl) -> Result<(), OperationError> {

@@ -182,8 +182,9 @@ impl WriteCoordinator<'_> {
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
         let updated = self.edit(key, conditions, |stored_entry, editor| {
             created = coordinator::visible_count(&stored_entry, editor.now_ms) == 0;
-            let max_timestamp = stored_entry.context().max_timestamp().max(client_max_timestamp);
-            dot.hlc = (editor.tick_after)(max_timestamp).map_err(WriteRejection::NeedsReservation)?;
+            dot = editor
+                .next_dot_after(&stored_entry, client_max_timestamp)
+                .map_err(WriteRejection::NeedsReservation)?;
             let counter = CounterSnapshot::of(&stored_entry);
             let mut entry = self
                 .apply(stored_entry, operation, write_context.as_ref(), dot, editor.now_ms, editor.horizon)
@@ -250,7 +251,8 @@ impl WriteCoordinator<'_> {
             limits: self.limits,
             snapshot: self.snapshot,
             incarnation: self.incarnation,
-            tick_after: &|timestamp| self.clock.tick_after(timestamp, now.wall_ms),
+            clock: self.clock,
+            wall_ms: now.wall_ms,
             now_ms: self.clock.read_expiry_clock(horizon, now, self.limits.rules).now_ms,
             horizon,
         })
