@@ -359,8 +359,10 @@ impl World {
             let horizon =
                 self.ledger.horizon_limits.get(&cluster).map_or(Hlc::ZERO, |limits| limits.highest_horizon);
             // A tombstone can also result from expiry, and a late TTL update may have kept the value alive elsewhere.
-            let has_only_expired =
-                |write: &LedgerWrite| write.replaced_by.is_empty() && self.ledger.is_expired(write);
+            // A write that replaced the value after the purge is no part of that tombstone.
+            let has_only_expired = |write: &LedgerWrite| {
+                !write.replaced_by.iter().any(|dot| purged.covers(*dot)) && self.ledger.is_expired(write)
+            };
             let may_resurrect = |dot| {
                 self.ledger.may_resurrect(dot) || self.ledger.writes.get(&dot).is_some_and(has_only_expired)
             };
