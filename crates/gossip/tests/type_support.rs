@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use gossip::capabilities::Capabilities;
-use gossip::core::Event;
+use gossip::core::{Event, ReplyId};
+use model::WriterId;
 
 use crate::support::{TestCluster, id, sessions_only};
 
@@ -50,4 +51,20 @@ fn an_upgrade_is_learned_from_a_peer_once_the_old_connection_has_ended() {
     cluster.capabilities = Capabilities::ALL;
     cluster.connect(id(2), id(3));
     assert!(members_without_types(&mut cluster, 1).is_empty());
+}
+
+#[test]
+fn an_old_node_that_connects_before_it_is_a_member_disables_types() {
+    let mut cluster = TestCluster::new(2, 1, sessions_only());
+    cluster.connect(id(1), id(2));
+    assert!(members_without_types(&mut cluster, 1).is_empty());
+    assert!(cluster.nodes[&id(1)].meta.are_types_enabled);
+
+    let capabilities = Capabilities::ALL.without(Capabilities::TYPES);
+    let connected = Event::Connected { peer: id(3), incarnation: WriterId(3), address: None, capabilities };
+    cluster.handle_event(id(1), connected);
+    let request = cluster.join_request(3).encode().into();
+    cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(1), request });
+    assert_eq!(members_without_types(&mut cluster, 1), ["n3"]);
+    assert!(!cluster.nodes[&id(1)].meta.are_types_enabled, "a restart must not allow typed writes again");
 }
