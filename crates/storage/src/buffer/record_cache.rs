@@ -7,10 +7,9 @@
 //! leaves a placeholder before it reads the engine, and stores its result only if no write has removed or replaced
 //! that placeholder in the meantime.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 
@@ -35,7 +34,7 @@ pub(super) struct RecordCache(Cache<u64, CachedRecord, RecordWeighter>);
 /// A key followed by its record, in a single allocation.
 #[derive(Clone)]
 struct CachedRecord {
-    bytes: Arc<[u8]>,
+    bytes: Box<[u8]>,
     key_len: usize,
 }
 
@@ -47,9 +46,12 @@ impl CachedRecord {
     }
 
     /// Returns the record if it belongs to `key`.
-    fn record_of(&self, key: &[u8]) -> Option<Bytes> {
-        let (cached_key, record) = self.bytes.split_at(self.key_len);
-        (cached_key == key).then(|| Bytes::copy_from_slice(record))
+    fn into_record_of(self, key: &[u8]) -> Option<Bytes> {
+        (self.bytes.get(..self.key_len) == Some(key)).then(|| {
+            let mut bytes = Bytes::from(self.bytes);
+            bytes.advance(self.key_len);
+            bytes
+        })
     }
 }
 
@@ -83,7 +85,7 @@ impl RecordCache {
     }
 
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
-        self.0.get(&key_prefix(key))?.record_of(key)
+        self.0.get(&key_prefix(key))?.into_record_of(key)
     }
 
     /// Returns the cached record, or else calls `read` and caches its result. It never waits for another reader.
@@ -94,7 +96,7 @@ impl RecordCache {
     ) -> Result<Option<Bytes>, EngineError> {
         let placeholder = match self.0.get_value_or_guard(&key_prefix(key), Some(Duration::ZERO)) {
             GuardResult::Value(cached) => {
-                return cached.record_of(key).map_or_else(read, |hit| Ok(Some(hit)));
+                return cached.into_record_of(key).map_or_else(read, |hit| Ok(Some(hit)));
             }
             GuardResult::Timeout => return read(),
             GuardResult::Guard(placeholder) => placeholder,
