@@ -158,7 +158,7 @@ fn forced_advance_max() -> Hlc {
 
 /// Returns the last timestamp of the millisecond `millis + offset_ms`.
 fn end_of_millisecond(millis: u64, offset_ms: u64) -> Hlc {
-    Hlc::new(millis.saturating_add(offset_ms), u16::MAX)
+    Hlc::end_of_millisecond(millis.saturating_add(offset_ms))
 }
 
 /// The expiry clock increases its offset from the wall clock only in steps of at least this size. Otherwise a

@@ -164,7 +164,7 @@ struct ImportParams {
 impl ImportParams {
     /// Returns the later of the current time and the expiry horizon.
     fn expiry_cutoff(&self) -> Hlc {
-        Hlc::new(self.now_ms, u16::MAX).max(self.gc_bounds.horizon)
+        Hlc::end_of_millisecond(self.now_ms).max(self.gc_bounds.horizon)
     }
 }
 

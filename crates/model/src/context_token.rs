@@ -104,7 +104,7 @@ impl ClientContext {
     ) -> bool {
         let is_dot_known =
             |dot: Dot| dot.hlc <= watermark || stored_entry.is_some_and(|entry| entry.context().covers(dot));
-        let now = Hlc::new(now_ms.min(Hlc::MILLIS_MAX), u16::MAX);
+        let now = Hlc::end_of_millisecond(now_ms.min(Hlc::MILLIS_MAX));
         let is_visible_but_replaced = |sibling: &Sibling| {
             let dot = sibling.dot();
             let is_visible = !sibling.expiry().is_expired_at(now);

@@ -318,7 +318,7 @@ impl World {
     /// Returns whether the value written by `dot`, or a value that replaced it, might have been deleted, have
     /// expired or have been lost. Ignores `new_dot`, the write whose precondition is being checked.
     fn value_may_be_gone(&self, host: HostId, dot: Dot, new_dot: Dot) -> bool {
-        let now = Hlc::new(self.expiry_now_ms(host), u16::MAX);
+        let now = Hlc::end_of_millisecond(self.expiry_now_ms(host));
         let mut stack = vec![dot];
         while let Some(dot) = stack.pop() {
             let Some(write) = self.ledger.writes.get(&dot).filter(|_| dot != new_dot) else { continue };
