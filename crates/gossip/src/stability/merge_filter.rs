@@ -371,6 +371,22 @@ mod tests {
         Hlc::new(seconds * 1_000, 0)
     }
 
+    /// The clock of member 3 is so slow that its writes are dated before the addition of member 1.
+    #[test]
+    fn removed_member_limits_stable_time_even_before_own_addition() {
+        let mut membership = Membership::default();
+        for n in 1..=2 {
+            let addition = Addition { added_at: at(50), introducer: id(2), name: format!("n{n}") };
+            membership.add(id(n), addition).unwrap();
+        }
+        let vector = [(id(2), at(90))].into_iter().collect();
+        let mut state = StabilityState { vector, published_at: at(90), ..StabilityState::default() };
+        state.start_incarnation(at(95));
+        state.handle_member_removed(at(5));
+        state.watermark = at(10);
+        assert!(state.lags_watermark(id(1), &membership));
+    }
+
     /// Member 3 has a slow clock, so member 1 has member 3's writes only up to second 5. After member 3 is
     /// removed, the others raise the watermark to 40. The disk of member 1 may be a backup that lacks later
     /// writes of member 3. `lags_watermark` must therefore be true for member 1.

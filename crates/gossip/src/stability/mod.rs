@@ -202,7 +202,13 @@ impl StabilityState {
         own_component: Hlc,
         membership: &crate::membership::Membership,
     ) -> SummaryVector {
-        self.vector.expand_to_all_members(local_id, own_component, membership)
+        let mut vector = self.vector.expand_to_all_members(local_id, own_component, membership);
+        // A component is normally at least the time of its member's addition. But the cap may stand for a removed member
+        // whose clock was slow, and then it can be earlier. A cap of zero only means that nothing was published.
+        if let Some(cap) = self.cap_while_unvalidated.filter(|cap| *cap > Hlc::ZERO) {
+            vector.lower(local_id, cap);
+        }
+        vector
     }
 }
 
