@@ -21,10 +21,12 @@ fn seed_range_has_no_violations() {
 /// Seed 190 leaves a follower with an expired entry whose other copy was lost. In seed 1,006,945, a peer connects before
 /// it is known to be a member. In seed 2,053,660, an expired value returns after all members were behind, and is then
 /// replaced. In seed 2,077,345, a restored node with a slow clock writes to an entry whose floor is ahead of that clock.
-/// In seed 3,093,636, a restored node lacks a write of a removed member whose clock was slow.
+/// In seed 3,093,636, a restored node lacks a write of a removed member whose clock was slow. In seed
+/// 3,099,362, only a removed member has a TTL update and the delete that followed it.
 #[test]
 fn typed_operations_cause_no_violations() {
-    let regressions = [(1, 2), (190, 2), (1_006_945, 0), (2_053_660, 0), (2_077_345, 0), (3_093_636, 0)];
+    let regressions =
+        [(1, 2), (190, 2), (1_006_945, 0), (2_053_660, 0), (2_077_345, 0), (3_093_636, 0), (3_099_362, 0)];
     for (seed, followers) in (0..40).map(|seed| (seed, 0)).chain(regressions) {
         let plan = Plan::random(seed, PlanOptions { use_types: true, followers, ..PlanOptions::default() });
         assert_eq!(run_untraced(&plan).0, None, "seed {seed}");

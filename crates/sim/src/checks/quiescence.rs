@@ -409,7 +409,15 @@ impl World {
     /// Returns whether only removed members have the write. They retain it for operators to inspect.
     pub(crate) fn only_on_removed_members(&self, dot: Dot) -> bool {
         let Some(write) = self.ledger.writes.get(&dot) else { return false };
-        let is_write_applied = |entry: &Entry| self.is_write_applied(entry, dot);
+        // The ledger counts a value as expired after any TTL update, but that update may be on a removed member too.
+        let horizon = self.ledger.max_horizons.get(&write.cluster).copied().unwrap_or_default();
+        let is_replaced_but_unexpired = |sibling: &Sibling| {
+            !sibling.expiry().is_expired_at(horizon)
+                && self.ledger.writes.get(&sibling.dot()).is_some_and(|old| old.replaced_by.contains(&dot))
+        };
+        let is_write_applied = |entry: &Entry| {
+            self.is_write_applied(entry, dot) && !entry.siblings().iter().any(is_replaced_but_unexpired)
+        };
         let has_write = |host: &&Host| match host.member() {
             Some(member) => {
                 let stored_entry =
