@@ -204,7 +204,8 @@ impl StabilityState {
     ) -> SummaryVector {
         let mut vector = self.vector.expand_to_all_members(local_id, own_component, membership);
         // A component is normally at least the time of its member's addition. But the cap may stand for a removed member
-        // whose clock was slow, and then it can be earlier. A cap of zero only means that nothing was published.
+        // whose clock was slow, and then it can be earlier. A cap of zero stands for no such member: it means that the
+        // node has published nothing, or has lost records.
         if let Some(cap) = self.cap_while_unvalidated.filter(|cap| *cap > Hlc::ZERO) {
             vector.lower(local_id, cap);
         }
