@@ -379,12 +379,15 @@ mod tests {
             let addition = Addition { added_at: at(50), introducer: id(2), name: format!("n{n}") };
             membership.add(id(n), addition).unwrap();
         }
-        let vector = [(id(2), at(90))].into_iter().collect();
-        let mut state = StabilityState { vector, published_at: at(90), ..StabilityState::default() };
-        state.start_incarnation(at(95));
-        state.handle_member_removed(at(5));
-        state.watermark = at(10);
-        assert!(state.lags_watermark(id(1), &membership));
+        // A backup may have been taken before the first publication, for example while GC was disabled.
+        for published_at in [at(90), Hlc::ZERO] {
+            let vector = [(id(2), at(90))].into_iter().collect();
+            let mut state = StabilityState { vector, published_at, ..StabilityState::default() };
+            state.start_incarnation(at(95));
+            state.handle_member_removed(at(5), at(50));
+            state.watermark = at(10);
+            assert!(state.lags_watermark(id(1), &membership), "published at {published_at}");
+        }
     }
 
     /// Member 3 has a slow clock, so member 1 has member 3's writes only up to second 5. After member 3 is
@@ -406,7 +409,7 @@ mod tests {
         let removed_component = state.vector.effective_component(id(3), &membership);
         membership.remove(id(3), Removal { removed_at: at(96), removed_by: id(3) }).unwrap();
         assert_eq!(state.stable_time(id(1), &membership), at(90));
-        state.handle_member_removed(removed_component);
+        state.handle_member_removed(removed_component, at(1));
         assert_eq!(state.stable_time(id(1), &membership), at(5));
         state.watermark = at(40);
         assert!(state.lags_watermark(id(1), &membership));
@@ -414,10 +417,10 @@ mod tests {
         // the disk is validated.
         let mut already_below_watermark = StabilityState { watermark: at(40), ..state.clone() };
         already_below_watermark.cap_while_unvalidated = Some(at(90));
-        already_below_watermark.handle_member_removed(removed_component);
+        already_below_watermark.handle_member_removed(removed_component, at(1));
         assert!(!already_below_watermark.lags_watermark(id(1), &membership));
         let mut validated = StabilityState { cap_while_unvalidated: None, watermark: at(4), ..state };
-        validated.handle_member_removed(removed_component);
+        validated.handle_member_removed(removed_component, at(1));
         validated.watermark = at(40);
         assert!(!validated.lags_watermark(id(1), &membership));
     }

@@ -178,9 +178,13 @@ impl StabilityState {
     ///
     /// Does nothing if `removed_component` is below the watermark. The watermark can have passed it only by
     /// being computed without the removed member.
-    pub fn handle_member_removed(&mut self, removed_component: Hlc) {
-        if removed_component >= self.watermark {
-            self.cap_while_unvalidated = self.cap_while_unvalidated.map(|limit| limit.min(removed_component));
+    ///
+    /// A cap of zero stands for `own_added_at`, the time at which this node was added.
+    pub fn handle_member_removed(&mut self, removed_component: Hlc, own_added_at: Hlc) {
+        let Some(cap) = &mut self.cap_while_unvalidated else { return };
+        let own_component = if *cap == Hlc::ZERO { own_added_at } else { *cap };
+        if (self.watermark..own_component).contains(&removed_component) {
+            *cap = removed_component;
         }
     }
 

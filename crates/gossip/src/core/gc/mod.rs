@@ -487,10 +487,12 @@ pub(super) fn handle_removals(previous_membership: &Membership, node: &mut Local
     if stability.cap_while_unvalidated.is_none() {
         return;
     }
+    let own_added_at = previous_membership.addition(local_id).map_or(Hlc::ZERO, |addition| addition.added_at);
     for removed in
         previous_membership.members().filter(|id| *id != local_id && !node.meta.membership.contains(*id))
     {
-        stability.handle_member_removed(stability.vector.effective_component(removed, previous_membership));
+        let removed_component = stability.vector.effective_component(removed, previous_membership);
+        stability.handle_member_removed(removed_component, own_added_at);
     }
 }
 
