@@ -60,7 +60,7 @@ fn scaling_with_helm_fails_no_request() {
     release.mangrove("mangrove-0", &["delete", "deleted", "--w", "all"]).expect_code(0);
 
     // One member returns to its old volume, which still has the deleted key, and one gets a new volume.
-    release.kubectl(&["delete", "pvc", "data-mangrove-4"]);
+    release.delete(&["pvc/data-mangrove-4"]);
     release.upgrade(&["replicaCount=5"]);
     release.wait_identical(5);
     assert!(release.member_pods().iter().all(|pod| pod.ends_with(" 0")), "a container has restarted");
@@ -89,7 +89,7 @@ fn members_recover_by_themselves_without_losing_a_write() {
     for (name, arguments) in faults {
         let (load, started_at) =
             (Load::start(&release, "mangrove", name, WRITERS), std::time::Instant::now());
-        release.kubectl(&[&["delete"], arguments].concat());
+        release.delete(arguments);
         release.kubectl(&["wait", "--for=create", "pod/mangrove-1"]);
         let new_ids = release.wait_identical(3);
         let elapsed = started_at.elapsed();
@@ -163,6 +163,6 @@ fn scale_down_removes_no_pod_while_a_member_is_down() {
     release.helm(&["rollback", "mangrove", "1"]).expect_code(0);
     assert!(read_secret() == secrets, "the rollback has changed the secret");
     // Kubernetes may or may not be replacing the broken pod already.
-    release.kubectl(&["delete", "pod", "mangrove-2", "--ignore-not-found"]);
+    release.delete(&["pod/mangrove-2", "--ignore-not-found"]);
     assert_eq!(release.wait_identical(3), ids);
 }

@@ -109,6 +109,19 @@ impl Release {
         self.kubectl(&["apply", "--filename", file.to_str().unwrap()]);
     }
 
+    /// Deletes pods or volume claims, and waits until they are gone. `kubectl delete` cannot do the waiting, because it
+    /// may hang if the StatefulSet creates a replacement with the same name.
+    #[track_caller]
+    pub fn delete(&self, arguments: &[&str]) {
+        self.kubectl(&[&["delete", "--wait=false"], arguments].concat());
+        let terminating = "--output=jsonpath={.items[?(@.metadata.deletionTimestamp)].metadata.name}";
+        wait_until("the deleted resources are gone", COMMAND_TIMEOUT, || {
+            std::thread::sleep(Duration::from_millis(500));
+            let names = self.kubectl(&["get", "pods,pvc", terminating]);
+            if names.is_empty() { Ok(()) } else { Err(names) }
+        });
+    }
+
     #[track_caller]
     pub fn wait_for_rollout(&self, workload: &str) {
         self.kubectl(&["rollout", "status", workload, "--timeout=5m"]);

@@ -86,7 +86,7 @@ fn secured_release_scales_feeds_followers_and_restores_an_export() {
 
     // The cluster loses all of its volumes. A single member then founds a new one.
     release.helm(&["uninstall", "mangrove", "--wait"]).expect_code(0);
-    release.kubectl(&["delete", "pvc", "--selector=app.kubernetes.io/instance=mangrove"]);
+    release.delete(&["pvc", "--selector=app.kubernetes.io/instance=mangrove"]);
     release.install(&[VALUES, "replicaCount=1"]);
     release.assert_key_is_absent("mangrove-0", "k");
     run_export_job(&release, "restore", Some(json!(["import", file])));
