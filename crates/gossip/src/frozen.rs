@@ -391,6 +391,7 @@ fn meta_encoding_is_stable() {
     let stability_state = |behind_reason| StabilityState {
         just_founded: false,
         just_joined: false,
+        removed_writes_until: None,
         watermark: at(1),
         horizon: at(2),
         vector: [(NodeId(2 << 56), at(3))].into_iter().collect(),

@@ -160,6 +160,51 @@ fn restoring_recent_backup_does_not_put_node_behind() {
     assert!(watermark(&cluster, 2) > latest_write_time(&cluster, 2, &key("k")));
 }
 
+/// The backup knows that member 3 was removed, but lacks its last write. If the restored node served clients under a
+/// watermark above that write, its next write to the key would replace it.
+#[test]
+fn backup_taken_just_after_removal_is_behind_until_it_has_the_removed_members_writes() {
+    let k = key("k");
+    for seed in 0..10 {
+        let mut cluster = TestCluster::new(3, seed, sessions_only());
+        // The fast clock makes the backup's component for member 2 look recent.
+        cluster.clock_skew_ms.insert(id(2), 100_000);
+        cluster.run_for(secs(40));
+        cluster.partitioned = [id(3)].into();
+        cluster.put(id(3), &k, "v", None);
+        let write_time = latest_write_time(&cluster, 3, &k);
+        cluster.run_for(secs(40 + seed));
+        cluster.partitioned = [id(1)].into();
+        cluster.connect(id(2), id(3));
+        while cluster.values(id(2), &k).is_empty() {
+            cluster.run_for(Duration::from_millis(100));
+        }
+        cluster.run_for(Duration::from_millis(100));
+        cluster.kill(id(3));
+        cluster.handle_event(id(1), Event::EvictRequest { reply: ReplyId(1), target: id(3), force: true });
+        let backup = take_backup(&cluster, id(1));
+        assert!(!backup.0.membership.contains(id(3)) && cluster.values(id(1), &k).is_empty());
+
+        cluster.partitioned.clear();
+        while watermark(&cluster, 2) < write_time {
+            cluster.run_for(Duration::from_millis(100));
+            assert!(cluster.now < secs(200), "seed {seed}: the watermark does not advance");
+        }
+        backup.restore(&mut cluster);
+        while cluster.values(id(1), &k).is_empty() {
+            let is_ready = status(&cluster, 1).serving == ServingState::Ready;
+            assert!(
+                !is_ready || watermark(&cluster, 1) < write_time,
+                "seed {seed}: serves without the write"
+            );
+            cluster.run_for(Duration::from_micros(100));
+            assert!(cluster.now < secs(220), "seed {seed}: the write is not repaired");
+        }
+        cluster.run_for(secs(5));
+        assert_eq!(status(&cluster, 1).serving, ServingState::Ready, "seed {seed}");
+    }
+}
+
 /// Each peer may have a different part of the writes that a stale disk lacks, so the restored node needs a
 /// session with every peer before its disk counts as validated. If the disk is current, one session is
 /// enough.

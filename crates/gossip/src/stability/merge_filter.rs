@@ -325,7 +325,10 @@ impl StabilityState {
     pub fn lags_watermark(&self, local_id: NodeId, membership: &Membership) -> bool {
         let has_peers = membership.members().any(|member| member != local_id);
         // The check for a zero watermark avoids scanning the vector of a large cluster unnecessarily.
-        has_peers && self.watermark > Hlc::ZERO && self.watermark > self.stable_time(local_id, membership)
+        has_peers
+            && self.watermark > Hlc::ZERO
+            && (self.watermark > self.stable_time(local_id, membership)
+                || self.removed_writes_until.is_some_and(|time| self.watermark > time))
     }
 
     /// Updates the state after a completed session in which the peer was up to date, or every member was
@@ -345,6 +348,7 @@ impl StabilityState {
     ) -> CatchUpOutcome {
         self.cap_while_unvalidated =
             self.cap_while_unvalidated.map(|limit| limit.max(own_writes_on_peer_until));
+        self.removed_writes_until = None;
         self.advance_published_at();
         if validates_disk {
             self.mark_validated();

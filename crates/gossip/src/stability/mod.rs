@@ -68,6 +68,10 @@ pub struct StabilityState {
     /// Whether this process has just joined the cluster, and has not run as a member yet. It is not persisted.
     #[serde(skip)]
     pub just_joined: bool,
+    /// The time up to which the disk had the writes of recently removed members at the start. A backup taken just
+    /// after a removal may lack later ones. The first completed session resets this to `None`. It is not persisted.
+    #[serde(skip)]
+    pub removed_writes_until: Option<Hlc>,
     /// The time up to which every member has every write. It never decreases.
     pub watermark: Hlc,
     /// The time up to which expired values can be removed. It never decreases.
@@ -84,7 +88,8 @@ pub struct StabilityState {
     ///
     /// The cap starts at the time of the last publication on disk, because a backup may lack any later
     /// write (`Rule::CapOwnComponentUntilValidated`). In a session, this node fetches its own writes back
-    /// from the peer. Each completed session therefore raises the cap.
+    /// from the peer. Each completed session therefore raises the cap. A cap of zero stands for the time at which
+    /// this node was added.
     pub cap_while_unvalidated: Option<Hlc>,
     /// Whether this unvalidated node is known to lack some of its own writes, because it lost records or runs
     /// on a backup. Each other member may have a different part of the missing data.
@@ -115,6 +120,16 @@ impl StabilityState {
         self.cap_while_unvalidated.get_or_insert(self.published_at);
     }
 
+    /// Sets `removed_writes_until` at the start, from the removed members whose components the watermark has not
+    /// passed. Lowering `cap_while_unvalidated` instead would make an ordinary restart look like a loss of this
+    /// node's own writes.
+    pub fn record_recent_removals(&mut self, membership: &crate::membership::Membership) {
+        let components = membership.removals().map(|(id, _)| self.vector.effective_component(id, membership));
+        let earliest = components.filter(|component| *component >= self.watermark).min();
+        // A sole member has no peer that could have more of those writes.
+        self.removed_writes_until = earliest.filter(|_| membership.len() > 1);
+    }
+
     /// Returns this node's own component as of the local time `time`. The result is capped while the node is
     /// unvalidated, because a restored disk lacks the writes that the node made after the backup.
     #[must_use]
@@ -142,6 +157,7 @@ impl StabilityState {
     pub fn mark_validated(&mut self) {
         self.advance_published_at();
         (self.cap_while_unvalidated, self.sole_member_since, self.lost_own_writes) = (None, None, false);
+        self.removed_writes_until = None;
     }
 
     /// Raises `published_at` to `cap_while_unvalidated`, but not above the watermark.
@@ -178,8 +194,6 @@ impl StabilityState {
     ///
     /// Does nothing if `removed_component` is below the watermark. The watermark can have passed it only by
     /// being computed without the removed member.
-    ///
-    /// A cap of zero stands for `own_added_at`, the time at which this node was added.
     pub fn handle_member_removed(&mut self, removed_component: Hlc, own_added_at: Hlc) {
         let Some(cap) = &mut self.cap_while_unvalidated else { return };
         let own_component = if *cap == Hlc::ZERO { own_added_at } else { *cap };
@@ -207,9 +221,8 @@ impl StabilityState {
         membership: &crate::membership::Membership,
     ) -> SummaryVector {
         let mut vector = self.vector.expand_to_all_members(local_id, own_component, membership);
-        // A component is normally at least the time of its member's addition. But the cap may stand for a removed member
-        // whose clock was slow, and then it can be earlier. A cap of zero stands for no such member: it means that the
-        // node has published nothing, or has lost records.
+        // A component is normally at least the time of its member's addition. But a nonzero cap can be earlier, for
+        // example if it stands for a removed member whose clock was slow.
         if let Some(cap) = self.cap_while_unvalidated.filter(|cap| *cap > Hlc::ZERO) {
             vector.lower(local_id, cap);
         }

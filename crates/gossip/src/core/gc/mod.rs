@@ -152,6 +152,7 @@ impl GarbageCollector {
         let started_alone = !just_founded && node.meta.membership.len() == 1;
         let stability = &mut node.meta.stability;
         stability.start_incarnation(start_timestamp);
+        stability.record_recent_removals(&node.meta.membership);
         if started_alone {
             // The disk may be a backup from when this node was the only member.
             stability.sole_member_since.get_or_insert(start_timestamp);
