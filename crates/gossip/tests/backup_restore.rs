@@ -205,6 +205,31 @@ fn backup_taken_just_after_removal_is_behind_until_it_has_the_removed_members_wr
     }
 }
 
+/// One member stops just before it learns that the watermark has passed the removed member's writes.
+#[test]
+fn ordinary_restart_after_removal_does_not_put_node_behind() {
+    let mut cluster = TestCluster::new(3, 36, CoreConfig::default());
+    cluster.run_for(secs(40));
+    cluster.kill(id(3));
+    cluster.run_for(secs(40));
+    let old_watermark = watermark(&cluster, 1).max(watermark(&cluster, 2));
+    cluster.handle_event(id(1), Event::EvictRequest { reply: ReplyId(1), target: id(3), force: true });
+    while watermark(&cluster, 1).max(watermark(&cluster, 2)) == old_watermark {
+        cluster.run_for(Duration::from_micros(100));
+        assert!(cluster.now < secs(200), "the watermark does not advance");
+    }
+    let member = (1..=2).find(|member| watermark(&cluster, *member) <= old_watermark).unwrap();
+    cluster.kill(id(member));
+    // A session between identical members would complete at once, and hide that the node was behind.
+    cluster.put_without_rumor(id(3 - member), &key("k"), "v", None);
+    cluster.restart(id(member));
+    while watermark(&cluster, member) <= old_watermark {
+        cluster.run_for(Duration::from_micros(100));
+        assert_eq!(cluster.nodes[&id(member)].meta.stability.behind_reason, None);
+        assert!(cluster.now < secs(220), "the node does not learn the watermark");
+    }
+}
+
 /// Each peer may have a different part of the writes that a stale disk lacks, so the restored node needs a
 /// session with every peer before its disk counts as validated. If the disk is current, one session is
 /// enough.

@@ -69,7 +69,8 @@ pub struct StabilityState {
     #[serde(skip)]
     pub just_joined: bool,
     /// The time up to which the disk had the writes of recently removed members at the start. A backup taken just
-    /// after a removal may lack later ones. The first completed session resets this to `None`. It is not persisted.
+    /// after a removal may lack later ones. A completed session with an up-to-date peer resets this to `None`. It is
+    /// not persisted.
     #[serde(skip)]
     pub removed_writes_until: Option<Hlc>,
     /// The time up to which every member has every write. It never decreases.
@@ -123,11 +124,22 @@ impl StabilityState {
     /// Sets `removed_writes_until` at the start, from the removed members whose components the watermark has not
     /// passed. Lowering `cap_while_unvalidated` instead would make an ordinary restart look like a loss of this
     /// node's own writes.
-    pub fn record_recent_removals(&mut self, membership: &crate::membership::Membership) {
+    pub fn record_recent_removals(&mut self, membership: &Membership) {
         let components = membership.removals().map(|(id, _)| self.vector.effective_component(id, membership));
         let earliest = components.filter(|component| *component >= self.watermark).min();
         // A sole member has no peer that could have more of those writes.
         self.removed_writes_until = earliest.filter(|_| membership.len() > 1);
+    }
+
+    /// Raises the components of removed members to the minimum of this node's `publication`, if the node has synced
+    /// with every member since the last reconfiguration. It then has all writes that those members left behind.
+    /// The watermark cannot exceed that minimum, so `removed_writes_until` never affects a current disk.
+    pub fn advance_removed_components(&mut self, publication: &Publication, membership: &Membership) {
+        if publication.reconfiguration_times_hash.is_some() {
+            for (id, _) in membership.removals() {
+                self.vector.raise(id, publication.min_component);
+            }
+        }
     }
 
     /// Returns this node's own component as of the local time `time`. The result is capped while the node is
@@ -142,12 +154,7 @@ impl StabilityState {
     /// `peer_component` is the time up to which the peer has this node's writes. The disk is outdated if that
     /// time is later than `cap_while_unvalidated`. Peers initialize a member's component to its join time, so
     /// a component up to that time proves nothing (`Rule::ClockStartsAboveWatermark`).
-    pub fn detect_lost_own_writes(
-        &mut self,
-        local_id: NodeId,
-        membership: &crate::membership::Membership,
-        peer_component: Hlc,
-    ) {
+    pub fn detect_lost_own_writes(&mut self, local_id: NodeId, membership: &Membership, peer_component: Hlc) {
         let added_at = membership.addition(local_id).map_or(Hlc::ZERO, |addition| addition.added_at);
         self.lost_own_writes |=
             self.cap_while_unvalidated.is_some_and(|limit| peer_component > limit.max(added_at));
@@ -218,7 +225,7 @@ impl StabilityState {
         &self,
         local_id: NodeId,
         own_component: Hlc,
-        membership: &crate::membership::Membership,
+        membership: &Membership,
     ) -> SummaryVector {
         let mut vector = self.vector.expand_to_all_members(local_id, own_component, membership);
         // A component is normally at least the time of its member's addition. But a nonzero cap can be earlier, for

@@ -155,6 +155,7 @@ impl GarbageCollector {
         }
         stability.published_at = timestamp;
         let publication = self.publication_at(timestamp, node);
+        node.meta.stability.advance_removed_components(&publication, &node.meta.membership);
         self.publications.insert(local_id, publication, local_id);
         self.needs_recompute = true;
         node.persist();
