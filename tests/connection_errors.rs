@@ -111,7 +111,10 @@ fn explains_certificate_errors() {
             start_mock_server(Some(server_tls_config(&certificate, client_authority)), "")
         );
         assert_error_contains(GET_ARGS, &endpoint, Some(&ca), expected);
-        assert_error_contains(PUT_ARGS, &endpoint, Some(&ca), expected);
+        // The demand for a client certificate races with the request, and every order must give the same message.
+        for _ in 0..if client_authority.is_some() { 100 } else { 1 } {
+            assert_error_contains(PUT_ARGS, &endpoint, Some(&ca), expected);
+        }
     }
 }
 

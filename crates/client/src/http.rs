@@ -4,6 +4,9 @@
 //! A request has either a fixed deadline or an idle timeout that is extended as data arrives. Redirects are
 //! returned to the caller, not followed.
 
+mod stream;
+
+use std::error::Error as _;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +14,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Frame, Incoming};
 use hyper::http::uri::InvalidUri;
 use hyper::{HeaderMap, Request, StatusCode, Uri};
-use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
+use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::{self, Client};
@@ -23,10 +26,11 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
-use tower::{BoxError, Service};
+use tower::{BoxError, Service, ServiceExt};
 
+use self::stream::RecordingStream;
 use super::endpoint;
-use crate::Error;
+use crate::{Error, with_causes};
 
 /// How long an idle connection stays in the pool. A node waits longer before it closes an idle connection, so
 /// the client never reuses one that is about to be closed.
@@ -47,7 +51,7 @@ const BYTES_PER_SECOND_MIN: u32 = 4_000;
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A type-erased connector, which opens connections either directly or through a proxy tunnel.
-type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
+type Connector = BoxCloneSyncService<Uri, RecordingStream, BoxError>;
 
 /// An HTTP client. It is cheap to clone, and clones share a connection pool.
 #[derive(Debug, Clone)]
@@ -93,7 +97,21 @@ pub enum HttpError {
 impl HttpError {
     /// Returns `true` if the request was definitely not sent.
     pub fn is_unsent(&self) -> bool {
-        matches!(self, Self::Sending(error) if error.is_connect())
+        let Self::Sending(error) = self else { return false };
+        // An error names a connection once the request has been assigned to one. If that connection closes
+        // before it starts to write the request, hyper cancels the request.
+        let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
+        error.connect_info().is_none() || cause.is_some_and(hyper::Error::is_canceled)
+    }
+
+    /// Formats the error and its causes as a single line, including a cause that hyper has discarded.
+    pub(crate) fn describe(&self) -> String {
+        let text = with_causes(self);
+        let Self::Sending(error) = self else { return text };
+        match error.connect_info().and_then(stream::first_read_error) {
+            Some(cause) if !text.contains(&cause) => format!("{text}: {cause}"),
+            _ => text,
+        }
     }
 }
 
@@ -181,7 +199,7 @@ impl Http {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .build(BoxCloneSyncService::new(connector));
+            .build(BoxCloneSyncService::new(connector.map_response(RecordingStream::new)));
         Self(client)
     }
 

@@ -15,10 +15,11 @@ use futures_util::Stream;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{Method, Request, StatusCode};
+use hyper_util::client::legacy::connect::capture_connection;
 use tokio::time::timeout;
 
 use crate::endpoint::{self, Endpoint};
-use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
+use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX};
 use crate::http::{Http, HttpError, Response};
 use crate::{Error, Problem};
 
@@ -349,6 +350,7 @@ impl Client {
         let use_idle_timeout = self.allows_slow_transfers || timeout_override.is_some();
         let request_timeout =
             timeout_override.unwrap_or(self.request_timeout.saturating_add(request.long_poll_timeout));
+        let connection = capture_connection(&mut http_request);
         let result = if use_idle_timeout {
             self.http.send_with_idle_timeout(http_request, request_timeout).await
         } else {
@@ -361,11 +363,13 @@ impl Client {
             .zip(&*self.endpoint_has_succeeded)
             .find(|(candidate, _)| std::ptr::eq(*candidate, endpoint));
         let has_succeeded = endpoint_and_flag.map(|(_, has_succeeded)| has_succeeded);
-        let response = result.map_err(|error| match has_succeeded {
-            Some(has_succeeded) if has_succeeded.load(Ordering::Relaxed) => {
-                interrupted_error(endpoint.as_str(), &error)
+        let response = result.map_err(|error| {
+            // The request can also time out while it waits for a connection.
+            let sent = connection.connection_metadata().is_some() && !error.is_unsent();
+            if has_succeeded.is_some_and(|has_succeeded| has_succeeded.load(Ordering::Relaxed)) {
+                return interrupted_error(endpoint.as_str(), &error, sent);
             }
-            _ => unreachable_error(endpoint.as_str(), &error),
+            Error::Unreachable { endpoint: endpoint.as_str().to_owned(), reason: error.describe(), sent }
         })?;
         let status = response.status;
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
@@ -396,7 +400,7 @@ async fn read_body(endpoint: &Endpoint, mut response: Response, limit_bytes: usi
     let mut first_chunk = Bytes::new();
     let mut buffer = BytesMut::new();
     while let Some(chunk) =
-        response.chunk().await.map_err(|error| interrupted_error(endpoint.as_str(), &error))?
+        response.chunk().await.map_err(|error| interrupted_error(endpoint.as_str(), &error, true))?
     {
         if chunk.len() > limit_bytes.saturating_sub(first_chunk.len().max(buffer.len())) {
             return Err(Error::AnswerTooLarge { endpoint: endpoint.as_str().to_owned(), limit_bytes });
@@ -414,16 +418,12 @@ async fn read_body(endpoint: &Endpoint, mut response: Response, limit_bytes: usi
     Ok(if buffer.is_empty() { first_chunk } else { buffer.freeze() })
 }
 
-fn unreachable_error(endpoint: &str, error: &HttpError) -> Error {
-    Error::Unreachable { endpoint: endpoint.to_owned(), reason: with_causes(error), sent: !error.is_unsent() }
-}
-
 /// Builds the error for an endpoint that has worked before. Its address is known to be correct, so the error
 /// reports an interruption. See [`Error::is_interruption`].
-fn interrupted_error(endpoint: &str, error: &HttpError) -> Error {
-    let prefix = if error.is_unsent() { STOPPED_RESPONDING_PREFIX } else { INTERRUPTED_PREFIX };
-    let reason = format!("{prefix}: {}", with_causes(error));
-    Error::Unreachable { endpoint: endpoint.to_owned(), reason, sent: !error.is_unsent() }
+fn interrupted_error(endpoint: &str, error: &HttpError, sent: bool) -> Error {
+    let prefix = if sent { INTERRUPTED_PREFIX } else { STOPPED_RESPONDING_PREFIX };
+    let reason = format!("{prefix}: {}", error.describe());
+    Error::Unreachable { endpoint: endpoint.to_owned(), reason, sent }
 }
 
 /// Converts an error response to `Error::Problem`, or to `Error::Decode` if it has no problem document.
@@ -573,7 +573,7 @@ pub(crate) async fn next_chunk(
     idle_timeout: Duration,
 ) -> Result<Option<Bytes>, Error> {
     match timeout(idle_timeout, response.chunk()).await {
-        Ok(chunk) => chunk.map_err(|error| interrupted_error(endpoint, &error)),
+        Ok(chunk) => chunk.map_err(|error| interrupted_error(endpoint, &error, true)),
         Err(_) => Err(idle_timeout_error(endpoint, idle_timeout)),
     }
 }

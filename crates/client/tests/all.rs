@@ -8,4 +8,5 @@ mod ranges;
 mod slow_links;
 mod support;
 mod transfers;
+mod unsent;
 mod watch;
