@@ -3,12 +3,14 @@
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
-use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, run};
+use crate::support::{
+    Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, listen, mangrove, run, unused_address,
+};
 use crate::tls::crypto_provider;
 use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
 use test_support::authority::{IssuedCertificate, TestAuthority};
@@ -32,7 +34,7 @@ fn start_mock_server(tls: Option<ServerConfig>, response: impl Into<String>) -> 
 }
 
 fn respond(mut client: TcpStream, tls: Option<&Arc<ServerConfig>>, response: &str) -> io::Result<()> {
-    client.set_read_timeout(Some(Duration::from_secs(5)))?;
+    client.set_read_timeout(Some(WAIT_TIMEOUT))?;
     let mut request = [0; 4_096];
     if let Some(tls) = tls {
         let mut connection = ServerConnection::new(Arc::clone(tls)).unwrap();
@@ -177,7 +179,7 @@ fn interrupted_transfer_is_not_blamed_on_port_or_https() {
         (&["list"], vec![first_page.clone(), String::new()], "sent no complete response: connection closed"),
         (&["list"], vec![first_page], "is no longer reachable"),
     ] {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = listen(unused_address());
         let endpoint = listener.local_addr().unwrap().to_string();
         thread::spawn(move || {
             let (last, earlier) = responses.split_last().unwrap();
@@ -185,7 +187,8 @@ fn interrupted_transfer_is_not_blamed_on_port_or_https() {
                 respond(listener.accept().unwrap().0, None, response).unwrap();
             }
             let (client, _) = listener.accept().unwrap();
-            drop(listener);
+            // Closing the listener is not enough, because a child process of another test may briefly inherit it.
+            let _ = TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both);
             respond(client, None, last)
         });
         let stderr = run(mangrove().args(arguments).args(["--endpoint", &endpoint]), WAIT_TIMEOUT)

@@ -1,11 +1,10 @@
 //! Runs the shipped compose file under a unique project name and on free ports.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::{Api, wait_until};
+use crate::support::{Api, unused_address, wait_until};
 
 /// The nodes of the compose file.
 pub const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -245,10 +244,8 @@ fn compose_command() -> Vec<&'static str> {
     }
 }
 
-/// Returns three ports that are currently free.
 fn free_ports() -> [u16; 3] {
-    let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    listeners.map(|listener| listener.local_addr().unwrap().port())
+    [(); 3].map(|()| unused_address().port())
 }
 
 fn repo_root() -> PathBuf {

@@ -6,9 +6,9 @@ use std::path::Path;
 use jiff::Timestamp;
 use tempfile::TempDir;
 
+use super::PortBlock;
 use super::http::Api;
 use super::node::Node;
-use super::ports::PortBlock;
 use super::wait::{WAIT_TIMEOUT, wait_until};
 use super::workload::Workload;
 

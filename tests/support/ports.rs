@@ -1,76 +1,11 @@
-//! Allocates ports that no other test uses.
-//!
-//! Ports are reserved in blocks below the ephemeral port range. A listener on the first port of a block acts
-//! as a lock on the whole block. This lock works across processes and is released when its process exits.
+//! Binds sockets to reserved ports.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
-const FIRST_PORT: u16 = 12_000;
-const BLOCK_SIZE: u16 = 40;
-const BLOCK_COUNT: u16 = 500;
-
-static NEXT_BLOCK: AtomicU16 = AtomicU16::new(0);
-
-/// A block of ports that stays reserved until it is dropped. It grows when it is used up.
-#[derive(Debug)]
-pub struct PortBlock {
-    locks: Vec<TcpListener>,
-    next: u16,
-    end: u16,
-}
-
-impl PortBlock {
-    pub fn reserve() -> Self {
-        let start = std::process::id().wrapping_mul(37) % u32::from(BLOCK_COUNT);
-        for _ in 0..BLOCK_COUNT {
-            let offset = u32::from(NEXT_BLOCK.fetch_add(1, Ordering::Relaxed));
-            let block = u16::try_from((start + offset) % u32::from(BLOCK_COUNT)).unwrap();
-            let first = FIRST_PORT + block * BLOCK_SIZE;
-            if let Ok(lock) = TcpListener::bind(loopback(first)) {
-                return Self { locks: vec![lock], next: first + 1, end: first + BLOCK_SIZE };
-            }
-        }
-        panic!("all port blocks above {FIRST_PORT} are reserved");
-    }
-
-    /// Returns the next address that is free for both TCP and UDP.
-    pub fn next_address(&mut self) -> SocketAddr {
-        loop {
-            if self.next == self.end {
-                let block = Self::reserve();
-                (self.next, self.end) = (block.next, block.end);
-                self.locks.extend(block.locks);
-            }
-            let address = loopback(self.next);
-            self.next += 1;
-            if is_free(address) {
-                return address;
-            }
-        }
-    }
-
-    /// Returns a base port for `mangrove dev` with three nodes. The nodes are ten ports apart and use three
-    /// ports each.
-    pub fn next_dev_base(&mut self) -> u16 {
-        while self.next + 23 < self.end {
-            let base = self.next;
-            self.next += 1;
-            let mut addresses =
-                [0, 1, 2, 10, 11, 12, 20, 21, 22].map(|offset| loopback(base + offset)).into_iter();
-            if addresses.all(is_free) {
-                self.next = base + 23;
-                return base;
-            }
-        }
-        panic!("too few free ports for three nodes below {}", self.end);
-    }
-}
-
 /// Binds a TCP listener to an address from a `PortBlock`. It retries because a child process of another test
-/// may briefly inherit the socket that `is_free` opened.
+/// may briefly inherit the socket with which the block probed the port.
 pub fn listen(address: SocketAddr) -> TcpListener {
     wait_until(format!("{address} is free"), WAIT_TIMEOUT, || {
         TcpListener::bind(address).map_err(|error| error.to_string())
@@ -82,12 +17,4 @@ pub fn listen_udp(address: SocketAddr) -> UdpSocket {
     wait_until(format!("{address} is free"), WAIT_TIMEOUT, || {
         UdpSocket::bind(address).map_err(|error| error.to_string())
     })
-}
-
-fn loopback(port: u16) -> SocketAddr {
-    (Ipv4Addr::LOCALHOST, port).into()
-}
-
-fn is_free(address: SocketAddr) -> bool {
-    TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
 }

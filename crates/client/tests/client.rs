@@ -316,7 +316,7 @@ async fn maps_rejections_to_typed_errors() {
 #[tokio::test]
 async fn reads_and_writes_fail_over_to_available_endpoint() {
     let (node_a, node_b) = (start_node().await, start_node().await);
-    let client = client_without_retries(&[unused_address().await, node_a.address, node_b.address]);
+    let client = client_without_retries(&[unused_address(), node_a.address, node_b.address]);
     let key = key("k");
     client.put(&key, "v").await.unwrap();
     assert_eq!(node_a.fake.values(b"k"), [b"v".to_vec()]);
@@ -341,7 +341,7 @@ async fn reads_and_writes_fail_over_to_available_endpoint() {
 async fn retries_reads_but_not_writes() {
     let node = start_node().await;
     node.fake.not_ready.store(true, Ordering::SeqCst);
-    let client = client_with_retries(&[unused_address().await, node.address], Duration::from_secs(60));
+    let client = client_with_retries(&[unused_address(), node.address], Duration::from_secs(60));
     let key = key("k");
     assert_eq!(expect_problem(client.put(&key, "v").await.unwrap_err()).slug(), "not-ready");
     assert!(!client.ready().await.unwrap().ready, "a readiness check must not be retried");
@@ -399,7 +399,7 @@ async fn reports_foreign_responses_and_unreachable_endpoints() {
         assert!(matches!(client.head(&key).await, Err(Error::Decode { .. })), "{response}");
         assert!(matches!(client.cluster().await, Err(Error::Decode { .. })), "{response}");
     }
-    let error = client_without_retries(&[unused_address().await]).get(&key).await.unwrap_err();
+    let error = client_without_retries(&[unused_address()]).get(&key).await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { sent: false, .. }));
     assert!(error.to_string().contains("refused"), "{error}");
     assert!(matches!(Client::new([""; 0]), Err(Error::NoEndpoint)));

@@ -23,7 +23,7 @@ async fn client_with_keys(keys: impl Iterator<Item = String>) -> Client {
     let fake = Arc::new(FakeService::default());
     keys.for_each(|name| fake.add_sibling(name.as_bytes(), name.as_bytes(), None));
     let router = http_api::router(fake.unauthenticated_handle(), RouterOptions::default());
-    let unused_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let unused_address = test_support::ports::unused_address();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(http_api::serve(listener, router, ServeOptions::default(), std::future::pending()));

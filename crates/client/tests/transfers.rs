@@ -16,7 +16,7 @@ fn client_for(addresses: &[SocketAddr]) -> Client {
 #[tokio::test]
 async fn streams_exports_and_reports_import_counts() {
     let node = start_node().await;
-    let client = client_for(&[unused_address().await, node.address]);
+    let client = client_for(&[unused_address(), node.address]);
     let export: Vec<_> = client.export(b"a b/").await.unwrap().try_collect().await.unwrap();
     assert_eq!(export.concat(), b"a b/rest");
     node.fake.export_fails.store(true, Ordering::SeqCst);

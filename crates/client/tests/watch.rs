@@ -87,7 +87,7 @@ async fn resumes_from_last_event_id_and_ends_on_malformed_event() {
 
 #[tokio::test]
 async fn watch_fails_immediately_if_it_cannot_start() {
-    let unused_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+    let unused_address = test_support::ports::unused_address().to_string();
     let client = Client::new([&unused_address]).unwrap();
     let error = client.watch(b"", WatchOptions::default()).await.err().unwrap();
     assert!(matches!(error, Error::Unreachable { sent: false, .. }), "{error:?}");

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | `golden` | | golden-file tests of binary formats |
 //! | `frozen_lines` | | golden-file tests of public names, such as flags and metrics |
+//! | `ports` | | ports that no other test uses |
 //! | `authority` | `authority` | a certificate authority for TLS tests |
 //! | `fake`, `router` | `http` | an in-memory service, and the HTTP router on top of it |
 //! | `followers` | `follow` | a member and a follower on in-memory stores |
@@ -31,6 +32,7 @@ pub mod followers;
 pub mod frozen_lines;
 pub mod fuzz;
 pub mod golden;
+pub mod ports;
 #[cfg(feature = "http")]
 pub mod router;
 #[cfg(feature = "small-disk")]

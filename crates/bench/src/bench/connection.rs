@@ -367,7 +367,7 @@ mod tests {
 
     #[tokio::test]
     async fn classifies_request_errors() {
-        let unused_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let unused_address = test_support::ports::unused_address();
         let mut connection = Connection::new(Arc::new(Host::from_address(unused_address)));
         assert_eq!(connection.request("GET", "/", b"").await.unwrap_err(), RequestError::ConnectFailed);
         for (response, expected_error) in [

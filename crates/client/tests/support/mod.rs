@@ -6,6 +6,7 @@ use std::sync::Arc;
 use http_api::{RouterOptions, ServeOptions};
 use model::Key;
 use test_support::fake::FakeService;
+pub use test_support::ports::unused_address;
 use tokio::net::TcpListener;
 
 pub struct FakeNode {
@@ -20,11 +21,6 @@ pub async fn start_node() -> FakeNode {
     let address = listener.local_addr().unwrap();
     tokio::spawn(http_api::serve(listener, router, ServeOptions::default(), std::future::pending()));
     FakeNode { fake, address }
-}
-
-/// An address where nobody listens.
-pub async fn unused_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 
 pub fn key(bytes: impl AsRef<[u8]>) -> Key {

@@ -420,7 +420,7 @@ mod tests {
 
     #[tokio::test]
     async fn exit_code_is_1_for_unreachable_node_and_2_for_invalid_endpoint() {
-        let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let closed_address = test_support::ports::unused_address();
         let error = RemoteClient::anonymous(&closed_address.to_string(), READINESS_TIMEOUT)
             .unwrap()
             .ensure_ready()

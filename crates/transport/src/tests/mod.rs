@@ -71,7 +71,9 @@ async fn start_without_identity(address: SocketAddr, limits: Limits, gate: Durab
 
 /// Starts a node with the given ID and the incarnation `id * 100`.
 async fn start_node_with(id: u64, limits: Limits) -> TestNode {
-    let node = start_without_identity(any_port(), limits, DurabilityGate::always_open()).await;
+    // The port is reserved, because tests dial it or bind it again after the node has stopped.
+    let address = test_support::ports::unused_address();
+    let node = start_without_identity(address, limits, DurabilityGate::always_open()).await;
     node.transport.set_identity(identity(id, id * 100)).unwrap();
     node
 }

@@ -10,19 +10,11 @@ async fn bind_error_includes_address_and_protocol() {
     let error = result.unwrap_err();
     assert!(matches!(error, BindError::InUse { protocol: "TCP", .. }), "{error:?}");
     assert!(error.to_string().contains(&format!("{address} (TCP) is in use")), "{error}");
-    // This needs a port that is in use for UDP but free for TCP. Retry, because a concurrent test may hold
-    // the TCP port.
-    let mut in_use_protocols = Vec::new();
-    while !in_use_protocols.contains(&"UDP") && in_use_protocols.len() < 50 {
-        let udp = tokio::net::UdpSocket::bind(any_port()).await.unwrap();
-        let address = udp.local_addr().unwrap();
-        let error = Transport::start(address, Limits::default(), DurabilityGate::always_open(), None)
-            .await
-            .unwrap_err();
-        let BindError::InUse { protocol, .. } = error else { panic!("{error:?}") };
-        in_use_protocols.push(protocol);
-    }
-    assert!(in_use_protocols.contains(&"UDP"), "{in_use_protocols:?}");
+    let address = test_support::ports::unused_address();
+    let _udp = tokio::net::UdpSocket::bind(address).await.unwrap();
+    let result = Transport::start(address, Limits::default(), DurabilityGate::always_open(), None).await;
+    let error = result.unwrap_err();
+    assert!(matches!(error, BindError::InUse { protocol: "UDP", .. }), "{error:?}");
     let non_local_address = "192.0.2.1:7711".parse().unwrap();
     let error = Transport::start(non_local_address, Limits::default(), DurabilityGate::always_open(), None)
         .await
