@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use crate::support::{Cluster, FAST_REPAIR, SmallDisk, WAIT_TIMEOUT, Workload, random_bytes, wait_until};
 use jiff::Timestamp;
@@ -139,23 +139,17 @@ fn inode_exhaustion_is_reported_once() {
     cluster.start_all();
     let api = cluster.api(0);
     let filler_files: Vec<_> = (0..100).map(|number| disk.path().join(number.to_string())).collect();
-    // A node writes its `member` file at startup and at every ten-second boundary of the wall clock, and
-    // exits if that fails. The test needs the clock reservation to fail first, which happens within three
-    // seconds and is not fatal. So it exhausts the inodes one second after a boundary, when the `member` file
-    // has been written.
-    sleep(Duration::from_secs(2));
-    let second_in_period = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() % 10;
-    crate::support::wait_until("a period starts", crate::support::WAIT_TIMEOUT, || {
-        match second_in_period() {
-            1 => Ok(()),
-            second => Err(second.to_string()),
-        }
-    });
-    let created = filler_files.iter().take_while(|path| std::fs::write(path, "").is_ok()).count();
-    assert!(created < 100, "the inodes were not exhausted");
     let write = || api.try_put("k", "v").map(|response| (response.status, response.text()));
+    // The node frees an inode whenever it replaces a file, so every attempt takes the free inodes first.
+    let write_without_inodes = || {
+        assert!(
+            filler_files.iter().any(|path| std::fs::write(path, "").is_err()),
+            "the inodes were not exhausted"
+        );
+        write()
+    };
     crate::support::wait_until("writes are refused with the cause", crate::support::WAIT_TIMEOUT, || {
-        match write()? {
+        match write_without_inodes()? {
             (503, reason) if reason.contains("no inodes are left") => Ok(()),
             (status, reason) => Err(format!("{status} {reason}")),
         }
@@ -164,7 +158,7 @@ fn inode_exhaustion_is_reported_once() {
     sleep(Duration::from_millis(1_500));
     let log = cluster.nodes[0].wait_log("no inodes are left", 1);
     assert_eq!(log.matches("no inodes are left").count(), 1, "{log}");
-    filler_files.iter().take(created).for_each(|path| std::fs::remove_file(path).unwrap());
+    filler_files.iter().filter(|path| path.exists()).for_each(|path| std::fs::remove_file(path).unwrap());
     crate::support::wait_until("writes are accepted again", crate::support::WAIT_TIMEOUT, || {
         match write()? {
             (200..300, _) => Ok(()),

@@ -8,6 +8,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, renameat_with};
 use thiserror::Error;
 
 use crate::data_dir::display_path;
@@ -63,6 +64,38 @@ pub fn save(path: &Path, version: u32, contents: &[u8]) -> Result<(), SmallFileE
     let to_error =
         |error| SmallFileError::Io { path: path.into(), source: explain_inode_exhaustion(path, error) };
     write_atomically(path, &encode(version, contents)).map_err(to_error)
+}
+
+/// Like [`save`], but also succeeds if the file system has no inodes left. For that case, each save leaves an empty
+/// file with the extension `spare` beside `path`. Using it requires a file system that can exchange two files,
+/// which NFS cannot.
+pub fn save_with_spare(path: &Path, version: u32, contents: &[u8]) -> Result<(), SmallFileError> {
+    let spare_path = path.with_extension("spare");
+    let result = save(path, version, contents);
+    let is_full = matches!(&result, Err(SmallFileError::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull);
+    if !is_full || exchange_with_spare(path, &spare_path, &encode(version, contents)).is_err() {
+        result?;
+    }
+    // If this fails, the next save tries again.
+    let _ = open_empty_spare(&spare_path);
+    Ok(())
+}
+
+/// Refuses a symbolic link, whose target would be overwritten.
+fn open_empty_spare(path: &Path) -> io::Result<File> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// Replaces a file atomically without creating another one.
+fn exchange_with_spare(path: &Path, spare_path: &Path, bytes: &[u8]) -> io::Result<()> {
+    // If an earlier exchange was not durable, a power failure could make the spare the current file again.
+    sync_parent(path)?;
+    let mut spare = open_empty_spare(spare_path)?;
+    spare.write_all(bytes)?;
+    spare.sync_all()?;
+    renameat_with(CWD, spare_path, CWD, path, RenameFlags::EXCHANGE)?;
+    sync_parent(path)
 }
 
 /// Returns the file's contents, or `None` if the file does not exist.
@@ -223,6 +256,15 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("meta");
         (temp_dir, path)
+    }
+
+    #[test]
+    fn does_not_follow_a_link_in_place_of_the_spare() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("other"), "kept").unwrap();
+        std::os::unix::fs::symlink("other", dir.path().join("file.spare")).unwrap();
+        save_with_spare(&dir.path().join("file"), 1, b"contents").unwrap();
+        assert_eq!(fs::read(dir.path().join("other")).unwrap(), b"kept");
     }
 
     #[test]

@@ -50,6 +50,7 @@ pub(crate) fn upgrade_member_file(dir: &DataDir) -> Result<(), SmallFileError> {
 /// |---|---|
 /// | `node` | the node ID, which is generated at the first start |
 /// | `member` | the member's metadata (`Meta`) |
+/// | `member.spare` | no data, only an inode for saving `member` on a disk that has none left |
 /// | `member.retired` | the metadata of a former member, whose ID and store the next start deletes |
 /// | `clock` | an upper bound on the timestamps that the clock has issued |
 /// | `engine/` | the store |
@@ -205,7 +206,7 @@ impl NodeFiles {
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes.len() as u64);
         }
-        small_file::save(&self.dir.file_path(MEMBER_FILE), FILE_VERSION, &bytes)
+        small_file::save_with_spare(&self.dir.file_path(MEMBER_FILE), FILE_VERSION, &bytes)
     }
 
     /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them.
@@ -337,7 +338,29 @@ mod tests {
         files.open_reserve().release_or_refill();
         let mut filler = std::fs::File::create(disk.path().join("filler")).unwrap();
         std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
-        let meta = Meta {
+        files.save_meta(&sample_meta()).unwrap();
+    }
+
+    #[test]
+    fn saves_meta_on_disk_without_inodes() {
+        let Some(disk) = SmallDisk::with_inodes(20) else {
+            return println!("SKIPPED: cannot mount a small disk here");
+        };
+        let files = NodeFiles::open(&disk.path().join("data")).unwrap();
+        files.save_meta(&sample_meta()).unwrap();
+        for name in ["a-longer-name", "short"] {
+            assert!((0..20).any(|number| std::fs::write(disk.path().join(number.to_string()), "").is_err()));
+            let meta = Meta { name: name.into(), ..sample_meta() };
+            files.save_meta(&meta).unwrap();
+            assert_eq!(
+                small_file::load(&files.path().join(MEMBER_FILE)).unwrap().unwrap().bytes,
+                meta.encode()
+            );
+        }
+    }
+
+    fn sample_meta() -> Meta {
+        Meta {
             are_types_enabled: false,
             node: NodeId(1),
             name: "n1".into(),
@@ -350,8 +373,7 @@ mod tests {
             last_identical_ms: Default::default(),
             converged_ms: 0,
             quarantine_pending: false,
-        };
-        files.save_meta(&meta).unwrap();
+        }
     }
 
     #[test]
