@@ -324,18 +324,29 @@ fn deletes_and_restarts_work_on_disk_filled_by_another_process() {
     }
 }
 
+/// Writes the keys `k/0`, `k/1` and so on until a merge of tables is paused. Returns their number.
+fn write_until_merge_is_paused(cluster: &Cluster) -> usize {
+    let (value, mut stored) = (random_bytes(1, 50_000), 0);
+    wait_until("a merge is paused", WAIT_TIMEOUT, || {
+        while !cluster.nodes[0].log().contains("a merge of tables is paused") {
+            let response = cluster.api(0).try_put(&format!("k/{stored}"), value.clone()).unwrap();
+            if !response.is_success() {
+                assert_eq!(response.status, 507, "{}", response.text());
+                return Err(response.text());
+            }
+            stored += 1;
+        }
+        Ok(stored)
+    })
+}
+
 #[test]
 fn table_merge_waits_for_disk_space() {
     // Disable the free-space threshold, so that client writes continue until a merge runs out of space.
     let flags = ["--engine", "fjall", "--cache-memory", "8MiB", "--disk-kept-free", "0"];
     for should_restart in [false, true] {
         let Some((mut cluster, disk)) = node_on_small_disk(200, &flags) else { return };
-        let (api, value) = (cluster.api(0), random_bytes(1, 50_000));
-        let mut stored = 0;
-        while !cluster.nodes[0].log().contains("a merge of tables is paused") {
-            api.put(&format!("k/{stored}"), value.clone());
-            stored += 1;
-        }
+        let (api, stored) = (cluster.api(0), write_until_merge_is_paused(&cluster));
         api.delete("k/0");
         if should_restart {
             cluster.nodes[0].stop();
@@ -353,13 +364,9 @@ fn table_merge_waits_for_disk_space() {
 fn deletes_free_disk_space_while_table_merge_is_paused() {
     let flags = ["--engine", "fjall", "--cache-memory", "8MiB", "--disk-kept-free", "0"];
     let Some((mut cluster, _disk)) = node_on_small_disk(200, &flags) else { return };
-    let (api, value) = (cluster.api(0), random_bytes(1, 50_000));
+    let api = cluster.api(0);
     api.put("kept", "value");
-    let mut stored = 0;
-    while !cluster.nodes[0].log().contains("a merge of tables is paused") {
-        api.put(&format!("k/{stored}"), value.clone());
-        stored += 1;
-    }
+    let stored = write_until_merge_is_paused(&cluster);
     // This state is the same as if writes replicated from other members had filled the disk.
     cluster.nodes[0].stop();
     let flag_index = cluster.nodes[0].flags.iter().position(|flag| flag == "--disk-kept-free").unwrap();
