@@ -2,12 +2,11 @@
 
 use std::fs;
 use std::io::Write;
-use std::net::TcpStream;
 use std::path::Path;
 
 use crate::support::{
-    Api, Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, assert_fails, mangrove, operator_token,
-    parse_json, run, run_cli, run_cli_with_token, start_with_access_tokens, wait_until,
+    Api, Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, assert_fails, connect, mangrove,
+    operator_token, parse_json, run, run_cli, run_cli_with_token, start_with_access_tokens, wait_until,
 };
 use hyper::Method;
 use test_support::authority::{IssuedCertificate, TestAuthority};
@@ -93,7 +92,7 @@ fn admin_action_is_logged_when_client_disconnects() {
         .stdout_text();
     // The revocation waits for the other node, so pausing that node keeps the request in progress.
     cluster.nodes[1].pause();
-    let mut client = TcpStream::connect(cluster.nodes[0].http).unwrap();
+    let mut client = connect(cluster.nodes[0].http);
     write!(
         client,
         "DELETE /v1/tokens/web HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer {admin_token}\r\n\r\n"

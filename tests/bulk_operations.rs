@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use crate::support::{Api, Cluster, FAST_REPAIR, Response, assert_fails, parse_json, run_cli, wait_until};
+use crate::support::{
+    Api, Cluster, FAST_REPAIR, Response, assert_fails, connect, parse_json, run_cli, wait_until,
+};
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -95,7 +96,7 @@ fn stalled_listing_reader_does_not_block_other_clients() {
         let put = |name: &String| json!({"op": "put", "key": name, "text": value});
         run_batch(api, &chunk.iter().map(put).collect::<Vec<_>>());
     }
-    let mut reader = TcpStream::connect(api.address).unwrap();
+    let mut reader = connect(api.address);
     let request =
         "GET /v1/kv?values=true HTTP/1.1\r\nhost: localhost\r\naccept: application/x-ndjson\r\n\r\n";
     reader.write_all(request.as_bytes()).unwrap();
@@ -110,7 +111,6 @@ fn stalled_listing_reader_does_not_block_other_clients() {
     assert!(started_at.elapsed() < Duration::from_secs(20), "{:?}", started_at.elapsed());
     // The stalled stream continues where it stopped and completes.
     let mut tail = String::new();
-    reader.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let mut chunk = vec![0; 1 << 16];
     while !tail.ends_with("0\r\n\r\n") {
         let count = reader.read(&mut chunk).unwrap();

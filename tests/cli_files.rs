@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, mangrove, run, run_cli, wait_until};
+use crate::support::{ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, mangrove, run, run_cli, wait_until};
 use test_support::authority::TestAuthority;
 
 /// Returns a text in the encodings and line endings that common editors and shells produce, each with a
@@ -147,7 +147,7 @@ fn output_follows_symlinks_and_writes_to_pipes() {
         .args(["get", "k", "--endpoint", &api.address.to_string(), "--output"])
         .arg(&stdout_link)
         .stdout(log);
-    assert!(command.status().unwrap().success());
+    assert!(ChildGuard(command.spawn().unwrap()).wait_exit().success());
     assert_eq!(fs::read_to_string(path_to("log")).unwrap(), "before value");
 
     symlink("nas/new.toml", path_to("mangrove.toml")).unwrap();

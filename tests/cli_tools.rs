@@ -66,7 +66,7 @@ fn init_writes_usable_config_file() {
     let view = crate::support::wait_until("the node responds", WAIT_TIMEOUT, || node.api().view());
     assert_eq!(view.node.name, "of-the-file");
     assert!(send_signal(child.0.id(), "TERM"));
-    assert!(child.0.wait().unwrap().success());
+    assert!(child.wait_exit().success());
     run(&mut mangrove_in(&["init", "--force"], temp_dir), WAIT_TIMEOUT).expect_code(0);
     assert_eq!(fs::read_to_string(&file).unwrap(), text);
     run(&mut mangrove_in(&["init", "no/such/folder"], temp_dir), WAIT_TIMEOUT).expect_code(2);

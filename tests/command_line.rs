@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use crate::support::{
     ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, parse_json, random_bytes, run,
-    run_cli, send_signal,
+    run_cli, send_signal, with_timeout,
 };
 use jiff::Timestamp;
 use serde_json::Value;
@@ -30,9 +30,10 @@ fn put_get_list_and_delete_values() {
     .expect_code(0);
     let mut child = mangrove();
     child.args(["put", "by stdin", "--endpoint", &format!("http://{}", api1.address)]).stdin(Stdio::piped());
-    let mut child = child.spawn().unwrap();
-    child.stdin.take().unwrap().write_all(&value).unwrap();
-    assert!(child.wait().unwrap().success());
+    let mut child = ChildGuard(child.spawn().unwrap());
+    let (mut stdin, input) = (child.0.stdin.take().unwrap(), value.clone());
+    with_timeout(move || stdin.write_all(&input)).unwrap();
+    assert!(child.wait_exit().success());
     cluster.wait_equal_roots();
     assert!(run_cli(api3, &["get", "by/file%00"]).expect_code(0).stdout == value);
     let output_file = cluster.temp_dir().join("out");

@@ -1,9 +1,8 @@
 //! Tests that nodes keep all acknowledged writes when they are killed or stopped.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 
-use crate::support::{Cluster, FAST_REPAIR, random_bytes};
+use crate::support::{Cluster, FAST_REPAIR, connect, random_bytes};
 use jiff::Timestamp;
 
 #[test]
@@ -56,11 +55,11 @@ fn clean_restart_of_all_nodes_preserves_data() {
     cluster.wait_equal_roots();
     let ids: Vec<String> = cluster.nodes.iter().map(|node| node.view().node.id).collect();
     // An idle client connection must not block shutdown.
-    let mut idle = TcpStream::connect(cluster.nodes[0].http).unwrap();
+    let mut idle = connect(cluster.nodes[0].http);
     idle.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
     assert!(idle.read(&mut [0; 512]).unwrap() > 0);
     // A client that stalls in the middle of a request body must not block it either.
-    let mut stalled = TcpStream::connect(cluster.nodes[1].http).unwrap();
+    let mut stalled = connect(cluster.nodes[1].http);
     stalled
         .write_all(b"PUT /v1/kv/half HTTP/1.1\r\nHost: localhost\r\nContent-Length: 8\r\n\r\nhalf")
         .unwrap();

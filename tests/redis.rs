@@ -114,7 +114,7 @@ fn expired_key_is_reported_once() {
     writer.expect(&[("HSET a x 1 y 1", "2")]);
     subscriber.expect(&[("PSUBSCRIBE __keyspace@0__:?", "[psubscribe*")]);
     writer.expect(&[("PEXPIRE a 500", "1")]);
-    while !subscriber.read_text().ends_with("a, expired]") {}
+    while !subscriber.read().unwrap().to_string().ends_with("a, expired]") {}
     cluster.nodes[0].wait_view("no stored key", |view| view.keys == 0);
     writer.expect(&[("SET b 1", "OK")]);
     let message =
@@ -192,6 +192,7 @@ fn scan_returns_every_key_once() {
         let mut words = reply.split_whitespace().map(str::to_owned);
         (cursor, pages) = (words.next().unwrap(), pages + 1);
         found.extend(words);
+        assert!(pages < 2_000, "the scan does not end");
     }
     found.sort();
     expected.sort();
@@ -252,6 +253,6 @@ fn notifications_report_changes_from_any_member() {
     }
     assert_eq!(resp3.read_text(), "[pmessage, __keyspace*:a*, __keyspace@2__:a, set]");
     resp2.send(&["UNSUBSCRIBE"]);
-    while !resp2.read_text().starts_with("[unsubscribe, __keyspace@2__:a, 0]") {}
+    while !resp2.read().unwrap().to_string().starts_with("[unsubscribe, __keyspace@2__:a, 0]") {}
     resp2.expect(&[("GET ab", "nil")]);
 }

@@ -48,8 +48,9 @@ fn status_codes_during(api: Api, keys: &[String], action: impl FnOnce()) -> BTre
     };
     std::thread::scope(|scope| {
         let reader = scope.spawn(read);
+        let stop_reader = test_support::set_on_drop::SetOnDrop(&done);
         action();
-        done.store(true, Ordering::Relaxed);
+        drop(stop_reader);
         reader.join().unwrap()
     })
 }

@@ -6,7 +6,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::Command;
 
-use crate::support::{Cluster, WAIT_TIMEOUT, wait_until};
+use crate::support::{Cluster, WAIT_TIMEOUT, connect, wait_until};
 
 #[test]
 fn reports_state_to_path_and_abstract_notify_sockets() {
@@ -54,9 +54,9 @@ fn raises_open_file_limit_and_idle_connections_do_not_starve_probes() {
 
     // A limit of 300 files allows 44 connections, of which 33 may come from one address.
     let api = cluster.api(0);
-    let mut idle: Vec<TcpStream> = (0..33).map(|_| TcpStream::connect(api.address).unwrap()).collect();
+    let mut idle: Vec<TcpStream> = (0..33).map(|_| connect(api.address)).collect();
     wait_until("a probe on a new connection succeeds", WAIT_TIMEOUT, || {
-        let mut probe = TcpStream::connect(api.address).unwrap();
+        let mut probe = connect(api.address);
         probe.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
         let mut status = [0; 12];
         probe.read_exact(&mut status).map_err(|error| error.to_string())?;

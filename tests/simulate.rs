@@ -1,15 +1,11 @@
 //! Tests of the `mangrove simulate` command.
 
-use std::process::{Command, Output};
-
 use serde_json::Value;
 
-fn simulate(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_mangrove")).arg("simulate").args(arguments).output().unwrap()
-}
+use crate::support::{CommandOutput, WAIT_TIMEOUT, mangrove, parse_json, run};
 
-fn parse_json(output: &Output) -> Value {
-    serde_json::from_slice(&output.stdout).unwrap()
+fn simulate(arguments: &[&str]) -> CommandOutput {
+    run(mangrove().arg("simulate").args(arguments), 5 * WAIT_TIMEOUT)
 }
 
 #[test]
@@ -20,7 +16,7 @@ fn runs_seed_range_and_reports_counts() {
             && parse_json(&time_limited)["seeds"].as_u64().is_some_and(|seeds| seeds < 100_000)
     );
     let output = simulate(&["--seeds", "100..112", "--jobs", "2", "--json"]);
-    assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(output.status.code(), Some(0), "{}", output.stderr);
     let report = parse_json(&output);
     assert_eq!((&report["seeds"], &report["failed"]), (&Value::from(12), &Value::Null));
     assert!(report["count"]["steps"].as_u64().unwrap() > 1_000);
@@ -31,10 +27,10 @@ fn runs_seed_range_and_reports_counts() {
 fn failure_prints_replay_command_that_reproduces_it() {
     let output = simulate(&["--seeds", "0..400", "--rule-off", "h31"]);
     assert_eq!(output.status.code(), Some(1));
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    let stderr = output.stderr.clone();
     let replay = stderr.lines().find_map(|line| line.strip_prefix("replay: mangrove simulate ")).unwrap();
     assert!(stderr.contains("commit ") && replay.ends_with("--rule-off H31"), "{stderr}");
-    let replays: Vec<Output> =
+    let replays: Vec<CommandOutput> =
         (0..2).map(|_| simulate(&replay.split(' ').chain(["--json"]).collect::<Vec<_>>())).collect();
     assert_eq!(replays[0].status.code(), Some(1));
     assert_eq!(parse_json(&replays[0])["trace"], parse_json(&replays[1])["trace"]);
@@ -48,7 +44,7 @@ fn scenario_fails_only_with_its_rule_disabled() {
     assert!(String::from_utf8_lossy(&passed.stdout).contains("no violation"));
     let failed = simulate(&["--scenario", "all", "--rule-off", "H31"]);
     assert_eq!(failed.status.code(), Some(1));
-    let stderr = String::from_utf8_lossy(&failed.stderr).into_owned();
+    let stderr = failed.stderr.clone();
     let replays: Vec<&str> =
         stderr.lines().filter_map(|line| line.strip_prefix("replay: mangrove simulate ")).collect();
     assert!(
@@ -69,7 +65,7 @@ fn experiment_produces_json_report_and_chart() {
     let plot = ["--node-hours", "1", "--epidemics", "2", "--json", "--plot", chart.to_str().unwrap()];
     let arguments: Vec<&str> = arguments.into_iter().chain(plot).collect();
     let output = simulate(&arguments);
-    assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(output.status.code(), Some(0), "{}", output.stderr);
     let report = parse_json(&output);
     let nodes: Vec<_> =
         report["sizes"].as_array().unwrap().iter().map(|size| size["nodes"].clone()).collect();
@@ -182,7 +178,7 @@ fn rejects_invalid_experiment_with_reason() {
         (&["--scenario", "H999"], "unknown scenario \"H999\"; expected one of H1, "),
     ] {
         let output = simulate(invalid_args);
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = output.stderr.clone();
         assert_eq!(output.status.code(), Some(2), "{invalid_args:?}: {stderr}");
         assert!(stderr.contains(expected), "{invalid_args:?}: {stderr}");
     }

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
-use crate::support::{ChildGuard, Cluster, mangrove, run_cli};
+use crate::support::{ChildGuard, Cluster, mangrove, run_cli, with_timeout};
 
 /// A pause that exceeds the client's request timeout and the node's write and idle timeouts.
 const READER_PAUSE: Duration = Duration::from_secs(35);
@@ -23,18 +23,19 @@ fn commands_tolerate_slow_output_reader() {
         .unwrap();
     let commands: [&[&str]; 4] =
         [&["export", "-"], &["list", "--values"], &["get", "k0"], &["batch", operations.to_str().unwrap()]];
-    let mut children = commands.map(|arguments| {
+    let children = commands.map(|arguments| {
         let mut command = mangrove();
         command.args(arguments).args(["--endpoint", &api.address.to_string()]);
         let mut child = ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
-        child.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        child
+        let mut stdout = child.0.stdout.take().unwrap();
+        (child, with_timeout(move || stdout.read_exact(&mut [0]).map(|()| stdout)).unwrap())
     });
     thread::sleep(READER_PAUSE);
-    for (arguments, ChildGuard(child)) in commands.into_iter().zip(&mut children) {
-        let remaining_bytes = std::io::copy(child.stdout.as_mut().unwrap(), &mut std::io::sink()).unwrap();
-        let stderr = std::io::read_to_string(child.stderr.as_mut().unwrap()).unwrap();
-        assert!(child.wait().unwrap().success(), "{arguments:?}: {stderr}");
+    for (arguments, (mut child, mut stdout)) in commands.into_iter().zip(children) {
+        let remaining_bytes = with_timeout(move || std::io::copy(&mut stdout, &mut std::io::sink())).unwrap();
+        let status = child.wait_exit();
+        let stderr = std::io::read_to_string(child.0.stderr.as_mut().unwrap()).unwrap();
+        assert!(status.success(), "{arguments:?}: {stderr}");
         assert_eq!(
             1 + remaining_bytes,
             run_cli(api, arguments).expect_code(0).stdout.len() as u64,

@@ -159,7 +159,7 @@ fn idle_node_returns_freed_memory_to_the_system() {
     let before = resident_mib(node);
     // Each upload lacks its last byte, so the node holds the body until the connection closes.
     let start_upload = |_| {
-        let mut stream = std::net::TcpStream::connect(node.http).unwrap();
+        let mut stream = crate::support::connect(node.http);
         write!(stream, "PUT /v1/kv/k HTTP/1.1\r\nHost: {}\r\nContent-Length: 1000001\r\n\r\n", node.http)
             .unwrap();
         stream.write_all(&vec![7; 1_000_000]).unwrap();

@@ -268,8 +268,9 @@ fn watch_command_fails_over_and_exits_cleanly() {
     let mut command = mangrove();
     command.args(["watch", "k/", "--values", "--json", "--endpoint", &endpoints]).stdout(Stdio::piped());
     let mut child = ChildGuard(command.spawn().unwrap());
-    let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
-    let mut next = move || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
+    let (stdout, (sender, lines)) = (child.0.stdout.take().unwrap(), std::sync::mpsc::channel());
+    thread::spawn(move || BufReader::new(stdout).lines().try_for_each(|line| sender.send(line.unwrap())));
+    let next = || serde_json::from_str::<Value>(&lines.recv_timeout(WAIT_TIMEOUT).unwrap()).unwrap();
     // The command prints nothing when it connects, so keep writing until the first event arrives.
     let writer = cluster.api(1);
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
@@ -296,7 +297,7 @@ fn watch_command_fails_over_and_exits_cleanly() {
     writer.put("k/2", "two");
     while next()["key"] != "k/2" {}
     assert!(send_signal(child.0.id(), "INT"));
-    assert_eq!(child.0.wait().unwrap().code(), Some(0));
+    assert_eq!(child.wait_exit().code(), Some(0));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Runs the shipped compose file under a unique project name and on free ports.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::support::{Api, unused_address, wait_until};
@@ -257,12 +257,13 @@ fn docker(arguments: &[&str]) -> String {
 }
 
 fn run(command: &mut Command) -> Result<String, String> {
-    let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
+    // The slowest command builds the image.
+    let output = crate::support::run(command.stdin(Stdio::null()), Duration::from_secs(3_600));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() {
         return Ok(text(&output.stdout));
     }
-    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    let (stdout, stderr) = (text(&output.stdout), output.stderr.trim());
     let lines: Vec<&str> = stdout.lines().chain(stderr.lines()).collect();
     Err(format!("{command:?}: {}\n{}", output.status, lines[lines.len().saturating_sub(30)..].join("\n")))
 }

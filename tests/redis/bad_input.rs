@@ -109,6 +109,7 @@ fn overload_never_moves_a_write_out_of_its_database_or_transaction() {
                 cluster.api(0).try_put("busy", "x").unwrap();
             }
         });
+        let _stop = test_support::set_on_drop::SetOnDrop(&is_done);
         let mut refusals = 0;
         let replies = std::iter::repeat_with(|| {
             ["SELECT 1", "MULTI", "DISCARD", "GET a"].map(|command| client.call(command))
@@ -120,7 +121,6 @@ fn overload_never_moves_a_write_out_of_its_database_or_transaction() {
                 refusals < 20
             })
             .find(|replies| replies[..3] != ["OK"; 3]);
-        is_done.store(true, Ordering::Relaxed);
         assert_eq!((failure, refusals), (None, 20));
     });
 }

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::sync::Arc;
 
 use test_support::authority::TestAuthority;
@@ -11,7 +10,9 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::add_redis_ports;
-use crate::support::{Cluster, RedisClient, operator_token, run_cli_with_token, start_with_access_tokens};
+use crate::support::{
+    Cluster, RedisClient, connect, operator_token, run_cli_with_token, start_with_access_tokens,
+};
 
 #[test]
 fn tokens_limit_commands_to_their_prefixes() {
@@ -99,8 +100,7 @@ fn certificate_of_http_also_encrypts_the_redis_port() {
         .with_safe_default_protocol_versions();
     let config = builder.unwrap().with_root_certificates(roots).with_no_client_auth();
     let connection = ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
-    let (mut stream, mut replies) =
-        (StreamOwned::new(connection, TcpStream::connect(address).unwrap()), String::new());
+    let (mut stream, mut replies) = (StreamOwned::new(connection, connect(address)), String::new());
     stream.write_all(b"PING\r\nQUIT\r\n").unwrap();
     stream.read_to_string(&mut replies).unwrap();
     assert_eq!(replies, "+PONG\r\n+OK\r\n");

@@ -1,6 +1,6 @@
-//! Binds sockets to reserved ports.
+//! Opens sockets, with a limit on every wait.
 
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
@@ -17,4 +17,13 @@ pub fn listen_udp(address: SocketAddr) -> UdpSocket {
     wait_until(format!("{address} is free"), WAIT_TIMEOUT, || {
         UdpSocket::bind(address).map_err(|error| error.to_string())
     })
+}
+
+/// Opens a connection whose reads and writes time out.
+#[track_caller]
+pub fn connect(address: SocketAddr) -> TcpStream {
+    let stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream
 }

@@ -47,6 +47,13 @@ impl CommandOutput {
 #[derive(Debug)]
 pub struct ChildGuard(pub Child);
 
+impl ChildGuard {
+    #[track_caller]
+    pub fn wait_exit(&mut self) -> ExitStatus {
+        wait_for_exit(&mut self.0, super::WAIT_TIMEOUT).expect("the process did not exit")
+    }
+}
+
 impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();

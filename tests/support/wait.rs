@@ -37,3 +37,11 @@ pub fn wait_until<T>(
         std::thread::sleep(POLL_INTERVAL);
     }
 }
+
+/// Runs a blocking operation that has no timeout of its own, such as reading from a pipe. Panics after [`WAIT_TIMEOUT`].
+#[track_caller]
+pub fn with_timeout<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> T {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(operation()));
+    receiver.recv_timeout(WAIT_TIMEOUT).expect("the operation did not finish")
+}

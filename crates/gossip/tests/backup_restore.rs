@@ -176,9 +176,7 @@ fn backup_taken_just_after_removal_is_behind_until_it_has_the_removed_members_wr
         cluster.run_for(secs(40 + seed));
         cluster.partitioned = [id(1)].into();
         cluster.connect(id(2), id(3));
-        while cluster.values(id(2), &k).is_empty() {
-            cluster.run_for(Duration::from_millis(100));
-        }
+        cluster.step_until(Duration::from_millis(100), |cluster| !cluster.values(id(2), &k).is_empty());
         cluster.run_for(Duration::from_millis(100));
         cluster.kill(id(3));
         cluster.handle_event(id(1), Event::EvictRequest { reply: ReplyId(1), target: id(3), force: true });

@@ -68,9 +68,9 @@ fn sessions_omit_the_hashes_of_values_only_for_a_capable_peer() {
             cluster.put(id(1), &key(&format!("k{i}")), "v", None);
         }
         let frames_before = cluster.traffic.session_frames;
-        while cluster.traffic.session_frames == frames_before {
-            cluster.run_for(Duration::from_micros(100));
-        }
+        cluster.step_until(Duration::from_micros(100), |cluster| {
+            cluster.traffic.session_frames != frames_before
+        });
         cluster.capabilities = capabilities;
         cluster.connect(id(1), id(2));
         cluster.run_for(secs(5));
@@ -104,9 +104,9 @@ fn write_spreads_promptly_after_coordinator_dies() {
     let mut cluster = TestCluster::new(3, 5, sessions_only());
     cluster.run_for(secs(120));
     cluster.put(id(1), &key("k"), "v", None);
-    while cluster.get(id(2), &key("k")).is_none() && cluster.get(id(3), &key("k")).is_none() {
-        cluster.run_for(Duration::from_millis(1));
-    }
+    cluster.step_until(Duration::from_millis(1), |cluster| {
+        cluster.get(id(2), &key("k")).is_some() || cluster.get(id(3), &key("k")).is_some()
+    });
     cluster.kill(id(1));
     // One survivor may wait up to 3 s for the dead member to respond to its open request.
     cluster.run_for(secs(4));
@@ -146,6 +146,7 @@ fn retries_busy_peer_with_backoff() {
     cluster.impersonated = Some(id(2));
     let (mut last_open_at, mut delays) = (None, Vec::new());
     while delays.len() < 4 {
+        assert!(cluster.now < Duration::from_secs(600), "too few sessions were opened: {delays:?}");
         cluster.run_for(Duration::from_millis(1));
         while let Some((_, frame)) = cluster.intercepted.pop_front() {
             if let Frame::Session { id: session_id, body: SessionFrame::Open(_) } = frame {

@@ -110,9 +110,7 @@ fn check_of_equal_members_takes_one_round_trip_under_200_bytes() {
         let entries = sample_entries(key_count, "v");
         let mut cluster = two_member_cluster(&entries, key_count);
         cluster.traffic = Traffic::default();
-        while cluster.traffic.session_frames == 0 {
-            cluster.run_for(Duration::from_millis(1));
-        }
+        cluster.step_until(Duration::from_millis(1), |cluster| cluster.traffic.session_frames > 0);
         cluster.run_for(Duration::from_millis(20));
         let traffic = cluster.traffic;
         assert_eq!(traffic.session_frames, 2, "expected one request and one response");

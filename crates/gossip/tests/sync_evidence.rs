@@ -164,6 +164,7 @@ fn data_loss_clears_convergence_time_until_repaired() {
     };
     let mut observers_checked = 0;
     while cluster.get(id(3), &key("k")).is_none() {
+        assert!(cluster.now < Duration::from_secs(600), "the write is not repaired");
         for observer in 1..=3 {
             if contact_stamp(&cluster, observer) == contact_stamp(&cluster, 3) {
                 assert_eq!(status(&cluster, observer).converged_ms, None, "according to {observer}");

@@ -625,6 +625,7 @@ mod tests {
                     }
                 });
             }
+            let _stop = test_support::set_on_drop::SetOnDrop(&is_done);
             for version in 1..=3_000_u64 {
                 // A small batch replaces the cached record, and a large one removes it.
                 let mut batch = batch_of_puts(0..if version % 3 == 0 { 0 } else { SEAL_WRITES_MIN });
@@ -632,7 +633,6 @@ mod tests {
                 buffer.apply(&batch).unwrap();
                 written.store(version, Ordering::SeqCst);
             }
-            is_done.store(true, Ordering::SeqCst);
         });
     }
 

@@ -25,11 +25,12 @@ fn acknowledged_writes_survive_crash() {
         let flusher = Flusher::spawn(store.clone()).unwrap();
         let acknowledged: Mutex<BTreeSet<Key>> = Mutex::default();
         let clock = AtomicU64::new(1);
+        let deadline = Instant::now() + Duration::from_secs(60);
         std::thread::scope(|scope| {
             for thread in 0..6 {
                 let (store, flusher, acknowledged, clock) = (&store, &flusher, &acknowledged, &clock);
                 scope.spawn(move || {
-                    for i in 0..u64::MAX {
+                    for i in (0..u64::MAX).take_while(|_| Instant::now() < deadline) {
                         let key = key(format!("{thread}/{i}"));
                         let time = clock.fetch_add(1, Ordering::Relaxed);
                         let write =
@@ -43,11 +44,12 @@ fn acknowledged_writes_survive_crash() {
                 });
             }
             std::thread::sleep(Duration::from_millis(15 + round * 5));
-            while acknowledged.lock().unwrap().len() <= 20 {
+            while acknowledged.lock().unwrap().len() <= 20 && Instant::now() < deadline {
                 std::thread::yield_now();
             }
             // Make the next flush fail. That stops the store, so no further write can be acknowledged.
             loop {
+                assert!(Instant::now() < deadline, "the store has not stopped");
                 engine.inner.fail_next_flush();
                 if store.stop_reason().is_some() {
                     break;
@@ -136,7 +138,9 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
     let waker = Arc::new(Unpark(std::thread::current())).into();
     let mut future = std::pin::pin!(future);
+    let deadline = Instant::now() + Duration::from_secs(60);
     loop {
+        assert!(Instant::now() < deadline, "the future never completed");
         match future.as_mut().poll(&mut std::task::Context::from_waker(&waker)) {
             std::task::Poll::Ready(value) => return value,
             std::task::Poll::Pending => std::thread::park_timeout(Duration::from_secs(1)),

@@ -6,6 +6,7 @@
 //! | `golden` | | golden-file tests of binary formats |
 //! | `frozen_lines` | | golden-file tests of public names, such as flags and metrics |
 //! | `ports` | | ports that no other test uses |
+//! | `set_on_drop` | | a flag that stops background threads, also after a panic |
 //! | `authority` | `authority` | a certificate authority for TLS tests |
 //! | `fake`, `router` | `http` | an in-memory service, and the HTTP router on top of it |
 //! | `followers` | `follow` | a member and a follower on in-memory stores |
@@ -35,5 +36,6 @@ pub mod golden;
 pub mod ports;
 #[cfg(feature = "http")]
 pub mod router;
+pub mod set_on_drop;
 #[cfg(feature = "small-disk")]
 pub mod small_disk;

@@ -402,6 +402,16 @@ impl TestCluster {
         self.in_flight.insert((deliver_at, self.packet_seq), (to, packet));
     }
 
+    /// Advances virtual time in steps until `condition` holds. Panics after two virtual minutes.
+    #[track_caller]
+    pub fn step_until(&mut self, step: Duration, mut condition: impl FnMut(&Self) -> bool) {
+        let deadline = self.now + Duration::from_secs(120);
+        while !condition(self) {
+            assert!(self.now < deadline, "the condition never held");
+            self.run_for(step);
+        }
+    }
+
     /// Advances virtual time by `duration`, delivering packets and firing timers.
     pub fn run_for(&mut self, duration: Duration) {
         let end = self.now + duration;

@@ -117,6 +117,7 @@ async fn start_long_poll(
         shared_api.call("GET", target, &headers, "").await
     });
     while api.fake.change_notifier.receiver_count() == receivers_before {
+        assert!(!task.is_finished(), "the request did not wait");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert!(!task.is_finished());

@@ -137,13 +137,13 @@ fn readers_see_unchanged_rows_during_splits_and_joins() {
     apply(&engine, &stable);
     std::thread::scope(|scope| {
         scope.spawn(|| {
+            let _stop = test_support::set_on_drop::SetOnDrop(&is_done);
             let mut rng = StdRng::seed_from_u64(2);
             for _ in 0..3_000 {
                 let mut writes = random_writes(&mut rng);
                 writes.retain(|key, _| !stable.contains_key(key));
                 apply(&engine, &writes);
             }
-            is_done.store(true, Ordering::Relaxed);
         });
         while !is_done.load(Ordering::Relaxed) {
             let (rows, reverse_keys) = scan(&engine);
