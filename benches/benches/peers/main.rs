@@ -156,6 +156,7 @@ fn print_memory_usage(name: &str, keys: usize) {
         }
     }
     // A partly used 2 MiB huge page would be counted in full.
+    #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let common = workload::generate_common(keys, &mut StdRng::seed_from_u64(1));
     measure_if_selected::<MangroveMethod<AutoSelect>>(name, &common);

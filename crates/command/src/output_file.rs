@@ -135,6 +135,8 @@ pub fn is_readable_only_once(path: &Path) -> bool {
 pub fn is_stdout(path: &Path) -> bool {
     let read_stdout_metadata = || File::from(io::stdout().as_fd().try_clone_to_owned().ok()?).metadata().ok();
     path == Path::new("-")
+        // On macOS, `/dev/stdout` leads to this path, whose device may differ from that of the open file.
+        || resolve_symlinks(path) == Path::new("/dev/fd/1")
         || path
             .metadata()
             .ok()

@@ -41,12 +41,17 @@ impl NodeCommand {
     }
 
     /// Builds the command for a server other than Mangrove, from the program and arguments of `server`. The
-    /// server must stop gracefully on SIGTERM. The `setpriv` wrapper makes the kernel kill the server when
-    /// the spawning thread exits, even if the parent crashes.
+    /// server must stop gracefully on SIGTERM. On Linux, the `setpriv` wrapper makes the kernel kill the
+    /// server when the spawning thread exits, even if the parent crashes.
     pub fn server(server: &std::process::Command) -> Self {
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL"]).arg(server.get_program()).args(server.get_args());
-        command.stdin(Stdio::null());
+        let mut command = if cfg!(target_os = "linux") {
+            let mut wrapper = Command::new("setpriv");
+            wrapper.args(["--pdeathsig", "KILL"]).arg(server.get_program());
+            wrapper
+        } else {
+            Command::new(server.get_program())
+        };
+        command.args(server.get_args()).stdin(Stdio::null());
         Self { command, stop_method: StopMethod::Sigterm }
     }
 

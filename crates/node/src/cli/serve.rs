@@ -5,9 +5,10 @@ mod freed_memory;
 mod huge_pages;
 mod restart;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use clap::{Args, ValueHint};
 use serde::Serialize;
@@ -191,16 +192,12 @@ fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Returns whether the parent process set SIGHUP to be ignored, as `nohup` does. Returns `false` if /proc is
-/// unavailable.
+/// Returns whether the parent process set SIGHUP to be ignored, as `nohup` does.
+///
+/// Only unsafe code can query that directly. A child process inherits an ignored signal, so this function checks
+/// whether a shell survives it.
 fn is_sighup_ignored() -> bool {
-    // SIGHUP is signal 1, which is the lowest bit of the mask.
-    const SIGHUP_MASK: u64 = 1;
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored_signals = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    ignored_signals
-        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .is_some_and(|mask| mask & SIGHUP_MASK != 0)
+    Command::new("/bin/sh").args(["-c", "kill -HUP $$"]).status().is_ok_and(|status| status.success())
 }
 
 /// One setting in the output of `serve --print-config --json`. The serialized field names are a stable

@@ -26,7 +26,19 @@ pub(super) fn default_body_memory() -> u64 {
 /// the defaults.
 pub(super) fn memory_limit() -> Option<u64> {
     static MEMORY_LIMIT: OnceLock<Option<u64>> = OnceLock::new();
-    *MEMORY_LIMIT.get_or_init(|| read_memory_limit(Path::new("/")))
+    *MEMORY_LIMIT.get_or_init(|| {
+        let limit = read_memory_limit(Path::new("/"));
+        #[cfg(not(target_os = "linux"))]
+        let limit = limit.or_else(total_memory);
+        limit
+    })
+}
+
+#[cfg(not(target_os = "linux"))]
+fn total_memory() -> Option<u64> {
+    let mut system = sysinfo::System::new();
+    system.refresh_memory();
+    Some(system.total_memory()).filter(|bytes| *bytes > 0)
 }
 
 /// Returns `limit / divisor`, clamped to `min..=max`. Returns `max` if the limit is unknown.

@@ -39,12 +39,7 @@ impl NodeName {
     /// Returns the default name: the first label of this machine's host name, or `n1` if that is unusable.
     #[must_use]
     pub fn from_local_hostname() -> Self {
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
-            .or_else(|_| std::fs::read_to_string("/etc/hostname"))
-            .ok()
-            .or_else(|| std::env::var("HOSTNAME").ok())
-            .unwrap_or_default();
-        Self::from_host(&host)
+        Self::from_host(&rustix::system::uname().nodename().to_string_lossy())
     }
 
     fn from_host(host: &str) -> Self {

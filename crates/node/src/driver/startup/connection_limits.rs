@@ -3,8 +3,6 @@
 //! The store and the connections to peers have priority over clients for file descriptors, because a store
 //! that cannot open a file stops accepting writes until the node restarts.
 
-use std::fs;
-
 use crate::settings::Settings;
 
 /// The default limit on client connections.
@@ -23,8 +21,7 @@ pub struct ConnectionLimits {
 
 /// Returns the configured limits, with the number of connections capped by the limit on open files.
 pub fn from_settings(settings: &Settings) -> ConnectionLimits {
-    let proc_limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    compute_limits(settings, parse_open_files_limit(&proc_limits))
+    compute_limits(settings, open_files_limit())
 }
 
 /// Computes the limits. By default, watches may use half of the connections, which leaves the rest for short
@@ -47,23 +44,15 @@ fn cap_connections(file_limit: usize, configured: usize) -> usize {
     configured.min((file_limit / 2).min(file_limit.saturating_sub(RESERVED_FILE_DESCRIPTORS)).max(8))
 }
 
-/// Parses the soft limit on open files from the contents of `/proc/self/limits`.
-pub fn parse_open_files_limit(proc_limits: &str) -> Option<usize> {
-    let line = proc_limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
-    line.split_whitespace().next()?.parse().ok()
+/// Returns the soft limit on open files, or `None` if there is no limit.
+pub fn open_files_limit() -> Option<usize> {
+    let limit = rlimit::Resource::NOFILE.get_soft().ok().filter(|limit| *limit != rlimit::INFINITY)?;
+    limit.try_into().ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parses_soft_open_files_limit() {
-        let text = "Limit  Soft  Hard  Units\nMax processes  95 95 processes\nMax open files            1024                 524288               files\n";
-        assert_eq!(parse_open_files_limit(text), Some(1024));
-        assert_eq!(parse_open_files_limit("Max open files unlimited unlimited files"), None);
-        assert_eq!(parse_open_files_limit(""), None);
-    }
 
     #[test]
     fn connection_cap_leaves_file_descriptors_for_the_store() {

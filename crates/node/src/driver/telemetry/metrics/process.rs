@@ -1,6 +1,7 @@
-//! Reads the metrics of this process from the Linux `/proc` file system.
+//! Reads the metrics of this process: from `/proc` on Linux, and through `sysinfo` elsewhere.
 
 use std::fs;
+#[cfg(target_os = "linux")]
 use std::sync::OnceLock;
 
 use http_api::metric;
@@ -11,6 +12,7 @@ use crate::driver::startup::connection_limits;
 /// The process start time, cached on first use. The start time is computed from the boot time, which the
 /// kernel derives from the current wall clock. Without the cache, every clock adjustment would look like a
 /// restart.
+#[cfg(target_os = "linux")]
 static START_TIME: OnceLock<f64> = OnceLock::new();
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -37,20 +39,42 @@ impl ProcessStats {
     }
 }
 
-/// Reads the statistics of this process. Returns `None` if `/proc` is not available.
+/// Reads the statistics of this process. Returns `None` if the operating system does not provide them.
 pub fn read_stats() -> Option<ProcessStats> {
+    let descriptors_dir = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
+    Some(ProcessStats {
+        open_files: fs::read_dir(descriptors_dir).ok()?.count() as u64,
+        open_files_max: connection_limits::open_files_limit().map(|files| files as u64),
+        ..read_times_and_memory()?
+    })
+}
+
+#[cfg(target_os = "linux")]
+fn read_times_and_memory() -> Option<ProcessStats> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     let system_stat = fs::read_to_string("/proc/stat").ok()?;
-    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let open_files = fs::read_dir("/proc/self/fd").ok()?.count() as u64;
     let (ticks_per_second, page_size) = (rustix::param::clock_ticks_per_second(), rustix::param::page_size());
-    let mut process = parse_stats(&stat, &system_stat, ticks_per_second, page_size, &START_TIME)?;
-    process.open_files = open_files;
-    process.open_files_max = connection_limits::parse_open_files_limit(&limits).map(|files| files as u64);
-    Some(process)
+    parse_stats(&stat, &system_stat, ticks_per_second, page_size, &START_TIME)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn read_times_and_memory() -> Option<ProcessStats> {
+    use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
+    let (pid, mut system) = (Pid::from_u32(std::process::id()), System::new());
+    let details = ProcessRefreshKind::nothing().with_cpu().with_memory();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, details);
+    let process = system.process(pid)?;
+    Some(ProcessStats {
+        cpu_seconds: process.accumulated_cpu_time() as f64 / 1_000.0,
+        start_time_seconds: process.start_time() as f64,
+        virtual_bytes: process.virtual_memory(),
+        resident_bytes: process.memory(),
+        ..ProcessStats::default()
+    })
 }
 
 /// Parses the contents of `/proc/self/stat` (`stat`) and `/proc/stat` (`system_stat`).
+#[cfg(target_os = "linux")]
 fn parse_stats(
     stat: &str,
     system_stat: &str,
@@ -83,6 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn parses_proc_stat_fields() {
         let stat = "7 (a ) b) S 4 5 6 7 8 9 10 11 12 13 250 150 16 17 18 19 20 21 4200 8192 3 25\n";
         let cached_start_time = OnceLock::new();
