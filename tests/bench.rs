@@ -111,7 +111,7 @@ fn repair_benchmark_runs_on_temporary_nodes() {
     for row in &rows {
         let number = |name: &str| row[name].as_f64().unwrap_or_else(|| panic!("no {name} in {row:#}"));
         assert_eq!((&row["keys"], &row["rtt_ms"], &row["nodes"]), (&2_000.into(), &0.into(), &2.into()));
-        assert!(number("wall_ms") > 0.0 && number("cpu_ms") > 0.0, "{row:#}");
+        assert!(number("wall_ms") > 0.0 && (!cfg!(target_os = "linux") || number("cpu_ms") > 0.0), "{row:#}");
         let (diff_bytes, total, ideal) = (number("bytes_find"), number("bytes_total"), number("bytes_ideal"));
         assert!(diff_bytes <= total && ideal <= total && total > 0.0, "{row:#}");
         if number("differ") > 0.0 {

@@ -126,7 +126,7 @@ fn output_follows_symlinks_and_writes_to_pipes() {
     }
     write_file(&path_to("nas/b"), b"old");
     symlink("nas/b", path_to("b")).unwrap();
-    symlink("/proc/self/fd/1", path_to("dev/stdout")).unwrap();
+    symlink("/dev/fd/1", path_to("dev/stdout")).unwrap();
     let run_ok = |arguments: &[&str]| run_cli(api, arguments).expect_code(0);
     run_ok(&["export", path_to("b").to_str().unwrap()]);
     let export = fs::read(path_to("nas/b")).unwrap();

@@ -52,8 +52,8 @@ fn edit_updates_value_and_preserves_metadata() {
         .expect_code(0);
     // The draft is readable only by its owner. It is named after the key, so that the editor can detect the
     // file type.
-    let check_script = "test \"$(basename \"$1\")\" = app.toml; test \"$(stat -c %a \"$1\")\" = 600
-        test \"$(stat -c %a \"$(dirname \"$1\")\")\" = 700; test \"$(cat \"$1\")\" = 'port = 1'";
+    let check_script = "test \"$(basename \"$1\")\" = app.toml; test -n \"$(find \"$1\" -perm 600)\"
+        test -n \"$(find \"$(dirname \"$1\")\" -prune -perm 700)\"; test \"$(cat \"$1\")\" = 'port = 1'";
     let unchanged = editor.edit(api, "etc/app.toml", check_script).expect_code(0);
     assert!(unchanged.stderr.contains("nothing was written"), "{}", unchanged.stderr);
     let before = api.get("etc/app.toml");
@@ -63,7 +63,7 @@ fn edit_updates_value_and_preserves_metadata() {
     );
     assert_eq!(api.get("etc/app.toml").header("mangrove-context"), before.header("mangrove-context"));
 
-    editor.edit(api, "etc/app.toml", "sed -i 's/1/2/' \"$1\"").expect_code(0);
+    editor.edit(api, "etc/app.toml", "sed -i.old 's/1/2/' \"$1\"; rm \"$1.old\"").expect_code(0);
     let after = api.get("etc/app.toml");
     assert_eq!(
         (after.text(), after.header("content-type")),
@@ -110,7 +110,7 @@ fn concurrent_write_becomes_sibling_and_can_be_merged() {
     // is saved.
     editor.edit(api, "there", "grep -q '^<<<<<<< sibling 1 of 2' \"$1\"").expect_code(0);
     assert_eq!(editor.leftover_dirs().len(), 0);
-    let partial_merge = editor.edit(api, "there", "sed -i 's/ours/merged/' \"$1\"");
+    let partial_merge = editor.edit(api, "there", "sed -i.old 's/ours/merged/' \"$1\"; rm \"$1.old\"");
     let stderr = partial_merge.stderr.clone();
     assert_fails(partial_merge, 1, "<<<<<<<");
     let saved_file = editor.leftover_dirs().pop().unwrap().join("there");

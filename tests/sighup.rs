@@ -48,6 +48,7 @@ fn start_in_terminal(node: &Node, temp_dir: &Path, wrapper: &str) -> (ChildGuard
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs the script command of util-linux")]
 fn node_exits_with_terminal_unless_started_by_nohup() {
     // The first wrapper resets SIGHUP, because the test runner itself may have been started with nohup.
     for wrapper in ["env --default-signal=HUP", "nohup"] {

@@ -74,20 +74,20 @@ fn assert_hung_disk_is_reported(engine: &str) {
     assert_eq!(api.get_text("refused"), None);
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn hung_disk_is_reported_until_it_recovers_with_sled() {
     assert_hung_disk_is_reported("sled");
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn hung_disk_is_reported_until_it_recovers_with_fjall() {
     assert_hung_disk_is_reported("fjall");
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn startup_and_shutdown_log_hung_disk() {
     let mut cluster = Cluster::new(1, &[]);
     let (hang_file, mut command) = (cluster.temp_dir().join("hang"), cluster.nodes[0].command());

@@ -212,6 +212,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn writes_in_place_to_unlinked_open_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");

@@ -82,6 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn samples_cpu_time_of_existing_process() {
         let before = CpuSample::read(std::process::id()).unwrap();
         let mut sum = 0u64;

@@ -394,12 +394,9 @@ mod tests {
     #[test]
     fn creates_dir_and_locks_it_exclusively() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let path = temp_dir.path().join("a/b/data");
+        let path = temp_dir.path().canonicalize().unwrap().join("a/b/data");
         let dir = DataDir::lock(&path).unwrap();
-        assert_eq!(
-            (dir.path(), display_path(&dir.engine_path())),
-            (&*path, path.canonicalize().unwrap().join("engine"))
-        );
+        assert_eq!((dir.path(), display_path(&dir.engine_path())), (&*path, path.join("engine")));
         match DataDir::lock(&path) {
             Err(error @ DataDirError::InUse { pid: Some(pid), .. }) => {
                 assert_eq!(pid, std::process::id());

@@ -70,7 +70,9 @@ fn child_writes_while_sync_is_blocked() {
 }
 
 on_each_engine! {
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
     write_waiting_for_disk_does_not_block_readers,
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
     store_keeps_working_when_thread_spawn_fails,
 }
 

@@ -286,6 +286,7 @@ async fn large_response_holds_memory_budget_until_read() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs the address 127.0.0.2")]
 async fn rejected_connections_do_not_block_other_addresses() {
     let options = ServeOptions { connections_max: 4, connections_per_address_max: 2, ..without_eviction() };
     let server = TestServer::start(RouterOptions::default(), options).await;
@@ -371,6 +372,7 @@ async fn uploads_streams_and_unread_responses_are_not_idle() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs the address 127.0.0.2")]
 async fn address_at_limit_evicts_its_own_idle_connection() {
     let options = ServeOptions {
         connections_per_address_max: 1,

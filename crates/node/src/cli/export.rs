@@ -653,6 +653,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs file names that are not UTF-8")]
     fn keys_cannot_escape_directory_or_overwrite_each_other() {
         let temp_dir = tempfile::tempdir().unwrap();
         let (directory, outside) = (temp_dir.path().join("folder"), temp_dir.path().join("outside"));

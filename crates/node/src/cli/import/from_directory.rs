@@ -234,6 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs file names that are not UTF-8")]
     fn maps_paths_to_keys_byte_for_byte() {
         let temp_dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(temp_dir.path().join("b/deep")).unwrap();
