@@ -1,5 +1,5 @@
-//! Tests backward compatibility with the releases at commits 37c3c73 and 2b7d561. The current version must
-//! start a cluster on their data directories, and their clients and scripts must still work.
+//! Tests backward compatibility with the releases at commits 37c3c73, 2b7d561 and 90374a8. The current version
+//! must start a cluster on their data directories, and their clients and scripts must still work.
 //!
 //! The encodings of individual records and frames are tested in their own crates, against the other golden
 //! files in `tests/frozen`.
@@ -34,6 +34,34 @@ fn is_compatible_with_release_37c3c73() {
 #[test]
 fn is_compatible_with_release_2b7d561() {
     start_and_verify_release(&releases::RELEASE_2B7D561);
+}
+
+#[test]
+fn is_compatible_with_release_90374a8() {
+    let cluster = start_and_verify_release(&releases::RELEASE_90374A8);
+    let response = cluster.api(1).send(Method::PATCH, "/v1/kv/t/counter?incr=1", &[], "").unwrap();
+    assert!(response.is_success(), "{}", response.text());
+    cluster.wait_everywhere("t/counter", Some("16"));
+}
+
+#[test]
+fn follower_of_release_90374a8_serves_offline_and_then_follows() {
+    let release = &releases::RELEASE_90374A8;
+    let mut cluster = releases::extract_cluster(release);
+    let follower = cluster.add_follower("f1", &[0], &[]);
+    // No member runs, so the data can come only from the follower's directory.
+    cluster.nodes[follower].start_and_wait();
+    assert_eq!(cluster.nodes[follower].view().root, release.root);
+    let expected: Value =
+        serde_json::from_slice(&fs::read(cluster.temp_dir().join("list.json")).unwrap()).unwrap();
+    assert!(cluster.api(follower).fetch(LIST_TARGET).unwrap().json() == expected);
+
+    cluster.nodes[0].flags.extend(["--followers-max", "4"].map(str::to_owned));
+    cluster.nodes[..follower].iter_mut().for_each(|member| member.start());
+    cluster.nodes[0].wait_ready();
+    cluster.api(0).delete("t/hash");
+    cluster.wait_everywhere("t/hash", None);
+    cluster.wait_equal_roots();
 }
 
 /// Starts a cluster on the data of a release, and checks that its values, its context token and its export
@@ -85,7 +113,7 @@ fn start_and_verify_release(release: &Release) -> Cluster {
     cluster
 }
 
-/// Asserts that the `member` file has a version that makes the releases refuse the directory.
+/// Asserts that the `member` file has a version that makes the releases before 0.1.0 refuse the directory.
 fn assert_member_file_is_upgraded(data_dir: &Path) {
     assert_eq!(storage::small_file::load(&data_dir.join("member")).unwrap().unwrap().bytes[0], 8);
 }

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use jiff::Timestamp;
 
-use crate::support::{Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, run_cli, wait_until};
+use crate::support::{Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, run, run_cli, wait_until};
 
 /// The environment variable that holds the path of the earlier binary.
 const OLD_PROGRAM_VAR: &str = "MANGROVE_OLD_PROGRAM";
@@ -12,6 +12,17 @@ const OLD_PROGRAM_VAR: &str = "MANGROVE_OLD_PROGRAM";
 fn old_binary() -> String {
     std::env::var(OLD_PROGRAM_VAR)
         .expect("MANGROVE_OLD_PROGRAM must be the path of a binary of an earlier version")
+}
+
+fn has_flag(program: &str, flag: &str) -> bool {
+    let help =
+        run(Command::new(program).args(["serve", "--help"]), WAIT_TIMEOUT).expect_code(0).stdout_text();
+    help.split_whitespace().any(|word| word == flag)
+}
+
+/// Typed values, version 8 of the member record and the Redis port were released together.
+fn supports_types(program: &str) -> bool {
+    has_flag(program, "--redis")
 }
 
 /// Returns the node's start command with a different binary.
@@ -63,30 +74,69 @@ fn rolling_upgrade_from_earlier_version() {
     cluster.nodes[4].start_with(command);
     cluster.start_all();
     cluster.wait_in_sync(Timestamp::now());
-    // The old binary refuses a directory of this version, so going back takes a refill.
     let node = &mut cluster.nodes[3];
     node.stop();
-    node.start_with(command_with_binary(&old_binary, node));
-    assert_eq!(node.wait_exit().code(), Some(2));
-    assert!(node.log().contains("the node's record has version 8"), "{}", node.log());
-    let mut convert = Command::new(&old_binary);
-    assert!(!convert.arg("convert").arg(&node.data_dir).arg("fjall").status().unwrap().success());
-    node.start_and_wait();
-    assert_eq!(node.api().fetch("/v1/cluster").unwrap().json()["damage"], serde_json::Value::Null);
-    node.stop();
-    node.wipe();
+    // A binary without typed values refuses a directory of this version, so going back takes a refill.
+    if !supports_types(&old_binary) {
+        node.start_with(command_with_binary(&old_binary, node));
+        assert_eq!(node.wait_exit().code(), Some(2));
+        assert!(node.log().contains("the node's record has version 8"), "{}", node.log());
+        let mut convert = Command::new(&old_binary);
+        assert!(!run(convert.arg("convert").arg(&node.data_dir).arg("fjall"), WAIT_TIMEOUT).status.success());
+        node.start_and_wait();
+        assert_no_damage(node);
+        node.stop();
+        node.wipe();
+    }
     node.start_with(command_with_binary(&old_binary, node));
     cluster.start_all();
     cluster.wait_in_sync(Timestamp::now());
+    assert_no_damage(&cluster.nodes[3]);
+}
+
+#[track_caller]
+fn assert_no_damage(node: &Node) {
+    assert_eq!(node.api().fetch("/v1/cluster").unwrap().json()["damage"], serde_json::Value::Null);
 }
 
 #[test]
 #[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
-fn typed_writes_wait_for_old_members_and_stop_old_followers() {
+fn typed_writes_in_mixed_cluster() {
     let old_binary = old_binary();
+    if supports_types(&old_binary) {
+        typed_writes_reach_members_and_followers_of_both_versions(&old_binary);
+    } else {
+        typed_writes_wait_for_old_members_and_stop_old_followers(&old_binary);
+    }
+}
+
+fn typed_writes_reach_members_and_followers_of_both_versions(old_binary: &str) {
+    let mut cluster = Cluster::new(2, &[FAST_REPAIR, &["--followers-max", "4"]].concat());
+    let command = command_with_binary(old_binary, &cluster.nodes[1]);
+    cluster.nodes[1].start_with(command);
+    cluster.start_all();
+    // Each follower's seed is the member of the other version.
+    let (old, new) = (cluster.add_follower("old", &[0], &[]), cluster.add_follower("new", &[1], &[]));
+    let command = command_with_binary(old_binary, &cluster.nodes[old]);
+    cluster.nodes[old].start_with(command);
+    cluster.nodes[old].wait_ready();
+    cluster.nodes[new].start_and_wait();
+    for api in cluster.apis() {
+        wait_until("the increment is accepted", WAIT_TIMEOUT, || {
+            let response = api.send(hyper::Method::PATCH, "/v1/kv/visits?incr=1", &[], "").unwrap();
+            if response.is_success() { Ok(()) } else { Err(response.text()) }
+        });
+    }
+    cluster.wait_everywhere("visits", Some("4"));
+    cluster.api(old).delete("visits");
+    cluster.wait_everywhere("visits", None);
+    cluster.wait_equal_roots();
+}
+
+fn typed_writes_wait_for_old_members_and_stop_old_followers(old_binary: &str) {
     let mut cluster = Cluster::new(2, FAST_REPAIR);
     cluster.nodes[0].flags.extend(["--followers-max".to_owned(), "4".to_owned()]);
-    let command = command_with_binary(&old_binary, &cluster.nodes[1]);
+    let command = command_with_binary(old_binary, &cluster.nodes[1]);
     cluster.nodes[1].start_with(command);
     cluster.start_all();
     let api = cluster.api(0);
@@ -94,11 +144,9 @@ fn typed_writes_wait_for_old_members_and_stop_old_followers() {
     let refusal = increment();
     assert_eq!(refusal.problem_type().as_deref(), Some("members-outdated"));
     assert!(refusal.text().contains("n2"), "{}", refusal.text());
-    let help = Command::new(&old_binary).args(["serve", "--help"]).output().unwrap().stdout;
-    let follower =
-        String::from_utf8_lossy(&help).contains("--follow ").then(|| cluster.add_follower("f1", &[0], &[]));
+    let follower = has_flag(old_binary, "--follow").then(|| cluster.add_follower("f1", &[0], &[]));
     if let Some(follower) = follower.map(|index| &mut cluster.nodes[index]) {
-        follower.start_with(command_with_binary(&old_binary, follower));
+        follower.start_with(command_with_binary(old_binary, follower));
         follower.wait_ready();
     }
     api.put("plain", "x");

@@ -2,6 +2,7 @@
 //!
 //! - `n1`, `n2`, `n3`, `secret`: the data directories of three members and the cluster secret. `n3` was
 //!   killed instead of being stopped cleanly.
+//! - `f1`: the data directory of a follower, if the release has followers.
 //! - `all.mangrove`: an export of the same data.
 //! - `list.json`, `siblings.json`, `context-token.a-plain`: responses recorded from that cluster.
 
@@ -30,6 +31,9 @@ pub const RELEASE_37C3C73: Release =
 /// `n1` uses sled, and the other two use fjall.
 pub const RELEASE_2B7D561: Release =
     Release { commit: "2b7d561", root: "431093e8d5d659c65553d08497aad955", value_count: 210 };
+/// Version 0.1.0 has the same engines, a follower, and typed values under `t/`.
+pub const RELEASE_90374A8: Release =
+    Release { commit: "90374a8", root: "64a3faed3d35780f59a23da6668b60fb", value_count: 219 };
 
 /// Extracts a release's archive into the temporary directory of a cluster that has not started yet.
 pub fn extract_cluster(release: &Release) -> Cluster {
