@@ -53,6 +53,9 @@ fn clean_restart_of_all_nodes_preserves_data() {
         cluster.api(number % 2).delete(&format!("k/{number}"));
     }
     cluster.wait_equal_roots();
+    // This shows that `.ci/run fjall` really tests fjall.
+    let engine = std::env::var("TEST_ENGINE").unwrap_or_else(|_| "sled".to_owned());
+    cluster.nodes[0].wait_log(&format!("engine={engine}"), 1);
     let ids: Vec<String> = cluster.nodes.iter().map(|node| node.view().node.id).collect();
     // An idle client connection must not block shutdown.
     let mut idle = connect(cluster.nodes[0].http);

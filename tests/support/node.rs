@@ -69,6 +69,8 @@ impl Node {
         if self.is_founder {
             command.arg("--found");
         }
+        // `TEST_ENGINE` replaces the default engine. A test's own `--engine` flag takes precedence.
+        command.envs(std::env::var_os("TEST_ENGINE").map(|engine| ("MANGROVE_ENGINE", engine)));
         command.args(&self.flags);
         command
     }
