@@ -8,6 +8,7 @@ mod json_output;
 mod mixed;
 mod openapi;
 mod releases;
+mod versions;
 
 use std::fs;
 use std::path::Path;
