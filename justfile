@@ -7,7 +7,7 @@ _default:
 gate:
     .ci/run
 
-# Run the given steps (`.ci/run --list` lists them)
+# Run the given tiers or steps (`.ci/run --list` lists them)
 step +STEPS:
     .ci/run {{ STEPS }}
 

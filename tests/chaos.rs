@@ -15,7 +15,7 @@ const NODES: usize = 4;
 const FAULTS_PER_ROUND: usize = 8;
 
 #[test]
-#[ignore = "takes minutes; run it manually after changing the protocol, the store or the driver"]
+#[ignore = "takes minutes: .ci/run chaos runs it"]
 fn random_faults_lose_no_acknowledged_writes() {
     let from_environment = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
     let seed = from_environment("CHAOS_SEED").unwrap_or_else(crate::support::test_seed);

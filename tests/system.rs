@@ -39,6 +39,7 @@ mod file_damage;
 mod follower_commands;
 mod followers;
 mod frozen;
+mod gate;
 mod governor;
 mod idle_connections;
 mod import_restore;

@@ -57,7 +57,7 @@ impl ComposeCluster {
             compose_program: compose_command(),
         };
         let started_at = Instant::now();
-        // CI sets `IMAGE_IS_BUILT` after it has built the image from an existing binary.
+        // CI sets `IMAGE_IS_BUILT` after it has built the image.
         let build_flag = std::env::var_os("IMAGE_IS_BUILT").is_none().then_some("--build");
         cluster.compose(&["up", "-d"].into_iter().chain(build_flag).collect::<Vec<_>>());
         let up_at = Instant::now();

@@ -61,13 +61,13 @@ fn stores_and_reopens_a_million_values(engine: &str) {
 }
 
 #[test]
-#[ignore = "needs Docker and takes minutes: .ci/run image memory runs it"]
+#[ignore = "needs Docker and takes minutes: .ci/run memory runs it"]
 fn sled_stores_and_reopens_a_million_values_in_256_mib() {
     stores_and_reopens_a_million_values("sled");
 }
 
 #[test]
-#[ignore = "needs Docker and takes minutes: .ci/run image memory runs it"]
+#[ignore = "needs Docker and takes minutes: .ci/run memory runs it"]
 fn fjall_stores_and_reopens_a_million_values_in_256_mib() {
     stores_and_reopens_a_million_values("fjall");
 }

@@ -1,0 +1,70 @@
+# Builds the binaries and images that several steps and a release share.
+
+source .ci/tools.sh
+
+# Usage: workspace_property NAME. Prints a property of all crates, such as `version`.
+workspace_property() { sed -n "s/^$1 = \"\(.*\)\"$/\1/p" Cargo.toml; }
+
+# Provides $scratch/mangrove. The profile `release` builds much faster than `dist`, which only a real release needs.
+build_optimized_binary() {
+    cargo build --release --locked --bin mangrove
+    cp "$(cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/release/mangrove" "$scratch/"
+}
+
+# Usage: build_image_from_source DIRECTORY TAG. Builds the image in the same way as users do.
+build_image_from_source() {
+    require_base_images debian:bookworm-slim rust:1-slim-bookworm
+    echo "building $2 from source"
+    quietly docker build --file "$1/deploy/Dockerfile" --tag "$2" "$1"
+}
+
+# Usage: build_image_from_binary BINARY TAG. Builds only the last stage of deploy/Dockerfile.
+build_image_from_binary() {
+    require_base_images debian:bookworm-slim
+    mkdir -p "$scratch/image/out/data"
+    cp "$1" "$scratch/image/out/mangrove"
+    sed -n '/^# --- 3\./,$ { s/ --from=build//; p; }' deploy/Dockerfile >"$scratch/image/Dockerfile"
+    quietly docker build --tag "$2" "$scratch/image"
+}
+
+# A binary that is built on a newer system may need a newer C library than the image has.
+image_runs() { docker run --rm "$1" --version; }
+
+# Builds mangrove:local in the quickest way that works here.
+build_image() {
+    require_docker
+    build_optimized_binary
+    build_image_from_binary "$scratch/mangrove" mangrove:local
+    image_runs mangrove:local || build_image_from_source . mangrove:local
+}
+
+# Usage: extract_commit COMMIT. Provides its files in $scratch/COMMIT.
+extract_commit() {
+    git cat-file -e "$1^{commit}" || unavailable "this clone lacks the commit $1; run git fetch --unshallow"
+    mkdir -p "$scratch/$1"
+    # The files get new times, so that Cargo does not take another commit's build for current.
+    git archive "$1" | tar -xm -C "$scratch/$1"
+}
+
+# Usage: build_old_release COMMIT. Provides $cache/releases/COMMIT/mangrove.
+build_old_release() {
+    local dir=$cache/releases/$1
+    if [ -x "$dir/mangrove" ]; then return; fi
+    extract_commit "$1"
+    mkdir -p "$dir"
+    echo "building $1"
+    (cd "$scratch/$1" && quietly cargo build --locked --target-dir "$scratch/old-target" --bin mangrove)
+    # The rename keeps an interrupted copy out of the cache.
+    install -s "$scratch/old-target/debug/mangrove" "$dir/mangrove.$$"
+    mv "$dir/mangrove.$$" "$dir/mangrove"
+}
+
+# Usage: build_old_image COMMIT. Builds mangrove:COMMIT.
+build_old_image() {
+    build_old_release "$1"
+    build_image_from_binary "$cache/releases/$1/mangrove" "mangrove:$1"
+    if ! image_runs "mangrove:$1"; then
+        extract_commit "$1"
+        build_image_from_source "$scratch/$1" "mangrove:$1"
+    fi
+}

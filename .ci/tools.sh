@@ -1,0 +1,141 @@
+# Installs the tools that the gate and a release need. Debian packages go into the system, and all others into the cache.
+
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/mangrove
+PATH=$PATH:$cache/bin
+# Machines without internet access can keep base images, an advisory database and a test cluster in this directory.
+shared=../shared
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+
+has() { command -v "$1" >/dev/null; }
+
+# Ends the current step, because this machine lacks something. The runner decides whether that is a failure.
+unavailable() {
+    echo "cannot run: $*" >&2
+    touch "$scratch/unavailable"
+    exit 1
+}
+
+# Runs a command, and prints its output only if it fails.
+quietly() { "$@" >"$scratch/output.log" 2>&1 || { tail -n 60 "$scratch/output.log" >&2; return 1; }; }
+
+# Usage: require COMMAND... Installs the missing commands, or ends the step.
+require() {
+    local tool
+    for tool; do
+        has "$tool" || { mkdir -p "$cache/bin" && install_tool "$tool" && has "$tool"; } ||
+            unavailable "$tool is missing, and could not be installed; see the tools in CONTRIBUTING.md"
+    done
+}
+
+install_tool() {
+    case $1 in
+    actionlint) install_from_conda "$1" actionlint=1.7 ;;
+    c++) install_from_debian g++ ;;
+    # This tool runs only for seconds, so an optimized build is not worth its time.
+    cargo-deb) cargo install --locked --quiet --debug --no-default-features --root "$cache" cargo-deb ;;
+    cargo-deny) install_cargo_tool "$1" 0.20.2 ;;
+    cargo-fuzz) install_cargo_tool "$1" 0.13.2 ;;
+    chromedriver) install_from_debian chromium-driver ;;
+    debootstrap | docker-compose | strace) install_from_debian "$1" ;;
+    helm) install_from_conda "$1" kubernetes-helm ;;
+    promtool) install_promtool ;;
+    redis-cli) install_from_debian redis-tools ;;
+    shellcheck) install_from_conda "$1" shellcheck=0.11 || install_from_debian shellcheck ;;
+    valkey-server) install_from_conda "$1" valkey-server=9.1 ;;
+    xz) install_from_debian xz-utils ;;
+    *) return 1 ;;
+    esac
+}
+
+update_debian_index() { [ "$(id -u)" = 0 ] && has apt-get && quietly apt-get update; }
+
+install_from_debian() { update_debian_index && DEBIAN_FRONTEND=noninteractive quietly apt-get install -y --no-install-recommends "$@"; }
+
+# Usage: install_from_conda COMMAND PACKAGE
+install_from_conda() { create_conda_environment "$1" "$2" && ln -sf "$cache/conda/$1/bin/$1" "$cache/bin/"; }
+
+# Usage: create_conda_environment NAME PACKAGE
+create_conda_environment() { has micromamba && quietly micromamba create -y -p "$cache/conda/$1" -c conda-forge "$2"; }
+
+# Usage: create_python_environment NAME PIP_ARGUMENT...
+create_python_environment() {
+    quietly python3 -m venv "$cache/python/$1" && quietly "$cache/python/$1/bin/pip" install "${@:2}"
+}
+
+# Usage: require_python_packages NAME PIP_ARGUMENT... Puts their environment first on the PATH.
+require_python_packages() {
+    create_python_environment "$@" || unavailable "Python could not install ${*:2}"
+    PATH=$cache/python/$1/bin:$PATH
+}
+
+# Usage: install_cargo_tool COMMAND VERSION. Prefers the binary that Astral publishes on PyPI
+# (github.com/astral-sh/astral-dev-toolchain) to a build.
+install_cargo_tool() {
+    if create_python_environment "$1" "astral-dev-toolchain-$1==$2"; then
+        ln -sf "$cache/python/$1/bin/$1" "$cache/bin/"
+    else
+        cargo install --locked --quiet --debug --root "$cache" "$1@$2"
+    fi
+}
+
+# Extracts only promtool from Debian's package, because installing the package would start a server.
+install_promtool() {
+    local package=prometheus
+    update_debian_index || return
+    # Newer distributions package it separately.
+    if [ -n "$(apt-cache madison promtool)" ]; then package=promtool; fi
+    (cd "$scratch" && quietly apt-get download "$package") &&
+        dpkg-deb --extract "$scratch/$package"_*.deb "$scratch/prometheus" &&
+        install "$scratch/prometheus/usr/bin/promtool" "$cache/bin/"
+}
+
+# Some tests skip themselves if they cannot trace a process or mount a small disk. CI on Linux does not accept that.
+require_fault_injection() {
+    if [ "${CI:-}" != true ] || [ "$(uname)" != Linux ]; then return; fi
+    require strace python3
+    quietly strace true || unavailable "strace may not trace processes here"
+    mkdir -p "$scratch/disk"
+    mount -t tmpfs probe "$scratch/disk" || unavailable "the tests of full disks need the right to mount file systems"
+    umount "$scratch/disk"
+}
+
+require_php_with_redis() {
+    php --ri redis >/dev/null 2>&1 || install_from_debian php-cli php-redis || unavailable "PHP or its Redis extension is missing"
+}
+
+# Usage: require_rust VERSION. Makes `cargo` and `rustc` use that version.
+require_rust() {
+    if [ -x "$cache/conda/rust-$1/bin/cargo" ] || create_conda_environment "rust-$1" "rust=$1"; then
+        PATH=$cache/conda/rust-$1/bin:$PATH
+    elif has rustup && quietly rustup toolchain install --profile minimal --no-self-update "$1"; then
+        export RUSTUP_TOOLCHAIN=$1
+    fi
+    [[ $(rustc --version) == "rustc $1"* ]] || unavailable "Rust $1 could not be installed with micromamba or rustup"
+}
+
+is_docker_running() { has docker && has timeout && timeout 20 docker info >/dev/null 2>&1; }
+
+# A stopped daemon is started only in CI, never on a developer's machine.
+require_docker() {
+    if ! is_docker_running && [ "${CI:-}" = true ] && [ "$(id -u)" = 0 ] && has dockerd; then
+        service docker start >/dev/null 2>&1 || true
+        for _ in {1..20}; do is_docker_running && break; sleep 1; done
+    fi
+    is_docker_running || unavailable "Docker is not available (docker info failed)"
+}
+
+# Sets the array `compose` to the command that runs Docker Compose.
+require_compose() {
+    compose=(docker compose)
+    "${compose[@]}" version >/dev/null 2>&1 || { require docker-compose && compose=(docker-compose); }
+}
+
+# Usage: require_base_images IMAGE... Builds them on machines that cannot pull them.
+require_base_images() {
+    require_docker
+    if [ -x "$shared/base-images" ] && ! docker image inspect "$@" >/dev/null 2>&1; then
+        require debootstrap
+        "$shared/base-images"
+    fi
+}
