@@ -1,0 +1,61 @@
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  gate:
+    uses: ./.github/workflows/gate.yaml
+
+  clusters:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The upgrade tests build earlier commits.
+          fetch-depth: 0
+      - uses: ./.github/actions/run
+        with:
+          command: .ci/run upgrade chaos fjall
+
+  build:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/run
+        with:
+          command: .ci/release "$GITHUB_REF_NAME"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release-${{ matrix.runner }}
+          path: target/artifacts/mangrove*
+          if-no-files-found: error
+
+  draft:
+    needs: [gate, clusters, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          pattern: release-*
+      # Both builds contain the chart, and the second copy replaces the first.
+      - run: |
+          for build in release-*; do cp "$build"/* .; done
+          sha256sum mangrove* >SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag mangrove* SHA256SUMS \
+            --notes "See the [changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md)."
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
