@@ -210,6 +210,7 @@ fn deletes_scenario_reclaims_disk_space() {
 }
 
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn watch_scenario_measures_watch_overhead() {
     let temp_dir = tempfile::tempdir().unwrap();
     let arguments =

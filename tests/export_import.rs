@@ -328,7 +328,7 @@ fn peak_kib(api: Api, arguments: &[&str]) -> u64 {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+#[ignore = "large: .ci/run large runs it"]
 fn export_and_import_use_bounded_memory() {
     let cluster = Cluster::start(1, FAST_REPAIR);
     let (api, file, copy) =

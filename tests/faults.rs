@@ -18,6 +18,7 @@ const KILLS: usize = 100;
 const KILLS_PER_CHECK: usize = 25;
 
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn hundred_kills_during_writes_lose_no_acknowledged_writes() {
     let seed = std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("seed {seed}");
@@ -45,6 +46,7 @@ fn hundred_kills_during_writes_lose_no_acknowledged_writes() {
 /// With interval durability, a kill can lose about one second of acknowledged writes. No peer may have
 /// received a write that its coordinator can still lose.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn interval_durability_never_replicates_unflushed_writes() {
     let seed = std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("seed {seed}");
@@ -266,6 +268,7 @@ fn full_node_accepts_values_again_after_deletes() {
 }
 
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn full_member_applies_peer_deletes_and_catches_up() {
     for engine in ["sled", "fjall"] {
         let Some(disk) = SmallDisk::with_size(80) else {
@@ -403,6 +406,7 @@ fn rolling_restart_under_load_keeps_data_and_availability() {
 /// The partitions are isolation drills, in which a node exchanges nothing with its peers but keeps serving
 /// clients.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn rotating_partitions_lose_no_acknowledged_writes() {
     let mut cluster = Cluster::start(3, &["--repair-interval", "200ms", "--allow-drills"]);
     let apis = cluster.apis();

@@ -454,6 +454,7 @@ fn writes_acknowledged_during_removal_are_replicated_or_quarantined() {
 }
 
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn tombstone_gc_waits_for_down_member_until_evicted() {
     let mut flags = FLAGS.to_vec();
     flags.extend(["--forget-deletes", "on"]);

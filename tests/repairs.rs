@@ -11,9 +11,6 @@ use serde_json::Value;
 /// Disables rumors and anti-entropy, so that only the repairs that a test requests move data.
 const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off"];
 
-/// The duration of a drill, which must exceed the failure detection time on a loaded machine.
-const DRILL_SECONDS: u64 = 25;
-
 /// Writes `count` keys under `prefix` from several threads.
 fn write_keys(api: Api, prefix: &str, count: usize, value: &[u8]) {
     thread::scope(|scope| {
@@ -166,11 +163,8 @@ fn isolation_drill_partitions_node_and_ends_automatically() {
     isolate("n3", "30").expect_code(2);
     assert!(api3.fetch("/v1/drills").unwrap().json()["isolated_until_ms"].is_null());
 
-    let stdout = isolate("n3", &format!("{DRILL_SECONDS}s")).expect_code(0).stdout_text();
-    assert!(
-        stdout.contains(&format!("n3 is isolated from the other members for {DRILL_SECONDS}s")),
-        "{stdout}"
-    );
+    let stdout = isolate("n3", "5m").expect_code(0).stdout_text();
+    assert!(stdout.contains("n3 is isolated from the other members for 5m"), "{stdout}");
     assert!(api3.fetch("/v1/drills").unwrap().json()["remaining_ms"].as_u64().unwrap() > 0);
     cluster.nodes[0].wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
     assert_fails(run_cli(api1, &["repair", "--peer", "n3"]), 1, "n3 is unreachable");
@@ -188,6 +182,8 @@ fn isolation_drill_partitions_node_and_ends_automatically() {
         "the drill ended before the checks were complete: {during_drill}"
     );
 
+    // A new drill replaces the running one, and ends by itself.
+    api3.isolate("1s");
     cluster.nodes[0].wait_view("n3 back", |view| view.all_peers_are("alive"));
     cluster.wait_everywhere("of-n3", Some("t"));
     cluster.wait_everywhere("of-most", Some("m"));

@@ -112,6 +112,7 @@ fn assert_recovered(cluster: &Cluster, deleted_keys: &[String]) {
 }
 
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn restored_old_backup_is_detected_and_repaired() {
     let (cluster, deleted_keys, codes) = restore_old_backup(FLAGS, |_| {});
     // n3 cannot detect the restore until it contacts a peer. It then responds with 503 until it has caught

@@ -11,6 +11,7 @@ use crate::support::{ChildGuard, Cluster, mangrove, run_cli, with_timeout};
 const READER_PAUSE: Duration = Duration::from_secs(35);
 
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn commands_tolerate_slow_output_reader() {
     let cluster = Cluster::start(1, &["--connections-idle-max", "20s"]);
     let api = cluster.api(0);

@@ -161,6 +161,7 @@ fn large_value_crosses_slow_link_without_timeout() {
 }
 
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn stalled_repair_is_reported_with_last_error() {
     let mut cluster = Cluster::new(2, &[FAST_REPAIR, &["--rumors", "off"]].concat());
     let link = put_behind_proxy(&mut cluster, 1);

@@ -107,6 +107,7 @@ fn verify_fails_and_names_down_member() {
 
 /// Under load the roots are never equal at the same moment. Writes in flight must not count as differences.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn verify_succeeds_under_write_load() {
     let cluster = Cluster::start(3, FLAGS);
     let workload = cluster.start_workload(2, "load/");

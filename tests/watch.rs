@@ -123,6 +123,7 @@ fn shutdown_does_not_wait_for_watches() {
 }
 
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn slow_watcher_is_served_until_it_lags_too_far() {
     let cluster = Cluster::start(1, FAST_REPAIR);
     let api = cluster.api(0);

@@ -46,10 +46,9 @@ fn read_input(path: &PathBuf) -> Option<Input> {
 
 /// Returns incompressible bytes that depend only on `seed` and `len`.
 pub fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
-    use rand::{RngExt, SeedableRng};
-    let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
+    // The generators of `rand` are generic, so a debug build runs them unoptimized and much slower than this.
     let mut buffer = vec![0; len];
-    rng.fill(&mut buffer[..]);
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut buffer);
     buffer
 }
 

@@ -266,6 +266,7 @@ fn stale_disk_must_be_validated_by_every_member() {
 /// Afterwards, the members must have converged with no resurrected values, no lost acknowledged writes and no
 /// remaining tombstones.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn deletes_and_writes_survive_random_faults_and_restores() {
     for seed in 0..60_u64 {
         let config = if seed % 3 == 0 { sessions_only() } else { CoreConfig::default() };

@@ -35,6 +35,7 @@ fn typed_operations_cause_no_violations() {
 
 /// The delay is so short that many of the simulated crashes and partitions end in an eviction.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn automatic_evictions_cause_no_violations() {
     for seed in 0..30 {
         let mut plan = Plan::random(seed, PlanOptions::default());

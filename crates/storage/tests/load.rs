@@ -131,7 +131,7 @@ fn open_on_disk(kind: EngineKind, base_dir: &Path, context: &str) -> Store {
 on_each_engine! {
     load_is_readable_at_once_and_after_a_restart,
     writes_during_a_load_are_kept,
-    #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+    #[ignore = "large: .ci/run large runs it"]
     power_cut_during_a_load_leaves_a_prefix,
 }
 

@@ -269,6 +269,7 @@ fn stores_with_only_differing_keys(diff_count: u64, seed: u64) -> (StaticStore, 
 /// Averages hide the worst cases, so this test records the distribution of round trips and bytes over 100
 /// seeds.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn sketch_cost_distribution_over_100_seeds() {
     let mut table = String::new();
     for diff_count in [1, 10, 100, 1_000, 10_000] {
