@@ -108,15 +108,15 @@ pub fn error_message(error: Error, is_write: bool) -> String {
 
 /// Returns the innermost cause in an error chain, which is the one that the user can act on.
 fn root_cause(reason: &str) -> &str {
-    reason.rsplit(": ").next().unwrap_or(reason)
+    // The HTTP and TLS libraries report a closed connection as a parser error.
+    let is_closed = ["end of file", "EOF", "close_notify"].iter().any(|phrase| reason.contains(phrase));
+    if is_closed { "the connection was closed" } else { reason.rsplit(": ").next().unwrap_or(reason) }
 }
 
 /// Describes the failure of an endpoint that responded earlier. The message does not suggest a wrong port or
 /// protocol, because the earlier response rules those out.
 fn describe_interruption(endpoint: &str, reason: &str, sent: bool, is_write: bool) -> String {
-    // The HTTP and TLS libraries report a closed connection as a parser error.
-    let is_closed = ["end of file", "EOF", "close_notify"].iter().any(|phrase| reason.contains(phrase));
-    let cause = if is_closed { "the connection was closed" } else { root_cause(reason) };
+    let cause = root_cause(reason);
     let summary = if sent { "sent no complete response" } else { "is no longer reachable" };
     format!(
         "{endpoint} {summary}: {cause}; {}",
@@ -283,6 +283,14 @@ fn unexpected_response_hint(endpoint: &str, reason: &str, is_write: bool) -> Str
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn abrupt_end_of_tls_is_described_as_a_closed_connection() {
+        let reason = "peer closed connection without sending TLS close_notify: https://docs.rs/rustls";
+        assert!(
+            describe_unreachable("https://a", reason, false, true).contains("the connection was closed;")
+        );
+    }
 
     #[test]
     fn unreachable_error_suggests_next_step() {
