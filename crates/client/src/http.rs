@@ -28,9 +28,10 @@ use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service, ServiceExt};
 
+pub(crate) use self::stream::ConnectionHistory;
 use self::stream::RecordingStream;
 use super::endpoint;
-use crate::{Error, with_causes};
+use crate::Error;
 
 /// How long an idle connection stays in the pool. A node waits longer before it closes an idle connection, so
 /// the client never reuses one that is about to be closed.
@@ -102,16 +103,6 @@ impl HttpError {
         // before it starts to write the request, hyper cancels the request.
         let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
         error.connect_info().is_none() || cause.is_some_and(hyper::Error::is_canceled)
-    }
-
-    /// Formats the error and its causes as a single line, including a cause that hyper has discarded.
-    pub(crate) fn describe(&self) -> String {
-        let text = with_causes(self);
-        let Self::Sending(error) = self else { return text };
-        match error.connect_info().and_then(stream::first_read_error) {
-            Some(cause) if !text.contains(&cause) => format!("{text}: {cause}"),
-            _ => text,
-        }
     }
 }
 

@@ -19,8 +19,8 @@ use hyper_util::client::legacy::connect::capture_connection;
 use tokio::time::timeout;
 
 use crate::endpoint::{self, Endpoint};
-use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX};
-use crate::http::{Http, HttpError, Response};
+use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
+use crate::http::{ConnectionHistory, Http, Response};
 use crate::{Error, Problem};
 
 /// The default time to wait for a response before a read is also sent to the next endpoint.
@@ -365,11 +365,19 @@ impl Client {
         let has_succeeded = endpoint_and_flag.map(|(_, has_succeeded)| has_succeeded);
         let response = result.map_err(|error| {
             // The request can also time out while it waits for a connection.
-            let sent = connection.connection_metadata().is_some() && !error.is_unsent();
-            if has_succeeded.is_some_and(|has_succeeded| has_succeeded.load(Ordering::Relaxed)) {
-                return interrupted_error(endpoint.as_str(), &error, sent);
+            let history = connection.connection_metadata().as_ref().map(ConnectionHistory::of);
+            let sent =
+                history.as_ref().is_some_and(|history| !history.was_closed_unused()) && !error.is_unsent();
+            let mut reason = with_causes(&error);
+            if let Some(cause) = history.as_ref().and_then(|history| history.first_read_error())
+                && !reason.contains(cause)
+            {
+                reason = format!("{reason}: {cause}");
             }
-            Error::Unreachable { endpoint: endpoint.as_str().to_owned(), reason: error.describe(), sent }
+            if has_succeeded.is_some_and(|has_succeeded| has_succeeded.load(Ordering::Relaxed)) {
+                return interrupted_error(endpoint.as_str(), &reason, sent);
+            }
+            Error::Unreachable { endpoint: endpoint.as_str().to_owned(), reason, sent }
         })?;
         let status = response.status;
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
@@ -399,8 +407,10 @@ async fn read_body(endpoint: &Endpoint, mut response: Response, limit_bytes: usi
     // A body that arrives in a single chunk is returned without copying it into `buffer`.
     let mut first_chunk = Bytes::new();
     let mut buffer = BytesMut::new();
-    while let Some(chunk) =
-        response.chunk().await.map_err(|error| interrupted_error(endpoint.as_str(), &error, true))?
+    while let Some(chunk) = response
+        .chunk()
+        .await
+        .map_err(|error| interrupted_error(endpoint.as_str(), &with_causes(&error), true))?
     {
         if chunk.len() > limit_bytes.saturating_sub(first_chunk.len().max(buffer.len())) {
             return Err(Error::AnswerTooLarge { endpoint: endpoint.as_str().to_owned(), limit_bytes });
@@ -420,9 +430,9 @@ async fn read_body(endpoint: &Endpoint, mut response: Response, limit_bytes: usi
 
 /// Builds the error for an endpoint that has worked before. Its address is known to be correct, so the error
 /// reports an interruption. See [`Error::is_interruption`].
-fn interrupted_error(endpoint: &str, error: &HttpError, sent: bool) -> Error {
+fn interrupted_error(endpoint: &str, cause: &str, sent: bool) -> Error {
     let prefix = if sent { INTERRUPTED_PREFIX } else { STOPPED_RESPONDING_PREFIX };
-    let reason = format!("{prefix}: {}", error.describe());
+    let reason = format!("{prefix}: {cause}");
     Error::Unreachable { endpoint: endpoint.to_owned(), reason, sent }
 }
 
@@ -573,7 +583,7 @@ pub(crate) async fn next_chunk(
     idle_timeout: Duration,
 ) -> Result<Option<Bytes>, Error> {
     match timeout(idle_timeout, response.chunk()).await {
-        Ok(chunk) => chunk.map_err(|error| interrupted_error(endpoint, &error, true)),
+        Ok(chunk) => chunk.map_err(|error| interrupted_error(endpoint, &with_causes(&error), true)),
         Err(_) => Err(idle_timeout_error(endpoint, idle_timeout)),
     }
 }

@@ -1,11 +1,13 @@
-//! A connection that remembers why reading from it failed.
+//! A connection that remembers why reading from it failed, and whether it was ever used.
 //!
 //! If a connection fails just before its first request, hyper discards the error and reports only that the
 //! connection "was not ready". That error can be the only explanation: in TLS 1.3, a server rejects a client
-//! after the client has finished its handshake.
+//! after the client has finished its handshake. If the connection fails while the request is being queued, hyper can
+//! also miss the request altogether, which then times out.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
@@ -16,30 +18,50 @@ use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-#[derive(Clone, Default)]
-struct FirstReadError(Arc<OnceLock<String>>);
+#[derive(Default)]
+pub(crate) struct ConnectionHistory {
+    first_read_error: OnceLock<String>,
+    was_closed_unused: AtomicBool,
+}
+
+impl ConnectionHistory {
+    pub(crate) fn of(connection: &Connected) -> Arc<Self> {
+        let mut extras = Extensions::new();
+        connection.get_extras(&mut extras);
+        extras.remove().unwrap_or_default()
+    }
+
+    pub(crate) fn first_read_error(&self) -> Option<&str> {
+        self.first_read_error.get().map(String::as_str)
+    }
+
+    /// Returns whether the connection was closed before any attempt to write a request to it.
+    pub(crate) fn was_closed_unused(&self) -> bool {
+        self.was_closed_unused.load(Ordering::Relaxed)
+    }
+}
 
 pub(super) struct RecordingStream {
     inner: MaybeHttpsStream<TokioIo<TcpStream>>,
-    first_read_error: FirstReadError,
+    is_used: bool,
+    history: Arc<ConnectionHistory>,
 }
 
 impl RecordingStream {
     pub(super) fn new(inner: MaybeHttpsStream<TokioIo<TcpStream>>) -> Self {
-        Self { inner, first_read_error: FirstReadError::default() }
+        Self { inner, is_used: false, history: Arc::default() }
     }
 }
 
-/// Returns the message of the first failed read on a connection.
-pub(super) fn first_read_error(connection: &Connected) -> Option<String> {
-    let mut extras = Extensions::new();
-    connection.get_extras(&mut extras);
-    extras.get::<FirstReadError>()?.0.get().cloned()
+impl Drop for RecordingStream {
+    fn drop(&mut self) {
+        self.history.was_closed_unused.store(!self.is_used, Ordering::Relaxed);
+    }
 }
 
 impl Connection for RecordingStream {
     fn connected(&self) -> Connected {
-        self.inner.connected().extra(self.first_read_error.clone())
+        self.inner.connected().extra(Arc::clone(&self.history))
     }
 }
 
@@ -51,7 +73,7 @@ impl Read for RecordingStream {
     ) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.inner).poll_read(cx, buffer);
         if let Poll::Ready(Err(error)) = &result {
-            self.first_read_error.0.get_or_init(|| error.to_string());
+            self.history.first_read_error.get_or_init(|| error.to_string());
         }
         result
     }
@@ -59,6 +81,7 @@ impl Read for RecordingStream {
 
 impl Write for RecordingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.is_used = true;
         Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
 
@@ -67,6 +90,7 @@ impl Write for RecordingStream {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.is_used = true;
         Pin::new(&mut self.inner).poll_write_vectored(cx, slices)
     }
 
