@@ -124,3 +124,30 @@ fn start_after_a_crash_finishes_deleting_the_old_store() {
     assert_rejoins(&mut cluster, &old_id);
     assert!(!cluster.nodes[2].data_dir.join("member.retired").exists());
 }
+
+#[test]
+fn evicted_node_rejoins_although_its_binary_was_replaced_or_deleted() {
+    for is_replaced in [true, false] {
+        let mut cluster = start_cluster("sled");
+        let old_id = cluster.nodes[2].view().node.id;
+        cluster.nodes[2].stop();
+        // A link avoids a copy, which cannot be executed while a child of another test still has it open.
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let (original, installed) = (cluster.nodes[2].command(), dir.path().join("mangrove"));
+        fs::hard_link(original.get_program(), &installed).unwrap();
+        let mut command = std::process::Command::new(&installed);
+        command.args(original.get_args());
+        cluster.nodes[2].start_with(command);
+        cluster.nodes[2].wait_ready();
+        fs::remove_file(&installed).unwrap();
+        if is_replaced {
+            fs::hard_link(original.get_program(), &installed).unwrap();
+        } else if !cfg!(target_os = "linux") {
+            continue;
+        }
+
+        cluster.api(0).delete("deleted");
+        run_cli(cluster.api(0), &["evict", "n3", "--force", "--yes"]).expect_code(0);
+        assert_rejoins(&mut cluster, &old_id);
+    }
+}

@@ -76,6 +76,7 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
     if arguments.print_config {
         return print_config(&loaded, arguments.json);
     }
+    restart::record_program_path();
     #[cfg(target_os = "linux")]
     huge_pages::disable(arguments.can_load_settings_again());
     let builder = if loaded.settings.is_follower() {

@@ -18,7 +18,5 @@ pub(super) fn disable(can_restart: bool) {
         return;
     }
     // `exec` returns only on failure, and the node then continues in this process image.
-    if let Ok(mut command) = super::restart::own_command() {
-        let _ = command.env(VARIABLE, "0").exec();
-    }
+    let _ = super::restart::own_command().env(VARIABLE, "0").exec();
 }
