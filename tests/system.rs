@@ -52,6 +52,7 @@ mod membership;
 mod metrics;
 mod openapi;
 mod operations;
+mod outdated_joiner;
 mod quorum;
 mod record_recovery;
 mod redis;

@@ -110,6 +110,30 @@ fn typed_writes_in_mixed_cluster() {
     }
 }
 
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn earlier_version_joins_a_cluster_with_typed_values_only_if_it_supports_them() {
+    let old_binary = old_binary();
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    let api = cluster.api(0);
+    let increment = || api.send(hyper::Method::PATCH, "/v1/kv/visits?incr=1", &[], "").unwrap().text();
+    assert_eq!(increment(), "1");
+    let joiner = cluster.add_node("n2", FAST_REPAIR);
+    joiner.start_with(command_with_binary(&old_binary, joiner));
+    if !supports_types(&old_binary) {
+        wait_until("the old node reports the refusal", WAIT_TIMEOUT, || {
+            let text = joiner.api().fetch("/readyz")?.text();
+            if text.contains("upgrade this node") { Ok(()) } else { Err(text) }
+        });
+        assert_eq!(api.view().unwrap().members.len(), 1);
+        assert_eq!(increment(), "2");
+        joiner.stop();
+        joiner.start();
+    }
+    joiner.wait_ready();
+    cluster.wait_everywhere("visits", api.get_text("visits").as_deref());
+}
+
 fn typed_writes_reach_members_and_followers_of_both_versions(old_binary: &str) {
     let mut cluster = Cluster::new(2, &[FAST_REPAIR, &["--followers-max", "4"]].concat());
     let command = command_with_binary(old_binary, &cluster.nodes[1]);

@@ -31,6 +31,7 @@
 
 mod admission;
 mod messages;
+mod outdated;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +51,7 @@ pub use self::admission::{JoinDecision, admit, decide_join, should_dissolve};
 pub use self::messages::{
     ClusterSummary, JoinDecodeError, JoinRejection, JoinRequest, JoinResponse, WireVersions,
 };
+pub use self::outdated::{RELEASE_PROBE, is_outdated_release, outdated_release_rejection};
 
 /// The initial delay between two rounds of contacting the seeds. It doubles after each round.
 pub const ROUND_BACKOFF_MIN: Duration = Duration::from_millis(200);

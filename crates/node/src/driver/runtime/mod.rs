@@ -1,6 +1,7 @@
 //! The thread that runs the gossip protocol, and the queues and worker threads around it.
 
 pub(super) mod clock;
+mod join_screen;
 pub(super) mod pending_requests;
 pub(super) mod protocol;
 pub(super) mod repair_pool;

@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use transport::{Direction, Inbox, JoinReply, OutFrame, RefusalCode, SendError, Transport, TransportEvent};
 
+use super::join_screen::JoinScreen;
 use super::repair_pool::{RepairPool, log_dot_collisions};
 use crate::driver::disk::files::NodeFiles;
 use crate::driver::disk::watchdog::{DiskOperation, OperationTracker};
@@ -108,6 +109,7 @@ impl ProtocolDriver {
         let member = Arc::clone(&self.member);
         let mut next_key_batch_at = Instant::now();
         let mut connectivity_logger = ConnectivityLogger::default();
+        let mut join_screen = JoinScreen::new(self.transport.clone(), &member.replica.store);
         while !self.has_left {
             let deadline =
                 self.core.next_deadline().map(|wake_at| self.member.monotonic_clock.to_instant(wake_at));
@@ -131,7 +133,15 @@ impl ProtocolDriver {
                     latency_window_end = Instant::now() + window_count * LATENCY_WINDOW;
                     Event::ForegroundLoad(window)
                 }
-                message = inbox.recv() => match self.handle_transport_event(message.ok_or("the transport stopped")?) {
+                Some((request, reply)) = join_screen.next() => {
+                    if reply.is_abandoned() {
+                        continue;
+                    }
+                    let reply_id = member.pending_requests.next_id();
+                    self.join_replies.insert(reply_id, reply);
+                    Event::JoinRequest { reply: reply_id, request }
+                }
+                message = inbox.recv() => match self.handle_transport_event(message.ok_or("the transport stopped")?, &mut join_screen) {
                     Some(event) => event,
                     None => continue,
                 },
@@ -197,7 +207,11 @@ impl ProtocolDriver {
     }
 
     /// Converts a message from the transport into an event for `Core`, if it needs one.
-    fn handle_transport_event(&mut self, transport_event: TransportEvent) -> Option<Event> {
+    fn handle_transport_event(
+        &mut self,
+        transport_event: TransportEvent,
+        join_screen: &mut JoinScreen,
+    ) -> Option<Event> {
         match transport_event {
             TransportEvent::Accepted { peer, incarnation, contact, capabilities, .. } => {
                 Some(Event::Connected { peer, incarnation, address: Some(contact.gossip), capabilities })
@@ -228,9 +242,8 @@ impl ProtocolDriver {
             }
             TransportEvent::JoinRequest { reply, .. } if reply.is_abandoned() => None,
             TransportEvent::JoinRequest { request, reply, .. } => {
-                let reply_id = self.member.pending_requests.next_id();
-                self.join_replies.insert(reply_id, reply);
-                Some(Event::JoinRequest { reply: reply_id, request })
+                join_screen.push(request, reply);
+                None
             }
             TransportEvent::Datagram { bytes, .. } => Some(Event::Heartbeat { bytes }),
         }
