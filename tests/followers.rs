@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod fleet;
+mod forwarding;
 mod security;
 
 use std::io::{Read, Write};

@@ -291,6 +291,9 @@ pub struct ResultView {
     /// this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
+    /// The ID of the write, if the result has no context token. A follower uses it to wait for the write.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dot: Option<String>,
     /// The time at which the value expires (RFC 3339). Omitted if it never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,

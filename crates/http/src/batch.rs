@@ -285,6 +285,7 @@ impl OperationResult {
             etag: None,
             siblings: None,
             context: None,
+            dot: None,
             expires: None,
             copies: None,
             problem: None,
@@ -310,6 +311,7 @@ impl OperationResult {
                 etag: Some(put.etag.clone()),
                 siblings: Some(put.sibling_count),
                 context: put.context.clone(),
+                dot: put.dot.filter(|_| put.context.is_none()).map(|dot| dot.to_string()),
                 expires: put.expires_ms.and_then(rfc3339),
                 hint: meta.value_may_be_plain_text.then(|| PLAIN_TEXT_VALUE_HINT.to_owned()),
                 ..base_view(if put.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
@@ -325,6 +327,7 @@ impl OperationResult {
                 etag: key_state.etag.clone(),
                 siblings: Some(key_state.sibling_count),
                 context: key_state.context.clone(),
+                dot: key_state.dot.filter(|_| key_state.context.is_none()).map(|dot| dot.to_string()),
                 expires: key_state.expires_ms.and_then(rfc3339),
                 hint: meta.value_may_be_plain_text.then(|| PLAIN_TEXT_VALUE_HINT.to_owned()),
                 ..base_view(*status)

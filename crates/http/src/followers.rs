@@ -16,6 +16,7 @@ use service::{
 use crate::access::bearer_token;
 use crate::app::{App, json_response};
 use crate::body::{JsonBody, JsonFields, bad_field};
+use crate::forward::with_majority_header;
 use crate::middleware::AdmittedRequest;
 use crate::options::list_header_items;
 use crate::problem::{Problem, ProblemKind};
@@ -34,7 +35,8 @@ pub(crate) async fn follow<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     let (mut parts, _) = request.into_parts();
-    let on_upgrade = take_upgrade(&mut parts).ok_or_else(upgrade_required)?;
+    let on_upgrade = take_upgrade(&mut parts)
+        .ok_or_else(|| with_majority_header(upgrade_required(), app.service.reaches_majority()))?;
     let has_feature = |name| lists(&parts, HeaderName::from_static(FOLLOW_FEATURES_HEADER), name);
     let features =
         FollowFeatures { compression: has_feature(FOLLOW_COMPRESSION), types: has_feature(FOLLOW_TYPES) };

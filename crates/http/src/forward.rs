@@ -14,8 +14,11 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use model::Key;
-use service::{ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, Service, ServiceError};
+use model::{Dot, Key};
+use service::{
+    ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, MAJORITY_REQUIRED, MAJORITY_UNREACHABLE,
+    Service, ServiceError,
+};
 
 use crate::access::extract_access_token;
 use crate::app::App;
@@ -28,6 +31,9 @@ use crate::target::without_param;
 /// The maximum number of followers that may forward one request. A seed can be a follower too, so wrong
 /// settings can form a loop.
 const HOPS_MAX: u32 = 4;
+
+const MAJORITY: HeaderName = HeaderName::from_static(service::MAJORITY_HEADER);
+const DOT: HeaderName = HeaderName::from_static("mangrove-dot");
 
 /// The request headers that are forwarded unchanged.
 const REQUEST_HEADERS: [HeaderName; 6] =
@@ -57,7 +63,7 @@ impl<'a, S: Service> Forwarding<'a, S> {
             let headers = response.headers();
             let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
             let etag = text(header::ETAG).map(|etag| etag.trim_matches('"'));
-            let expected = expected_state(key, text(CONTEXT), etag);
+            let expected = expected_state(key, text(CONTEXT), text(DOT), etag);
             self.wait_for(expected.into_iter().collect()).await;
         }
         Ok(response)
@@ -83,7 +89,12 @@ impl<'a, S: Service> Forwarding<'a, S> {
         let last_results: BTreeMap<&Key, &ResultView> =
             successes.map(|result| (&result.key, result)).collect();
         let expected = last_results.into_values().filter_map(|result| {
-            expected_state(result.key.clone(), result.context.as_deref(), result.etag.as_deref())
+            expected_state(
+                result.key.clone(),
+                result.context.as_deref(),
+                result.dot.as_deref(),
+                result.etag.as_deref(),
+            )
         });
         self.wait_for(expected.collect()).await;
     }
@@ -161,6 +172,29 @@ pub(crate) fn check_cluster<S: Service>(app: &App<S>, headers: &HeaderMap) -> Re
     Err(ServiceError::NotReady { reason }.into())
 }
 
+/// Rejects a forwarded request if this node is cut off from the majority, and the follower prefers another seed in
+/// that case.
+pub(crate) fn check_majority<S: Service>(app: &App<S>, headers: &HeaderMap) -> Result<(), Problem> {
+    if headers.get(MAJORITY).is_none_or(|value| value != MAJORITY_REQUIRED) || app.service.reaches_majority()
+    {
+        return Ok(());
+    }
+    let reason = "this node cannot reach a majority of the members".to_owned();
+    Err(with_majority_header(ServiceError::NotReady { reason }.into(), false))
+}
+
+pub(crate) fn with_majority_header(problem: Problem, reaches_majority: bool) -> Problem {
+    let value = if reaches_majority { "reachable" } else { MAJORITY_UNREACHABLE };
+    problem.with_header(MAJORITY, HeaderValue::from_static(value))
+}
+
+/// Names the write in a response that has no context token, so that a follower can wait for that write.
+pub(crate) fn set_dot_header(headers: &mut HeaderMap, dot: Option<Dot>) {
+    if !headers.contains_key(CONTEXT) {
+        headers.extend(dot.and_then(|dot| Some((DOT, dot.to_string().try_into().ok()?))));
+    }
+}
+
 /// Returns the value of `Mangrove-Hops` for the forwarded request.
 fn next_hop_count(headers: &HeaderMap) -> Result<u32, Problem> {
     let Some(value) = single_header(headers, &HOPS)? else { return Ok(1) };
@@ -185,12 +219,18 @@ fn has_succeeded(status: u16) -> bool {
     matches!(status, 200..300 | 304 | 404)
 }
 
-/// Prefers the context token, because the replica still satisfies it after a later write to the key.
-fn expected_state(key: Key, context: Option<&str>, etag: Option<&str>) -> Option<ExpectedState> {
-    match (context, etag) {
-        (Some(context), _) => Some(ExpectedState::Covers { key, context: context.to_owned() }),
-        (None, Some(etag)) => Some(ExpectedState::HasValue { key, etag: etag.to_owned() }),
-        (None, None) => None,
+/// Prefers the context token and the dot, because the replica still satisfies them after a later write to the key.
+/// It may never have the value with the entity tag.
+fn expected_state(
+    key: Key,
+    context: Option<&str>,
+    dot: Option<&str>,
+    etag: Option<&str>,
+) -> Option<ExpectedState> {
+    match (context, dot.and_then(Dot::parse), etag) {
+        (Some(context), ..) => Some(ExpectedState::Covers { key, context: context.to_owned() }),
+        (None, Some(dot), _) => Some(ExpectedState::HasWrite { key, dot }),
+        (None, None, etag) => Some(ExpectedState::HasValue { key, etag: etag?.to_owned() }),
     }
 }
 

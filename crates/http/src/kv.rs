@@ -125,6 +125,7 @@ pub(crate) async fn put<S: Service>(
     headers.insert(SIBLINGS, HeaderValue::from(put_response.sibling_count));
     set_expires_header(headers, put_response.expires_ms);
     set_context_header(headers, put_response.context)?;
+    crate::forward::set_dot_header(headers, put_response.dot);
     Ok(response)
 }
 

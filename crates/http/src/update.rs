@@ -167,6 +167,7 @@ pub(crate) async fn respond<S: Service>(
     headers.insert(SIBLINGS, HeaderValue::from(key_state.sibling_count));
     set_expires_header(headers, key_state.expires_ms);
     set_context_header(headers, key_state.context)?;
+    crate::forward::set_dot_header(headers, key_state.dot);
     Ok(response)
 }
 

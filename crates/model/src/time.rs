@@ -83,6 +83,18 @@ pub struct Dot {
     pub writer: WriterId,
 }
 
+impl Dot {
+    /// Parses the text that `Display` writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (time, writer) = text.split_once('@')?;
+        let (millis, counter) = time.split_once('.')?;
+        Some(Self {
+            hlc: Hlc::new(millis.parse().ok()?, counter.parse().ok()?),
+            writer: writer.parse().ok()?,
+        })
+    }
+}
+
 impl fmt::Display for Dot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.hlc, self.writer)

@@ -226,6 +226,8 @@ pub struct PutResponse {
     /// A context token that covers the entry. Implementations must omit it if the key has other siblings,
     /// because a token must not cover values that the client has not seen.
     pub context: Option<String>,
+    /// The ID of the write.
+    pub dot: Option<model::Dot>,
     /// The new sibling's expiry time in Unix milliseconds, if it has one.
     pub expires_ms: Option<u64>,
 }

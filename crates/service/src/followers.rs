@@ -67,7 +67,17 @@ pub trait FollowerService {
 
     /// Returns the cluster whose data this node serves, or `None` if it serves none yet.
     fn cluster_id(&self) -> Option<ClusterId>;
+
+    /// Returns whether a write to this node is expected to reach a majority of the members.
+    fn reaches_majority(&self) -> bool;
 }
+
+/// The header with which a follower avoids a seed that is cut off from the majority of the members.
+pub const MAJORITY_HEADER: &str = "mangrove-majority";
+/// In a request, this value makes a node that is cut off refuse the request.
+pub const MAJORITY_REQUIRED: &str = "required";
+/// In a response, this value states that the node is cut off.
+pub const MAJORITY_UNREACHABLE: &str = "unreachable";
 
 /// Sends a follower's requests to one of its seeds. The seed checks the client's permissions.
 pub trait Forwarder: Send + Sync {
@@ -104,6 +114,8 @@ pub struct ForwardedResponse {
 pub enum ExpectedState {
     /// The key has seen every write that this context token covers.
     Covers { key: Key, context: String },
+    /// The key has seen this write.
+    HasWrite { key: Key, dot: model::Dot },
     /// The key has the value with this entity tag, without quotes.
     HasValue { key: Key, etag: String },
     /// The range has no keys.

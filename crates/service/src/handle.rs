@@ -358,6 +358,10 @@ impl<S: Service> ServiceHandle<S> {
         self.service.cluster_id()
     }
 
+    pub fn reaches_majority(&self) -> bool {
+        self.service.reaches_majority()
+    }
+
     pub fn is_follower(&self) -> bool {
         self.forwarder().is_some()
     }

@@ -39,6 +39,8 @@ pub struct KeyState {
     pub etag: Option<String>,
     /// The expiry time of that value in Unix milliseconds, if it has one.
     pub expires_ms: Option<u64>,
+    /// The ID of this node's last write to the key, or of the key's last write if the update changed nothing.
+    pub dot: Option<model::Dot>,
     /// The number of concurrent values.
     pub sibling_count: usize,
     /// A context token. It is set only if the client knows every value: after an increment, or if none remains.

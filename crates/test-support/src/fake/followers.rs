@@ -123,6 +123,10 @@ impl FollowerService for FakeService {
         None
     }
 
+    fn reaches_majority(&self) -> bool {
+        true
+    }
+
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
         self.forwarder.get().map(|forwarder| Arc::clone(forwarder) as _)
     }

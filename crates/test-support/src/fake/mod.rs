@@ -249,7 +249,7 @@ impl DataService for FakeService {
         let sibling_count = siblings.len();
         let context = (sibling_count == 1).then_some(context_token);
         self.change_notifier.send_modify(|count| *count += 1);
-        Ok(PutResponse { created: previous_count == 0, sibling_count, etag, context, expires_ms })
+        Ok(PutResponse { created: previous_count == 0, sibling_count, etag, context, dot: None, expires_ms })
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {

@@ -8,13 +8,14 @@
 //! | `disk`, `compaction` | the follower's files, and reclaiming their space |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
-//! | `forward` | passing writes on to a seed |
+//! | `forward`, `seeds` | passing writes on to a seed, and choosing that seed |
 
 mod compaction;
 mod dial;
 mod disk;
 mod forward;
 mod replication;
+mod seeds;
 mod service;
 mod state;
 mod telemetry;

@@ -226,6 +226,10 @@ impl FollowerService for FollowerNodeService {
         self.state.serving().map(|serving| serving.replica.cluster)
     }
 
+    fn reaches_majority(&self) -> bool {
+        self.state.staleness().is_some_and(|staleness| staleness < follow::frames::STALE_AFTER)
+    }
+
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
         Some(Arc::clone(&self.forwarder) as Arc<dyn Forwarder>)
     }

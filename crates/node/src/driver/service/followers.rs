@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use api::{FollowersReset, FollowersView};
 use follow::lineage::{Lineage, reset_key, reset_value};
+use gossip::core::ServingState;
+use gossip::liveness::LivenessState;
 use gossip::policy::requests::WriteOp;
 use model::ClusterId;
 use service::{
@@ -55,6 +57,17 @@ impl FollowerService for NodeService {
 
     fn cluster_id(&self) -> Option<ClusterId> {
         self.node_state.member().map(|member| member.replica.cluster)
+    }
+
+    fn reaches_majority(&self) -> bool {
+        let Some(member) = self.node_state.member() else { return false };
+        let (now, status) = (member.monotonic_clock.now().mono, member.status.borrow());
+        let reachable = status.members.iter().filter(|member| member.state != LivenessState::Down).count();
+        // Heartbeats can get through although no data does.
+        reachable > status.members.len() / 2
+            && status.serving == ServingState::Ready
+            && status.last_exchange.isolated_since(now).is_none()
+            && status.majority_repair.stalled_for(now).is_none()
     }
 
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {

@@ -121,6 +121,7 @@ impl ActiveMember {
             created,
             sibling_count: coordinator::visible_count(entry, time.now_ms),
             etag: written_sibling.map(Sibling::etag).unwrap_or_default(),
+            dot: written_sibling.map(Sibling::dot),
             expires_ms: written_sibling.and_then(|sibling| time.to_wall_ms(sibling.expiry())),
             context: self.context_token_if_all_siblings_known(key, entry, 1),
         }

@@ -84,6 +84,7 @@ impl ActiveMember {
         KeyState {
             etag: values.last().map(|value| value.etag()),
             expires_ms: values.last().and_then(|value| time.to_wall_ms(value.ttl.expiry)),
+            dot: entry.context().latest_dots().max_by_key(|dot| (dot.writer == self.incarnation, dot.hlc)),
             sibling_count: values.len(),
             context: should_issue_context_token(entry, known.map_or(0, |value| value.sibling_count))
                 .then(|| self.replica.issue_context_token(&request.key, entry, self.membership_hash())),

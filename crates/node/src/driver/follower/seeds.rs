@@ -1,0 +1,295 @@
+//! Chooses the seed to which a follower forwards requests, and sends them.
+//!
+//! The follower keeps to one seed, because two members that receive successive writes to a key could keep both
+//! values as siblings. It moves on if that seed fails, or if the seed is *cut off* and another one is not. A seed is
+//! cut off if it cannot reach a majority of the members, so that an eviction would discard the writes that it accepts.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use api::{Problem, Ready, WarningType};
+use bytes::Bytes;
+use client::http::{Http, HttpError};
+use futures_util::future::{BoxFuture, Shared};
+use futures_util::{FutureExt, StreamExt, stream};
+use hyper::Request;
+use service::{ForwardedRequest, ForwardedResponse, MAJORITY_HEADER, MAJORITY_UNREACHABLE};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::dial::root_cause;
+
+/// A member may wait this long for a quorum before it responds.
+const RESPONSE_TIMEOUT: Duration = service::TIMEOUT_MAX.saturating_add(Duration::from_secs(5));
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// New requests go to the next seed once the current one has left a request unanswered for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// A seed of an older release accepts writes while it is cut off, so it is probed again after this time.
+const OLD_SEED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum time between the starts of two searches for a seed that is not cut off.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+/// How long requests wait for a search, unless a recent one has failed.
+const SEARCH_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long after its start a failed search counts as recent.
+const SEARCH_LIFETIME: Duration = Duration::from_secs(15);
+const CONCURRENT_PROBES_MAX: usize = 32;
+
+pub(super) struct Seeds {
+    client: Http,
+    pub urls: Vec<String>,
+    choice: Mutex<SeedChoice>,
+}
+
+pub(super) enum SendError {
+    Unsent(String),
+    OutcomeUnknown(String),
+}
+
+impl From<HttpError> for SendError {
+    fn from(error: HttpError) -> Self {
+        if error.is_unsent() {
+            Self::Unsent(root_cause(&error))
+        } else {
+            Self::OutcomeUnknown(root_cause(&error))
+        }
+    }
+}
+
+/// What a probe has found out about a seed that is a node.
+#[derive(Clone, Copy)]
+struct Probe {
+    index: usize,
+    is_cut_off: bool,
+    /// `None` if the seed refuses writes by itself while it is cut off.
+    expires_at: Option<Instant>,
+}
+
+#[derive(Clone)]
+struct Search {
+    started_at: Instant,
+    wait_until: Instant,
+    completion: Shared<BoxFuture<'static, ()>>,
+}
+
+#[derive(Default)]
+struct SeedChoice {
+    index: usize,
+    seed_count: usize,
+    /// The time of the first request since the seed last responded.
+    waiting_since: Option<Instant>,
+    /// The last probe, unless its seed has failed since.
+    probe: Option<Probe>,
+    /// The last search, unless it has succeeded. While this is set, requests may go to a seed that is cut off.
+    search: Option<Search>,
+}
+
+impl SeedChoice {
+    /// Returns the seed for a new request. Clients may give up before a request fails, so silence also counts as
+    /// a failure.
+    fn start_request(&mut self, now: Instant) -> usize {
+        if self.waiting_since.is_some_and(|since| now >= since + SILENCE_MAX) {
+            self.record_result(self.index, false);
+        }
+        self.waiting_since.get_or_insert(now);
+        self.index
+    }
+
+    fn record_result(&mut self, index: usize, is_healthy: bool) {
+        self.probe.take_if(|probe| probe.index == index && !is_healthy);
+        if index == self.index {
+            self.index = if is_healthy { index } else { (index + 1) % self.seed_count };
+            self.waiting_since = None;
+        }
+    }
+}
+
+impl Seeds {
+    pub fn new(client: Http, urls: Vec<String>) -> Arc<Self> {
+        let seed_count = urls.len().max(1);
+        let choice =
+            SeedChoice { index: rand::random_range(0..seed_count), seed_count, ..SeedChoice::default() };
+        Arc::new(Self { client, urls, choice: Mutex::new(choice) })
+    }
+
+    fn choice(&self) -> MutexGuard<'_, SeedChoice> {
+        self.choice.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the index of the seed for a new request.
+    pub fn start_request(&self) -> usize {
+        self.choice().start_request(Instant::now())
+    }
+
+    pub fn record_result(&self, index: usize, is_healthy: bool) {
+        self.choice().record_result(index, is_healthy);
+    }
+
+    /// Returns whether a seed was cut off, and no search has found a better one since.
+    pub fn is_searching(&self) -> bool {
+        self.choice().search.is_some()
+    }
+
+    /// Looks for a seed that is not cut off, and moves to it. The search runs in the background, so that seeds which
+    /// do not respond delay only the first requests of a partition.
+    pub async fn search(self: &Arc<Self>) {
+        let now = Instant::now();
+        let search = {
+            let mut choice = self.choice();
+            let is_current = |search: &Search| {
+                now < search.started_at + SEARCH_INTERVAL
+                    || search.completion.clone().now_or_never().is_none()
+            };
+            let search = match choice.search.take() {
+                Some(search) if is_current(&search) => search,
+                previous => {
+                    let recent = previous.filter(|search| now < search.started_at + SEARCH_LIFETIME);
+                    let wait_until = recent.map_or(now + SEARCH_WAIT_MAX, |search| search.wait_until);
+                    let task = tokio::spawn(Arc::clone(self).move_to_majority(choice.index));
+                    Search { started_at: now, wait_until, completion: task.map(drop).boxed().shared() }
+                }
+            };
+            choice.search.insert(search).clone()
+        };
+        if now < search.wait_until {
+            let _ = timeout_at(search.wait_until, search.completion).await;
+        }
+    }
+
+    async fn move_to_majority(self: Arc<Self>, current: usize) {
+        let probe = |index| {
+            let seeds = Arc::clone(&self);
+            async move { seeds.probe(index).await.ok().filter(|probe| !probe.is_cut_off) }
+        };
+        // The current seed comes first, so that the follower stays with it if the partition has ended.
+        let mut found = timeout(SEARCH_WAIT_MAX / 2, probe(current)).await.ok().flatten();
+        if found.is_none() {
+            let probes = stream::iter(0..self.urls.len()).map(probe).buffer_unordered(CONCURRENT_PROBES_MAX);
+            found = probes.filter_map(std::future::ready).next().await;
+        }
+        let Some(probe) = found else { return };
+        if let Some(seed) = self.urls.get(probe.index).filter(|_| probe.index != current) {
+            tracing::info!(
+                seed,
+                "forwarding writes to another seed, which reaches a majority of the members"
+            );
+        }
+        let mut choice = self.choice();
+        *choice = SeedChoice {
+            index: probe.index,
+            seed_count: choice.seed_count,
+            probe: Some(probe),
+            ..SeedChoice::default()
+        };
+    }
+
+    /// Probes a seed unless it has a valid probe, and returns whether the probe has found it cut off.
+    pub async fn verify(&self, index: usize) -> Result<bool, SendError> {
+        let is_valid =
+            |probe: &Probe| probe.index == index && probe.expires_at.is_none_or(|at| Instant::now() < at);
+        if let Some(probe) = self.choice().probe.filter(is_valid) {
+            return Ok(probe.is_cut_off);
+        }
+        let probe = self.probe(index).await?;
+        self.choice().probe = Some(probe);
+        Ok(probe.is_cut_off)
+    }
+
+    /// Checks that a seed is a node, and whether it is cut off. Any other web server could appear to acknowledge a
+    /// write, and would receive the client's access token.
+    async fn probe(&self, index: usize) -> Result<Probe, SendError> {
+        // A node rejects this request with a problem, because the request asks for no protocol upgrade.
+        let response = self.get(index, "/v1/follow").await?;
+        match serde_json::from_slice::<Problem>(&response.body) {
+            Ok(problem) if problem.slug() == "upgrade-required" => {}
+            Ok(problem) if response.status != 404 => return Err(SendError::Unsent(problem.detail)),
+            _ => {
+                let status = response.status;
+                return Err(SendError::Unsent(format!(
+                    "it answered {status}, so it is too old or is not a node"
+                )));
+            }
+        }
+        if response.headers.iter().any(|(name, _)| name == MAJORITY_HEADER) {
+            return Ok(Probe { index, is_cut_off: reports_cut_off(&response), expires_at: None });
+        }
+        let is_cut_off = is_old_seed_cut_off(&self.get(index, "/readyz").await?);
+        Ok(Probe { index, is_cut_off, expires_at: Some(Instant::now() + OLD_SEED_PROBE_INTERVAL) })
+    }
+
+    async fn get(&self, index: usize, target: &str) -> Result<ForwardedResponse, SendError> {
+        let (method, target) = ("GET".to_owned(), target.to_owned());
+        let request = ForwardedRequest { method, target, headers: Vec::new(), body: Bytes::new() };
+        match timeout(PROBE_TIMEOUT, self.send(index, &request)).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(SendError::Unsent(cause) | SendError::OutcomeUnknown(cause))) => {
+                Err(SendError::Unsent(cause))
+            }
+            Err(_) => Err(SendError::Unsent("it did not respond in time".into())),
+        }
+    }
+
+    pub async fn send(
+        &self,
+        index: usize,
+        request: &ForwardedRequest,
+    ) -> Result<ForwardedResponse, SendError> {
+        let seed = self.urls.get(index).ok_or_else(|| SendError::Unsent("there is no seed".into()))?;
+        let builder =
+            Request::builder().method(request.method.as_str()).uri(format!("{seed}{}", request.target));
+        let builder =
+            request.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, &value[..]));
+        let outgoing =
+            builder.body(request.body.clone()).map_err(|error| SendError::Unsent(error.to_string()))?;
+        let mut response = self.client.send_with_idle_timeout(outgoing, RESPONSE_TIMEOUT).await?;
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await? {
+            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                return Err(SendError::OutcomeUnknown("the response is too large; ask a member".into()));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        let headers = response.headers.iter();
+        Ok(ForwardedResponse {
+            status: response.status.as_u16(),
+            headers: headers
+                .map(|(name, value)| (name.to_string(), Bytes::copy_from_slice(value.as_bytes())))
+                .collect(),
+            body: body.into(),
+        })
+    }
+}
+
+/// Returns whether a seed states in this response that it is cut off.
+pub(super) fn reports_cut_off(response: &ForwardedResponse) -> bool {
+    response.headers.iter().any(|(name, value)| name == MAJORITY_HEADER && value == MAJORITY_UNREACHABLE)
+}
+
+/// Interprets the `/readyz` of an older release, which reveals a partition only through its warnings.
+fn is_old_seed_cut_off(response: &ForwardedResponse) -> bool {
+    let kinds =
+        [WarningType::Isolated, WarningType::RepairStalled, WarningType::NoUpstream].map(WarningType::name);
+    let has_warning = |ready: Ready| ready.warnings.iter().any(|warning| kinds.contains(&&*warning.kind));
+    response.status == 503 || serde_json::from_slice(&response.body).is_ok_and(has_warning)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_a_seed_until_it_fails_or_stays_silent() {
+        let (mut choice, start) = (SeedChoice { seed_count: 2, ..SeedChoice::default() }, Instant::now());
+        assert_eq!(choice.start_request(start), 0);
+        choice.record_result(0, true);
+        assert_eq!(choice.start_request(start + SILENCE_MAX), 0);
+        assert_eq!(choice.start_request(start + 2 * SILENCE_MAX), 1);
+        choice.record_result(0, false);
+        assert_eq!(
+            choice.start_request(start + 2 * SILENCE_MAX),
+            1,
+            "a late failure of the old seed changes nothing"
+        );
+        choice.record_result(1, false);
+        assert_eq!(choice.start_request(start + 2 * SILENCE_MAX), 0);
+    }
+}

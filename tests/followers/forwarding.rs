@@ -1,0 +1,87 @@
+//! Tests which seed a follower forwards to, and how long it waits for the result.
+
+use hyper::Method;
+
+use super::MEMBER_FLAGS;
+use crate::support::{Cluster, WAIT_TIMEOUT, wait_until};
+
+/// Starts three members, and a follower (index 3) that has them all as its seeds.
+fn start_cluster() -> Cluster {
+    let mut cluster = Cluster::start(3, &[MEMBER_FLAGS, &["--allow-drills"]].concat());
+    let follower = cluster.add_follower("f1", &[0, 1, 2], &[]);
+    cluster.nodes[follower].start_and_wait();
+    cluster
+}
+
+/// Returns the only member that has served a PUT.
+fn seed_in_use(cluster: &Cluster) -> usize {
+    let is_put_count = |line: &str| {
+        line.starts_with("mangrove_http_requests_total") && line.contains("put") && !line.ends_with(" 0")
+    };
+    (0..3)
+        .find(|index| cluster.api(*index).fetch("/metrics").unwrap().text().lines().any(is_put_count))
+        .unwrap()
+}
+
+fn isolate(cluster: &Cluster, index: usize) {
+    cluster.api(index).isolate("5m");
+    cluster.nodes[index].wait_view("its peers are down", |view| view.all_peers_are("down"));
+}
+
+#[test]
+fn follower_forwards_no_write_to_a_seed_that_knows_it_is_cut_off() {
+    let cluster = start_cluster();
+    cluster.api(3).put("k", "before");
+    cluster.wait_everywhere("k", Some("before"));
+    let seed = seed_in_use(&cluster);
+    isolate(&cluster, seed);
+
+    cluster.api(3).put("k", "after");
+    assert_eq!(cluster.api(seed).get_text("k").as_deref(), Some("before"));
+    wait_until("the majority has the write", WAIT_TIMEOUT, || {
+        match cluster.api((seed + 1) % 3).get_text("k") {
+            Some(value) if value == "after" => Ok(()),
+            value => Err(format!("{value:?}")),
+        }
+    });
+}
+
+#[test]
+fn follower_forwards_to_a_minority_until_a_majority_returns() {
+    let mut cluster = start_cluster();
+    let follower = cluster.api(3);
+    follower.put("k", "before");
+    let seed = seed_in_use(&cluster);
+    let others = [(seed + 1) % 3, (seed + 2) % 3];
+    others.iter().for_each(|index| cluster.nodes[*index].stop());
+    isolate(&cluster, seed);
+    for value in ["1", "2", "3"] {
+        follower.put("k", value);
+        assert_eq!(cluster.api(seed).get_text("k").as_deref(), Some(value));
+    }
+
+    others.iter().for_each(|index| cluster.nodes[*index].start_and_wait());
+    wait_until("writes reach the majority", WAIT_TIMEOUT, || {
+        follower.put("later", "v");
+        cluster.api(others[0]).get_text("later").ok_or("the key is missing".to_owned())
+    });
+}
+
+/// Another client's write can replace the entity tag before the follower has seen it, so only the dot ends the wait.
+#[test]
+fn writes_without_a_context_token_name_their_dot_and_can_be_read_back() {
+    let cluster = super::start_pair(&[]);
+    let follower = cluster.api(1);
+    for number in 0..10 {
+        let target = format!("/v1/kv/hash?field={number}");
+        let response = follower.send(Method::PUT, &target, &[], "v").unwrap();
+        assert_eq!((response.status, response.header("mangrove-context")), (201, None));
+        assert!(response.header("mangrove-dot").and_then(model::Dot::parse).is_some());
+        assert_eq!(follower.fetch(&target).unwrap().text(), "v");
+    }
+    let line = r#"{"op":"delete","key":"hash","field":"0"}"#;
+    let response =
+        follower.send(Method::POST, "/v1/batch", &[("content-type", "application/x-ndjson")], line);
+    assert!(response.unwrap().json()["dot"].as_str().and_then(model::Dot::parse).is_some());
+    assert_eq!(follower.fetch("/v1/kv/hash?field=0").unwrap().status, 404);
+}
