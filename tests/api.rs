@@ -36,6 +36,7 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
     ("`GET /v1/follow`", cluster::follow),
     ("`GET /v1/tree/{digits}`", cluster::tree),
     ("`GET /v1/export?prefix=`, `POST /v1/import`", cluster::export_import),
+    ("`POST /v1/recover`", cluster::recover),
     ("`GET`, `POST /v1/tokens`, `DELETE /v1/tokens/{name}`", cluster::access_tokens),
     ("`GET /metrics`", cluster::metrics),
     ("`GET /openapi.json`, `GET /docs`", cluster::openapi),

@@ -1,6 +1,7 @@
 //! Tests of leaving and eviction, including the quarantine of values that only the removed node had.
 
 mod quarantine_import;
+mod quarantine_recovery;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

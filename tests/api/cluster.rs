@@ -132,6 +132,14 @@ pub fn export_import(cluster: &mut Cluster) {
     cluster.assert_everywhere("transfer/b", Some("newer"));
 }
 
+pub fn recover(cluster: &mut Cluster) {
+    request(cluster.api(0), Method::PUT, "/v1/kv/recover/a?w=all", &[], "a", 201);
+    let export = request(cluster.api(0), Method::GET, "/v1/export?prefix=recover/", &[], "", 200);
+    let recover = |target| cluster.api(1).send(Method::POST, target, &[EXPORT], export.body.clone()).unwrap();
+    assert_eq!(recover("/v1/recover?replicated_until=1").json()["keys"][0]["values"][0], "there");
+    assert_eq!(recover("/v1/recover?replicated_until=x").problem_type().as_deref(), Some("bad-parameter"));
+}
+
 pub fn access_tokens(open_cluster: &mut Cluster) {
     let body = r#"{"name": "web", "read": [""], "write": ["app/"], "ttl": "1h"}"#;
     // A cluster without authentication refuses to create access tokens, because anyone could create one.

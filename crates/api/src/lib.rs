@@ -53,6 +53,8 @@ pub use repairs::{
     RepairTotals, Repairs,
 };
 pub use tokens::{AccessToken, NewAccessToken, TokensView, WithFollowRight};
-pub use transfer::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
+pub use transfer::{
+    Changed, DRY_RUN_CHANGES_MAX, Imported, Recovered, RecoveredKey, RecoveryOutcome, Refused,
+};
 pub use tree::{TreeEntry, TreePart, TreeRange};
 pub use types::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView, type_name};

@@ -66,3 +66,46 @@ pub struct Refused {
     /// The reason for the rejection, as a clause that can be embedded in a sentence.
     pub reason: String,
 }
+
+/// The result of recovering the entries of a quarantine file, or of its dry run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = RecoveryView))]
+pub struct Recovered {
+    /// The result for each entry, in the order of the request. Reserved keys are left out.
+    pub keys: Vec<RecoveredKey>,
+}
+
+/// The result of recovering one entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct RecoveredKey {
+    /// The key, percent-encoded in JSON.
+    pub key: String,
+    /// The number of concurrent values that the key had before.
+    pub siblings: u64,
+    /// The outcome for each value, field, element and contribution of the entry, in the order of their write IDs.
+    pub values: Vec<RecoveryOutcome>,
+    /// The number of stored values, fields, elements and contributions that the entry has removed or reset.
+    pub removed: u64,
+    /// The outcome of the entry's TTL update, or null if there is none to apply.
+    pub ttl: Option<RecoveryOutcome>,
+    /// The reason why the key was left unchanged, or null if the entry was accepted.
+    pub refused: Option<String>,
+}
+
+/// What a recovery did with one write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum RecoveryOutcome {
+    /// The write was applied.
+    Brought,
+    /// The cluster already has the write.
+    There,
+    /// The cluster has replaced or deleted the value since.
+    Superseded,
+    /// The value has expired.
+    Expired,
+    /// The increments were skipped, because the counter has compacted their day and may include them.
+    Compacted,
+}

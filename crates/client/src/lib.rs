@@ -69,9 +69,9 @@ mod watch;
 
 pub use api::{
     Brake, Changed, Drills, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness, Problem,
-    RangeDeleted, Refused, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession,
-    RepairTotals, Repairs, ScrubView, Show, Sibling, TreeEntry, TreePart, TreeRange, WaitingTombstones,
-    WaitsWhy,
+    RangeDeleted, Recovered, RecoveredKey, RecoveryOutcome, Refused, RepairBegun, RepairMethod,
+    RepairOutcome, RepairPhase, RepairSession, RepairTotals, Repairs, ScrubView, Show, Sibling, TreeEntry,
+    TreePart, TreeRange, WaitingTombstones, WaitsWhy,
 };
 pub use api::{
     FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,
@@ -91,6 +91,6 @@ pub use list::{Listing, Page, Row};
 pub use model::{ClusterId, HowMany, Part, Tags};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
-pub use transfer::ImportOptions;
+pub use transfer::{ImportOptions, RecoveryOptions};
 pub use types::{Update, UpdateOptions, Updated};
 pub use watch::{Change, WatchEvent, WatchOptions};

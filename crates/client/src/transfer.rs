@@ -1,6 +1,6 @@
 //! Exports keys together with their version metadata, and imports such exports.
 
-use api::Imported;
+use api::{Imported, Recovered};
 use bytes::Bytes;
 use futures_util::Stream;
 use hyper::Method;
@@ -17,6 +17,17 @@ pub struct ImportOptions {
     /// Whether to recreate keys that were deleted after the export was made.
     pub bring_back: bool,
     /// Whether to only report what the import would do, without writing anything.
+    pub dry_run: bool,
+}
+
+/// Options for a recovery.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RecoveryOptions {
+    /// The timestamp up to which another member had received the writes, as the quarantine file stores it.
+    pub replicated_until: u64,
+    /// Whether to recreate a value that is gone, if the entry has updated its TTL.
+    pub bring_back: bool,
+    /// Whether to only report what the recovery would do, without writing anything.
     pub dry_run: bool,
 }
 
@@ -62,7 +73,28 @@ impl Client {
         self.send_import(target, export.into()).await
     }
 
-    async fn send_import(&self, target: String, export: Bytes) -> Result<Imported, Error> {
+    /// Applies the writes that only a removed member had. `entries` holds that member's whole entries in the
+    /// format of an export, at most 72 MiB. Repeating the request counts nothing twice.
+    ///
+    /// # Errors
+    /// After an error, some of the keys may have been changed.
+    pub async fn recover(
+        &self,
+        entries: impl Into<Bytes>,
+        options: RecoveryOptions,
+    ) -> Result<Recovered, Error> {
+        let RecoveryOptions { replicated_until, bring_back, dry_run } = options;
+        let target = format!(
+            "/v1/recover?replicated_until={replicated_until}&bring_back={bring_back}&dry_run={dry_run}"
+        );
+        self.send_import(target, entries.into()).await
+    }
+
+    async fn send_import<T: serde::de::DeserializeOwned>(
+        &self,
+        target: String,
+        export: Bytes,
+    ) -> Result<T, Error> {
         let mut request =
             PreparedRequest::new(Method::POST, target).header("content-type", EXPORT_MEDIA_TYPE)?;
         request.body = export;

@@ -27,6 +27,7 @@
 //! | [`wire`] | the frames that members exchange |
 //! | [`compression`] | compressing the frames of sessions |
 //! | [`operations`] | writes to counters, hashes and sets, and TTL updates |
+//! | [`recovery`] | applying the writes that only a removed member had |
 //! | [`capabilities`] | the optional protocol features that members negotiate |
 
 pub mod bootstrap;
@@ -48,6 +49,7 @@ pub mod policy;
 pub mod promise;
 pub mod quorum;
 pub mod ranges;
+pub mod recovery;
 pub mod repair;
 pub mod rules;
 pub mod rumor;

@@ -90,6 +90,7 @@ routes! {
     DELETE "/v1/tokens/{name}"     Admin          Cluster     access_tokens::revoke::<S>;
     GET    "/v1/export"            Admin          Export      transfer::export::<S>;
     POST   "/v1/import"            Admin          Import      transfer::import::<S>;
+    POST   "/v1/recover"           Admin          Import      transfer::recover::<S>;
     GET    "/metrics"              AnyAccessToken Probe       metrics::all_metrics::<S>;
     GET    "/healthz"              Probe          Probe       cluster::health;
     GET    "/readyz"               Probe          Probe       cluster::ready::<S>;

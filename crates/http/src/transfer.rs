@@ -1,4 +1,4 @@
-//! Handlers for `/v1/export` and `/v1/import`. Both use the format of [`model::ExportWriter`].
+//! Handlers for `/v1/export`, `/v1/import` and `/v1/recover`. All use the format of [`model::ExportWriter`].
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::Response;
-use model::{ExportEntry, ExportHeader, ExportItem, ExportReader};
-use service::{ImportRequest, Service};
+use model::{ExportEntry, ExportHeader, ExportItem, ExportReader, Hlc};
+use service::{ImportRequest, RecoveryRequest, Service};
 
 use crate::app::{App, json_response};
 use crate::body::{BodyGuard, BodyLimits, empty_body_without_length};
@@ -66,6 +66,29 @@ pub(crate) async fn import<S: Service>(
     json_response(
         &app.service.import(&access, ImportRequest { header, entries, undelete, restore, dry_run }).await?,
     )
+}
+
+/// Recovers the entries of a quarantine file.
+pub(crate) async fn recover<S: Service>(
+    State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
+    mut body: BodyGuard,
+    request: Request,
+) -> Result<Response, Problem> {
+    let mut query = Query::parse(request.uri().query(), &["replicated_until", "bring_back", "dry_run"])?;
+    let (undelete, dry_run) = (query.take_bool("bring_back")?, query.take_bool("dry_run")?);
+    let parse_time = |text: Vec<u8>| String::from_utf8(text).ok()?.parse().ok().map(Hlc::from_u64);
+    let replicated_until =
+        query.take("replicated_until").map_or(Some(Hlc::ZERO), parse_time).ok_or_else(|| {
+            let detail = "'replicated_until' must be an unsigned 64-bit integer. Nothing was stored.";
+            Problem::new(ProblemKind::BadParameter, detail)
+        })?;
+    require_export_content_type(request.headers())?;
+    let limits = BodyLimits { bytes_max: IMPORT_BYTES_MAX, ..app.body_limits };
+    let (bytes, _memory_reservation) = app.read_body(&mut body, &limits).await.map_err(reword_size_error)?;
+    let (header, entries) = parse_export(&bytes)?;
+    let request = RecoveryRequest { header, entries, replicated_until, undelete, dry_run };
+    json_response(&app.service.recover(&access, request).await?)
 }
 
 /// Requires the export media type. This prevents CSRF, because browsers do not send that type cross-origin
@@ -129,10 +152,14 @@ pub(crate) mod spec {
     use super::EXPORT_MEDIA_TYPE;
     use crate::IMPORT_BYTES_MAX;
     use crate::openapi::builder::*;
-    use api::Imported;
+    use api::{Imported, Recovered};
 
     pub(crate) fn operations() -> Vec<Endpoint> {
-        vec![Endpoint("/v1/export", Get, export()), Endpoint("/v1/import", Post, import())]
+        vec![
+            Endpoint("/v1/export", Get, export()),
+            Endpoint("/v1/import", Post, import()),
+            Endpoint("/v1/recover", Post, recover()),
+        ]
     }
 
     fn export() -> OperationSpec {
@@ -143,6 +170,20 @@ pub(crate) mod spec {
             .parameters([params::prefix_param()])
             .response(StatusCode::OK, "The entries.", &[FOLLOWER_AS_OF], [bytes(EXPORT_MEDIA_TYPE)])
             .problems(&[COMMON_PROBLEMS])
+    }
+
+    fn recover() -> OperationSpec {
+        let description = "Applies the values, deletes, increments and TTL updates that only a removed member had. \
+                           `mangrove quarantine import` uses this request.";
+        OperationSpec::new("recover", "Recover the entries of a quarantine file", description)
+            .tag(tag::BULK)
+            .parameters(params::recovery_params())
+            .request_body(
+                "The removed member's entries, in the format of an export.",
+                [bytes(EXPORT_MEDIA_TYPE)],
+            )
+            .json_response::<Recovered>("The outcome for each entry.")
+            .problems(&[COMMON_PROBLEMS, WRITE_BODY_PROBLEMS, &[BadExport, MemberRequired, Timeout]])
     }
 
     fn import() -> OperationSpec {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use api::{Drills, Imported, Leave, RepairBegun, TreeRange};
+use api::{Drills, Imported, Leave, Recovered, RepairBegun, TreeRange};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use model::{ExportEntry, ExportHeader};
@@ -75,6 +75,15 @@ pub trait AdminService {
     /// May return any [`ServiceError`]. After [`ServiceError::Timeout`], [`ServiceError::WritesStopped`] or
     /// [`ServiceError::Internal`], part of the import may be stored.
     fn import(&self, request: ImportRequest) -> impl Future<Output = Result<Imported, ServiceError>> + Send;
+
+    /// Applies the writes that only a removed member had. Each key is changed atomically.
+    ///
+    /// # Errors
+    /// Same as [`AdminService::import`].
+    fn recover(
+        &self,
+        request: RecoveryRequest,
+    ) -> impl Future<Output = Result<Recovered, ServiceError>> + Send;
 
     /// Returns the entry counts and hashes of one range of the Merkle tree, all taken at the same instant.
     ///
@@ -166,6 +175,21 @@ pub struct ImportRequest {
     pub undelete: bool,
     /// Whether to reset each key to its exported state, replacing newer values too.
     pub restore: bool,
+    /// Whether to report the outcome without storing anything.
+    pub dry_run: bool,
+}
+
+/// A request to recover the entries of a removed member's quarantine file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecoveryRequest {
+    /// Names the cluster from which the member was removed.
+    pub header: ExportHeader,
+    /// The member's whole entries.
+    pub entries: Vec<ExportEntry>,
+    /// Another member is known to have received the writes up to this time.
+    pub replicated_until: model::Hlc,
+    /// Whether to recreate a value that is gone, if the member has updated its TTL.
+    pub undelete: bool,
     /// Whether to report the outcome without storing anything.
     pub dry_run: bool,
 }

@@ -272,6 +272,16 @@ impl<S: Service> ServiceHandle<S> {
         self.service.import(request).await
     }
 
+    pub async fn recover(
+        &self,
+        access: &Access,
+        mut request: crate::RecoveryRequest,
+    ) -> Result<api::Recovered, ServiceError> {
+        access.check_admin()?;
+        request.entries.retain(|saved| !saved.key.is_reserved());
+        self.service.recover(request).await
+    }
+
     pub async fn tree_range(&self, access: &Access, path: TreePath) -> Result<TreeRange, ServiceError> {
         access.check_admin()?;
         self.service.tree_range(path).await

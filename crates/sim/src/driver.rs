@@ -82,6 +82,15 @@ impl Runtime for HostRuntime<'_> {
         self.world.quarantine(self.id, op, entries);
     }
 
+    fn save_unreplicated(&mut self, op: u64, entries: &[(Key, Entry)], bounds: storage::QuarantineBounds) {
+        let mut unreplicated = entries.to_vec();
+        for (_, entry) in &mut unreplicated {
+            entry.remove_siblings(|sibling| sibling.dot().hlc <= bounds.saved_after);
+        }
+        self.world.check_quarantined(self.id, &unreplicated);
+        self.run_store_step(|_| Some(Event::Stored { op, changed: Vec::new() }));
+    }
+
     fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
         self.world.run_store_step(self.id, step);
     }

@@ -71,9 +71,24 @@ fn small_file_formats_are_stable() {
 
     let rows = &entries()[..2];
     QuarantineWriter::open(&temp_dir.path().join("quarantine"), CLUSTER).unwrap().append(7, rows).unwrap();
-    let rows: Vec<_> =
-        rows.iter().cloned().map(|(key, entry)| QuarantinedEntry { at_ms: 7, key, entry }).collect();
+    let rows: Vec<_> = rows
+        .iter()
+        .cloned()
+        .map(|(key, entry)| QuarantinedEntry { at_ms: 7, key, entry, bounds: None })
+        .collect();
     golden.check_round_trip("quarantine file", &rows, &read("quarantine"), |bytes| {
+        write(bytes);
+        QuarantineReader::open(&path)?.collect::<Result<Vec<_>, _>>()
+    });
+
+    let bounds = crate::QuarantineBounds { saved_after: Hlc::new(3, 0), replicated_until: Hlc::new(5, 0) };
+    let (key_of_tombstone, tombstone) =
+        entries().into_iter().find(|(_, entry)| entry.is_tombstone()).unwrap();
+    let mut writer = QuarantineWriter::open(&temp_dir.path().join("whole"), CLUSTER).unwrap();
+    writer.append_whole(7, bounds, &[(key_of_tombstone.clone(), tombstone.clone())]).unwrap();
+    let rows =
+        vec![QuarantinedEntry { at_ms: 7, key: key_of_tombstone, entry: tombstone, bounds: Some(bounds) }];
+    golden.check_round_trip("quarantine file with a whole entry", &rows, &read("whole"), |bytes| {
         write(bytes);
         QuarantineReader::open(&path)?.collect::<Result<Vec<_>, _>>()
     });

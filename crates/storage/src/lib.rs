@@ -78,7 +78,7 @@ pub use fjall::FjallEngine;
 pub use flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX, Flusher};
 pub use memory::MemoryEngine;
 pub use quarantine::{
-    QuarantineError, QuarantineReader, QuarantineWriter, QuarantinedEntry, quarantine_bytes,
+    QuarantineBounds, QuarantineError, QuarantineReader, QuarantineWriter, QuarantinedEntry, quarantine_bytes,
 };
 pub use recovery::{DamagedDir, list_damaged_dirs, remove_loss_marker};
 pub use reserve::Reserve;

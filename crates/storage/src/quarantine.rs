@@ -4,6 +4,9 @@
 //! that its peers lack, a client may have deleted that value. The node saves such values in this file for an
 //! operator to inspect, and never merges them back automatically.
 //!
+//! A node that was removed saves *whole entries* instead: every entry with a write that may exist nowhere else,
+//! including tombstones. Only a whole entry shows what such a write has removed.
+//!
 //! The file has the following format, with sizes in bytes:
 //!
 //! ```text
@@ -11,6 +14,7 @@
 //! frame   body length (4, big endian), body, BLAKE3 (32) of the cluster ID, frame offset (8) and body
 //! body    entry:  0, time in ms since the Unix epoch (8), key length (2), key, encoded entry
 //!         commit: 1, number of entries since the previous commit frame (4)
+//!         whole entry: 2, the two times of `QuarantineBounds` (8 each), and then the fields of an entry
 //! ```
 //!
 //! Each append writes one frame per entry, followed by a commit frame.
@@ -23,7 +27,7 @@ use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
-use model::{ClusterId, Entry, Key, stored};
+use model::{ClusterId, Entry, Hlc, Key, stored};
 use thiserror::Error;
 
 use crate::data_dir::display_path;
@@ -33,12 +37,13 @@ const MAGIC: &[u8; 8] = b"MGVQUAR2";
 const CLUSTER_BYTES: usize = 16;
 const HASH_BYTES: usize = 32;
 const HEADER_BYTES: usize = MAGIC.len() + CLUSTER_BYTES + HASH_BYTES;
-/// The maximum size of a frame's body: the kind, the time, the key length, the longest key and the longest
+/// The maximum size of a frame's body: the kind, the times, the key length, the longest key and the longest
 /// entry.
-const BODY_BYTES_MAX: usize = 1 + 8 + 2 + model::KEY_BYTES_MAX + stored::BYTES_MAX;
+const BODY_BYTES_MAX: usize = 1 + 3 * 8 + 2 + model::KEY_BYTES_MAX + stored::BYTES_MAX;
 
 const KIND_ENTRY: u8 = 0;
 const KIND_COMMIT: u8 = 1;
+const KIND_WHOLE_ENTRY: u8 = 2;
 
 /// An error from reading or writing a quarantine file.
 #[derive(Debug, Error)]
@@ -77,6 +82,17 @@ pub struct QuarantinedEntry {
     pub key: Key,
     /// The siblings, with the causal context that the node had stored.
     pub entry: Entry,
+    /// This is set if `entry` is the node's whole entry.
+    pub bounds: Option<QuarantineBounds>,
+}
+
+/// What a removed node knew about the replication of its writes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct QuarantineBounds {
+    /// The node has saved the entries with a write after this time.
+    pub saved_after: Hlc,
+    /// At least one other member had received the writes up to this time, which is not before `saved_after`.
+    pub replicated_until: Hlc,
 }
 
 /// Appends entries to a quarantine file.
@@ -139,9 +155,32 @@ impl QuarantineWriter {
     /// After an error, reopen the file before retrying, because a partial write may not have been rolled
     /// back.
     pub fn append(&mut self, at_ms: u64, entries: &[(Key, Entry)]) -> Result<(), QuarantineError> {
+        self.append_frames(&[KIND_ENTRY], at_ms, entries)
+    }
+
+    /// Appends whole entries and syncs the file.
+    ///
+    /// # Errors
+    /// See [`QuarantineWriter::append`].
+    pub fn append_whole(
+        &mut self,
+        at_ms: u64,
+        bounds: QuarantineBounds,
+        entries: &[(Key, Entry)],
+    ) -> Result<(), QuarantineError> {
+        let times = [bounds.saved_after, bounds.replicated_until].map(|time| time.as_u64().to_be_bytes());
+        self.append_frames(&[&[KIND_WHOLE_ENTRY], times.as_flattened()].concat(), at_ms, entries)
+    }
+
+    fn append_frames(
+        &mut self,
+        prefix: &[u8],
+        at_ms: u64,
+        entries: &[(Key, Entry)],
+    ) -> Result<(), QuarantineError> {
         let mut out = Vec::new();
         for (key, entry) in entries {
-            let mut body = vec![KIND_ENTRY];
+            let mut body = prefix.to_vec();
             body.extend_from_slice(&at_ms.to_be_bytes());
             body.extend_from_slice(&(key.as_bytes().len() as u16).to_be_bytes());
             body.extend_from_slice(key.as_bytes());
@@ -188,7 +227,7 @@ pub struct QuarantineReader {
     reader: BufReader<File>,
     cluster: ClusterId,
     offset: u64,
-    /// The number of values (siblings) read so far.
+    /// The number of values (siblings) read so far. A tombstone counts as one.
     values_read: u64,
     /// The number of entries read since the last commit frame.
     uncommitted_entries: u32,
@@ -262,11 +301,11 @@ impl QuarantineReader {
         while let Some(body) = self.read_frame()? {
             let frame_bytes = (4 + body.len() + HASH_BYTES) as u64;
             match body.split_first() {
-                Some((&KIND_ENTRY, body)) => {
-                    let quarantined =
-                        decode_entry(body).ok_or_else(|| self.damaged_error("an entry cannot be decoded"))?;
+                Some((&kind @ (KIND_ENTRY | KIND_WHOLE_ENTRY), body)) => {
+                    let quarantined = decode_entry(kind, body)
+                        .ok_or_else(|| self.damaged_error("an entry cannot be decoded"))?;
                     self.offset += frame_bytes;
-                    self.values_read += quarantined.entry.siblings().len() as u64;
+                    self.values_read += quarantined.entry.siblings().len().max(1) as u64;
                     self.uncommitted_entries = self.uncommitted_entries.saturating_add(1);
                     return Ok(Some(quarantined));
                 }
@@ -320,12 +359,24 @@ fn frame_hash(cluster: ClusterId, offset: u64, body: &[u8]) -> blake3::Hash {
     hasher.finalize()
 }
 
-fn decode_entry(body: &[u8]) -> Option<QuarantinedEntry> {
+fn decode_entry(kind: u8, mut body: &[u8]) -> Option<QuarantinedEntry> {
+    let mut read_time = || bytes::Buf::try_get_u64(&mut body).ok().map(Hlc::from_u64);
+    let bounds = match kind {
+        KIND_WHOLE_ENTRY => {
+            Some(QuarantineBounds { saved_after: read_time()?, replicated_until: read_time()? })
+        }
+        _ => None,
+    };
     let (at_ms, rest) = body.split_first_chunk::<8>()?;
     let (length, rest) = rest.split_first_chunk::<2>()?;
     let (key, encoded) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
     let key = Key::new(key.to_vec()).ok()?;
-    Some(QuarantinedEntry { at_ms: u64::from_be_bytes(*at_ms), key, entry: stored::decode(encoded).ok()? })
+    Some(QuarantinedEntry {
+        at_ms: u64::from_be_bytes(*at_ms),
+        key,
+        entry: stored::decode(encoded).ok()?,
+        bounds,
+    })
 }
 
 /// Reads until `buf` is full or the file ends. Returns the number of bytes read.

@@ -263,6 +263,12 @@ impl Transport {
         self.shared.peer(peer)?.last_dial_error()
     }
 
+    /// Returns the writer ID of a peer's current run, if there is a frame connection with that peer.
+    pub fn peer_incarnation(&self, peer: NodeId) -> Option<model::WriterId> {
+        let inbound = self.shared.inbound_links.incarnation_and_address(peer);
+        Some(inbound.or_else(|| self.shared.peer(peer)?.incarnation_and_address())?.0)
+    }
+
     /// Returns whether the outbound frame connection to a peer is established.
     pub fn is_connected(&self, peer: NodeId) -> bool {
         self.shared.peer(peer).is_some_and(|peer| peer.is_connected())

@@ -295,6 +295,16 @@ pub enum Action {
         /// Entries that contain only the siblings to remove.
         entries: Vec<(Key, Entry)>,
     },
+    /// Copies the whole entries of a removed node to the quarantine file, syncs it, and then reports
+    /// [`Event::Stored`].
+    SaveUnreplicated {
+        /// The ID to return in the event.
+        op: u64,
+        /// The entries, which may be tombstones.
+        entries: Vec<(Key, Entry)>,
+        /// The times that tell which of their writes are unreplicated.
+        bounds: storage::QuarantineBounds,
+    },
     /// Runs one step of `Store::advance_gc`, then reports [`Event::GcAdvanced`].
     AdvanceGc {
         /// The ID to return in the event.

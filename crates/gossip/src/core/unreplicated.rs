@@ -1,8 +1,9 @@
 //! The scan for unreplicated values, which runs after this node was evicted, or after it left the cluster
 //! with `--force`.
 //!
-//! A value is *unreplicated* unless another member is known to have it. The scan moves such values to the
-//! quarantine file, for an operator to inspect. This node cannot query the members, because they no longer
+//! A write is *unreplicated* unless another member is known to have it. The scan copies each entry with such a write to
+//! the quarantine file, from which [`crate::recovery`] applies it. The store stays unchanged, because a resumed scan
+//! would take a removed sibling for a client's delete. This node cannot query the members, because they no longer
 //! exchange data with it. It therefore considers a write replicated only in two cases:
 //!
 //! * The write is at or below the *watermark*, the time up to which every member has every write.
@@ -11,16 +12,16 @@
 //!   data can have older timestamps and still exist nowhere else.
 //!
 //! These rules are conservative. The file may contain values that other members have, but it never omits an
-//! unreplicated value that this node accepted. When an operator imports the file, the import reports which
-//! values the cluster already has. Deletes are not saved, because the file can contain only values.
+//! unreplicated write that this node accepted. When an operator imports the file, the import reports which
+//! values the cluster already has.
 
 use std::time::Duration;
 
-use model::{Dot, Entry, Hlc, Key, Sibling};
+use model::{Dot, Entry, Hlc, Key};
+use storage::QuarantineBounds;
 
 use super::local::LocalNode;
 use super::{Action, Env, PendingOp};
-use crate::stability::split_siblings;
 
 /// The maximum number of bytes that one scan step reads.
 const SCAN_BYTES_PER_STEP: usize = 1 << 20;
@@ -32,10 +33,10 @@ struct ScanProgress {
     cursor: Option<Key>,
     /// Whether there are no more rows after `cursor`.
     reached_end: bool,
-    replicated_up_to: ReplicatedBound,
-    /// The ID of the `Quarantine` action in flight.
+    bounds: QuarantineBounds,
+    /// The ID of the `SaveUnreplicated` action in flight.
     op_in_flight: Option<u64>,
-    quarantined_siblings: u64,
+    quarantined_count: u64,
 }
 
 /// The time up to which this node's data is known to exist on another member: the later of the two fields.
@@ -51,6 +52,15 @@ impl ReplicatedBound {
     /// the write.
     pub fn covers(self, dot: Dot) -> bool {
         dot.hlc <= self.watermark || dot.hlc < self.synced_before
+    }
+
+    /// Returns whether an entry has a value, a delete or a TTL update that another member may lack.
+    pub fn has_unreplicated_write(self, entry: &Entry) -> bool {
+        entry.context().max_timestamp() > self.last_covered()
+    }
+
+    fn last_covered(self) -> Hlc {
+        self.watermark.max(Hlc::from_u64(self.synced_before.as_u64().saturating_sub(1)))
     }
 }
 
@@ -74,17 +84,15 @@ impl UnreplicatedScan {
         self.is_running() || self.failed
     }
 
-    /// Returns an immediate deadline while the scan is running and no `Quarantine` action is in flight.
+    /// Returns an immediate deadline while the scan is running and no `SaveUnreplicated` action is in flight.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         self.progress.as_ref().filter(|progress| progress.op_in_flight.is_none()).map(|_| Duration::ZERO)
     }
 
-    /// Requests the scan if this node was evicted (removed by another member), or if its process stopped
-    /// during a forced leave (`quarantine_pending` is still set). In both cases, the store may still contain
-    /// unreplicated values.
+    /// Requests the scan if this node was evicted (removed by another member) or has left by force, unless it has
+    /// completed the scan since.
     pub(super) fn request_if_needed(&mut self, node: &mut LocalNode) {
-        let is_removed = node.meta.membership.removal(node.meta.node).is_some();
-        if is_removed && (!node.has_left() || node.meta.quarantine_pending) {
+        if node.meta.membership.removal(node.meta.node).is_some() && node.meta.quarantine_pending {
             self.request(node);
         }
     }
@@ -101,16 +109,16 @@ impl UnreplicatedScan {
         if !std::mem::take(&mut self.requested) {
             return;
         }
-        let mut replicated_up_to = replicated_bound(node);
-        if node.config.deletes_store_after_removal {
-            replicated_up_to.synced_before = Hlc::ZERO;
-        }
+        let bound = replicated_bound(node);
+        let replicated_until = bound.last_covered();
+        let saved_after =
+            if node.config.deletes_store_after_removal { bound.watermark } else { replicated_until };
         self.progress = Some(ScanProgress {
             cursor: None,
             reached_end: false,
-            replicated_up_to,
+            bounds: QuarantineBounds { saved_after, replicated_until },
             op_in_flight: None,
-            quarantined_siblings: 0,
+            quarantined_count: 0,
         });
     }
 
@@ -124,15 +132,15 @@ impl UnreplicatedScan {
             return;
         };
         if progress.reached_end {
-            let sibling_count = progress.quarantined_siblings;
+            let write_count = progress.quarantined_count;
             self.progress = None;
             node.status_dirty = true;
             if std::mem::take(&mut node.meta.quarantine_pending) {
                 node.persist();
             }
-            if sibling_count > 0 {
+            if write_count > 0 {
                 tracing::warn!(
-                    siblings = sibling_count,
+                    siblings = write_count,
                     "quarantined the values that no other member is known to have"
                 );
             }
@@ -155,31 +163,29 @@ impl UnreplicatedScan {
         };
         progress.reached_end = !page.has_more;
         progress.cursor = page.rows.last().map(|(key, _)| key.clone()).or(progress.cursor.take());
-        let replicated_up_to = progress.replicated_up_to;
-        // Returns the entry with only its unreplicated siblings, or `None` if it has none.
-        let unreplicated_part = |(key, stored): (Key, storage::StoredEntry)| {
-            let dots = stored.entry.siblings().iter().map(Sibling::dot);
-            let dots: Vec<Dot> = dots.filter(|dot| !replicated_up_to.covers(*dot)).collect();
-            (!dots.is_empty()).then(|| {
-                let (_replicated, unreplicated) = split_siblings(&stored.entry, &dots);
-                (key, unreplicated)
-            })
-        };
-        let entries: Vec<(Key, Entry)> = page.rows.into_iter().filter_map(unreplicated_part).collect();
+        let bounds = progress.bounds;
+        let rows = page.rows.into_iter().map(|(key, stored)| (key, stored.entry));
+        let entries: Vec<(Key, Entry)> =
+            rows.filter(|(_, entry)| entry.context().max_timestamp() > bounds.saved_after).collect();
         if entries.is_empty() {
             return;
         }
-        let sibling_count = entries.iter().map(|(_, entry)| entry.siblings().len() as u64).sum::<u64>();
-        progress.quarantined_siblings += sibling_count;
-        node.counters.quarantined += sibling_count;
+        // An entry without an unreplicated sibling has a removal or a TTL update.
+        let count_writes = |(_, entry): &(Key, Entry)| {
+            entry.siblings().iter().filter(|sibling| sibling.dot().hlc > bounds.saved_after).count().max(1)
+                as u64
+        };
+        let write_count = entries.iter().map(count_writes).sum::<u64>();
+        progress.quarantined_count += write_count;
+        node.counters.quarantined += write_count;
         let op = node.register_op(PendingOp::QuarantineUnreplicated);
         if let Some(progress) = &mut self.progress {
             progress.op_in_flight = Some(op);
         }
-        node.emit(Action::Quarantine { op, entries });
+        node.emit(Action::SaveUnreplicated { op, entries, bounds });
     }
 
-    /// Lets the scan continue after a batch of values has moved from the store to the quarantine file.
+    /// Lets the scan continue after a batch of entries has been saved in the quarantine file.
     pub(super) fn handle_quarantined(&mut self, op: u64) {
         if let Some(progress) = &mut self.progress {
             progress.op_in_flight.take_if(|in_flight| *in_flight == op);

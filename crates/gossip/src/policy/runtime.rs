@@ -43,6 +43,8 @@ pub trait Runtime {
     /// Moves entries from the store to the quarantine file, where an operator can inspect them. See
     /// [`Action::Quarantine`] and [`store::remove_quarantined`].
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]);
+    /// Copies whole entries to the quarantine file. See [`Action::SaveUnreplicated`].
+    fn save_unreplicated(&mut self, op: u64, entries: &[(Key, Entry)], bounds: storage::QuarantineBounds);
     /// Runs `step` against the store and delivers the resulting event, if any, to the core.
     fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>);
     /// Produces an event once the store is durable up to `seq`. See [`Action::AwaitDurable`].
@@ -86,6 +88,7 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
         Action::Load { op, input } => runtime.load(op, input)?,
         Action::RunRepairStep(step) => runtime.run_repair_step(step)?,
         Action::Quarantine { op, entries } => runtime.quarantine(op, &entries),
+        Action::SaveUnreplicated { op, entries, bounds } => runtime.save_unreplicated(op, &entries, bounds),
         // Garbage collection has two stages. `AdvanceGc` marks old tombstones as collected, and `Purge` later
         // deletes them from disk.
         Action::AdvanceGc { op, gc_bounds, rows_max } => {

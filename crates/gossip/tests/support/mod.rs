@@ -280,7 +280,11 @@ impl TestCluster {
                     let outcome = node.store.merge(&entries).unwrap();
                     follow_up_events.push(Event::Stored { op, changed: outcome.changed });
                 }
-                Action::Quarantine { .. } if self.drop_quarantine_writes_of == Some(node_id) => {}
+                Action::SaveUnreplicated { .. } if self.drop_quarantine_writes_of == Some(node_id) => {}
+                Action::SaveUnreplicated { op, entries, .. } => {
+                    node.quarantine.extend(entries);
+                    follow_up_events.push(Event::Stored { op, changed: Vec::new() });
+                }
                 Action::Quarantine { op, entries } => {
                     remove_siblings(&node.store, &entries).unwrap();
                     let changed = vec![true; entries.len()];

@@ -337,6 +337,22 @@ pub(crate) fn import_params() -> [Parameter; 3] {
     ]
 }
 
+pub(crate) fn recovery_params() -> [Parameter; 3] {
+    [
+        query(
+            "replicated_until",
+            string().pattern(Some("^[0-9]{1,19}$")),
+            "The timestamp up to which another member had received the writes, as the quarantine file stores it.",
+        ),
+        query(
+            "bring_back",
+            boolean(),
+            "Also recreate a value that is gone, if the entry has updated its TTL.",
+        ),
+        query("dry_run", boolean(), "Report the outcome without storing anything."),
+    ]
+}
+
 pub(crate) fn any_object() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::Object)
 }

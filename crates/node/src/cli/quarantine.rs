@@ -5,7 +5,9 @@
 //!
 //! Each value is identified by its *dot*, the ID of the write that created it.
 
-use std::collections::BTreeSet;
+mod recovery;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,11 +19,12 @@ use clap::{Args, Subcommand};
 use client::{PutOptions, Siblings};
 use command::explain::ValueError;
 use jiff::Timestamp;
-use model::{ClusterId, Component, Contents, Key, Sibling};
+use model::{ClusterId, Component, Contents, Dot, Key, Kind, Sibling};
 use serde::Serialize;
 use service::rfc3339;
 use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 
+use self::recovery::{Recovery, RecoveryResult};
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::keys::{self, NonOptionParser};
@@ -91,12 +94,66 @@ pub(crate) async fn run(arguments: QuarantineArgs) -> Result<(), CliError> {
     }
 }
 
-/// One sibling of a quarantined entry.
+/// One write of a quarantined entry.
 #[derive(Debug, Clone)]
-struct QuarantinedValue {
+struct QuarantinedItem {
     quarantined_at_ms: u64,
     key: Key,
-    sibling: Sibling,
+    change: Change,
+}
+
+#[derive(Debug, Clone)]
+enum Change {
+    /// A plain value or a component.
+    Value(Sibling),
+    Delete(Dot),
+    /// A removal of some of the key's siblings, or a TTL update.
+    Update(Dot),
+}
+
+impl QuarantinedItem {
+    fn new(saved: &QuarantinedEntry, change: Change) -> Self {
+        Self { quarantined_at_ms: saved.at_ms, key: saved.key.clone(), change }
+    }
+
+    fn sibling(&self) -> Option<&Sibling> {
+        match &self.change {
+            Change::Value(sibling) => Some(sibling),
+            Change::Delete(_) | Change::Update(_) => None,
+        }
+    }
+
+    fn dot(&self) -> Dot {
+        match &self.change {
+            Change::Value(sibling) => sibling.dot(),
+            Change::Delete(dot) | Change::Update(dot) => *dot,
+        }
+    }
+
+    fn change_name(&self) -> &'static str {
+        match self.change {
+            Change::Value(_) => "value",
+            Change::Delete(_) => "delete",
+            Change::Update(_) => "update",
+        }
+    }
+}
+
+/// Returns the writes of an entry that the cluster may lack.
+fn list_items(saved: &QuarantinedEntry) -> Vec<QuarantinedItem> {
+    let (entry, saved_after) = (&saved.entry, saved.bounds.unwrap_or_default().saved_after);
+    let is_value = |sibling: &&Sibling| sibling.kind() != Kind::ResetMarker;
+    let values = entry.siblings().iter().filter(is_value).filter(|sibling| sibling.dot().hlc > saved_after);
+    let mut changes: Vec<Change> = values.cloned().map(Change::Value).collect();
+    // A write that has left no sibling shows only as the latest dot of its writer.
+    let latest_dots =
+        entry.context().latest_dots().filter(|dot| saved.bounds.is_some() && dot.hlc > saved_after);
+    match latest_dots.max() {
+        Some(dot) if !entry.is_live() => changes.push(Change::Delete(dot)),
+        Some(dot) if entry.sibling(dot).filter(is_value).is_none() => changes.push(Change::Update(dot)),
+        _ => {}
+    }
+    changes.into_iter().map(|change| QuarantinedItem::new(saved, change)).collect()
 }
 
 /// A row of `list --json`.
@@ -104,6 +161,8 @@ struct QuarantinedValue {
 struct ValueRow {
     /// The percent-encoded key.
     key: String,
+    /// `value`, `delete`, or `update` for a partial removal or a TTL update. Only the first has a value.
+    change: &'static str,
     /// The dot, which is the ID of the write that created the value.
     dot: String,
     /// The time of the write by the writer's clock, in RFC 3339 format.
@@ -123,24 +182,42 @@ struct ValueRow {
 struct QuarantineContents {
     /// The cluster that the values came from.
     cluster: ClusterId,
-    values: Vec<QuarantinedValue>,
+    entries: Vec<QuarantinedEntry>,
+}
+
+impl QuarantineContents {
+    fn items(&self) -> Vec<QuarantinedItem> {
+        self.entries.iter().flat_map(list_items).collect()
+    }
 }
 
 /// Reads the whole file. A truncated or corrupt file is an error unless `--up-to-damage` is set.
 fn read_quarantine(source: &SourceArgs) -> Result<QuarantineContents, CliError> {
     let path = source.path();
     let mut reader = QuarantineReader::open(&path).map_err(|error| to_cli_error(&error))?;
-    let mut values = Vec::new();
+    let (mut entries, mut positions) = (Vec::<QuarantinedEntry>::new(), BTreeMap::new());
     for result in reader.by_ref() {
         match result {
-            Ok(QuarantinedEntry { at_ms: quarantined_at_ms, key, entry }) => {
-                let siblings =
-                    entry.siblings().iter().filter(|sibling| sibling.reset_marker().is_none()).cloned();
-                values.extend(siblings.map(|sibling| QuarantinedValue {
-                    quarantined_at_ms,
-                    key: key.clone(),
-                    sibling,
-                }));
+            Ok(mut saved) => {
+                // A scan that was interrupted saves an entry again. If an earlier release began that scan, it has
+                // moved siblings out of the entry, and these must not count as deleted.
+                let position = *positions.entry(saved.key.clone()).or_insert(entries.len());
+                match entries.get_mut(position) {
+                    Some(earlier)
+                        if saved.bounds.is_some() && earlier.entry.context() == saved.entry.context() =>
+                    {
+                        for sibling in earlier.entry.siblings() {
+                            if saved.entry.sibling(sibling.dot()).is_none() {
+                                saved.entry.insert(sibling.clone());
+                            }
+                        }
+                        *earlier = saved;
+                    }
+                    _ => {
+                        positions.insert(saved.key.clone(), entries.len());
+                        entries.push(saved);
+                    }
+                }
             }
             Err(error @ QuarantineError::Damaged { .. }) if source.up_to_damage => {
                 output::print_stderr(&format!("{error}; continuing with the values before the damage"));
@@ -148,7 +225,7 @@ fn read_quarantine(source: &SourceArgs) -> Result<QuarantineContents, CliError> 
             Err(error) => return Err(to_cli_error(&error)),
         }
     }
-    Ok(QuarantineContents { cluster: reader.cluster(), values })
+    Ok(QuarantineContents { cluster: reader.cluster(), entries })
 }
 
 impl SourceArgs {
@@ -213,7 +290,7 @@ fn list(arguments: &ListArgs) -> Result<(), CliError> {
     let items = if arguments.source.is_directory_without_quarantine_file() {
         Vec::new()
     } else {
-        read_quarantine(&arguments.source)?.values
+        read_quarantine(&arguments.source)?.items()
     };
     if arguments.json {
         return output::print_json(&items.iter().map(build_row).collect::<Vec<_>>());
@@ -224,7 +301,11 @@ fn list(arguments: &ListArgs) -> Result<(), CliError> {
     let rows = items.iter().map(|item| {
         let ValueRow { key, dot, written_at, quarantined_at, content_type, bytes, .. } = build_row(item);
         let unknown = || "?".to_owned();
-        let type_cell = content_type.unwrap_or_else(|| "-".to_owned());
+        let type_cell = match item.change {
+            Change::Value(_) => content_type.unwrap_or_else(|| "-".to_owned()),
+            Change::Delete(_) => "(delete)".to_owned(),
+            Change::Update(_) => "(removal or TTL update)".to_owned(),
+        };
         let cells = [
             key,
             format_bytes(bytes as u64),
@@ -252,15 +333,15 @@ fn render_sibling(sibling: &Sibling) -> (Bytes, Option<String>) {
     }
 }
 
-fn build_row(item: &QuarantinedValue) -> ValueRow {
-    let QuarantinedValue { quarantined_at_ms, key, sibling } = item;
-    let (value, content_type) = render_sibling(sibling);
+fn build_row(item: &QuarantinedItem) -> ValueRow {
+    let (value, content_type) = item.sibling().map(render_sibling).unwrap_or_default();
     ValueRow {
-        key: key.to_percent(),
-        dot: sibling.dot().to_string(),
-        written_at: rfc3339(sibling.dot().hlc.millis()),
-        quarantined_at: rfc3339(*quarantined_at_ms),
-        expires: sibling.expiry().time().and_then(|at| rfc3339(at.millis())),
+        key: item.key.to_percent(),
+        change: item.change_name(),
+        dot: item.dot().to_string(),
+        written_at: rfc3339(item.dot().hlc.millis()),
+        quarantined_at: rfc3339(item.quarantined_at_ms),
+        expires: item.sibling().and_then(|sibling| rfc3339(sibling.expiry().time()?.millis())),
         content_type,
         bytes: value.len(),
         value: STANDARD.encode(value),
@@ -269,18 +350,18 @@ fn build_row(item: &QuarantinedValue) -> ValueRow {
 
 fn show(arguments: &ShowArgs) -> Result<(), CliError> {
     let key = keys::parse_key(&arguments.key)?;
-    let items = read_quarantine(&arguments.source)?.values;
-    let is_match = |item: &&QuarantinedValue| {
-        item.key == key && arguments.dot.as_ref().is_none_or(|dot| item.sibling.dot().to_string() == *dot)
-    };
-    let matching: Vec<&QuarantinedValue> = items.iter().filter(is_match).collect();
+    let items = read_quarantine(&arguments.source)?.items();
+    let is_match =
+        |sibling: &&Sibling| arguments.dot.as_ref().is_none_or(|dot| sibling.dot().to_string() == *dot);
+    let of_key = items.iter().filter(|item| item.key == key);
+    let matching: Vec<&Sibling> = of_key.filter_map(QuarantinedItem::sibling).filter(is_match).collect();
     match matching.as_slice() {
         [] => Err(CliError::Failed(
             "the file has no such value; list its values with `mangrove quarantine list`".into(),
         )),
-        [only] => output::print(render_sibling(&only.sibling).0),
+        [only] => output::print(render_sibling(only).0),
         several => {
-            let dots: Vec<String> = several.iter().map(|item| item.sibling.dot().to_string()).collect();
+            let dots: Vec<String> = several.iter().map(|sibling| sibling.dot().to_string()).collect();
             Err(CliError::Refused(format!(
                 "the key has several siblings; select one with --dot: {}",
                 dots.join(", ")
@@ -289,10 +370,10 @@ fn show(arguments: &ShowArgs) -> Result<(), CliError> {
     }
 }
 
-// An import displays its plan first, and then adds each value as a sibling. It never replaces anything,
-// because writes and deletes made since the value was quarantined may be intentional.
+// An import displays its plan first. A node of the same cluster applies whole entries (see `recovery`). Of any other
+// entry, the import adds the plain values as siblings, and replaces nothing.
 
-/// Write the values of a quarantine file to the cluster, as siblings of any existing values
+/// Apply the values, deletes, increments and TTL updates of a quarantine file to the cluster
 #[derive(Debug, Args)]
 struct ImportArgs {
     #[command(flatten)]
@@ -301,6 +382,10 @@ struct ImportArgs {
     /// Import even if the file is from a different cluster
     #[arg(long)]
     force: bool,
+
+    /// Also write values that the cluster may have deleted or let expire, and those that were imported before
+    #[arg(long)]
+    bring_back: bool,
 
     /// Show what would be written, without writing anything
     #[arg(long)]
@@ -322,12 +407,14 @@ struct ImportArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum ImportOutcome {
-    /// The value is added as a sibling of the key's current values.
+    /// The write is applied. A plain value becomes a sibling of any concurrent values.
     #[serde(rename = "brought")]
     Added,
     /// The key already has this write, or has an equal value that lives at least as long.
     #[serde(rename = "there")]
     AlreadyPresent,
+    /// The cluster has replaced or deleted the value since.
+    Superseded,
     /// The value has expired since it was quarantined.
     Expired,
     /// The node rejected this particular value.
@@ -341,6 +428,7 @@ const CLOCK_SKEW_TOLERANCE_MS: u64 = 1_000;
 #[derive(Debug, Serialize)]
 struct ImportRow {
     key: String,
+    change: &'static str,
     dot: String,
     #[serde(rename = "written")]
     written_at: Option<String>,
@@ -355,6 +443,18 @@ struct ImportRow {
     reason: Option<String>,
 }
 
+impl ImportRow {
+    fn new(
+        item: &QuarantinedItem,
+        outcome: ImportOutcome,
+        existing_sibling_count: usize,
+        reason: Option<String>,
+    ) -> Self {
+        let ValueRow { key, change, dot, written_at, bytes, .. } = build_row(item);
+        Self { key, change, dot, written_at, bytes, outcome, existing_sibling_count, reason }
+    }
+}
+
 /// The output of `quarantine import --json`.
 #[derive(Debug, Serialize)]
 struct ImportReport {
@@ -362,6 +462,7 @@ struct ImportReport {
     added: usize,
     #[serde(rename = "there")]
     already_present: usize,
+    superseded: usize,
     expired: usize,
     refused: usize,
     values: Vec<ImportRow>,
@@ -374,6 +475,7 @@ impl ImportReport {
         Self {
             added,
             already_present,
+            superseded: count(ImportOutcome::Superseded),
             expired: count(ImportOutcome::Expired),
             refused: count(ImportOutcome::Refused),
             values,
@@ -381,6 +483,11 @@ impl ImportReport {
     }
 
     fn fail_if_any_refused(&self) -> Result<(), CliError> {
+        for row in &self.values {
+            if let Some(reason) = &row.reason {
+                output::print_stderr(&output::sanitize(&format!("{} was refused: {reason}", row.key)));
+            }
+        }
         match self.refused {
             0 => Ok(()),
             refused => Err(CliError::Failed(format!(
@@ -393,88 +500,101 @@ impl ImportReport {
 }
 
 async fn import(arguments: ImportArgs) -> Result<(), CliError> {
-    let mut seen_writes = BTreeSet::new();
     // Read the whole file before sending any request, so that a damaged file imports nothing.
-    let QuarantineContents { cluster, values: mut items } = read_quarantine(&arguments.source)?;
-    // If the file lists a write more than once, import it only once.
-    items.retain(|item| seen_writes.insert((item.key.clone(), item.sibling.dot())));
+    let QuarantineContents { cluster, entries } = read_quarantine(&arguments.source)?;
     let remote = arguments.endpoints.connect()?;
-    if !arguments.force {
-        ensure_same_cluster(&remote, cluster).await?;
-    }
+    let is_same_cluster = check_cluster(&remote, cluster, arguments.force).await?;
+    let (mut whole, mut partial): (Vec<_>, Vec<_>) =
+        entries.into_iter().partition(|saved| is_same_cluster && saved.bounds.is_some());
+    let recovery = Recovery::new(&remote, cluster, &arguments.source.path(), arguments.bring_back)?;
+    let mut recovered_rows = match recovery.run(&whole, /* dry_run */ true).await? {
+        RecoveryResult::Rows(rows) => rows,
+        RecoveryResult::Unsupported => {
+            partial.append(&mut whole);
+            Vec::new()
+        }
+    };
+    let mut items: Vec<_> = partial.iter().flat_map(list_items).collect();
+    // If the file lists a write more than once, import it only once.
+    let mut seen_writes = BTreeSet::new();
+    items.retain(|item| seen_writes.insert((item.key.clone(), item.dot())));
     let mut rows = Vec::with_capacity(items.len());
     for item in &items {
         rows.push(plan_import(&remote, item).await?);
     }
+    rows.append(&mut recovered_rows);
     let mut report = ImportReport::from_rows(rows);
     if !arguments.json {
         output::print(render_table(Screen::stdout(), &report.values))?;
     }
     if report.added > 0 && !arguments.dry_run {
         let prompt = format!(
-            "{} values will be added as siblings of any existing values; values that were deleted on purpose will reappear",
+            "{} writes will be applied; a value becomes the newest sibling of any concurrent ones, and reappears if the \
+             cluster deleted its key without having seen it",
             report.added
         );
         output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
-        report = ImportReport::from_rows(import_values(&remote, &items, report.values).await?);
+        report.values.truncate(items.len());
+        let mut rows = import_values(&remote, &items, report.values).await?;
+        let RecoveryResult::Rows(recovered_rows) = recovery.run(&whole, /* dry_run */ false).await? else {
+            return Err(CliError::Failed(
+                "an older node is responding now; specify a single node in --endpoint".into(),
+            ));
+        };
+        rows.extend(recovered_rows);
+        report = ImportReport::from_rows(rows);
     }
     if arguments.json {
         output::print_json(&report)?;
     } else {
-        let ImportReport { added, already_present, expired, refused, .. } = &report;
+        let ImportReport { added, already_present, superseded, expired, refused, .. } = report;
         let verb = if arguments.dry_run { "would be added" } else { "added" };
-        let refused = if *refused == 0 { String::new() } else { format!(", {refused} refused") };
+        let optional = |count, label| if count == 0 { String::new() } else { format!(", {count} {label}") };
+        let others = optional(superseded, "superseded") + &optional(refused, "refused");
         output::print(format!(
-            "{added} values {verb}, {already_present} already present, {expired} expired{refused}\n"
+            "{added} values {verb}, {already_present} already present, {expired} expired{others}\n"
         ))?;
     }
     report.fail_if_any_refused()
 }
 
-/// Decides the outcome for one value from the current siblings of its key.
-async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<ImportRow, CliError> {
-    let value_row = build_row(item);
+/// Decides the outcome for one write from the current siblings of its key.
+async fn plan_import(remote: &RemoteClient, item: &QuarantinedItem) -> Result<ImportRow, CliError> {
     let siblings_result = remote.client.get_siblings(&item.key).await;
-    let (outcome, existing_sibling_count, reason) = match siblings_result
-        .map_err(|error| ValueError::classify(error, /* is_write */ false))
-    {
+    let current =
+        match siblings_result.map_err(|error| ValueError::classify(error, /* is_write */ false)) {
+            Ok(current) => current,
+            Err(ValueError::Rejected(reason)) => {
+                return Ok(ImportRow::new(item, ImportOutcome::Refused, 0, Some(reason)));
+            }
+            Err(ValueError::Fatal(error)) => return Err(error),
+        };
+    let (outcome, reason) = match &item.change {
+        Change::Value(sibling) if sibling.kind() == Kind::Plain => (plan_outcome(sibling, &current), None),
+        Change::Delete(_) if current.siblings.is_empty() => (ImportOutcome::AlreadyPresent, None),
         // The cluster may still count part of a contribution, and a field would replace the current one.
-        Ok(current) if item.sibling.component().is_some() => {
-            let reason = "it is part of a counter, hash or set, which the cluster may already have counted or removed; \
-                          compare `mangrove quarantine show` with the key, and write what is missing";
-            output::print_stderr(&format!("{} was refused: {reason}", value_row.key));
-            (ImportOutcome::Refused, current.siblings.len(), Some(reason.to_owned()))
+        _ => {
+            let reason = "it is not a plain value, and can be applied only if a removed node of release 0.3 or later saved it \
+                          and such a node of the same cluster imports it; compare `mangrove quarantine list` with the key, \
+                          and write what is missing";
+            (ImportOutcome::Refused, Some(reason.to_owned()))
         }
-        Ok(current) => (plan_outcome(item, &current), current.siblings.len(), None),
-        Err(ValueError::Rejected(reason)) => {
-            output::print_stderr(&format!("{} cannot be read: {reason}", value_row.key));
-            (ImportOutcome::Refused, 0, Some(reason))
-        }
-        Err(ValueError::Fatal(error)) => return Err(error),
     };
-    Ok(ImportRow {
-        key: value_row.key,
-        dot: value_row.dot,
-        written_at: value_row.written_at,
-        bytes: value_row.bytes,
-        outcome,
-        existing_sibling_count,
-        reason,
-    })
+    Ok(ImportRow::new(item, outcome, current.siblings.len(), reason))
 }
 
 /// Writes the values whose planned outcome is `Added`. If the node refuses a value, this function reports the
 /// refusal and continues, so that one bad value cannot block the rest on every retry.
 async fn import_values(
     remote: &RemoteClient,
-    items: &[QuarantinedValue],
+    items: &[QuarantinedItem],
     mut rows: Vec<ImportRow>,
 ) -> Result<Vec<ImportRow>, CliError> {
     for (item, row) in items.iter().zip(&mut rows).filter(|(_, row)| row.outcome == ImportOutcome::Added) {
-        match import_value(remote, item).await {
+        let Some(sibling) = item.sibling() else { continue };
+        match import_value(remote, &item.key, sibling).await {
             Ok(()) => {}
             Err(ValueError::Rejected(reason)) => {
-                output::print_stderr(&format!("{} was refused: {reason}", row.key));
                 (row.outcome, row.reason) = (ImportOutcome::Refused, Some(reason));
             }
             Err(ValueError::Fatal(error)) => return Err(import_aborted_error(row, error)),
@@ -483,15 +603,16 @@ async fn import_values(
     Ok(rows)
 }
 
-/// Fails if the node and the file belong to different clusters, because the values would be meaningless in
-/// another cluster.
-async fn ensure_same_cluster(remote: &RemoteClient, cluster: ClusterId) -> Result<(), CliError> {
+/// Returns whether the node and the file belong to the same cluster. If not, it fails unless `force` is set, because
+/// the values may be meaningless in another cluster.
+async fn check_cluster(remote: &RemoteClient, cluster: ClusterId, force: bool) -> Result<bool, CliError> {
     match remote.client.cluster().await?.cluster {
+        Some(node_cluster) if node_cluster != cluster && force => Ok(false),
         Some(node_cluster) if node_cluster != cluster => Err(CliError::Refused(format!(
             "the file is from cluster {cluster}, but the node belongs to cluster {node_cluster}: choose a node of the file's \
              cluster with --endpoint, or pass --force"
         ))),
-        _ => Ok(()),
+        _ => Ok(true),
     }
 }
 
@@ -504,14 +625,14 @@ fn import_aborted_error(row: &ImportRow, error: CliError) -> CliError {
     ))
 }
 
-fn plan_outcome(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
-    let dot = item.sibling.dot().to_string();
+fn plan_outcome(value: &Sibling, current: &Siblings) -> ImportOutcome {
+    let dot = value.dot().to_string();
     let is_present = current.siblings.iter().any(|sibling| {
-        let is_same_value = sibling.value == *item.sibling.value()
-            && sibling.content_type.as_deref() == item.sibling.content_type();
-        sibling.dot == dot || (is_same_value && lives_at_least_as_long(sibling, item))
+        let is_same_value =
+            sibling.value == *value.value() && sibling.content_type.as_deref() == value.content_type();
+        sibling.dot == dot || (is_same_value && lives_at_least_as_long(sibling, value))
     });
-    match remaining_ttl(item) {
+    match remaining_ttl(value) {
         _ if is_present => ImportOutcome::AlreadyPresent,
         Some(ttl) if ttl.is_zero() => ImportOutcome::Expired,
         _ => ImportOutcome::Added,
@@ -519,10 +640,10 @@ fn plan_outcome(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
 }
 
 /// Returns whether `existing_sibling` lives at least as long as the quarantined value would.
-fn lives_at_least_as_long(existing_sibling: &client::Sibling, item: &QuarantinedValue) -> bool {
+fn lives_at_least_as_long(existing_sibling: &client::Sibling, value: &Sibling) -> bool {
     let Some(expires) = &existing_sibling.expires else { return true };
     let expires = expires.parse::<Timestamp>().ok().and_then(|at| u64::try_from(at.as_millisecond()).ok());
-    match (item.sibling.expiry().time(), expires) {
+    match (value.expiry().time(), expires) {
         (Some(quarantined_expiry), Some(current_expiry)) => {
             current_expiry + CLOCK_SKEW_TOLERANCE_MS >= quarantined_expiry.millis()
         }
@@ -531,21 +652,21 @@ fn lives_at_least_as_long(existing_sibling: &client::Sibling, item: &Quarantined
 }
 
 /// Returns the value's remaining time to live, or `None` if it does not expire.
-fn remaining_ttl(item: &QuarantinedValue) -> Option<Duration> {
-    let expiry_ms = item.sibling.expiry().time()?.millis();
+fn remaining_ttl(value: &Sibling) -> Option<Duration> {
+    let expiry_ms = value.expiry().time()?.millis();
     let now_ms = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0);
     Some(Duration::from_millis(expiry_ms.saturating_sub(now_ms)))
 }
 
-async fn import_value(remote: &RemoteClient, item: &QuarantinedValue) -> Result<(), ValueError> {
+async fn import_value(remote: &RemoteClient, key: &Key, value: &Sibling) -> Result<(), ValueError> {
     let options = PutOptions {
-        content_type: item.sibling.content_type().map(str::to_owned),
-        ttl: remaining_ttl(item).map(|ttl| ttl.max(Duration::from_millis(1))),
+        content_type: value.content_type().map(str::to_owned),
+        ttl: remaining_ttl(value).map(|ttl| ttl.max(Duration::from_millis(1))),
         // Add the value as a sibling instead of replacing the existing values.
         add: true,
         ..PutOptions::default()
     };
-    let result = remote.client.put_with(&item.key, item.sibling.value().clone(), &options).await;
+    let result = remote.client.put_with(key, value.value().clone(), &options).await;
     result.map(drop).map_err(|error| ValueError::classify(error, /* is_write */ true))
 }
 
@@ -555,9 +676,16 @@ fn render_table(screen: Screen, rows: &[ImportRow]) -> String {
             (ImportOutcome::AlreadyPresent, _) => "already present".to_owned(),
             (ImportOutcome::Expired, _) => "expired".to_owned(),
             (ImportOutcome::Refused, _) => "refused".to_owned(),
+            (ImportOutcome::Superseded, _) => {
+                "skipped: replaced, deleted or expired in the cluster".to_owned()
+            }
+            (ImportOutcome::Added, _) if row.change == "delete" => {
+                "deleted, except for concurrent writes".to_owned()
+            }
+            (ImportOutcome::Added, _) if row.change == "update" => "removal or TTL update applied".to_owned(),
             (ImportOutcome::Added, 0) => "added: the key has no other value".to_owned(),
             (ImportOutcome::Added, existing_sibling_count) => {
-                format!("added as a sibling ({existing_sibling_count} existing)")
+                format!("added ({existing_sibling_count} existing)")
             }
         };
         let written_at = row.written_at.clone().unwrap_or_else(|| "?".to_owned());
@@ -574,10 +702,9 @@ mod tests {
 
     use super::*;
 
-    fn quarantined_value(expiry: Expiry) -> QuarantinedValue {
+    fn quarantined_value(expiry: Expiry) -> Sibling {
         let dot = Dot { hlc: Hlc::new(1_000, 0), writer: WriterId(1) };
-        let sibling = Sibling::new(dot, Bytes::from("same"), None, expiry);
-        QuarantinedValue { quarantined_at_ms: 0, key: Key::new("k").unwrap(), sibling }
+        Sibling::new(dot, Bytes::from("same"), None, expiry)
     }
 
     fn current_siblings(expires: Option<&str>) -> Siblings {

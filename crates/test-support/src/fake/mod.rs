@@ -412,6 +412,12 @@ impl AdminService for FakeService {
         Ok(transfer::import(&request))
     }
 
+    async fn recover(&self, request: service::RecoveryRequest) -> Result<api::Recovered, ServiceError> {
+        self.start_call().await?;
+        let report = |key: &Key| api::RecoveredKey { key: key.to_percent(), ..Default::default() };
+        Ok(api::Recovered { keys: request.entries.iter().map(|saved| report(&saved.key)).collect() })
+    }
+
     async fn tree_range(&self, path: TreePath) -> Result<api::TreeRange, ServiceError> {
         self.start_call().await?;
         Ok(transfer::build_tree_range(path, self.state.lock().unwrap().entries.keys()))

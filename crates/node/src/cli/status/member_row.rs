@@ -39,6 +39,8 @@ pub(crate) struct MemberRow {
     pub(crate) damage: Option<DamageView>,
     /// Whether the member rejects new values because its disk is nearly full.
     pub(crate) disk_nearly_full: bool,
+    /// The size of the member's quarantine file, or 0 if it has none.
+    pub(crate) quarantine_bytes: u64,
     /// The root hash of the member's Merkle tree. Equal roots mean equal data.
     pub(crate) root: Option<String>,
     /// The time at which the member was last verified in sync with the queried node, in RFC 3339 format.
@@ -94,6 +96,7 @@ impl MemberRow {
             scrub: None,
             damage: None,
             disk_nearly_full: false,
+            quarantine_bytes: 0,
             root: member.root.clone(),
             last_verified_in_sync: member.last_identical.clone(),
             clock_ahead_ms: member.clock_ahead_ms,
@@ -125,6 +128,7 @@ impl MemberRow {
             scrub: None,
             damage: None,
             disk_nearly_full: false,
+            quarantine_bytes: 0,
             root: None,
             last_verified_in_sync: None,
             clock_ahead_ms: 0,
@@ -149,6 +153,7 @@ impl MemberRow {
         self.scrub = self_report.scrub.clone();
         self.damage = self_report.damage.clone();
         self.disk_nearly_full = self_report.disk_nearly_full;
+        self.quarantine_bytes = self_report.quarantine_bytes;
         self.root = Some(self_report.root.clone());
         self.gc = Some(self_report.forgetting.clone());
         let name_and_refusal_reason =

@@ -14,7 +14,7 @@ use super::gc_warning::{gc_warning, is_majority_alive};
 use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::time::{format_age, format_time_and_age};
 use crate::cli::followers::describe_fleet;
-use crate::cli::output::{Colour, Screen, TableCell, sanitize};
+use crate::cli::output::{Colour, Screen, TableCell, format_bytes, sanitize};
 
 /// The number of characters of a root that the table displays. `--json` has the full root.
 const ROOT_DISPLAY_CHARS: usize = 12;
@@ -109,7 +109,8 @@ impl StatusReport {
             );
         }
         for row in &self.members {
-            let lines = [row.disk_warning(), row.damage_warning(now), row.clock_warning()];
+            let lines =
+                [row.disk_warning(), row.damage_warning(now), row.clock_warning(), row.quarantine_warning()];
             row.reported_warnings(now)
                 .chain(lines.into_iter().flatten())
                 .for_each(|line| push_line(Some(Colour::Yellow), &line));
@@ -289,6 +290,17 @@ impl MemberRow {
             sanitize(&self.name),
             sanitize(&damage.what)
         ))
+    }
+
+    fn quarantine_warning(&self) -> Option<String> {
+        (self.quarantine_bytes > 0).then(|| {
+            format!(
+                "{} has {} in quarantine, with writes that the cluster may lack: run `mangrove quarantine import DATA-DIR` on \
+                 its machine, and then move the file `quarantine` out of that directory",
+                sanitize(&self.name),
+                format_bytes(self.quarantine_bytes)
+            )
+        })
     }
 
     fn clock_warning(&self) -> Option<String> {

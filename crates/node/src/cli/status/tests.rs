@@ -151,6 +151,7 @@ fn row(name: &str, root: &str) -> MemberRow {
         scrub: None,
         damage: None,
         disk_nearly_full: false,
+        quarantine_bytes: 0,
         root: Some(root.to_owned()),
         last_verified_in_sync: (name != "n1").then(|| "2026-01-02T03:04:05.678Z".to_owned()),
         clock_ahead_ms: 0,

@@ -209,7 +209,8 @@ impl NodeFiles {
         small_file::save_with_spare(&self.dir.file_path(MEMBER_FILE), FILE_VERSION, &bytes)
     }
 
-    /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them.
+    /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them. `bounds`
+    /// is set if the entries are whole.
     ///
     /// # Errors
     /// Returns an error if the write fails. The file may then contain some of the entries.
@@ -217,6 +218,7 @@ impl NodeFiles {
         &self,
         cluster: ClusterId,
         at_ms: u64,
+        bounds: Option<storage::QuarantineBounds>,
         entries: &[(Key, Entry)],
     ) -> Result<(), QuarantineError> {
         let mut cached_writer = self.quarantine.lock().unwrap_or_else(PoisonError::into_inner);
@@ -226,7 +228,10 @@ impl NodeFiles {
             Some(writer) => writer,
             None => QuarantineWriter::open(&self.dir.file_path("quarantine"), cluster)?,
         };
-        writer.append(at_ms, entries)?;
+        match bounds {
+            Some(bounds) => writer.append_whole(at_ms, bounds, entries)?,
+            None => writer.append(at_ms, entries)?,
+        }
         *cached_writer = Some(writer);
         Ok(())
     }
@@ -384,7 +389,9 @@ mod tests {
             let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
             let mut entry = Entry::default();
             entry.write(&Context::default(), dot, Some(Sibling::new(dot, "v".into(), None, Expiry::NEVER)));
-            files.append_to_quarantine(ClusterId([7; 16]), 1, &[(Key::new(key).unwrap(), entry)]).unwrap();
+            files
+                .append_to_quarantine(ClusterId([7; 16]), 1, None, &[(Key::new(key).unwrap(), entry)])
+                .unwrap();
         };
         let keys_in_file = |name: &str| {
             let reader = QuarantineReader::open(&dir.path().join(name)).unwrap();

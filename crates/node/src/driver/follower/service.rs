@@ -171,6 +171,10 @@ impl AdminService for FollowerNodeService {
         self.member_required()
     }
 
+    async fn recover(&self, _: service::RecoveryRequest) -> Result<api::Recovered, ServiceError> {
+        self.member_required()
+    }
+
     async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
         let (id, name) = (self.state.id, self.state.name.clone());
         tree::read_tree_range(self.replica_for_read()?, id, name, path, &self.tree_read_permits).await

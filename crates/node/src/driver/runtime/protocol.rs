@@ -281,9 +281,20 @@ impl Runtime for NodeRuntime<'_> {
         let event = match files.append_to_quarantine(
             member.replica.cluster,
             member.monotonic_clock.now().wall_ms,
+            None,
             entries,
         ) {
             Ok(()) => store::remove_quarantined(&member.replica.store, op, entries),
+            Err(error) => Event::StoreStopped { reason: error.to_string() },
+        };
+        let _ = self.background.completion_tx.send(event);
+    }
+
+    fn save_unreplicated(&mut self, op: u64, entries: &[(Key, Entry)], bounds: storage::QuarantineBounds) {
+        let ProtocolDriver { member, files, .. } = &self.driver;
+        let now_ms = member.monotonic_clock.now().wall_ms;
+        let event = match files.append_to_quarantine(member.replica.cluster, now_ms, Some(bounds), entries) {
+            Ok(()) => Event::Stored { op, changed: Vec::new() },
             Err(error) => Event::StoreStopped { reason: error.to_string() },
         };
         let _ = self.background.completion_tx.send(event);

@@ -45,6 +45,16 @@ impl AdminService for NodeService {
         self.abort_on_disk_hang(export_import::import(&serving_member, request)).await
     }
 
+    async fn recover(&self, request: service::RecoveryRequest) -> Result<api::Recovered, ServiceError> {
+        let serving_member = self.member_for_write()?;
+        if !request.dry_run {
+            let siblings = request.entries.iter().flat_map(|saved| saved.entry.siblings());
+            self.node_state.disk_space.admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
+        }
+        let _write_permit = serving_member.0.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
+        self.abort_on_disk_hang(super::recovery::recover(&serving_member, request)).await
+    }
+
     async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
         let (node_id, name) = (self.node_state.node, self.node_state.name.clone());
         tree::read_tree_range(self.replica_for_read()?, node_id, name, path, &self.tree_read_permits).await

@@ -286,9 +286,7 @@ fn scan_unreplicated_keys(store: &Store, replicated_bound: ReplicatedBound) -> R
     loop {
         // The range from 0 to `u64::MAX` includes the hash positions of all keys.
         let page = store.read_range(after.as_ref(), 0, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
-        let is_unreplicated = |entry: &model::Entry| {
-            entry.siblings().iter().any(|sibling| !replicated_bound.covers(sibling.dot()))
-        };
+        let is_unreplicated = |entry| replicated_bound.has_unreplicated_write(entry);
         key_count += page.rows.iter().filter(|(_, stored)| is_unreplicated(&stored.entry)).count() as u64;
         after = page.rows.into_iter().next_back().map(|(key, _)| key);
         if !page.has_more {

@@ -14,6 +14,7 @@ mod followers;
 pub(super) mod leave_evict;
 pub(super) mod listing;
 pub(super) mod quorum;
+mod recovery;
 pub(super) mod repairs;
 pub(super) mod responses;
 mod telemetry;

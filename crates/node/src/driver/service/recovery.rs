@@ -1,0 +1,88 @@
+//! Applies the entries of a removed member's quarantine file to the store.
+
+use api::{Recovered, RecoveredKey};
+use gossip::coordinator::visible_count;
+use gossip::operations::{EntryEditor, OperationError};
+use gossip::recovery::{RecoveryOptions, recover_entry};
+use model::{Entry, ExportEntry, Key, Sibling, WriterId};
+use service::{RecoveryRequest, ServiceError};
+use storage::{UpdateError, UpdateOutcome};
+
+use super::ServingMember;
+use super::write::{reserve_clock, with_coordinator};
+
+/// Recovers each key atomically. Returns once the writes meet the node's durability setting.
+pub async fn recover(
+    serving_member: &ServingMember,
+    request: RecoveryRequest,
+) -> Result<Recovered, ServiceError> {
+    let member = &serving_member.0;
+    if request.header.cluster != member.replica.cluster {
+        let reason = "this node does not serve the cluster from which the entries come".to_owned();
+        return Err(ServiceError::NotReady { reason });
+    }
+    let members: Vec<_> = member.status.borrow().members.iter().map(|member| member.id).collect();
+    let peer_writers = members.into_iter().filter_map(|id| member.transport.peer_incarnation(id));
+    let member_writers: Vec<WriterId> = peer_writers.chain([member.incarnation]).collect();
+    let options = RecoveryOptions {
+        replicated_until: request.replicated_until,
+        member_writers: &member_writers,
+        undelete: request.undelete,
+    };
+    let (mut keys, mut last_seq) = (Vec::new(), None);
+    for ExportEntry { key, entry, .. } in &request.entries {
+        let mut report = RecoveredKey { key: key.to_percent(), ..RecoveredKey::default() };
+        match recover_key(serving_member, (key, entry), options, request.dry_run, &mut report).await? {
+            Ok(updated) if updated.changed => {
+                last_seq = Some(updated.seq);
+                member.written_keys.push(key.clone());
+            }
+            Ok(_) => {}
+            Err(reason) => report.refused = Some(reason),
+        }
+        keys.push(report);
+        // A request can have thousands of entries, and must not starve other tasks.
+        tokio::task::yield_now().await;
+    }
+    if let Some(seq) = last_seq {
+        member.wait_until_acknowledgeable(seq).await.map_err(|error| member.handle_write_error(&error))?;
+    }
+    Ok(Recovered { keys })
+}
+
+/// The inner error is the reason why this key is refused.
+async fn recover_key(
+    serving_member: &ServingMember,
+    (key, saved): (&Key, &Entry),
+    options: RecoveryOptions<'_>,
+    is_dry_run: bool,
+    report: &mut RecoveredKey,
+) -> Result<Result<UpdateOutcome, String>, ServiceError> {
+    // Content types are returned in a header, so they must pass the same check as in a PUT.
+    let content_types = saved.siblings().iter().filter_map(Sibling::content_type);
+    if !content_types.flat_map(str::bytes).all(|byte| matches!(byte, b' '..=b'~')) {
+        return Ok(Err("a content type is not printable ASCII".to_owned()));
+    }
+    let member = &serving_member.0;
+    loop {
+        member.wait_for_write_capacity().await;
+        let update = |stored: Entry| {
+            let recover = |editor: &EntryEditor<'_>| {
+                report.siblings = visible_count(&stored, editor.now_ms) as u64;
+                recover_entry(&stored, saved, options, editor)
+            };
+            let recovered = with_coordinator(serving_member, |coordinator| coordinator.with_editor(recover))?;
+            (report.values, report.ttl) = (recovered.outcomes, recovered.ttl_outcome);
+            report.removed = recovered.removed_count as u64;
+            Ok(recovered.entry.filter(|_| !is_dry_run))
+        };
+        match member.replica.blocking_limiter.run_write(|| member.replica.store.update(key, update)).await {
+            Ok(updated) => return Ok(Ok(updated)),
+            Err(UpdateError::Rejected(OperationError::NeedsReservation(required))) => {
+                reserve_clock(member, required).await?
+            }
+            Err(UpdateError::Rejected(error)) => return Ok(Err(error.to_string())),
+            Err(UpdateError::Store(error)) => return Err(member.handle_write_error(&error)),
+        }
+    }
+}
