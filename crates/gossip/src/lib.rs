@@ -11,8 +11,7 @@
 //! | [`session`] | one anti-entropy exchange (a *session*) between two members |
 //! | [`repair`] | scheduling and timeouts of sessions |
 //! | [`rumor`] | pushing new writes to other members (rumor mongering) |
-//! | [`coordinator`] | coordination of client writes |
-//! | [`import`] | importing values from an export |
+//! | [`requests`] | coordination of clients' reads, writes and imports |
 //! | [`liveness`] | failure detection (SWIM) |
 //! | `quorum` | messages for quorum reads and writes |
 //! | [`ranges`] | summaries of key hash ranges, with which operators compare members |
@@ -26,31 +25,26 @@
 //! | [`meta`] | the persistent state of a member, apart from its data |
 //! | [`wire`] | the frames that members exchange |
 //! | [`compression`] | compressing the frames of sessions |
-//! | [`operations`] | writes to counters, hashes and sets, and TTL updates |
-//! | [`recovery`] | applying the writes that only a removed member had |
 //! | [`capabilities`] | the optional protocol features that members negotiate |
 
 pub mod bootstrap;
 pub mod capabilities;
 pub mod clock;
 pub mod compression;
-pub mod coordinator;
 pub mod core;
 // Golden-file tests of the encodings.
 #[cfg(test)]
 mod frozen;
 pub mod governor;
-pub mod import;
 pub mod liveness;
 pub mod membership;
 pub mod meta;
-pub mod operations;
 pub mod policy;
 pub mod promise;
 pub mod quorum;
 pub mod ranges;
-pub mod recovery;
 pub mod repair;
+pub mod requests;
 pub mod rules;
 pub mod rumor;
 pub mod session;

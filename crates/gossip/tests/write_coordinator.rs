@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::clock::Now;
-use gossip::coordinator::WriteLimits;
 use gossip::core::TimeSource;
-use gossip::policy::requests::{ServingSnapshot, WriteCoordinator, WriteOp, WriteRejection};
+use gossip::requests::coordinator::WriteLimits;
+use gossip::requests::{ServingSnapshot, WriteCoordinator, WriteOp, WriteRejection};
 use model::{Action, Dot, Entry, Hlc, Preconditions, WriterId};
 use storage::{GcBounds, MemoryEngine, Store, UpdateError};
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::{ServingState, Status};
-use gossip::policy::requests::{
+use gossip::requests::{
     AccessKind, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, serving_snapshot,
     should_issue_context_token,
 };

@@ -11,8 +11,8 @@ mod types;
 
 use std::time::Duration;
 
-use gossip::coordinator::{VALUE_BYTES_HARD_MAX, WriteLimits};
 use gossip::core::CoreConfig;
+use gossip::requests::coordinator::{VALUE_BYTES_HARD_MAX, WriteLimits};
 use gossip::rules::Rules;
 use gossip::wire::WIRE_VERSION;
 use rand::rngs::StdRng;

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use gossip::core::{CoreResponse, Event, QuorumWrite, ReplyId};
-use gossip::policy::requests::{TooFewMembers, required_members};
 use gossip::quorum::QuorumError;
+use gossip::requests::{TooFewMembers, required_members};
 use model::{Dot, Entry, HowMany, Key};
 
 use crate::checks::ReplicationExpectation;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::{Event, QuorumRead, ReplyId, TimeSource};
-use gossip::policy::reads::{ReadCoordinator, ReadPlan};
+use gossip::requests::reads::{ReadCoordinator, ReadPlan};
 use model::{ClientContext, Contents, Dot, Entry, HowMany, Key, SiblingSelection, context_token};
 
 use crate::client::{OpRequest, OpResult, ReceivedContextToken, no_member_running, request_timeout};

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gossip::import::{ImportOptions, import_entry};
-use gossip::operations::OperationError;
-use gossip::policy::requests::{WriteCoordinator, WriteOp, WriteRejection};
+use gossip::requests::import::{ImportOptions, import_entry};
+use gossip::requests::operations::OperationError;
+use gossip::requests::{WriteCoordinator, WriteOp, WriteRejection};
 use model::{Action, ClusterId, Contents, Dot, Entry, Key, NewTtl, Preconditions, Sibling};
 use storage::{UpdateError, UpdateOutcome};
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::bootstrap::WireVersions;
-use gossip::coordinator::WriteLimits;
 use gossip::core::{CoreConfig, Event, ReplyId};
 use gossip::membership::ContactRecord;
 use gossip::policy::written_keys::WrittenKeys;
+use gossip::requests::coordinator::WriteLimits;
 use gossip::rules::Rules;
 use gossip::wire::WIRE_VERSION;
 use model::{Hlc, NodeId};

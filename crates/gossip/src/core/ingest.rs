@@ -12,7 +12,7 @@ use model::{Entry, Key, NodeId};
 use super::local::LocalNode;
 use super::peers::Peers;
 use super::{Action, Env, PendingOp};
-use crate::coordinator::WriteLimits;
+use crate::requests::coordinator::WriteLimits;
 use crate::rules::Rule;
 use crate::session::{LoadInput, SessionId};
 use crate::stability::{FilteredRumor, filter_rumor, needs_repair};

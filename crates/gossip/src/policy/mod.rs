@@ -11,8 +11,6 @@
 //! | [`written_keys`] | batching notifications of client writes for the core |
 //! | [`startup`] | opening the store and initializing the clock |
 //! | [`outgoing`] | the per-peer send queue and the reconnect backoff |
-//! | [`reads`] | coordinating reads: which members take part, and what the client receives |
-//! | [`requests`] | admitting client requests, sizing quorums and coordinating writes |
 //! | [`runtime`] | executing the core's actions through a trait that each driver implements |
 //! | [`seeds`] | deciding when a member polls its seeds and how it reacts to their responses |
 //! | [`store`] | executing the core's store actions |
@@ -22,8 +20,6 @@ pub mod digest_reads;
 pub mod identity;
 pub mod merges;
 pub mod outgoing;
-pub mod reads;
-pub mod requests;
 pub mod runtime;
 pub mod seeds;
 pub mod startup;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use gossip::clock::ExpiryClockReading;
-use gossip::policy::reads::{ReadCoordinator, ReadPlan};
+use gossip::requests::reads::{ReadCoordinator, ReadPlan};
 use gossip::rules::Rules;
 use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Entry, Hlc, Key, context_token};
 use service::ServiceError;
@@ -120,7 +120,7 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use gossip::coordinator::{NewValue, WriteLimits, put};
+    use gossip::requests::coordinator::{NewValue, WriteLimits, put};
     use model::{Dot, Expiry, SiblingSelection, WriterId};
     use storage::{GcBounds, MemoryEngine};
 

@@ -9,10 +9,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use blake3::Hash;
-use gossip::coordinator::WriteLimits;
 use gossip::core::{Event, GcStatus, ReplicatedBound, ServingState, Status};
 use gossip::governor::GovernorStatus;
 use gossip::meta::Meta;
+use gossip::requests::coordinator::WriteLimits;
 use model::{Hlc, NodeId, WriterId};
 use storage::{Seq, StoreError};
 use tokio::sync::{Mutex, mpsc, watch};

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gossip::coordinator;
+use gossip::requests::coordinator;
 use model::{ClientContext, Dot, Entry, Hlc, Key, Preconditions};
 
 use super::durability::{MembersAndLosses, durable_entries};

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gossip::coordinator::{self, NewValue};
+use gossip::requests::coordinator::{self, NewValue};
 use gossip::rules::Rule;
 use gossip::session::MethodPreference;
 use model::{Dot, Entry, Expiry, Hlc};

@@ -10,7 +10,7 @@ use api::{Problem, Show};
 use client::http::Http;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use gossip::policy::reads::ReadPlan;
+use gossip::requests::reads::ReadPlan;
 use service::{
     ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, ListRequest, MAJORITY_HEADER,
     MAJORITY_REQUIRED, ServiceError,
@@ -148,7 +148,7 @@ async fn is_reached(
                 || replica.read_entry(key).await?.is_some_and(|entry| entry.context().covers(*dot))
         }
         ExpectedState::HasValue { key, etag } => replica.read_entry(key).await?.is_some_and(|entry| {
-            gossip::coordinator::visible_values(&entry, 0).iter().any(|value| value.etag() == *etag)
+            gossip::requests::coordinator::visible_values(&entry, 0).iter().any(|value| value.etag() == *etag)
         }),
         ExpectedState::EmptyRange(range) => {
             let request = ListRequest {

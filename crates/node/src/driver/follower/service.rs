@@ -9,7 +9,7 @@ use api::{
     Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, TreeRange,
 };
 use follow::frames::to_millis;
-use gossip::policy::reads::ReadPlan;
+use gossip::requests::reads::ReadPlan;
 use model::{ClusterId, HowMany, Key};
 use service::{
     AccessToken, AccessTokenRequest, AdminService, BatchOutcomes, BatchRequest, ChangeStream, DataService,

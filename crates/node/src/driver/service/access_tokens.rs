@@ -12,7 +12,7 @@ use std::time::Duration;
 use api::FollowRight;
 use blake3::Hash;
 use gossip::clock::ExpiryClockReading;
-use gossip::policy::requests::WriteOp;
+use gossip::requests::WriteOp;
 use model::{
     Entry, Hlc, HowMany, Key, Preconditions, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent,
     prefix_to_percent,

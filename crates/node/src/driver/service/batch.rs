@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
-use gossip::policy::requests::WriteOp;
+use gossip::requests::WriteOp;
 use model::{Entry, Key, Part};
 use service::{BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError};
 use storage::Seq;

@@ -1,8 +1,8 @@
 //! Implements `DataService`: reads, writes and watches of keys.
 
 use api::{KeyRange, RangeDeleted};
-use gossip::policy::reads::ReadPlan;
-use gossip::policy::requests::{AccessKind, ServingSnapshot, WriteOp};
+use gossip::requests::reads::ReadPlan;
+use gossip::requests::{AccessKind, ServingSnapshot, WriteOp};
 use model::Key;
 use service::{
     BatchOutcomes, BatchRequest, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,

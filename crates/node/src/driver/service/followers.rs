@@ -6,7 +6,7 @@ use api::{FollowersReset, FollowersView};
 use follow::lineage::{Lineage, reset_key, reset_value};
 use gossip::core::ServingState;
 use gossip::liveness::LivenessState;
-use gossip::policy::requests::WriteOp;
+use gossip::requests::WriteOp;
 use model::ClusterId;
 use service::{
     FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, ServiceError, WriteOptions, rfc3339,

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use api::{KeyRange, RangeDeleted, Show};
 use gossip::clock::ExpiryClockReading;
-use gossip::coordinator;
-use gossip::policy::requests::WriteOp;
+use gossip::requests::WriteOp;
+use gossip::requests::coordinator;
 use model::{Entry, Hlc, Key, Preconditions};
 use service::{ListItem, ListPage, ListRequest, ListRow, ScanPage, ServiceError};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};

@@ -25,7 +25,7 @@ mod write;
 
 use std::sync::Arc;
 
-use gossip::policy::requests::{self, AccessKind, ServingSnapshot};
+use gossip::requests::{self, AccessKind, ServingSnapshot};
 use http_api::ClientDrain;
 use service::{AccessPolicy, ServiceError, ServiceHandle};
 use storage::StoreError;

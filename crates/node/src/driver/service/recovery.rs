@@ -1,9 +1,9 @@
 //! Applies the entries of a removed member's quarantine file to the store.
 
 use api::{Recovered, RecoveredKey};
-use gossip::coordinator::visible_count;
-use gossip::operations::{EntryEditor, OperationError};
-use gossip::recovery::{RecoveryOptions, recover_entry};
+use gossip::requests::coordinator::visible_count;
+use gossip::requests::operations::{EntryEditor, OperationError};
+use gossip::requests::recovery::{RecoveryOptions, recover_entry};
 use model::{Entry, ExportEntry, Key, Sibling, WriterId};
 use service::{RecoveryRequest, ServiceError};
 use storage::{UpdateError, UpdateOutcome};

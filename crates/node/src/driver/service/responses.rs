@@ -7,8 +7,8 @@
 use api::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView};
 use bytes::Bytes;
 use gossip::clock::ExpiryClockReading;
-use gossip::coordinator;
-use gossip::policy::requests::should_issue_context_token;
+use gossip::requests::coordinator;
+use gossip::requests::should_issue_context_token;
 use model::{Contents, Entry, Key, Kind, Part, Sibling, SiblingSelection, Value};
 use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, SiblingData};
 

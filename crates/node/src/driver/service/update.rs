@@ -1,9 +1,9 @@
 //! Executes a client's operations on a counter, hash, set or TTL.
 
 use futures_util::FutureExt;
-use gossip::coordinator;
-use gossip::operations::{self, OperationError};
-use gossip::policy::requests::{OperationsOutcome, should_issue_context_token};
+use gossip::requests::coordinator;
+use gossip::requests::operations::{self, OperationError};
+use gossip::requests::{OperationsOutcome, should_issue_context_token};
 use model::{Action, Entry, Operation};
 use service::{KeyState, PendingUpdate, ServiceError, UpdateRequest, UpdateResponse};
 use storage::UpdateOutcome;

@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use gossip::clock::ReservationRequired;
-use gossip::coordinator::{COMPONENTS_MAX, WriteLimitError};
 use gossip::core::Event;
-use gossip::policy::requests::{WriteCoordinator, WriteOp, WriteRejection};
+use gossip::requests::coordinator::{COMPONENTS_MAX, WriteLimitError};
+use gossip::requests::{WriteCoordinator, WriteOp, WriteRejection};
 use model::{Entry, Key, Preconditions};
 use service::{PutRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};

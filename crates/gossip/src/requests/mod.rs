@@ -6,7 +6,21 @@
 //! persists a higher bound and retries. After a successful attempt, the caller must still make the write
 //! durable and replicate it.
 //!
+//! | module | contents |
+//! |---|---|
+//! | [`operations`] | [`EntryEditor`], through which every write of every protocol changes an entry |
+//! | [`coordinator`] | the limits on writes, and the replacement of siblings by context |
+//! | [`import`] | importing values from an export |
+//! | [`recovery`] | applying the writes that only a removed member had |
+//! | [`reads`] | which members take part in a read, and what the client receives |
+//!
 //! A `Rule` is a safety rule that only the simulator can disable.
+
+pub mod coordinator;
+pub mod import;
+pub mod operations;
+pub mod reads;
+pub mod recovery;
 
 use std::time::Duration;
 
@@ -17,13 +31,13 @@ use model::{
 use storage::{Store, UpdateError, UpdateOutcome};
 use thiserror::Error;
 
-use super::reads::can_issue_context_token;
+use self::coordinator::{NewValue, WriteLimitError, WriteLimits};
+use self::operations::{CounterSnapshot, EntryEditor, OperationError};
+use self::reads::can_issue_context_token;
 use crate::clock::{Now, ReservationRequired};
-use crate::coordinator::{self, NewValue, WriteLimitError, WriteLimits};
 use crate::core::{ServingState, Status, TimeSource};
 use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
-use crate::operations::{CounterSnapshot, EntryEditor, OperationError};
 use crate::rules::{Rule, Rules};
 
 /// The kind of access that a client request needs.

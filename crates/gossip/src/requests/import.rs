@@ -1,5 +1,5 @@
 //! Pure functions that decide which values of an export to import. They complement the functions for client
-//! writes in [`crate::coordinator`].
+//! writes in [`crate::requests::coordinator`].
 //!
 //! A value is imported as a client write with a new *dot* (write ID) and an empty *context* (the version
 //! vector of writes that it replaces). Its original dot cannot be reused, because that dot may be below the
@@ -18,8 +18,8 @@ use std::borrow::Cow;
 use model::{Component, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, TtlAdoption};
 use storage::GcBounds;
 
-use crate::coordinator::{self, visible_count};
-use crate::operations::{EntryEditor, OperationError};
+use crate::requests::coordinator::{self, visible_count};
+use crate::requests::operations::{EntryEditor, OperationError};
 use crate::rules::Rule;
 
 /// What an import does with values that have been replaced or deleted since the export.

@@ -49,7 +49,7 @@ impl ReadCoordinator {
     /// Decides whether `local_entry` suffices for a read that needs `required_members`, including this node.
     ///
     /// `watermark` is the time up to which every member has every write. It must come from the
-    /// [`super::requests::ServingSnapshot`] taken when the request was admitted.
+    /// [`super::ServingSnapshot`] taken when the request was admitted.
     pub fn plan(
         &self,
         local_entry: Option<&Entry>,
@@ -105,7 +105,7 @@ mod tests {
     use model::{Context, Dot, Expiry, WriterId};
 
     use super::*;
-    use crate::coordinator::{NewValue, WriteLimits, delete, put};
+    use crate::requests::coordinator::{NewValue, WriteLimits, delete, put};
 
     fn coordinator(now_ms: u64) -> ReadCoordinator {
         ReadCoordinator { now_ms, horizon: Hlc::ZERO, rules: Rules::default() }

@@ -13,8 +13,8 @@ use model::{
     Component, Contribution, Counter, Dot, Entry, Expiry, Hlc, Kind, Sibling, TtlAdoption, WriterId,
 };
 
-use crate::coordinator;
-use crate::operations::{CounterSnapshot, EntryEditor, OperationError};
+use crate::requests::coordinator;
+use crate::requests::operations::{CounterSnapshot, EntryEditor, OperationError};
 
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveryOptions<'a> {

@@ -20,9 +20,9 @@ use thiserror::Error;
 
 pub use self::counter::CounterSnapshot;
 use crate::clock::ReservationRequired;
-use crate::coordinator::{self, COMPONENTS_MAX, WriteLimitError, WriteLimits};
 use crate::core::TimeSource;
-use crate::policy::requests::ServingSnapshot;
+use crate::requests::ServingSnapshot;
+use crate::requests::coordinator::{self, COMPONENTS_MAX, WriteLimitError, WriteLimits};
 use crate::rules::{Rule, Rules};
 
 /// The reason why an operation failed. A failed operation changes nothing.
