@@ -17,6 +17,11 @@ pub struct Ttl {
 impl Ttl {
     /// The TTL of a value that has never had one.
     pub const NONE: Self = Self { updated: Hlc::ZERO, expiry: Expiry::NEVER };
+
+    /// Returns a TTL without an update time, which does not make a plain sibling extended.
+    pub const fn fixed(expiry: Expiry) -> Self {
+        Self { updated: Hlc::ZERO, expiry }
+    }
 }
 
 /// The components that adopt a TTL update which they have missed. Only the simulator uses anything but the default.

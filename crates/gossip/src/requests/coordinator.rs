@@ -24,7 +24,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{ClientContext, Context, Dot, Entry, Expiry, Hlc, Kind, Sibling, TtlAdoption, Value, WriterId};
+use model::{
+    ClientContext, Context, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlAdoption, Value, WriterId,
+};
 use thiserror::Error;
 
 use crate::membership::MembershipVersion;
@@ -101,7 +103,7 @@ pub struct NewValue {
     pub value: Bytes,
     /// The value's media type, if the client supplied one.
     pub content_type: Option<String>,
-    pub expiry: Expiry,
+    pub ttl: Ttl,
 }
 
 /// Returns the expiry of a value that is written with `ttl` when the coordinator's clock reads `wall_ms`
@@ -177,7 +179,7 @@ pub fn put(
     entry.write(
         &client_context,
         dot,
-        Some(Sibling::new(dot, new_value.value, new_value.content_type, new_value.expiry)),
+        Some(Sibling::with_ttl(dot, new_value.value, new_value.content_type, new_value.ttl)),
     );
     if !limits.rules.is_enabled(Rule::EntryKeepsLatestExpiry) {
         entry = without_expiry_of_replaced_values(entry);
@@ -290,7 +292,7 @@ mod tests {
     }
 
     fn value(text: &'static str) -> NewValue {
-        NewValue { value: Bytes::from(text), content_type: None, expiry: Expiry::NEVER }
+        NewValue { value: Bytes::from(text), content_type: None, ttl: Ttl::NONE }
     }
 
     fn put_at(entry: Entry, client_context: Option<&Context>, write_dot: Dot) -> Entry {
@@ -350,7 +352,7 @@ mod tests {
     #[test]
     fn expired_value_is_hidden_but_still_stored() {
         let limits = WriteLimits::default();
-        let expiring = |text| NewValue { expiry: Expiry::at(Hlc::new(100, 3)), ..value(text) };
+        let expiring = |text| NewValue { ttl: Ttl::fixed(Expiry::at(Hlc::new(100, 3))), ..value(text) };
         let stored = put(Entry::default(), None, dot(60, 1), expiring("v"), Hlc::ZERO, &limits).unwrap();
         assert_eq!((visible_count(&stored, 99), visible_count(&stored, 100)), (1, 0));
         // Deleting an expired value still creates a dot, because other nodes may still consider the value

@@ -25,14 +25,12 @@ pub mod recovery;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{
-    ClientContext, Context, Dot, Entry, Hlc, HowMany, Key, Operation, Outcome, Preconditions, WriterId,
-};
+use model::{ClientContext, Dot, Entry, Hlc, HowMany, Key, Operation, Outcome, Preconditions, WriterId};
 use storage::{Store, UpdateError, UpdateOutcome};
 use thiserror::Error;
 
-use self::coordinator::{NewValue, WriteLimitError, WriteLimits};
-use self::operations::{CounterSnapshot, EntryEditor, OperationError};
+use self::coordinator::{WriteLimitError, WriteLimits};
+use self::operations::{EntryEditor, OperationError, PlainWriteError};
 use self::reads::can_issue_context_token;
 use crate::clock::{Now, ReservationRequired};
 use crate::core::{ServingState, Status, TimeSource};
@@ -175,6 +173,15 @@ pub enum WriteRejection {
     ConditionFailed(Entry),
 }
 
+impl From<PlainWriteError> for WriteRejection {
+    fn from(error: PlainWriteError) -> Self {
+        match error {
+            PlainWriteError::NeedsReservation(required) => Self::NeedsReservation(required),
+            PlainWriteError::LimitExceeded(error) => Self::LimitExceeded(error),
+        }
+    }
+}
+
 impl WriteCoordinator<'_> {
     /// Applies `operation` to `key` if the preconditions hold.
     ///
@@ -187,25 +194,11 @@ impl WriteCoordinator<'_> {
         client_context: Option<&ClientContext>,
         conditions: &Preconditions,
     ) -> Result<WriteOutcome, UpdateError<WriteRejection>> {
-        let ServingSnapshot { membership_version, watermark, .. } = self.snapshot;
-        let write_context = client_context.map(|client_context| {
-            coordinator::effective_context(client_context, membership_version, watermark, self.limits.rules)
-        });
-        let client_max_timestamp =
-            client_context.map_or(Hlc::ZERO, |client_context| client_context.context().max_timestamp());
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
         let updated = self.edit(key, conditions, |stored_entry, editor| {
             created = coordinator::visible_count(&stored_entry, editor.now_ms) == 0;
-            dot = editor
-                .next_dot_after(&stored_entry, client_max_timestamp)
-                .map_err(WriteRejection::NeedsReservation)?;
-            let counter = CounterSnapshot::of(&stored_entry);
-            let mut entry = self
-                .apply(stored_entry, operation, write_context.as_ref(), dot, editor.now_ms, editor.horizon)
-                .map_err(WriteRejection::LimitExceeded)?;
-            if let Some(entry) = &mut entry {
-                editor.leave_reset_markers(entry, counter).map_err(WriteRejection::NeedsReservation)?;
-            }
+            let (entry, write_dot) = editor.write(stored_entry, operation, client_context)?;
+            dot = write_dot;
             Ok(entry)
         })?;
         Ok(WriteOutcome { updated, created, dot })
@@ -271,28 +264,6 @@ impl WriteCoordinator<'_> {
             horizon,
         })
     }
-
-    /// Returns the updated entry, or `None` if there is nothing to write.
-    fn apply(
-        &self,
-        stored_entry: Entry,
-        operation: &WriteOp,
-        context: Option<&Context>,
-        dot: Dot,
-        now_ms: u64,
-        horizon: Hlc,
-    ) -> Result<Option<Entry>, WriteLimitError> {
-        let WriteOp::Put { value, content_type, ttl, add_as_sibling } = operation else {
-            return coordinator::delete(stored_entry, context, dot, self.snapshot.watermark, self.limits);
-        };
-        let expiry = coordinator::compute_expiry(*ttl, now_ms, horizon, self.limits.rules)?;
-        let new_value = NewValue { value: value.clone(), content_type: content_type.clone(), expiry };
-        // An add uses the empty context so that it replaces no sibling.
-        let empty_context = Context::default();
-        let context = if *add_as_sibling { Some(&empty_context) } else { context };
-        coordinator::put(stored_entry, context, dot, new_value, self.snapshot.watermark, self.limits)
-            .map(Some)
-    }
 }
 
 /// Decides whether the response to a write includes a *context token* for `entry`: a signed record of the
@@ -307,8 +278,9 @@ pub fn should_issue_context_token(entry: &Entry, own_sibling_count: usize) -> bo
 
 #[cfg(test)]
 mod tests {
-    use model::Expiry;
+    use model::{Context, Ttl};
 
+    use super::coordinator::NewValue;
     use super::*;
 
     fn dot(millis: u64) -> Dot {
@@ -316,7 +288,7 @@ mod tests {
     }
 
     fn add_sibling(entry: Entry, millis: u64) -> Entry {
-        let value = NewValue { value: "v".into(), content_type: None, expiry: Expiry::NEVER };
+        let value = NewValue { value: "v".into(), content_type: None, ttl: Ttl::NONE };
         let (context, limits) = (Context::default(), WriteLimits::default());
         coordinator::put(entry, Some(&context), dot(millis), value, Hlc::ZERO, &limits).unwrap()
     }

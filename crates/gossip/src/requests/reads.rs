@@ -102,7 +102,7 @@ pub(super) fn can_issue_context_token(entry: &Entry, known_count: usize) -> bool
 
 #[cfg(test)]
 mod tests {
-    use model::{Context, Dot, Expiry, WriterId};
+    use model::{Context, Dot, Expiry, Ttl, WriterId};
 
     use super::*;
     use crate::requests::coordinator::{NewValue, WriteLimits, delete, put};
@@ -116,7 +116,7 @@ mod tests {
     }
 
     fn add_sibling(entry: Entry, millis: u64, expiry: Expiry) -> Entry {
-        let value = NewValue { value: "v".into(), content_type: None, expiry };
+        let value = NewValue { value: "v".into(), content_type: None, ttl: Ttl::fixed(expiry) };
         put(entry, Some(&Context::default()), dot(millis), value, Hlc::ZERO, &WriteLimits::default()).unwrap()
     }
 

@@ -27,7 +27,11 @@ impl TestCluster {
         let dot = self.next_dot(node);
         let horizon = self.nodes[&node].store.gc_bounds().horizon;
         let expiry = coordinator::compute_expiry(ttl, dot.hlc.millis(), horizon, self.config.rules).unwrap();
-        let new_value = NewValue { value: Bytes::from(value.to_owned()), content_type: None, expiry };
+        let new_value = NewValue {
+            value: Bytes::from(value.to_owned()),
+            content_type: None,
+            ttl: model::Ttl::fixed(expiry),
+        };
         let limits = WriteLimits { value_bytes_max: 16 << 20, ..WriteLimits::default() };
         let store = &self.nodes[&node].store;
         let watermark = self.watermark(node);

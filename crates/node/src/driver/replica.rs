@@ -121,7 +121,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use gossip::requests::coordinator::{NewValue, WriteLimits, put};
-    use model::{Dot, Expiry, SiblingSelection, WriterId};
+    use model::{Dot, SiblingSelection, Ttl, WriterId};
     use storage::{GcBounds, MemoryEngine};
 
     use super::*;
@@ -151,7 +151,7 @@ mod tests {
     async fn serves_get_on_non_member_node() {
         let (replica, key) = (empty_replica(), Key::new("k").unwrap());
         let dot = Dot { hlc: Hlc::new(10, 0), writer: WriterId(1) };
-        let value = NewValue { value: "v".into(), content_type: None, expiry: Expiry::NEVER };
+        let value = NewValue { value: "v".into(), content_type: None, ttl: Ttl::NONE };
         let entry = put(Entry::default(), None, dot, value, Hlc::ZERO, &WriteLimits::default()).unwrap();
         let membership = 7;
         let response =

@@ -14,7 +14,7 @@ use std::time::Duration;
 use gossip::requests::coordinator::{self, NewValue};
 use gossip::rules::Rule;
 use gossip::session::MethodPreference;
-use model::{Dot, Entry, Expiry, Hlc};
+use model::{Dot, Entry, Hlc, Ttl};
 
 use super::{Scenario, default_config, h, partition, secs, without_rumors};
 use crate::checks::Violation;
@@ -169,8 +169,7 @@ fn values_by_sketch_symbol(world: &World, host: HostId) -> BTreeMap<u32, u32> {
     // The new entry depends on the *watermark*, the time up to which every member has every write.
     let watermark = member.status.as_ref().map_or(Hlc::ZERO, |status| status.gc.watermark);
     let sketch_symbol = |candidate: u32| {
-        let new_value =
-            NewValue { value: candidate.to_string().into(), content_type: None, expiry: Expiry::NEVER };
+        let new_value = NewValue { value: candidate.to_string().into(), content_type: None, ttl: Ttl::NONE };
         let entry =
             coordinator::put(Entry::default(), None, dot, new_value, watermark, &world.limits).ok()?;
         let digest = entry.digest(&key(1), &member.digest_key);

@@ -15,7 +15,7 @@ use crate::rules::Rule;
 
 /// The contributions and reset markers that an entry had before a write which may remove them.
 #[derive(Debug)]
-pub struct CounterSnapshot(Vec<Sibling>);
+pub(crate) struct CounterSnapshot(Vec<Sibling>);
 
 impl CounterSnapshot {
     pub fn of(entry: &Entry) -> Self {
@@ -111,7 +111,7 @@ impl EntryEditor<'_> {
     ///
     /// # Errors
     /// Returns an error if the clock cannot issue a timestamp.
-    pub fn leave_reset_markers(
+    pub(crate) fn leave_reset_markers(
         &self,
         entry: &mut Entry,
         before: CounterSnapshot,

@@ -1,5 +1,5 @@
-//! Pure functions that apply an [`Operation`] to a key's entry on the coordinator: writes to counters, hashes and
-//! sets, and TTL updates. `docs/internals/types.md` explains the design.
+//! Pure functions that apply a write to a key's entry on the coordinator: puts, deletes, and the [`Operation`]s on
+//! counters, hashes, sets and TTLs. `docs/internals/types.md` explains the design.
 //!
 //! An operation removes some siblings and adds others under new dots. [`Entry::merge`] keeps every sibling that the
 //! other side has not seen, so concurrent operations on different components do not conflict.
@@ -7,6 +7,7 @@
 //! A `Rule` is a safety rule that only the simulator can disable.
 
 mod counter;
+mod plain;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,11 +19,12 @@ use model::{
 };
 use thiserror::Error;
 
-pub use self::counter::CounterSnapshot;
+pub(crate) use self::counter::CounterSnapshot;
+pub use self::plain::PlainWriteError;
 use crate::clock::ReservationRequired;
 use crate::core::TimeSource;
 use crate::requests::ServingSnapshot;
-use crate::requests::coordinator::{self, COMPONENTS_MAX, WriteLimitError, WriteLimits};
+use crate::requests::coordinator::{self, COMPONENTS_MAX, NewValue, WriteLimitError, WriteLimits};
 use crate::rules::{Rule, Rules};
 
 /// The reason why an operation failed. A failed operation changes nothing.
@@ -153,7 +155,7 @@ impl EntryEditor<'_> {
             Action::Read => Ok(exists),
             Action::Replace { contents, ttl } => self.replace(entry, current, contents, *ttl).map(|()| 1),
             Action::Delete if !entry.is_live() => Ok(0),
-            Action::Delete => self.reset(entry, |entry| self.record_removal(entry)).map(|()| exists),
+            Action::Delete => self.overwrite_all(entry, None).map(|()| exists),
             Action::Increment { by, initial_ttl } => self.increment(entry, current, *by, *initial_ttl),
             Action::UpdateTtl(ttl) => {
                 let ttl = self.new_ttl(entry, *ttl)?;
@@ -229,23 +231,23 @@ impl EntryEditor<'_> {
             NewTtl::Keep => inherited_ttl(current),
             NewTtl::After(ttl) => self.new_ttl(entry, Some(ttl))?,
         };
-        let insert_plain = |entry: &mut Entry, bytes: Bytes, content_type: Option<String>| {
-            coordinator::check_value(&bytes, content_type.as_deref(), self.limits)?;
-            entry.insert(Sibling::with_ttl(self.next_dot(entry)?, bytes, content_type, ttl));
-            Ok(())
-        };
-        self.reset(entry, |entry| match contents {
-            Contents::Plain { bytes, content_type } => {
-                insert_plain(entry, bytes.clone(), content_type.clone())
-            }
-            Contents::Counter(number) => insert_plain(entry, number.to_string().into(), None),
+        let (value, content_type) = match contents {
+            Contents::Plain { bytes, content_type } => (bytes.clone(), content_type.clone()),
+            Contents::Counter(number) => (number.to_string().into(), None),
             Contents::Hash(fields) => {
-                fields.iter().try_for_each(|field| self.insert(entry, &to_field(field), ttl))
+                return self.reset(entry, |entry| {
+                    fields.iter().try_for_each(|field| self.insert(entry, &to_field(field), ttl))
+                });
             }
             Contents::Set(names) => {
-                names.iter().try_for_each(|name| self.insert(entry, &Component::Element(name.clone()), ttl))
+                return self.reset(entry, |entry| {
+                    names
+                        .iter()
+                        .try_for_each(|name| self.insert(entry, &Component::Element(name.clone()), ttl))
+                });
             }
-        })
+        };
+        self.overwrite_all(entry, Some(NewValue { value, content_type, ttl }))
     }
 
     /// Returns a TTL that starts now, and that wins against every update that `entry` has.
