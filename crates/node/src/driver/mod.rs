@@ -371,6 +371,7 @@ impl Node {
             status: status_tx,
             serving: serving_tx,
             join_replies: BTreeMap::new(),
+            io_runtime: tokio::runtime::Handle::current(),
             replica_spans: telemetry::traces::ReplicaSpans::default(),
             has_left: false,
         };

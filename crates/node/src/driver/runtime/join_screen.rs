@@ -11,6 +11,7 @@ use gossip::bootstrap::{
     JoinRejection, JoinRequest, JoinResponse, RELEASE_PROBE, is_outdated_release, outdated_release_rejection,
 };
 use storage::Store;
+use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
@@ -28,21 +29,22 @@ const SCAN_PAGE_ROWS: usize = 1_024;
 
 /// The join requests that are being checked. The transport's limit on connections bounds their number.
 pub(super) struct JoinScreen {
+    runtime: Handle,
     transport: Transport,
     scan: Arc<TypedValueScan>,
     checks: JoinSet<Option<(Bytes, JoinReply)>>,
 }
 
 impl JoinScreen {
-    pub fn new(transport: Transport, store: &Arc<Store>) -> Self {
+    pub fn new(runtime: Handle, transport: Transport, store: &Arc<Store>) -> Self {
         let scan = TypedValueScan { store: Arc::downgrade(store), state: Mutex::default() };
-        Self { transport, scan: Arc::new(scan), checks: JoinSet::new() }
+        Self { runtime, transport, scan: Arc::new(scan), checks: JoinSet::new() }
     }
 
     /// Starts to check a request. A member's request, or a malformed one, passes without a probe.
     pub fn push(&mut self, bytes: Bytes, reply: JoinReply) {
         let (transport, scan) = (self.transport.clone(), Arc::clone(&self.scan));
-        self.checks.spawn(async move {
+        let task = async move {
             if let Ok(request @ JoinRequest { cluster: None, .. }) = JoinRequest::decode(&bytes)
                 && let Some(rejection) = check(&request, &transport, &scan).await
             {
@@ -50,7 +52,8 @@ impl JoinScreen {
                 return None;
             }
             Some((bytes, reply))
-        });
+        };
+        self.checks.spawn_on(task, &self.runtime);
     }
 
     /// Returns the next request that has passed, or `None` if no request is being checked.

@@ -52,6 +52,8 @@ pub struct ProtocolDriver {
     pub serving: watch::Sender<bool>,
     /// The reply channels of join requests that are waiting for a response.
     pub join_replies: BTreeMap<ReplyId, JoinReply>,
+    /// Runs the tasks that open sockets, which the protocol thread's runtime cannot do.
+    pub io_runtime: tokio::runtime::Handle,
     /// The open tracing spans for quorum requests from peers. Each span is part of the trace of a client
     /// request that the peer coordinates.
     pub replica_spans: ReplicaSpans,
@@ -109,7 +111,8 @@ impl ProtocolDriver {
         let member = Arc::clone(&self.member);
         let mut next_key_batch_at = Instant::now();
         let mut connectivity_logger = ConnectivityLogger::default();
-        let mut join_screen = JoinScreen::new(self.transport.clone(), &member.replica.store);
+        let mut join_screen =
+            JoinScreen::new(self.io_runtime.clone(), self.transport.clone(), &member.replica.store);
         while !self.has_left {
             let deadline =
                 self.core.next_deadline().map(|wake_at| self.member.monotonic_clock.to_instant(wake_at));
