@@ -676,9 +676,7 @@ fn render_table(screen: Screen, rows: &[ImportRow]) -> String {
             (ImportOutcome::AlreadyPresent, _) => "already present".to_owned(),
             (ImportOutcome::Expired, _) => "expired".to_owned(),
             (ImportOutcome::Refused, _) => "refused".to_owned(),
-            (ImportOutcome::Superseded, _) => {
-                "skipped: replaced, deleted or expired in the cluster".to_owned()
-            }
+            (ImportOutcome::Superseded, _) => "skipped: replaced or gone (see --bring-back)".to_owned(),
             (ImportOutcome::Added, _) if row.change == "delete" => {
                 "deleted, except for concurrent writes".to_owned()
             }
