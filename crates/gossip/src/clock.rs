@@ -275,12 +275,25 @@ mod expiry_tests {
 }
 
 /// The current time, as passed in by the caller. This crate never reads a system clock itself.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
     /// The monotonic time since the node started. All timers use it.
     pub mono: Duration,
     /// The wall clock in Unix milliseconds. It may jump in either direction, so timers must not use it.
     pub wall_ms: u64,
+}
+
+impl Now {
+    /// Returns this past moment in Unix milliseconds, by the wall clock as it is set `now`. The result may be too
+    /// early, but is never too late.
+    ///
+    /// The recorded wall time is too late if the clock was set back since. The monotonic age is too short if the
+    /// machine was suspended since. The earlier of the two results covers both cases.
+    #[must_use]
+    pub fn wall_ms_seen_from(self, now: Self) -> u64 {
+        let age_ms = u64::try_from(now.mono.saturating_sub(self.mono).as_millis()).unwrap_or(u64::MAX);
+        self.wall_ms.min(now.wall_ms.saturating_sub(age_ms))
+    }
 }
 
 #[cfg(test)]

@@ -44,8 +44,8 @@ pub struct Meta {
     pub caught_up: bool,
     /// The state of tombstone garbage collection. See `docs/internals/forgetting.md`.
     pub stability: StabilityState,
-    /// When each peer was last verified to be in sync with this node. The value is the start of the verifying
-    /// session, in Unix milliseconds on the local clock.
+    /// When each peer was last verified to be in sync with this node. The value is the start of the last
+    /// completed session that this node initiated, in Unix milliseconds on the local clock.
     pub last_identical_ms: BTreeMap<NodeId, u64>,
     /// The latest time at which the cluster is known to have converged, in Unix milliseconds, or 0 if there
     /// is none. Every member now has all the data that any member had at that time. When any node joins or

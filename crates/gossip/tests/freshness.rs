@@ -1,15 +1,38 @@
-//! Tests the time as of which a member has the data of a majority. The staleness of its followers starts there.
+//! Tests the time as of which a member has the data of a majority. It is the member's `Mangrove-As-Of`, and
+//! the staleness of its followers starts there.
 
 use std::time::Duration;
 
-use gossip::core::{CoreConfig, Event};
+use gossip::core::{CoreConfig, Event, Status};
+use gossip::session::SessionFrame;
+use gossip::wire::Frame;
 
 use crate::support::{TestCluster, id, key, sessions_only};
 
 const STEP: Duration = Duration::from_millis(100);
 
 fn as_of(cluster: &TestCluster, node: u64) -> Option<Duration> {
-    cluster.nodes[&id(node)].status.as_ref().unwrap().majority_repair.has_majority_data_as_of
+    Some(status(cluster, node).majority_data_as_of(cluster.now(id(node)))?.mono)
+}
+
+fn status(cluster: &TestCluster, node: u64) -> &Status {
+    cluster.nodes[&id(node)].status.as_ref().unwrap()
+}
+
+/// Returns the member's `Mangrove-As-Of`, followed by its `last_identical` for each peer.
+fn reported_times_ms(cluster: &TestCluster, node: u64) -> Vec<u64> {
+    let (status, now) = (status(cluster, node), cluster.now(id(node)));
+    let as_of_ms = status.majority_data_as_of(now).map(|as_of| as_of.wall_ms_seen_from(now));
+    let peers = status.members.iter().filter(|member| member.id != id(node));
+    [as_of_ms].into_iter().chain(peers.map(|peer| peer.last_identical_ms)).map(Option::unwrap).collect()
+}
+
+/// Asserts that the member reports no time after `limit`, which is a true time, by the member's present clock.
+#[track_caller]
+fn assert_reports_nothing_after(cluster: &TestCluster, node: u64, limit: Duration) {
+    let limit_ms = cluster.now(id(node)).wall_ms - (cluster.now - limit).as_millis() as u64;
+    let times_ms = reported_times_ms(cluster, node);
+    assert!(times_ms.iter().all(|time_ms| *time_ms <= limit_ms), "{times_ms:?}, limit {limit_ms}");
 }
 
 /// Runs the cluster for a minute, and returns the greatest staleness that member 1 reported.
@@ -79,5 +102,96 @@ fn idle_member_keeps_its_session_interval_only_while_it_has_followers() {
         let staleness = staleness_max(&mut cluster);
         let expected_ms = if has_followers { 0..1_500 } else { 6_000..10_000 };
         assert!(expected_ms.contains(&staleness.as_millis()), "followers: {has_followers}, {staleness:?}");
+    }
+}
+
+/// The open requests of both peers wait in the sockets of member 1 while it is paused, and it reads them after it was
+/// partitioned.
+#[test]
+fn sessions_that_waited_during_a_pause_do_not_advance_the_times() {
+    let mut cluster = TestCluster::new(3, 1, CoreConfig::default());
+    cluster.run_for(Duration::from_secs(60));
+    cluster.impersonated = Some(id(1));
+    for peer in [2, 3] {
+        cluster.handle_event(id(peer), Event::RepairRequest { peer: id(1) });
+    }
+    cluster.run_for(STEP);
+    let queued = std::mem::take(&mut cluster.intercepted);
+    (cluster.impersonated, cluster.partitioned) = (None, [id(1)].into());
+    let partitioned_at = cluster.now;
+    cluster.put(id(2), &key("k"), "v", None);
+    cluster.run_for(Duration::from_secs(20));
+
+    let sessions_before = status(&cluster, 1).equal_root_sessions;
+    for (from, frame) in queued {
+        if matches!(frame, Frame::Session { body: SessionFrame::Open(_), .. }) {
+            cluster.inject_frame(from, id(1), frame);
+        }
+    }
+    cluster.run_for(STEP);
+    assert!(status(&cluster, 1).equal_root_sessions > sessions_before, "no queued session completed");
+    assert_eq!(cluster.get(id(1), &key("k")), None);
+    assert_reports_nothing_after(&cluster, 1, partitioned_at);
+}
+
+#[test]
+fn times_stop_in_a_partition_if_the_clock_is_wrong() {
+    for skew_ms in [-120_000, 120_000] {
+        let mut cluster = TestCluster::new(3, 1, CoreConfig::default());
+        cluster.clock_skew_ms.insert(id(1), skew_ms);
+        cluster.run_for(Duration::from_secs(30));
+        cluster.partitioned.insert(id(1));
+        let partitioned_at = cluster.now;
+        for _ in 0..40 {
+            // Writes keep the member publishing its summary vector.
+            cluster.put(id(1), &key("k"), "v", None);
+            cluster.run_for(Duration::from_secs(5));
+            assert_reports_nothing_after(&cluster, 1, partitioned_at);
+        }
+    }
+}
+
+#[test]
+fn times_move_back_with_the_clock() {
+    let mut cluster = TestCluster::new(3, 1, CoreConfig::default());
+    cluster.run_for(Duration::from_secs(30));
+    cluster.partitioned.insert(id(1));
+    let partitioned_at = cluster.now;
+    cluster.run_for(Duration::from_secs(60));
+    cluster.clock_skew_ms.insert(id(1), -45_000);
+    cluster.run_for(Duration::from_secs(20));
+    assert_reports_nothing_after(&cluster, 1, partitioned_at);
+}
+
+/// The monotonic clock stands still while a machine is suspended, so only the wall clock shows the gap.
+#[test]
+fn times_do_not_advance_during_a_suspension() {
+    let mut cluster = TestCluster::new(3, 1, CoreConfig::default());
+    cluster.run_for(Duration::from_secs(30));
+    let times_before = reported_times_ms(&cluster, 1);
+    cluster.clock_skew_ms.insert(id(1), 3_600_000);
+    assert_eq!(reported_times_ms(&cluster, 1), times_before);
+}
+
+/// An idle member checks one peer at least every nine seconds, whatever sessions its peers initiate.
+#[test]
+fn times_of_an_idle_cluster_stay_recent() {
+    for member_count in [2, 3, 5, 9] {
+        let mut cluster = TestCluster::new(member_count, member_count, CoreConfig::default());
+        cluster.run_for(Duration::from_secs(30));
+        for _ in 0..1_200 {
+            cluster.run_for(Duration::from_secs(1));
+            for node in 1..=member_count {
+                let now_ms = cluster.now(id(node)).wall_ms;
+                let ages_ms: Vec<u64> =
+                    reported_times_ms(&cluster, node).iter().map(|ms| now_ms - ms).collect();
+                assert!(
+                    ages_ms[0] <= member_count / 2 * 9_100
+                        && ages_ms.iter().all(|age_ms| *age_ms <= (member_count - 1) * 9_100),
+                    "member {node} of {member_count} at {:?}: {ages_ms:?}",
+                    cluster.now
+                );
+            }
+        }
     }
 }

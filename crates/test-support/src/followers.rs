@@ -103,7 +103,13 @@ impl TestMember {
     }
 
     fn source(&self, now: Duration) -> Option<Source> {
-        Source::of_member(&self.store, &DIGEST_KEY, &self.status, now, Rules::default())
+        Source::of_member(
+            &self.store,
+            &DIGEST_KEY,
+            &self.status,
+            Now { mono: now, wall_ms: 0 },
+            Rules::default(),
+        )
     }
 }
 

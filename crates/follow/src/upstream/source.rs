@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::clock::Now;
 use gossip::core::{ServingState, Status};
 use model::DigestKey;
 use storage::Store;
@@ -39,12 +40,12 @@ impl Source {
     }
 
     /// Returns the state of a member, or `None` if the member cannot serve followers now. `now` is the member's
-    /// monotonic time.
+    /// time.
     pub fn of_member(
         store: &Arc<Store>,
         digest_key: &DigestKey,
         status: &Status,
-        now: Duration,
+        now: Now,
         rules: Rules,
     ) -> Option<Self> {
         let is_complete = match status.serving {
@@ -55,11 +56,6 @@ impl Source {
         if store.stop_reason().is_some() {
             return None;
         }
-        // A single node is its own majority.
-        let as_of = match status.members.len() {
-            1 => Some(now),
-            _ => status.majority_repair.has_majority_data_as_of.filter(|_| status.has_complete_data),
-        };
         let own_status = status.members.iter().find(|member| member.id == status.node);
         Some(Self {
             store: Arc::clone(store),
@@ -68,7 +64,7 @@ impl Source {
             bounds: Bounds { watermark: status.gc.watermark, horizon: status.gc.horizon },
             is_complete,
             membership_hash: status.membership_version.short_hash(),
-            staleness: as_of.map(|as_of| now.saturating_sub(as_of)),
+            staleness: status.majority_data_as_of(now).map(|as_of| now.mono.saturating_sub(as_of.mono)),
             path: Path { member_url: own_status.and_then(|member| member.http.clone()), ..Path::default() },
             requires_token: false,
             session_bytes_per_second: status.governor.limit_bytes_per_second,

@@ -51,6 +51,7 @@ use peers::PeerRepairStates;
 use schedule::Schedule;
 use throughput::Throughput;
 
+use crate::clock::Now;
 use crate::governor::{ForegroundLoad, Governor, GovernorConfig, GovernorStatus};
 use crate::session::{
     AbortReason, Direction, RepairBudget, Session, SessionError, SessionFrame, SessionId, SessionOutcome,
@@ -284,7 +285,7 @@ impl RepairScheduler {
         self.schedule.reset_interval(now, rng);
     }
 
-    /// Records that the Merkle root of `peer` equals this node's current root.
+    /// Records that a session that this node initiated has found this node's current Merkle root at `peer`.
     pub fn record_identical(&mut self, peer: NodeId) {
         self.schedule.record_identical(peer);
     }
@@ -588,10 +589,10 @@ impl RepairScheduler {
         match session_outcome {
             SessionOutcome::Identical => {
                 self.peers.record_in_sync(peer, now);
-                // An initiator takes its snapshot before the responder's session starts. Only the initiator
-                // therefore knows a time that precedes both snapshots.
-                if session.is_initiator() && !session.is_peer_behind() {
-                    self.peers.record_data_as_of(peer, session.started_at().mono);
+                if let Some(as_of) =
+                    session.time_before_both_snapshots().filter(|_| !session.is_peer_behind())
+                {
+                    self.peers.record_data_as_of(peer, as_of);
                 }
             }
             SessionOutcome::Partial | SessionOutcome::EntriesUnmerged if outcome == RepairOutcome::More => {
@@ -666,7 +667,7 @@ impl RepairScheduler {
     }
 
     /// Returns the latest time T such that this node has all data that `peer_count` distinct peers had at T.
-    pub fn has_data_of_peers_as_of(&self, peer_count: usize) -> Option<Duration> {
+    pub fn has_data_of_peers_as_of(&self, peer_count: usize) -> Option<Now> {
         self.peers.nth_latest_data_time(peer_count)
     }
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use model::NodeId;
 
+use crate::clock::Now;
+
 /// The backoff after the first failed session. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The upper limit of the backoff.
@@ -37,7 +39,7 @@ struct PeerRepairState {
     retry_count: u32,
     last_synced_at: Option<Duration>,
     /// This node has all data that the peer had at this time.
-    data_as_of: Option<Duration>,
+    data_as_of: Option<Now>,
     /// The error of the last session, if it failed.
     error: Option<LastSessionError>,
     /// The number of consecutive sessions that failed after they had opened.
@@ -75,14 +77,14 @@ impl PeerRepairStates {
     }
 
     /// Records that this node has all data that `peer` had at the time `as_of`.
-    pub fn record_data_as_of(&mut self, peer: NodeId, as_of: Duration) {
+    pub fn record_data_as_of(&mut self, peer: NodeId, as_of: Now) {
         self.peers.entry(peer).or_default().data_as_of = Some(as_of);
     }
 
     /// Returns the `n`th most recent of the times from `record_data_as_of`, counting from 1.
-    pub fn nth_latest_data_time(&self, n: usize) -> Option<Duration> {
-        let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.data_as_of).collect();
-        times.sort_unstable_by(|a, b| b.cmp(a));
+    pub fn nth_latest_data_time(&self, n: usize) -> Option<Now> {
+        let mut times: Vec<Now> = self.peers.values().filter_map(|peer| peer.data_as_of).collect();
+        times.sort_unstable_by_key(|time| std::cmp::Reverse(time.mono));
         times.get(n.checked_sub(1)?).copied()
     }
 

@@ -14,10 +14,12 @@ const POSTPONE_DELAY: Duration = Duration::from_millis(50);
 
 /// The schedule of the sessions that this node initiates.
 ///
-/// A peer is *identical* if a session found that it has exactly this node's data. After a local change, the
+/// A peer is *identical* if such a session found that it has exactly this node's data. After a local change, the
 /// node starts one session per interval until all live members are identical. The change therefore spreads
 /// even if the peers start few sessions of their own. Once all live members are identical, the node lengthens
 /// the interval and checks them round-robin. This order bounds the time between two checks of the same peer.
+///
+/// Sessions that peers initiate do not affect the order, because they do not tell this node how recent its data is.
 #[derive(Debug)]
 pub struct Schedule {
     config: SessionConfig,

@@ -223,6 +223,15 @@ impl Session {
         self.started_at
     }
 
+    /// Returns a time that precedes the snapshots of both sides. A completed session proves that each side has the
+    /// data that the other had at that time.
+    ///
+    /// Only the initiator knows such a time. The responder cannot tell for how long the open request has waited in
+    /// the network, or in a socket buffer while the process was paused.
+    pub fn time_before_both_snapshots(&self) -> Option<Now> {
+        self.is_initiator().then_some(self.started_at)
+    }
+
     /// Returns the time at which a frame last arrived or an action last completed.
     pub fn last_activity(&self) -> Duration {
         self.last_activity

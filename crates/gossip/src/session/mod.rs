@@ -16,8 +16,8 @@
 //! *  Data      The data that the other side lacks, in both directions concurrently.
 //! *  Close     The remainder: the snapshot's root minus the digests of all differing keys. Equal remainders
 //!              prove that the diff missed nothing. Otherwise the diff repeats with full-width digests.
-//! *  Done      All received data is durable. Both sides then record that they were in sync as of the start
-//!              of the session.
+//! *  Done      All received data is durable. Both sides then record that they were in sync, and the initiator
+//!              also records the start of the session as the time of that.
 //! ```
 //! The *GC bounds* are two times. The *watermark* is the time up to which every member has every write, so
 //! older tombstones are garbage-collected. The *expiry horizon* is the time up to which expired values are

@@ -273,7 +273,6 @@ pub fn initial_status(meta: &Meta) -> Status {
         majority_repair: gossip::core::MajorityRepairStatus::default(),
         pairs: Vec::new(),
         converged_ms: Some(meta.converged_ms).filter(|time_ms| *time_ms > 0),
-        majority_synced_ms: None,
         removed: Arc::default(),
         governor: GovernorStatus::default(),
         repairs: Vec::new(),

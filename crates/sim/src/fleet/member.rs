@@ -27,8 +27,9 @@ pub(crate) struct MemberUpstream {
 impl World {
     /// Returns the state that a member passes on, or `None` if it cannot serve followers.
     fn member_source(&self, id: HostId) -> Option<Source> {
-        let member = self.hosts.get(&id)?.member()?;
-        let (status, now) = (member.status.as_ref()?, self.now - member.started_at);
+        let host = self.hosts.get(&id)?;
+        let member = host.member()?;
+        let (status, now) = (member.status.as_ref()?, member.now(self.now, &host.wall_clock));
         Source::of_member(&member.store, &member.digest_key, status, now, self.fleet.config.rules)
     }
 

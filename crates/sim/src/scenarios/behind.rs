@@ -99,7 +99,10 @@ fn lost_tombstone(world: &mut World) -> Result<(), Violation> {
     if let OpResult::Refused(reason) = world.delete(h(1), &key(1), None) {
         return world.scenario_error(&reason);
     }
-    world.run_for(secs(40))?;
+    // An idle node does not save its summary vector. A later write makes host 2 save one that covers the delete.
+    world.run_for(secs(15))?;
+    world.put_acked(h(1), 2, "later", None)?;
+    world.run_for(secs(25))?;
     // Host 2 loses the tombstone while it can reach only host 3, which still has the value.
     partition_pairs(world, &[(1, 2), (1, 3)], secs(40));
     world.lose_record(h(2), &key(1))?;

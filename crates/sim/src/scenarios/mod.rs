@@ -307,23 +307,19 @@ fn manual_sessions(config: &mut SimConfig) {
 impl World {
     /// Requests a session between two members and waits until they are verified in sync.
     fn run_session(&mut self, initiator: HostId, responder: HostId) -> Result<(), Violation> {
-        // Each side records when it last verified that the other side is in sync.
-        let verification_times = |world: &Self| -> Option<(u64, u64)> {
+        let verification_time = |world: &Self| -> Option<u64> {
             let (a, b) = (world.hosts.get(&initiator)?.member()?, world.hosts.get(&responder)?.member()?);
-            Some((
-                *a.core.meta().last_identical_ms.get(&b.node)?,
-                *b.core.meta().last_identical_ms.get(&a.node)?,
-            ))
+            a.core.meta().last_identical_ms.get(&b.node).copied()
         };
-        let times_before = verification_times(self);
-        // Wait a little, because a session in the same millisecond as the previous one would not change the times.
+        let time_before = verification_time(self);
+        // Wait a little, because a session in the same millisecond as the previous one would not change the time.
         self.run_for(Duration::from_millis(3))?;
         let peer = self.hosts.get(&responder).and_then(|host| host.member()).map(|member| member.node);
         let Some(peer) = peer else { return self.scenario_error("the host has no running member") };
         self.handle_core_event(initiator, gossip::core::Event::RepairRequest { peer });
         for _ in 0..400 {
             self.run_for(Duration::from_millis(5))?;
-            if verification_times(self) != times_before {
+            if verification_time(self) > time_before {
                 return self.run_for(Duration::from_millis(20));
             }
         }

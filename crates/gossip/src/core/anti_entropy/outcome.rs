@@ -61,7 +61,7 @@ impl Core {
             && !session.is_peer_behind();
         // Sessions become less frequent while they find no differences. Any sign of a change restores the
         // configured interval.
-        if was_already_in_sync && session.peer_root() == Some(env.store.root()) {
+        if was_already_in_sync && session.is_initiator() && session.peer_root() == Some(env.store.root()) {
             self.repair.record_identical(peer);
         } else if !was_already_in_sync && !is_busy && !matches!(outcome, SessionOutcome::GcBoundsMismatch) {
             self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
@@ -179,10 +179,15 @@ impl Core {
         }
     }
 
-    /// Records that this node and the peer had the same data as of the session's start.
+    /// Records that this node and the peer had the same data in their snapshots.
     fn handle_verified_in_sync(&mut self, session: &Session, env: Env<'_>) {
         let peer = session.peer();
-        self.gc.record_verified_in_sync(peer, session.started_at().wall_ms, env.now.mono, &mut self.node);
+        self.gc.record_verified_in_sync(session, env.now, &mut self.node);
+        // A responder gets no time from the session. It initiates one now, so that its status does not go on to
+        // report that a new member was never in sync. A large cluster has too many pairs for that.
+        if !self.node.meta.last_identical_ms.contains_key(&peer) && !self.peers.uses_sampling(&self.node) {
+            self.repair.schedule_session(peer, env.now.mono);
+        }
         self.gc.merge_peer_summary_vector(session, &mut self.node, &mut self.repair, env);
     }
 

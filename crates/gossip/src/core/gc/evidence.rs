@@ -14,11 +14,12 @@ use std::time::Duration;
 use model::NodeId;
 
 use super::GarbageCollector;
-use crate::clock::SKEW_MS_MAX;
+use crate::clock::{Now, SKEW_MS_MAX};
 use crate::core::Env;
 use crate::core::local::LocalNode;
 use crate::membership::Membership;
 use crate::repair::RepairScheduler;
+use crate::session::Session;
 use crate::stability::{ConvergenceReport, MemberSyncState, PAIRWISE_MEMBERS_MAX, Publication, SyncTimes};
 
 /// Roughly how long a publication takes to reach all members. Clock skew is measured when a publication
@@ -39,6 +40,8 @@ pub(super) struct SyncEvidence {
     /// For each member, when this node learned of its latest join or restart. Joins and restarts from before
     /// this node started are not included.
     incarnation_first_seen_ms: BTreeMap<NodeId, u64>,
+    /// The times in `last_identical_ms` that this incarnation has recorded, together with their monotonic times.
+    verified_at: BTreeMap<NodeId, Now>,
     /// The peers that were verified in sync since the store last changed.
     peers_verified_since_change: BTreeSet<NodeId>,
 }
@@ -50,19 +53,20 @@ impl SyncEvidence {
 }
 
 impl GarbageCollector {
-    /// Records that a session has verified `peer` in sync as of `at_ms`. `last_identical_ms` holds this time
-    /// for each peer.
+    /// Records that a session has verified its peer in sync. `last_identical_ms` holds the time for each peer.
     pub(in crate::core) fn record_verified_in_sync(
         &mut self,
-        peer: NodeId,
-        at_ms: u64,
-        now: Duration,
+        session: &Session,
+        now: Now,
         node: &mut LocalNode,
     ) {
-        node.meta.last_identical_ms.insert(peer, at_ms);
+        let peer = session.peer();
         node.mark_unsaved();
+        let Some(as_of) = session.time_before_both_snapshots() else { return };
+        self.sync_evidence.verified_at.insert(peer, as_of);
+        node.meta.last_identical_ms.insert(peer, as_of.wall_ms_seen_from(now));
         if self.sync_evidence.peers_verified_since_change.insert(peer) {
-            node.persist_later(now + SAVE_DELAY);
+            node.persist_later(now.mono + SAVE_DELAY);
         }
     }
 
@@ -98,7 +102,7 @@ impl GarbageCollector {
         repair: &RepairScheduler,
         env: Env<'_>,
     ) -> ConvergenceReport {
-        self.discard_future_times(node, env);
+        self.correct_for_clock_set_back(node, env);
         let local_id = node.meta.node;
         let local_complete_until_ms = self
             .publications
@@ -179,6 +183,7 @@ impl GarbageCollector {
             .sync_states
             .retain(|member, _| membership.contains(*member) && !new_or_restarted.contains(member));
         self.sync_evidence.incarnation_first_seen_ms.retain(|member, _| membership.contains(*member));
+        self.sync_evidence.verified_at.retain(|member, _| membership.contains(*member));
         self.sync_evidence.peers_verified_since_change.clear();
         if new_or_restarted.is_empty() {
             return;
@@ -192,10 +197,16 @@ impl GarbageCollector {
         node.meta.converged_ms = 0;
     }
 
-    /// Discards times that are in the future because the clock was set back. Their age is unknown, and they
-    /// would look like fresh evidence once the clock reached them.
-    fn discard_future_times(&mut self, node: &mut LocalNode, env: Env<'_>) {
+    /// Corrects the recorded times if the clock was set back. A time whose monotonic age is known moves back with the
+    /// clock. Other times are discarded if they are in the future, because they would look like fresh evidence once
+    /// the clock reached them.
+    fn correct_for_clock_set_back(&mut self, node: &mut LocalNode, env: Env<'_>) {
         let now_ms = env.now.wall_ms;
+        for (peer, verified_at) in &self.sync_evidence.verified_at {
+            if let Some(at_ms) = node.meta.last_identical_ms.get_mut(peer) {
+                *at_ms = verified_at.wall_ms_seen_from(env.now).min(*at_ms);
+            }
+        }
         let count_before = node.meta.last_identical_ms.len();
         node.meta.last_identical_ms.retain(|_, at_ms| *at_ms <= now_ms);
         if node.meta.last_identical_ms.len() != count_before || node.meta.converged_ms > now_ms {

@@ -17,6 +17,7 @@ use model::{ClusterId, Hlc, NodeId};
 
 use super::leaving::LeavingStatus;
 use super::unreplicated::ReplicatedBound;
+use crate::clock::Now;
 use crate::governor::GovernorStatus;
 use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
@@ -79,7 +80,7 @@ pub struct MemberStatus {
     /// the store.
     pub root: Option<[u8; 16]>,
     /// When the member was last verified in sync with this node, in Unix milliseconds. This is the start time
-    /// of the verifying session.
+    /// of the last completed session that this node initiated.
     pub last_identical_ms: Option<u64>,
     /// The time up to which the member is known to have all members' writes, in Unix milliseconds.
     pub has_all_data_until_ms: Option<u64>,
@@ -130,9 +131,9 @@ pub struct MajorityRepairStatus {
     /// [`crate::clock::Now::mono`] value. If it has never synced with that many, this is when it first had a
     /// peer.
     pub completed_at: Duration,
-    /// This node has every write that a majority of the members had at this time, a
-    /// [`crate::clock::Now::mono`] value. `None` in a cluster of one, and until enough sessions have completed.
-    pub has_majority_data_as_of: Option<Duration>,
+    /// The input of [`Status::majority_data_as_of`]. `None` in a cluster of one, and until this node has initiated
+    /// and completed sessions with enough peers.
+    pub has_majority_data_as_of: Option<Now>,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::max_expected_gap`].
     pub max_expected_age: Option<Duration>,
@@ -182,9 +183,6 @@ pub struct Status {
     /// The latest time at which the cluster is known to have converged, in Unix milliseconds. Garbage
     /// collection uses [`GcStatus::watermark`] instead of this time.
     pub converged_ms: Option<u64>,
-    /// The time up to which this node is known to have the data of a majority of the members, counting
-    /// itself, in Unix milliseconds. `None` in a cluster of one, and while `has_complete_data` is false.
-    pub majority_synced_ms: Option<u64>,
     /// The members that were removed or have left, most recent first.
     pub removed: Arc<[RemovedStatus]>,
     /// The current state of the governor, which limits the rate of repair.
@@ -215,6 +213,19 @@ pub struct Status {
     pub recovered_after_all_members_were_behind: bool,
     /// The reason why the store has failed, if it has. It is set regardless of `serving`.
     pub store_error: Option<String>,
+}
+
+impl Status {
+    /// Returns a time such that this node has every write that a majority of the members had then, if it knows one.
+    /// This is the source of both the member's `Mangrove-As-Of` and the staleness of its followers.
+    #[must_use]
+    pub fn majority_data_as_of(&self, now: Now) -> Option<Now> {
+        match self.members.len() {
+            // A single node is its own majority.
+            1 => Some(now),
+            _ => self.majority_repair.has_majority_data_as_of.filter(|_| self.has_complete_data),
+        }
+    }
 }
 
 /// The progress of garbage collection, and the member that holds it back.

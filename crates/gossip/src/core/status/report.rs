@@ -84,9 +84,6 @@ impl Core {
                 .collect(),
             serving: self.node.serving_state(),
             membership_version: self.node.meta.membership.member_set_hash(),
-            majority_synced_ms: has_complete_data
-                .then(|| majority_synced_ms(&members, self.node.meta.node))
-                .flatten(),
             repairs: self.session_reports(&members, now),
             members,
             last_exchange: self.last_exchange(),
@@ -228,60 +225,5 @@ impl Core {
             usage("pending range requests", self.range_requests.pending_count(), PENDING_RANGES_MAX),
             usage("reads awaiting late responses", self.quorums.late_read_count(), LATE_READS_MAX),
         ]
-    }
-}
-
-/// Returns the time up to which this node has the data of a majority of the members. This is the later of two
-/// times:
-///
-/// * this node's `has_all_data_until_ms`, which covers all members;
-/// * the Nth most recent `last_identical_ms` of the peers, where N peers and this node form a majority.
-pub(super) fn majority_synced_ms(members: &[MemberStatus], local_id: NodeId) -> Option<u64> {
-    let has_all_data_until_ms =
-        members.iter().find(|member| member.id == local_id).and_then(|local| local.has_all_data_until_ms);
-    let others = members.iter().filter(|member| member.id != local_id);
-    let mut sync_times_ms: Vec<u64> = others.filter_map(|member| member.last_identical_ms).collect();
-    sync_times_ms.sort_unstable_by(|a, b| b.cmp(a));
-    // Together with this node, `members.len() / 2` peers form a majority.
-    let majority_index = (members.len() / 2).checked_sub(1)?;
-    has_all_data_until_ms.max(sync_times_ms.get(majority_index).copied())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn majority_synced_time_requires_enough_peers_in_sync() {
-        let member = |id: u64, last_identical_ms, has_all_data_until_ms| MemberStatus {
-            id: NodeId(id),
-            name: id.to_string(),
-            state: LivenessState::Alive,
-            connection_only_since: None,
-            leaving: false,
-            joined_ms: None,
-            started_ms: None,
-            gossip: None,
-            http: None,
-            root: None,
-            last_identical_ms,
-            has_all_data_until_ms,
-            session: None,
-            skew_ms: 0,
-        };
-        // Node 1 is the local node. `sync_times_ms` has one element per peer.
-        let synced_ms = |sync_times_ms: &[Option<u64>], has_all_data_until_ms| {
-            let others = (2..).zip(sync_times_ms).map(|(id, at_ms)| member(id, *at_ms, Some(900)));
-            majority_synced_ms(
-                &others.chain([member(1, Some(800), has_all_data_until_ms)]).collect::<Vec<_>>(),
-                NodeId(1),
-            )
-        };
-        assert_eq!(synced_ms(&[], Some(1)), None);
-        assert_eq!(synced_ms(&[Some(5)], None), Some(5));
-        assert_eq!(synced_ms(&[Some(5), Some(7)], None), Some(7));
-        assert_eq!(synced_ms(&[Some(5), Some(7), None], None), Some(5));
-        assert_eq!(synced_ms(&[None, Some(7), None], None), None);
-        assert_eq!(synced_ms(&[None, Some(7), None], Some(6)), Some(6));
     }
 }

@@ -13,7 +13,6 @@ use service::{
 use super::write::to_put_op;
 use super::{NodeService, batch, listing, update, watches};
 use crate::driver::replica::LocalRead;
-use crate::driver::runtime::clock::wall_ms;
 
 impl DataService for NodeService {
     async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
@@ -111,11 +110,9 @@ impl DataService for NodeService {
     /// Returns the time up to which this node is known to have the data of a majority of the members.
     fn majority_sync_time_ms(&self) -> Option<u64> {
         let member = self.node_state.member()?;
-        let status = member.status.borrow();
-        // A single node is its own majority, so its data is always current.
-        let synced_ms = if status.members.len() == 1 { Some(wall_ms()) } else { status.majority_synced_ms };
-        // A time in the future comes from a skewed clock, so it is reported as unknown.
-        synced_ms.filter(|time_ms| *time_ms <= wall_ms())
+        let now = member.monotonic_clock.now();
+        let as_of = member.status.borrow().majority_data_as_of(now)?;
+        Some(as_of.wall_ms_seen_from(now))
     }
 
     fn limits(&self) -> Limits {
