@@ -70,6 +70,10 @@ fn close_frame() -> SessionFrame {
     SessionFrame::Close(CloseFrame { remainder: RangeDigest::ZERO, truncated: false })
 }
 
+fn truncated_close_frame() -> SessionFrame {
+    SessionFrame::Close(CloseFrame { remainder: RangeDigest::ZERO, truncated: true })
+}
+
 impl Harness {
     fn new(row_count: usize) -> Self {
         Self::with_config(row_count, 2, |_| {})
@@ -126,6 +130,48 @@ impl Harness {
             _ => None,
         };
         self.cluster.intercepted.drain(..).filter_map(session_body).collect()
+    }
+
+    /// Answers every session of member 1 for `duration`, claiming to have `claimed_count` entries. The peer keeps none
+    /// of the data, and reports each session as partial. Returns the number of sessions.
+    fn answer_with_partial_sessions(&mut self, claimed_count: u64, duration: Duration) -> usize {
+        let (end, mut session_count) = (self.cluster.now + duration, 0);
+        while self.cluster.now < end && session_count < 100 {
+            self.cluster.run_for(Duration::from_millis(5));
+            for (_, frame) in std::mem::take(&mut self.cluster.intercepted) {
+                let Frame::Session { id: session_id, body } = frame else { continue };
+                let replies = match body {
+                    SessionFrame::Open(request) => {
+                        session_count += 1;
+                        let root = RangeDigest { count: claimed_count, sum: 77 };
+                        let tree = Box::new(TreeSummary { root, ..TreeSummary::default() });
+                        let stability =
+                            StabilityInfo { vector: None, publications: Vec::new(), ..request.stability };
+                        let mut replies = vec![SessionFrame::Opened(OpenResponse::Different {
+                            behind: false,
+                            tree,
+                            stability,
+                        })];
+                        if claimed_count < request.tree.root.count {
+                            replies.push(offers_frame(&[], true));
+                        }
+                        replies
+                    }
+                    SessionFrame::Offers(Offers { is_last: true, .. }) => vec![truncated_close_frame()],
+                    SessionFrame::Close(_) if claimed_count < 2 => vec![truncated_close_frame()],
+                    done @ SessionFrame::Done { .. } => vec![done],
+                    _ => Vec::new(),
+                };
+                for body in replies {
+                    self.cluster.inject_frame(
+                        id(FAULTY_PEER),
+                        id(1),
+                        Frame::Session { id: session_id, body },
+                    );
+                }
+            }
+        }
+        session_count
     }
 
     fn is_session_finished(&self) -> bool {
@@ -380,6 +426,41 @@ fn drops_peer_that_sends_only_keepalives() {
     }
     assert_eq!(harness.failure_count("timed_out"), 1);
     assert!(seconds > 110);
+}
+
+/// In the first case the sessions carry no entries. In the second, the peer takes the same 1,200 entries each time.
+#[test]
+fn backs_off_from_peer_whose_partial_sessions_make_no_progress() {
+    for (row_count, claimed_count) in [(2, 128), (1_200, 1)] {
+        let mut harness = Harness::with_config(0, 2, |config| config.sessions.enabled = true);
+        for i in 0..row_count {
+            harness.cluster.put(id(1), &key(&format!("held/{i}")), "v", None);
+        }
+        let session_count = harness.answer_with_partial_sessions(claimed_count, Duration::from_secs(120));
+        let failures = harness.status().session_failures;
+        assert!(
+            (5..=12).contains(&session_count),
+            "{row_count} rows: {session_count} sessions, {failures:?}"
+        );
+        assert!(harness.failure_count("no_progress") >= 4, "{row_count} rows: {failures:?}");
+
+        // The peer recovers. The backoff expires, and the repair completes.
+        harness.cluster.impersonated = None;
+        harness.cluster.run_for(Duration::from_secs(330));
+        harness.cluster.assert_converged();
+    }
+}
+
+/// A request overrides the backoff, so it must end with the first session that counts as failed.
+#[test]
+fn requested_repair_fails_if_partial_sessions_make_no_progress() {
+    let mut harness = Harness::new(2);
+    // Learning the peer's incarnation would abort the first session.
+    harness.cluster.connect(id(1), id(FAULTY_PEER));
+    harness.cluster.handle_event(id(1), Event::RepairRequest { peer: id(FAULTY_PEER) });
+    assert_eq!(harness.answer_with_partial_sessions(128, Duration::from_secs(20)), 2);
+    let outcomes: Vec<_> = harness.status().repairs.iter().map(|report| report.outcome).collect();
+    assert_eq!(outcomes, [Some(api::RepairOutcome::Failed), Some(api::RepairOutcome::More)]);
 }
 
 /// Each of three members waits for the next one to respond to its open request. The cycle breaks because a

@@ -550,7 +550,18 @@ fn transfer_time_at_minimum_rate(bytes: u64) -> Duration {
 
 // Outcomes and progress tracking.
 impl RepairScheduler {
-    /// Records the outcome of a session that was removed.
+    /// Returns the outcome that counts for a session that has ended. A series of partial sessions without progress
+    /// counts as a failure, so that a faulty peer gets a backoff instead of causing a busy loop.
+    pub fn check_progress(&mut self, session: &Session, outcome: SessionOutcome) -> SessionOutcome {
+        match outcome {
+            SessionOutcome::Partial if !self.peers.record_partial(session) => {
+                SessionOutcome::Failed(SessionError::NoProgress)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Records the outcome of a session that was removed, and continues a partial one.
     pub fn record_outcome(&mut self, session: &Session, session_outcome: &SessionOutcome, now: Duration) {
         let peer = session.peer();
         let (outcome, failure) = match session_outcome {
@@ -616,10 +627,11 @@ impl RepairScheduler {
             }
             return;
         }
-        let was_requested = session.is_initiator() && self.requested_peers.remove(&peer);
-        // A partial session is normally followed by an automatic one. Without those, the request is renewed.
-        if was_requested && !self.config.enabled && matches!(session_outcome, SessionOutcome::Partial) {
-            self.request_session(peer, now);
+        let was_requested = session.is_initiator() && self.requested_peers.contains(&peer);
+        if matches!(session_outcome, SessionOutcome::Partial) {
+            self.retry(peer, now);
+        } else if was_requested {
+            self.requested_peers.remove(&peer);
         }
         if was_requested || !found_no_difference {
             let (phase, outcome) = (RepairPhase::Ended, Some(outcome));

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use merkle::RangeDigest;
 use model::NodeId;
 
 use crate::clock::Now;
+use crate::session::Session;
 
 /// The backoff after the first failed session. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -14,6 +16,17 @@ const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// The backoff after a session was preempted, that is, ended early so that other peers get a turn. The
 /// backoff is lifted once no repair is running.
 const PREEMPTION_BACKOFF: Duration = Duration::from_secs(60);
+/// A partial session makes progress only if it exchanges this many entries. A session that reaches its limit on
+/// differing keys exchanges far more, whereas one that meets only the writes in flight exchanges fewer.
+const PROGRESS_ENTRIES_MIN: u64 = 1_000;
+
+/// The last partial session with a peer.
+#[derive(Clone, Copy, Debug)]
+struct PartialSession {
+    /// The local root and the peer's root at its start.
+    roots: (RangeDigest, Option<RangeDigest>),
+    made_progress: bool,
+}
 
 /// The failure of the last session with a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +53,8 @@ struct PeerRepairState {
     last_synced_at: Option<Duration>,
     /// This node has all data that the peer had at this time.
     data_as_of: Option<Now>,
+    /// `None` if no session was partial since the two nodes were last in sync.
+    last_partial: Option<PartialSession>,
     /// The error of the last session, if it failed.
     error: Option<LastSessionError>,
     /// The number of consecutive sessions that failed after they had opened.
@@ -73,7 +88,20 @@ impl PeerRepairStates {
     /// Records a session that verified that `peer` is in sync with this node.
     pub fn record_in_sync(&mut self, peer: NodeId, now: Duration) {
         self.record_exchange(peer, now);
-        self.peers.entry(peer).or_default().last_synced_at = Some(now);
+        let peer = self.peers.entry(peer).or_default();
+        (peer.last_synced_at, peer.last_partial) = (Some(now), None);
+    }
+
+    /// Records a partial session, and returns whether it or the previous one made progress. A single session without
+    /// progress is normal: a concurrent write can invalidate a delta, and a resumed bulk transfer can be empty.
+    pub fn record_partial(&mut self, session: &Session) -> bool {
+        let last_partial = &mut self.peers.entry(session.peer()).or_default().last_partial;
+        let (roots, counters) = ((session.local_root(), session.peer_root()), session.counters());
+        // Unchanged roots show that neither side has kept the entries of the previous session.
+        let made_progress = counters.entries_sent + counters.entries_received >= PROGRESS_ENTRIES_MIN
+            && last_partial.is_none_or(|last| last.roots != roots);
+        let previous = last_partial.replace(PartialSession { roots, made_progress });
+        made_progress || previous.is_none_or(|previous| previous.made_progress)
     }
 
     /// Records that this node has all data that `peer` had at the time `as_of`.

@@ -349,6 +349,11 @@ impl Session {
         matches!(self.state, State::Opening)
     }
 
+    /// Returns the root of the local snapshot.
+    pub fn local_root(&self) -> RangeDigest {
+        self.local_tree.root
+    }
+
     /// Returns the root of the peer's snapshot, or `None` before the open handshake completes.
     pub fn peer_root(&self) -> Option<RangeDigest> {
         (!self.is_opening()).then_some(self.remote_tree.root)

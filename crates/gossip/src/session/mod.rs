@@ -46,7 +46,8 @@
 //!   4 MiB once data flows (`flow`). The rate limiter, [`crate::governor`], reduces the credit whenever
 //!   repair slows down client requests.
 //! * Each side handles at most 125,000 differing keys. If there are more, the session exchanges those 125,000
-//!   without verifying that the sides are in sync, and the next session starts immediately.
+//!   without verifying that the sides are in sync, and the next session starts immediately. A partial session
+//!   fails if neither it nor the one before it has made progress.
 //! * A session fails after 15 s without a byte from the peer, or if it transfers less than 2 kB per second
 //!   (see [`crate::repair`]). Data that was already merged is kept.
 //! * After a failure, the peer is retried with exponential backoff, from 1 s up to 5 minutes.
@@ -216,6 +217,9 @@ pub enum SessionError {
     /// The remainders in the two `Close` frames differ even after a diff with full-width digests.
     #[error("the roots differ, but a full-width diff did not find all differences")]
     DiffMissedKeys,
+    /// Consecutive sessions were partial, and repaired next to nothing.
+    #[error("repeated sessions left differences and made no progress")]
+    NoProgress,
     #[error("the peer must be upgraded, because it cannot store counters, hashes, sets or TTL updates")]
     PeerOutdated,
     /// This node is stopping or was removed, or its store failed.
@@ -242,7 +246,7 @@ impl SessionError {
     fn abort_reason(&self) -> AbortReason {
         match self {
             Self::SnapshotLost | Self::Diff(merkle::DiffError::Snapshot(_)) => AbortReason::SnapshotLost,
-            Self::Protocol(_) | Self::Unpack(_) | Self::Diff(_) => AbortReason::Protocol,
+            Self::Protocol(_) | Self::Unpack(_) | Self::Diff(_) | Self::NoProgress => AbortReason::Protocol,
             Self::Store(_) | Self::Stopping | Self::PeerOutdated => AbortReason::Stopped,
             Self::TimedOut | Self::PeerGone | Self::Replaced => AbortReason::TimedOut,
             Self::TooSlow => AbortReason::TooSlow,
@@ -263,6 +267,7 @@ impl SessionError {
             Self::TimedOut => "timed_out",
             Self::TooSlow => "overlong",
             Self::DiffMissedKeys => "unequal",
+            Self::NoProgress => "no_progress",
             Self::PeerGone => "peer_gone",
             Self::Replaced => "replaced",
             Self::Stopping => "stopping",

@@ -279,7 +279,7 @@ impl Core {
                     let op = self.node.register_op(PendingOp::SessionFlush(id, seq));
                     self.node.emit(Action::AwaitDurable { op, seq });
                 }
-                SessionAction::End(outcome) => self.end_session(id, &outcome, env),
+                SessionAction::End(outcome) => self.end_session(id, outcome, env),
             }
         }
     }
@@ -292,7 +292,7 @@ impl Core {
     fn abort_as_busy(&mut self, id: SessionId, env: Env<'_>) {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
         self.node.send(peer, Frame::Session { id, body: SessionFrame::Abort(AbortReason::Busy) });
-        self.end_session(id, &SessionOutcome::Busy, env);
+        self.end_session(id, SessionOutcome::Busy, env);
     }
 
     /// Aborts a session to give other sessions a turn.
@@ -326,7 +326,7 @@ impl Core {
 
     pub(super) fn end_session_with_peer(&mut self, peer: NodeId, env: Env<'_>) {
         if let Some(id) = self.repair.session_with(peer).map(Session::id) {
-            self.end_session(id, &SessionOutcome::Failed(SessionError::PeerGone), env);
+            self.end_session(id, SessionOutcome::Failed(SessionError::PeerGone), env);
         }
     }
 

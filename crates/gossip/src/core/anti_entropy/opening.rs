@@ -187,11 +187,11 @@ impl Core {
         match existing {
             None => self.repair.has_free_slot(),
             Some((id, _)) if id.initiator == peer => {
-                self.end_session(id, &SessionOutcome::Failed(SessionError::Replaced), env);
+                self.end_session(id, SessionOutcome::Failed(SessionError::Replaced), env);
                 true
             }
             Some((id, true)) if peer < local_id => {
-                self.end_session(id, &SessionOutcome::Busy, env);
+                self.end_session(id, SessionOutcome::Busy, env);
                 true
             }
             Some(_) => false,

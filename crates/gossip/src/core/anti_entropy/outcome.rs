@@ -32,10 +32,11 @@ const SMALL_CLUSTER_MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(250
 const SAMPLING_MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Core {
-    pub(super) fn end_session(&mut self, id: SessionId, outcome: &SessionOutcome, env: Env<'_>) {
+    pub(super) fn end_session(&mut self, id: SessionId, outcome: SessionOutcome, env: Env<'_>) {
         let may_have_send_backlog = self.repair.is_slow_upload(id);
         let Some(session) = self.repair.remove(id, env.now.mono) else { return };
         session.release_snapshot(env.store);
+        let outcome = &self.repair.check_progress(&session, outcome);
         self.node.status_dirty = true;
         let (peer, counters) = (session.peer(), session.counters());
         // An obsolete sibling is a value that was replaced or deleted long ago, and was therefore rejected.
@@ -109,10 +110,9 @@ impl Core {
                 self.handle_verified_in_sync(session, env);
             }
             // The session covered only some of the differing keys, because they were too many or because it
-            // resumed a bulk transfer. Another session follows immediately.
+            // resumed a bulk transfer. The scheduler starts another session immediately.
             SessionOutcome::Partial => {
                 tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired in part, going on");
-                self.repair.schedule_session(peer, env.now.mono);
             }
             SessionOutcome::EntriesUnmerged if counters.disk_full_keys > 0 => {
                 tracing::warn!(peer = %self.node.meta.membership.display_name(peer), keys = counters.disk_full_keys, "repaired in part: the disk has no space for values");
