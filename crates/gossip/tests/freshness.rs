@@ -141,12 +141,17 @@ fn times_stop_in_a_partition_if_the_clock_is_wrong() {
         cluster.clock_skew_ms.insert(id(1), skew_ms);
         cluster.run_for(Duration::from_secs(30));
         cluster.partitioned.insert(id(1));
-        let partitioned_at = cluster.now;
+        let (partitioned_at, partitioned_ms) = (cluster.now, cluster.now(id(1)).wall_ms);
         for _ in 0..40 {
             // Writes keep the member publishing its summary vector.
             cluster.put(id(1), &key("k"), "v", None);
             cluster.run_for(Duration::from_secs(5));
             assert_reports_nothing_after(&cluster, 1, partitioned_at);
+            let own_status = status(&cluster, 1).members.iter().find(|member| member.id == id(1)).unwrap();
+            assert!(
+                own_status.has_all_data_until_ms <= Some(partitioned_ms),
+                "skew {skew_ms}: {own_status:?}"
+            );
         }
     }
 }

@@ -37,6 +37,8 @@ const SAVE_DELAY: Duration = Duration::from_secs(15);
 pub(super) struct SyncEvidence {
     /// The state that each member last published in its current incarnation.
     sync_states: BTreeMap<NodeId, MemberSyncState>,
+    /// How far each member's clock was ahead of this node's when its last publication arrived.
+    skews_ms: BTreeMap<NodeId, u64>,
     /// For each member, when this node learned of its latest join or restart. Joins and restarts from before
     /// this node started are not included.
     incarnation_first_seen_ms: BTreeMap<NodeId, u64>,
@@ -104,10 +106,21 @@ impl GarbageCollector {
     ) -> ConvergenceReport {
         self.correct_for_clock_set_back(node, env);
         let local_id = node.meta.node;
-        let local_complete_until_ms = self
-            .publications
-            .get(local_id)
-            .map(|publication| to_local_sync_state(publication, env.now.wall_ms).complete_until_ms);
+        // A component is a time of its member's clock. If that clock is ahead, this node's clock reaches the
+        // component only later, and the component would look recent although it has stopped advancing.
+        let skewed_members = self.sync_evidence.skews_ms.iter().filter(|(_, skew_ms)| **skew_ms > 0);
+        let skewed_components_ms = skewed_members.map(|(member, skew_ms)| {
+            node.meta
+                .stability
+                .vector
+                .effective_component(*member, &node.meta.membership)
+                .millis()
+                .saturating_sub(*skew_ms)
+        });
+        let local_complete_until_ms = self.publications.get(local_id).map(|publication| {
+            skewed_components_ms
+                .fold(to_local_sync_state(publication, env.now.wall_ms).complete_until_ms, u64::min)
+        });
         // `complete_until_ms` is the time up to which a member has the data of all members. No data existed
         // before the first member was added, so even an empty disk is complete up to then. Such an early time
         // proves nothing, and is replaced by 0 (no evidence).
@@ -157,6 +170,7 @@ impl GarbageCollector {
         node: &mut LocalNode,
     ) {
         self.sync_evidence.sync_states.insert(member, to_local_sync_state(publication, now_ms));
+        self.sync_evidence.skews_ms.insert(member, publisher_skew_ms(publication, now_ms));
         if has_restarted {
             node.meta.converged_ms = 0;
         }
@@ -183,6 +197,7 @@ impl GarbageCollector {
             .sync_states
             .retain(|member, _| membership.contains(*member) && !new_or_restarted.contains(member));
         self.sync_evidence.incarnation_first_seen_ms.retain(|member, _| membership.contains(*member));
+        self.sync_evidence.skews_ms.retain(|member, _| membership.contains(*member));
         self.sync_evidence.verified_at.retain(|member, _| membership.contains(*member));
         self.sync_evidence.peers_verified_since_change.clear();
         if new_or_restarted.is_empty() {
@@ -232,12 +247,17 @@ impl GarbageCollector {
 /// publisher's clock is fast, so the skew is subtracted from all times. The evidence may then look older than
 /// it is, but never newer.
 fn to_local_sync_state(publication: &Publication, now_ms: u64) -> MemberSyncState {
-    let skew_ms = publication.published_at.millis().saturating_sub(now_ms);
-    // If the publisher's clock is clearly fast, allow for the time that the publication took to arrive.
-    let skew_ms = if skew_ms > SKEW_MS_MAX { skew_ms + PROPAGATION_DELAY_MS } else { skew_ms };
+    let skew_ms = publisher_skew_ms(publication, now_ms);
     MemberSyncState {
         sync_times: publication.sync_times.shifted_back(skew_ms),
         // `min_component` is the time up to which the publisher has the data of all members.
         complete_until_ms: publication.min_component.millis().saturating_sub(skew_ms),
     }
+}
+
+/// Estimates how far the clock of a publication that has just arrived is ahead of this node's clock.
+fn publisher_skew_ms(publication: &Publication, now_ms: u64) -> u64 {
+    let skew_ms = publication.published_at.millis().saturating_sub(now_ms);
+    // If the publisher's clock is clearly fast, allow for the time that the publication took to arrive.
+    if skew_ms > SKEW_MS_MAX { skew_ms + PROPAGATION_DELAY_MS } else { skew_ms }
 }
