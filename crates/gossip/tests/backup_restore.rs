@@ -12,7 +12,7 @@ use std::time::Duration;
 use gossip::core::{CoreConfig, CoreResponse, Event, QuorumRead, QuorumWrite, ReplyId, ServingState, Status};
 use gossip::meta::Meta;
 use gossip::quorum::QuorumError;
-use gossip::stability::BehindReason;
+use gossip::stability::{BehindReason, floor_to_step};
 use model::{Context, Hlc, HowMany, Key, NodeId};
 use rand::RngExt;
 use storage::{Batch, Engine, MemoryEngine, Space, ValuePart};
@@ -160,12 +160,29 @@ fn restoring_recent_backup_does_not_put_node_behind() {
     assert!(watermark(&cluster, 2) > latest_write_time(&cluster, 2, &key("k")));
 }
 
-/// The backup knows that member 3 was removed, but lacks its last write. If the restored node served clients under a
-/// watermark above that write, its next write to the key would replace it.
+/// Runs until a restored member has `k` again, and asserts that it does not serve clients under a watermark above the
+/// missing write. Its next write to the key would replace that one.
+#[track_caller]
+fn assert_behind_until_repaired(cluster: &mut TestCluster, member: u64, k: &Key, write_time: Hlc, seed: u64) {
+    let deadline = cluster.now + secs(20);
+    while cluster.values(id(member), k).is_empty() {
+        let is_ready = status(cluster, member).serving == ServingState::Ready;
+        assert!(
+            !is_ready || watermark(cluster, member) < write_time,
+            "seed {seed}: serves without the write"
+        );
+        cluster.run_for(Duration::from_micros(100));
+        assert!(cluster.now < deadline, "seed {seed}: the write is not repaired");
+    }
+    cluster.run_for(secs(5));
+    assert_eq!(status(cluster, member).serving, ServingState::Ready, "seed {seed}");
+}
+
+/// The backup lacks the last write of member 3. It is taken just before or just after that member's removal.
 #[test]
-fn backup_taken_just_after_removal_is_behind_until_it_has_the_removed_members_writes() {
+fn backup_taken_around_removal_is_behind_until_it_has_the_removed_members_writes() {
     let k = key("k");
-    for seed in 0..10 {
+    for (seed, knows_removal) in (0..10).flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut cluster = TestCluster::new(3, seed, sessions_only());
         // The fast clock makes the backup's component for member 2 look recent.
         cluster.clock_skew_ms.insert(id(2), 100_000);
@@ -179,9 +196,10 @@ fn backup_taken_just_after_removal_is_behind_until_it_has_the_removed_members_wr
         cluster.step_until(Duration::from_millis(100), |cluster| !cluster.values(id(2), &k).is_empty());
         cluster.run_for(Duration::from_millis(100));
         cluster.kill(id(3));
+        let backup_before = take_backup(&cluster, id(1));
         cluster.handle_event(id(1), Event::EvictRequest { reply: ReplyId(1), target: id(3), force: true });
-        let backup = take_backup(&cluster, id(1));
-        assert!(!backup.0.membership.contains(id(3)) && cluster.values(id(1), &k).is_empty());
+        let backup = if knows_removal { take_backup(&cluster, id(1)) } else { backup_before };
+        assert!(backup.0.membership.contains(id(3)) != knows_removal && cluster.values(id(1), &k).is_empty());
 
         cluster.partitioned.clear();
         while watermark(&cluster, 2) < write_time {
@@ -189,18 +207,80 @@ fn backup_taken_just_after_removal_is_behind_until_it_has_the_removed_members_wr
             assert!(cluster.now < secs(200), "seed {seed}: the watermark does not advance");
         }
         backup.restore(&mut cluster);
-        while cluster.values(id(1), &k).is_empty() {
-            let is_ready = status(&cluster, 1).serving == ServingState::Ready;
-            assert!(
-                !is_ready || watermark(&cluster, 1) < write_time,
-                "seed {seed}: serves without the write"
-            );
-            cluster.run_for(Duration::from_micros(100));
-            assert!(cluster.now < secs(220), "seed {seed}: the write is not repaired");
-        }
-        cluster.run_for(secs(5));
-        assert_eq!(status(&cluster, 1).serving, ServingState::Ready, "seed {seed}");
+        assert_behind_until_repaired(&mut cluster, 1, &k, write_time, seed);
     }
+}
+
+/// Member 1 is backed up when it has published that it has every write up to some time. Member 2 is then restored with
+/// a slow clock, and writes below that time. The backup's claim is false from then on, so restore detection cannot rely
+/// on a single time that only rises.
+#[test]
+fn backup_is_behind_if_a_peer_has_since_written_below_its_last_publication() {
+    let k = key("k");
+    for seed in 0..10 {
+        let mut cluster = TestCluster::new(2, seed, sessions_only());
+        cluster.run_for(secs(5));
+        let early_backup = take_backup(&cluster, id(2));
+        cluster.run_for(secs(20));
+        cluster.put(id(1), &key("other"), "keeps the members publishing", None);
+        let complete_step = |cluster: &TestCluster| {
+            let meta = &cluster.nodes[&id(1)].meta;
+            floor_to_step(meta.stability.stable_time(id(1), &meta.membership))
+        };
+        let step_before = complete_step(&cluster);
+        cluster.step_until(Duration::from_micros(200), |cluster| complete_step(cluster) > step_before);
+        cluster.kill(id(2));
+        cluster.run_for(secs(2));
+        let (backup, complete) = (take_backup(&cluster, id(1)), complete_step(&cluster));
+        assert!(watermark(&cluster, 1) < complete, "seed {seed}");
+
+        let ahead_ms = cluster.now(id(2)).wall_ms - complete.millis();
+        cluster.clock_skew_ms.insert(id(2), -9_000 - ahead_ms as i64);
+        early_backup.restore(&mut cluster);
+        cluster.run_for(secs(4));
+        assert_eq!(status(&cluster, 2).serving, ServingState::Ready, "seed {seed}");
+        cluster.put(id(2), &k, "v", None);
+        let write_time = latest_write_time(&cluster, 2, &k);
+        cluster.step_until(Duration::from_millis(100), |cluster| watermark(cluster, 2) >= write_time);
+        assert_eq!(watermark(&cluster, 2), complete, "seed {seed}");
+
+        backup.restore(&mut cluster);
+        assert_behind_until_repaired(&mut cluster, 1, &k, write_time, seed);
+    }
+}
+
+/// The restored member catches up with a peer that does not know the latest watermark yet. That peer has the data below
+/// it, so the member must not reject clients a second time when it learns the watermark.
+#[test]
+fn node_that_has_caught_up_keeps_serving_when_it_learns_a_later_watermark() {
+    let mut cluster = TestCluster::new(3, 37, sessions_only());
+    cluster.run_for(secs(5));
+    let backups: Vec<Backup> = (1..=3).map(|member| take_backup(&cluster, id(member))).collect();
+    cluster.put(id(1), &key("k"), "v", None);
+    cluster.run_for(secs(60));
+    cluster.put(id(1), &key("k"), "moves the watermark", None);
+    let old_watermark = watermark(&cluster, 1);
+    let first_with_new_watermark =
+        |cluster: &TestCluster| (1..=3).find(|member| watermark(cluster, *member) > old_watermark);
+    cluster.step_until(Duration::from_micros(200), |cluster| first_with_new_watermark(cluster).is_some());
+    let informed = first_with_new_watermark(&cluster).unwrap();
+    // The restart keeps the new watermark from the frames that are in flight.
+    let (restored, authority) = (informed % 3 + 1, (informed + 1) % 3 + 1);
+    cluster.partitioned = [id(informed)].into();
+    cluster.kill(id(authority));
+    cluster.kill(id(restored));
+    cluster.run_for(secs(1));
+    cluster.restart(id(authority));
+    backups[restored as usize - 1].restore(&mut cluster);
+    cluster.run_for(secs(10));
+    assert_eq!(status(&cluster, restored).serving, ServingState::Ready);
+    assert_eq!(watermark(&cluster, restored), old_watermark);
+
+    cluster.partitioned = [id(authority)].into();
+    cluster.put_without_rumor(id(informed), &key("k"), "makes the session a repair", None);
+    cluster.connect(id(informed), id(restored));
+    cluster.step_until(Duration::from_micros(200), |cluster| watermark(cluster, restored) > old_watermark);
+    assert_eq!(status(&cluster, restored).serving, ServingState::Ready);
 }
 
 /// One member stops just before it learns that the watermark has passed the removed member's writes.
