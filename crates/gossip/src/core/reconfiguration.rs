@@ -18,7 +18,7 @@ use super::local::MembershipChange;
 use super::peers::connections::DOWN_MEMBER_RETRY_INTERVAL;
 use super::peers::exchange;
 use super::timers::Timer;
-use super::{Action, Core, Env, gc};
+use super::{Action, Core, Env};
 use crate::liveness::LivenessState;
 use crate::membership::Membership;
 use crate::rules::Rule;
@@ -84,7 +84,9 @@ impl Core {
         if self.node.membership_version != version {
             self.gc.handle_new_incarnations(previous, &mut self.node, env);
             self.gc.discard_evidence_after_membership_change(previous, &mut self.node, env);
-            gc::handle_removals(previous, &mut self.node);
+            let removed =
+                previous.members().filter(|id| *id != local_id && !self.node.meta.membership.contains(*id));
+            self.node.meta.stability.record_removals(removed, previous);
             self.evictions.update_established_members(&self.node, &self.gc);
             self.gc.handle_reconfiguration(version, &mut self.node, &mut self.repair, env);
         }

@@ -348,7 +348,7 @@ impl StabilityState {
     ) -> CatchUpOutcome {
         self.cap_while_unvalidated =
             self.cap_while_unvalidated.map(|limit| limit.max(own_writes_on_peer_until));
-        self.removed_writes_until = None;
+        self.raise_removed_writes_until(self.watermark);
         self.advance_published_at();
         if validates_disk {
             self.mark_validated();
@@ -377,7 +377,7 @@ mod tests {
 
     /// The clock of member 3 is so slow that its writes are dated before the addition of member 1.
     #[test]
-    fn removed_member_limits_stable_time_even_before_own_addition() {
+    fn removed_member_counts_even_before_own_addition() {
         let mut membership = Membership::default();
         for n in 1..=2 {
             let addition = Addition { added_at: at(50), introducer: id(2), name: format!("n{n}") };
@@ -385,10 +385,10 @@ mod tests {
         }
         // A backup may have been taken before the first publication, for example while GC was disabled.
         for published_at in [at(90), Hlc::ZERO] {
-            let vector = [(id(2), at(90))].into_iter().collect();
+            let vector = [(id(2), at(90)), (id(3), at(5))].into_iter().collect();
             let mut state = StabilityState { vector, published_at, ..StabilityState::default() };
             state.start_incarnation(at(95));
-            state.handle_member_removed(at(5), at(50));
+            state.record_removals([id(3)].into_iter(), &membership);
             state.watermark = at(10);
             assert!(state.lags_watermark(id(1), &membership), "published at {published_at}");
         }
@@ -398,7 +398,7 @@ mod tests {
     /// removed, the others raise the watermark to 40. The disk of member 1 may be a backup that lacks later
     /// writes of member 3. `lags_watermark` must therefore be true for member 1.
     #[test]
-    fn member_removal_does_not_raise_stable_time_of_unvalidated_disk() {
+    fn unvalidated_disk_lags_if_watermark_passes_removed_member() {
         let mut membership = Membership::default();
         for n in 1..=3 {
             membership
@@ -410,23 +410,27 @@ mod tests {
             StabilityState { vector: vector(), published_at: at(90), ..StabilityState::default() };
         state.start_incarnation(at(95));
         assert_eq!(state.stable_time(id(1), &membership), at(5));
-        let removed_component = state.vector.effective_component(id(3), &membership);
         membership.remove(id(3), Removal { removed_at: at(96), removed_by: id(3) }).unwrap();
         assert_eq!(state.stable_time(id(1), &membership), at(90));
-        state.handle_member_removed(removed_component, at(1));
-        assert_eq!(state.stable_time(id(1), &membership), at(5));
-        state.watermark = at(40);
-        assert!(state.lags_watermark(id(1), &membership));
+        let after_removal = |mut state: StabilityState| {
+            state.record_removals([id(3)].into_iter(), &membership);
+            StabilityState { watermark: at(40), ..state }
+        };
         // The removal has no effect if the removed member's component was already below the watermark, or if
         // the disk is validated.
-        let mut already_below_watermark = StabilityState { watermark: at(40), ..state.clone() };
-        already_below_watermark.cap_while_unvalidated = Some(at(90));
-        already_below_watermark.handle_member_removed(removed_component, at(1));
+        let already_below_watermark = after_removal(StabilityState { watermark: at(10), ..state.clone() });
         assert!(!already_below_watermark.lags_watermark(id(1), &membership));
-        let mut validated = StabilityState { cap_while_unvalidated: None, watermark: at(4), ..state };
-        validated.handle_member_removed(removed_component, at(1));
-        validated.watermark = at(40);
+        let validated = after_removal(StabilityState { cap_while_unvalidated: None, ..state.clone() });
         assert!(!validated.lags_watermark(id(1), &membership));
+
+        let mut state = after_removal(state);
+        assert!(state.lags_watermark(id(1), &membership));
+        // An unvalidated peer may be a backup too, so it vouches only for the writes up to the current watermark.
+        let validates_disk = false;
+        let outcome = state.handle_session_completed(id(1), &membership, validates_disk, at(90));
+        assert_eq!(outcome, CatchUpOutcome::CaughtUp);
+        state.watermark = at(50);
+        assert!(state.lags_watermark(id(1), &membership));
     }
 
     #[test]

@@ -68,9 +68,9 @@ pub struct StabilityState {
     /// Whether this process has just joined the cluster, and has not run as a member yet. It is not persisted.
     #[serde(skip)]
     pub just_joined: bool,
-    /// The time up to which the disk had the writes of recently removed members at the start. A backup taken just
-    /// after a removal may lack later ones. A completed session with an up-to-date peer resets this to `None`. It is
-    /// not persisted.
+    /// The time up to which this unvalidated node is known to have the writes of removed members, or `None` if no
+    /// removal limits it. The node is behind if the watermark passes this time. It is not persisted, because each start
+    /// computes it from the vector.
     #[serde(skip)]
     pub removed_writes_until: Option<Hlc>,
     /// The time up to which every member has every write. It never decreases.
@@ -121,14 +121,17 @@ impl StabilityState {
         self.cap_while_unvalidated.get_or_insert(self.published_at);
     }
 
-    /// Sets `removed_writes_until` at the start, from the removed members whose components the watermark has not
-    /// passed. Lowering `cap_while_unvalidated` instead would make an ordinary restart look like a loss of this
-    /// node's own writes.
-    pub fn record_recent_removals(&mut self, membership: &Membership) {
-        let components = membership.removals().map(|(id, _)| self.vector.effective_component(id, membership));
-        let earliest = components.filter(|component| *component >= self.watermark).min();
-        // A sole member has no peer that could have more of those writes.
-        self.removed_writes_until = earliest.filter(|_| membership.len() > 1);
+    /// Lowers `removed_writes_until` to the components of the `removed` members, if this node is unvalidated.
+    /// `membership` must contain their additions.
+    ///
+    /// A backup may lack later writes of those members, and the watermark no longer waits for them. A component below
+    /// the watermark does not count: the watermark has passed it only after all members had synced without that member.
+    pub fn record_removals(&mut self, removed: impl Iterator<Item = NodeId>, membership: &Membership) {
+        if self.cap_while_unvalidated.is_some() {
+            let components = removed.map(|id| self.vector.effective_component(id, membership));
+            let recent = components.filter(|component| *component >= self.watermark);
+            self.removed_writes_until = recent.chain(self.removed_writes_until).min();
+        }
     }
 
     /// Raises the components of removed members to the minimum of this node's `publication`, if the node has synced
@@ -139,7 +142,12 @@ impl StabilityState {
             for (id, _) in membership.removals() {
                 self.vector.raise(id, publication.min_component);
             }
+            self.raise_removed_writes_until(publication.min_component);
         }
+    }
+
+    fn raise_removed_writes_until(&mut self, time: Hlc) {
+        self.removed_writes_until = self.removed_writes_until.map(|until| until.max(time));
     }
 
     /// Returns this node's own component as of the local time `time`. The result is capped while the node is
@@ -192,23 +200,6 @@ impl StabilityState {
         }
     }
 
-    /// Lowers `cap_while_unvalidated` to `removed_component`, which is this node's component for a member
-    /// that was just removed.
-    ///
-    /// If this disk is a backup, it may lack the removed member's writes after that time. A node detects
-    /// missing writes when the watermark exceeds one of its components, but it checks only those of current
-    /// members. The lower cap holds back this node's own component, so the check still detects the gap.
-    ///
-    /// Does nothing if `removed_component` is below the watermark. The watermark can have passed it only by
-    /// being computed without the removed member.
-    pub fn handle_member_removed(&mut self, removed_component: Hlc, own_added_at: Hlc) {
-        let Some(cap) = &mut self.cap_while_unvalidated else { return };
-        let own_component = if *cap == Hlc::ZERO { own_added_at } else { *cap };
-        if (self.watermark..own_component).contains(&removed_component) {
-            *cap = removed_component;
-        }
-    }
-
     /// Lowers this node's component for a restarted member to `started_at`, the restart time by that member's
     /// clock.
     ///
@@ -227,13 +218,7 @@ impl StabilityState {
         own_component: Hlc,
         membership: &Membership,
     ) -> SummaryVector {
-        let mut vector = self.vector.expand_to_all_members(local_id, own_component, membership);
-        // A component is normally at least the time of its member's addition. But a nonzero cap can be earlier, for
-        // example if it stands for a removed member whose clock was slow.
-        if let Some(cap) = self.cap_while_unvalidated.filter(|cap| *cap > Hlc::ZERO) {
-            vector.lower(local_id, cap);
-        }
-        vector
+        self.vector.expand_to_all_members(local_id, own_component, membership)
     }
 }
 

@@ -152,7 +152,11 @@ impl GarbageCollector {
         let started_alone = !just_founded && node.meta.membership.len() == 1;
         let stability = &mut node.meta.stability;
         stability.start_incarnation(start_timestamp);
-        stability.record_recent_removals(&node.meta.membership);
+        // A sole member has no peer that could have more writes of the removed members.
+        if node.meta.membership.len() > 1 {
+            stability
+                .record_removals(node.meta.membership.removals().map(|(id, _)| id), &node.meta.membership);
+        }
         if started_alone {
             // The disk may be a backup from when this node was the only member.
             stability.sole_member_since.get_or_insert(start_timestamp);
@@ -474,26 +478,6 @@ impl GarbageCollector {
 fn advance_clock_past(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
     if node.config.rules.is_enabled(Rule::ClockStartsAboveWatermark) {
         env.clock.advance_past(timestamp);
-    }
-}
-
-/// Limits the data that an unvalidated node claims to have, after members were removed.
-///
-/// The watermark no longer waits for a removed member. It can therefore advance past that member's writes,
-/// even if this node's restored disk lacks them. To detect that, the node caps its own vector component at
-/// the component of each removed member. If the watermark passes that cap, the node marks itself as behind.
-pub(super) fn handle_removals(previous_membership: &Membership, node: &mut LocalNode) {
-    let (local_id, stability) = (node.meta.node, &mut node.meta.stability);
-    // `cap_while_unvalidated` is the cap. It is `None` once the node is validated.
-    if stability.cap_while_unvalidated.is_none() {
-        return;
-    }
-    let own_added_at = previous_membership.addition(local_id).map_or(Hlc::ZERO, |addition| addition.added_at);
-    for removed in
-        previous_membership.members().filter(|id| *id != local_id && !node.meta.membership.contains(*id))
-    {
-        let removed_component = stability.vector.effective_component(removed, previous_membership);
-        stability.handle_member_removed(removed_component, own_added_at);
     }
 }
 
