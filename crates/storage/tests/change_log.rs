@@ -124,7 +124,7 @@ fn logs_expired_key_once_at_expiry_time() {
 
     // Advancing the horizon removes the expired values. Key "both" still has a live sibling, so it is logged
     // again. Key "a" is not, because its expiry was already logged.
-    while !store.advance_gc(GcBounds::new(Hlc::ZERO, Hlc::new(50, 0)), 100).unwrap().done {}
+    while !store.advance_gc(GcBounds::new(Hlc::new(50, 0), Hlc::new(50, 0)), 100).unwrap().done {}
     assert_eq!(store.get(&key("a")).unwrap(), None);
     assert_eq!(reader.read_keys(&store), ["both"]);
     // A single call logs thousands of expired keys.
@@ -132,6 +132,26 @@ fn logs_expired_key_once_at_expiry_time() {
     reader.cursor = store.last_change_seq();
     assert_eq!(store.log_expired_keys(end_of_ms(300)).unwrap(), None);
     assert_eq!(store.changes_after(reader.cursor, 10_000, false).unwrap().len(), 3_000 + 4);
+}
+
+#[test]
+fn logs_later_expiries_of_a_key_that_waits_for_garbage_collection() {
+    let store = open_store(Arc::new(MemoryEngine::new()));
+    let mut reader = ChangeReader { cursor: Seq(0) };
+    let log_up_to = |ms| store.log_expired_keys(Hlc::end_of_millisecond(ms)).unwrap().map(Hlc::millis);
+    merge_expiring(&store, "k", &[(10, 50), (11, 60), (12, 70)]);
+    assert_eq!(reader.read_keys(&store), ["k"]);
+    for (now, next) in [(50, Some(60)), (60, Some(70)), (70, None)] {
+        assert_eq!(log_up_to(now), next);
+        assert_eq!(reader.read_keys(&store), ["k"], "at {now}");
+    }
+    // The key's row in the index has been passed when this sibling arrives.
+    merge_expiring(&store, "k", &[(75, 90)]);
+    assert_eq!(reader.read_keys(&store), ["k"]);
+    assert_eq!(log_up_to(80), Some(90));
+    assert!(reader.read_keys(&store).is_empty());
+    assert_eq!(log_up_to(90), None);
+    assert_eq!(reader.read_keys(&store), ["k"]);
 }
 
 #[test]

@@ -13,19 +13,14 @@
 //! horizon is the time up to which the cluster agrees that values have expired. The watermark and the horizon
 //! together are the *GC bounds*. An entry whose TTL can be updated may also have to wait for the watermark.
 
-use std::fmt;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use model::{Hlc, Key, TtlAdoption};
 
 use super::{GcBounds, GcCursor, Seq, record, txn};
 use crate::engine::Space;
-use crate::store::txn::{
-    EntryState, KeyChange, PreviousRecord, WriteTxn, decode_index_row, encode_index_row,
-};
+use crate::store::txn::{EntryState, KeyChange, PreviousRecord, WriteTxn, decode_index_row};
 use crate::store::{self, LoadedRecord, Store, StoreError, StoreState};
 
 /// The result of one call of [`Store::advance_gc`].
@@ -361,115 +356,5 @@ impl Store {
     ) -> Result<Vec<Box<[u8]>>, StoreError> {
         txn::read_index_rows(&*self.engine, space, from, up_to, limit)
             .map_err(|error| self.fail_read("an index cannot be read", error))
-    }
-}
-
-// Reads hide a value as soon as it expires by the local clock. The change log, which feeds watches, must
-// therefore report the expiry at that time, like any other change. The value is removed from the store later,
-// once the cluster agrees that it has expired.
-
-/// The number of expired keys that are appended to the change log each time the write lock is taken.
-const EXPIRED_KEYS_PER_LOCK: usize = 1_024;
-
-/// A callback that runs under the write lock when a newly written value expires before the next known expiry.
-type ExpiryCallback = Box<dyn Fn() + Send + Sync>;
-
-/// Tracks which expiries are in the change log, and notifies a listener when the next expiry moves earlier.
-#[derive(Default)]
-pub(super) struct ExpiryNotifier {
-    /// The time up to which all expiries have been appended to the change log.
-    logged_up_to: AtomicU64,
-    /// The next expiry time that the listener knows about, or 0 to disable notifications. Writing a value
-    /// that expires earlier invokes the callback.
-    next_known_expiry: AtomicU64,
-    callback: Mutex<Option<ExpiryCallback>>,
-}
-
-impl fmt::Debug for ExpiryNotifier {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_struct("ExpiryNotifier")
-            .field("logged_up_to", &self.logged_up_to)
-            .finish_non_exhaustive()
-    }
-}
-
-impl ExpiryNotifier {
-    fn is_in_change_log(&self, expiry: Hlc) -> bool {
-        expiry.as_u64() <= self.logged_up_to.load(Ordering::SeqCst)
-    }
-
-    /// Invokes the callback if `expiry` is earlier than the next known expiry. Further notifications are then
-    /// disabled until the next call of `log_expired_keys`.
-    pub(super) fn notify_if_earlier(&self, expiry: Hlc) {
-        if expiry.as_u64() < self.next_known_expiry.load(Ordering::SeqCst)
-            && self.next_known_expiry.swap(0, Ordering::SeqCst) > 0
-            && let Some(callback) = &*self.callback.lock().unwrap_or_else(PoisonError::into_inner)
-        {
-            callback();
-        }
-    }
-}
-
-impl Store {
-    /// Sets the callback that runs when a newly written value expires before the next known expiry. The next
-    /// known expiry is the last result of [`Store::log_expired_keys`]. The callback replaces any previous
-    /// one, and must not call the store.
-    pub fn on_earlier_expiry(&self, callback: Box<dyn Fn() + Send + Sync>) {
-        *self.expiry_notifier.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
-    }
-
-    /// Appends to the change log the keys whose values have expired between the previous call and `now`.
-    /// Returns the time of the next expiry, if there is one.
-    ///
-    /// # Errors
-    /// Returns an error if the store has stopped. A failure to read the expiry index also stops the store.
-    pub fn log_expired_keys(&self, now: Hlc) -> Result<Option<Hlc>, StoreError> {
-        // Enable notifications for all expiry times before reading the index, so that no concurrent write is
-        // missed.
-        self.expiry_notifier.next_known_expiry.store(u64::MAX, Ordering::SeqCst);
-        // If the clock was set back, restart from `now`. Values then expire a second time, and are logged
-        // again.
-        let logged_up_to = Hlc::from_u64(self.expiry_notifier.logged_up_to.load(Ordering::SeqCst)).min(now);
-        let mut from = logged_up_to.next().map(|next| Bound::Included(encode_index_row(next, &[])));
-        while let Some(start) = from.take() {
-            let rows = self.read_index_rows(
-                Space::Expiry,
-                start.as_ref().map(|row| &**row),
-                now,
-                EXPIRED_KEYS_PER_LOCK,
-            )?;
-            self.append_expired_keys(&rows)?;
-            from = rows.into_iter().next_back().map(Bound::Excluded);
-        }
-        self.expiry_notifier.logged_up_to.store(now.as_u64(), Ordering::SeqCst);
-        let Some(after_now) = now.next() else { return Ok(None) };
-        let rows = self.read_index_rows(
-            Space::Expiry,
-            Bound::Included(&*encode_index_row(after_now, &[])),
-            Hlc::MAX,
-            1,
-        )?;
-        let next_expiry = rows.first().and_then(|row| decode_index_row(row)).map(|(time, _)| time);
-        self.expiry_notifier
-            .next_known_expiry
-            .fetch_min(next_expiry.map_or(u64::MAX, Hlc::as_u64), Ordering::SeqCst);
-        Ok(next_expiry)
-    }
-
-    /// Appends the keys of these index rows to the change log. Each key gets its own sequence number, as a
-    /// write does, because readers of the log track their position by sequence number.
-    fn append_expired_keys(&self, rows: &[Box<[u8]>]) -> Result<(), StoreError> {
-        let decode_key = |row: &[u8]| Some(record::decode_engine_key(decode_index_row(row)?.1).ok()?.1);
-        let keys: Vec<Key> = rows.iter().filter_map(|row| decode_key(row)).collect();
-        if keys.is_empty() {
-            return Ok(());
-        }
-        // The lock only keeps the sequence numbers in order. Nothing is written to the engine.
-        let _write_lock = self.lock_if_open()?;
-        let base_seq = self.assign_seqs(keys.len() as u64).0 - keys.len() as u64;
-        self.change_log
-            .append(keys.iter().zip(1..).map(|(key, offset)| (Seq(base_seq + offset), key.as_bytes())));
-        Ok(())
     }
 }

@@ -41,6 +41,7 @@ mod changes;
 mod clean_stop;
 mod damage;
 mod error;
+mod expiry_log;
 mod flush;
 mod gc;
 mod gc_bounds;
@@ -99,7 +100,7 @@ use crate::chunks::INLINE_BYTES_MAX;
 use crate::engine::{Engine, EngineError, INLINE_PREFIX_BYTES, Space};
 use crate::store::damage::StopState;
 pub use crate::store::damage::{DAMAGED_RECORDS_MAX, DamagedRecord, DataLoss, LossHandler};
-use crate::store::gc::ExpiryNotifier;
+use crate::store::expiry_log::ExpiryNotifier;
 
 /// The sequence number of a write, which is unique within a store. Writes are numbered from 1, and 0
 /// represents the data that existed when the store was opened. A write is durable once [`Store::durable_seq`]

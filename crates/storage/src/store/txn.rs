@@ -165,8 +165,8 @@ pub(super) struct WriteTxn<'a> {
     records: Vec<RecordWrite>,
     index_puts: Vec<(Space, Box<[u8]>)>,
     index_deletes: Vec<(Space, Box<[u8]>)>,
-    /// The earliest time that this transaction adds to the expiry index.
-    earliest_expiry: Option<Hlc>,
+    /// The written keys that have a row in the expiry index, with its time.
+    expiries: Vec<(&'a [u8], Hlc)>,
     /// The total size of the records that are written.
     written_bytes: usize,
     /// The total size of the old records that are replaced or removed.
@@ -219,11 +219,9 @@ impl<'a> WriteTxn<'a> {
         let new_state = new_record.as_ref().map_or(EntryState::Absent, |(summary, record)| {
             EntryState::new(summary.header, engine_key, record.len(), gc_cursor)
         });
+        self.expiries.extend(times.expiry.map(|time| (key, time)));
         for (space, old_time, new_time) in times.old_and_new_times(previous.times) {
             if old_time != new_time {
-                if space == Space::Expiry {
-                    self.earliest_expiry = self.earliest_expiry.into_iter().chain(new_time).min();
-                }
                 self.index_puts.extend(new_time.map(|time| (space, encode_index_row(time, engine_key))));
                 self.index_deletes.extend(old_time.map(|time| (space, encode_index_row(time, engine_key))));
             }
@@ -352,7 +350,7 @@ impl Store {
         };
         self.append_to_change_log(&txn, write_count, seq);
         self.append_to_replication_log(&txn, write_count, seq);
-        txn.earliest_expiry.into_iter().for_each(|expiry| self.expiry_notifier.notify_if_earlier(expiry));
+        txn.expiries.iter().for_each(|(key, expiry)| self.expiry_notifier.handle_write(key, *expiry));
         // Advance any resize of the Merkle tree that is in progress. If this step fails, the store stops, but
         // the write has already been applied. Callers that wait for the write to become durable receive the
         // error from the flush.
