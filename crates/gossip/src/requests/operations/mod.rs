@@ -374,15 +374,23 @@ fn has_name(value: Option<&Value>, name: &[u8]) -> bool {
     value.is_some_and(|value| value.contents.part(name).is_some())
 }
 
-/// Returns the number of components, and the total size of the names and values among them. Reset markers do not
-/// count, so that a key can always be replaced.
+/// Returns the number of components, and the total size of the names and values among them. Concurrent writes of one
+/// field or element count once. Reset markers do not count, so that a key can always be replaced.
 fn component_size(entry: &Entry) -> (usize, usize) {
-    let size = |component| match component {
-        Component::Field { name, value } => Some(name.len() + value.len()),
-        Component::Element(name) => Some(name.len()),
-        Component::Contribution(_) | Component::CompactedTotal { .. } => Some(0),
-        Component::ResetMarker(_) => None,
-    };
-    let sizes = entry.siblings().iter().filter_map(Sibling::component).filter_map(size);
-    sizes.fold((0, 0), |(count, total), bytes| (count + 1, total + bytes))
+    let (mut counter_parts, mut sizes) = (0, BTreeMap::new());
+    for component in entry.siblings().iter().filter_map(Sibling::component) {
+        let value_type = component.kind().value_type();
+        let (name, value_bytes) = match component {
+            Component::Field { name, value } => (name, value.len()),
+            Component::Element(name) => (name, 0),
+            Component::ResetMarker(_) => continue,
+            Component::Contribution(_) | Component::CompactedTotal { .. } => {
+                counter_parts += 1;
+                continue;
+            }
+        };
+        let bytes = name.len() + value_bytes;
+        sizes.insert((value_type, name), bytes);
+    }
+    (counter_parts + sizes.len(), sizes.into_values().sum())
 }
