@@ -164,7 +164,7 @@ async fn stream_export(
     let total_keys = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
     let mut progress = StatusLine::new(total_keys, json);
     let mut reader = ExportReader::default();
-    let (mut bytes, mut cluster) = (0, String::new());
+    let (mut bytes, mut keys, mut cluster) = (0, 0, String::new());
     let mut chunks = std::pin::pin!(remote.client.export(prefix).await?);
     let retry_hint = "run the export again, or choose another node with --endpoint";
     while let Some(chunk) = chunks.next().await {
@@ -180,18 +180,19 @@ async fn stream_export(
         while let Some(item) =
             reader.read().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?
         {
-            if let ExportItem::Header(header) = item {
-                cluster = header.cluster.to_string();
+            match item {
+                ExportItem::Header(header) => cluster = header.cluster.to_string(),
+                ExportItem::Entry(exported) => keys += u64::from(exported.entry.is_live()),
+                ExportItem::Trailer(_) => {}
             }
         }
         target.write(&chunk).map_err(|error| CliError::from_output_error(&error))?;
         bytes += chunk.len() as u64;
-        let keys = reader.entry_count();
         progress.update(keys, || format!("{keys} keys, {}", format_bytes(bytes)));
     }
     reader.finish().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?;
     let seconds = started.elapsed().as_secs_f64();
-    Ok(ExportSummary { cluster, keys: reader.entry_count(), bytes, seconds, file: None })
+    Ok(ExportSummary { cluster, keys, bytes, seconds, file: None })
 }
 
 fn incomplete_export_error(format_error: &model::ExportFormatError, retry_hint: &str) -> CliError {
@@ -364,17 +365,17 @@ async fn compare_with_cluster(
     json: bool,
 ) -> Result<VerifyReport, CliError> {
     // The trailer at the end of the file has the Merkle root and the range hashes at the time of the export.
-    let (is_prefix_export, cluster, trailer) = read_export_metadata(path, json)?;
+    let ExportMetadata { is_prefix_export, cluster, keys, trailer } = read_export_metadata(path, json)?;
     // The empty path selects the root of the Merkle tree.
     let root = remote.client.tree("").await?;
     let is_same_cluster = root.cluster == cluster;
     if is_same_cluster && !is_prefix_export && (root.hash, root.count) == (trailer.hash, trailer.entry_count)
     {
-        let current_keys = Some(trailer.entry_count);
+        let current_keys = Some(keys);
         return Ok(VerifyReport {
             equal: true,
             roots_match: true,
-            exported_keys: trailer.entry_count,
+            exported_keys: keys,
             current_keys,
             ..VerifyReport::default()
         });
@@ -396,7 +397,7 @@ async fn compare_with_cluster(
     let current_keys = if is_prefix_export { None } else { Some(remote.client.cluster().await?.keys) };
     let value_counts = dry_run_report.outcomes;
     let mut report = VerifyReport {
-        exported_keys: trailer.entry_count,
+        exported_keys: keys,
         current_keys,
         replaced: value_counts.newer,
         deleted: value_counts.deleted,
@@ -406,29 +407,47 @@ async fn compare_with_cluster(
         uncomparable_entries: dry_run_report.refused_entries,
         ..VerifyReport::default()
     };
-    let difference_count = report.replaced + report.deleted + report.missing + report.uncomparable_entries;
+    if report.difference_count() == 0 {
+        // A key may still have all exported writes, but also another TTL, field or element. A restore would undo that.
+        let mode = ImportMode::Restore { dry_run: true };
+        let restore_report =
+            job.send_entries(mode, |exported| is_in_changed_range(exported.key.token().0)).await?;
+        report.replaced = restore_report.outcomes.restored;
+    }
     // The dry run sees only the exported keys, so added keys show up only as a higher key count.
     report.equal =
-        difference_count == 0 && current_keys.is_none_or(|current| current <= report.exported_keys);
+        report.difference_count() == 0 && current_keys.is_none_or(|current| current <= report.exported_keys);
     Ok(report)
 }
 
-/// Reads the whole file. Returns whether the export covers only a prefix, its cluster ID, and its trailer.
-fn read_export_metadata(
-    path: &Path,
-    json: bool,
-) -> Result<(bool, model::ClusterId, ExportTrailer), CliError> {
+struct ExportMetadata {
+    is_prefix_export: bool,
+    cluster: model::ClusterId,
+    /// The number of entries that have a value.
+    keys: u64,
+    trailer: ExportTrailer,
+}
+
+/// Reads the whole file.
+fn read_export_metadata(path: &Path, json: bool) -> Result<ExportMetadata, CliError> {
     let mut file = ExportFile::open(path, None)?;
     let mut progress = StatusLine::new(file.size_bytes, json);
-    let mut trailer = ExportTrailer::default();
+    let (mut trailer, mut keys) = (ExportTrailer::default(), 0);
     while let Some(item) = file.next_item()? {
-        if let ExportItem::Trailer(item_trailer) = item {
-            trailer = item_trailer;
+        match item {
+            ExportItem::Trailer(item_trailer) => trailer = item_trailer,
+            ExportItem::Entry(exported) => keys += u64::from(exported.entry.is_live()),
+            ExportItem::Header(_) => {}
         }
         let offset = file.offset();
         progress.update(offset, || format!("read {}", format_bytes(offset)));
     }
-    Ok((!file.header.prefix.is_empty(), file.header.cluster, trailer))
+    Ok(ExportMetadata {
+        is_prefix_export: !file.header.prefix.is_empty(),
+        cluster: file.header.cluster,
+        keys,
+        trailer,
+    })
 }
 
 /// Returns one flag per token range, which is true if the range has changed since the export. If the export
@@ -448,6 +467,10 @@ async fn changed_ranges(remote: &RemoteClient, exported_hashes: &[ShownHash]) ->
 }
 
 impl VerifyReport {
+    fn difference_count(&self) -> u64 {
+        self.replaced + self.deleted + self.missing + self.uncomparable_entries
+    }
+
     fn render(&self, screen: Screen) -> String {
         let format_key_count = |count| pluralize(count, "key", "keys");
         if self.equal {

@@ -217,6 +217,8 @@ struct ImportChunk {
     bytes: Vec<u8>,
     writer: ExportWriter,
     entry_count: u64,
+    /// The entries that have a value, and not only the markers of a deleted one.
+    key_count: u64,
     /// The total number of siblings in the entries.
     value_count: u64,
     /// The byte offset of the first entry in the source file.
@@ -228,7 +230,7 @@ impl ImportChunk {
         let mut bytes = Vec::new();
         let header = ExportHeader { prefix: Vec::new(), ..file.header.clone() };
         let writer = ExportWriter::start(&header, &mut bytes);
-        Self { bytes, writer, entry_count: 0, value_count: 0, offset: file.offset() }
+        Self { bytes, writer, entry_count: 0, key_count: 0, value_count: 0, offset: file.offset() }
     }
 
     fn is_full(&self) -> bool {
@@ -237,7 +239,8 @@ impl ImportChunk {
 
     fn add(&mut self, exported: &ExportEntry, report: &mut ImportReport) {
         let ExportEntry { key, entry, hash } = exported;
-        let values = entry.siblings().len() as u64;
+        let values =
+            entry.siblings().iter().filter(|sibling| sibling.reset_marker().is_none()).count() as u64;
         if entry.estimated_size() > IMPORT_BYTES_MAX - CHUNK_HEADROOM_BYTES {
             let reason = format!(
                 "its values total {}, which exceeds the request size limit",
@@ -248,6 +251,7 @@ impl ImportChunk {
         }
         self.writer.write_entry(key, entry, hash, &mut self.bytes);
         self.entry_count += 1;
+        self.key_count += u64::from(entry.is_live());
         self.value_count += values;
     }
 
@@ -271,7 +275,7 @@ impl ImportChunk {
                 rerun_note(matches!(mode, ImportMode::Restore { .. }))
             ))
         })?;
-        report.record_processed(self.entry_count, self.value_count);
+        report.record_processed(self.key_count, self.value_count);
         report.merge_response(imported);
         Ok(())
     }
