@@ -8,7 +8,8 @@ use model::Key;
 use serde_json::json;
 
 use crate::support::{
-    Api, Cluster, FAST_REPAIR, Response, WAIT_TIMEOUT, WatchClient, assert_fails, run_cli, wait_until,
+    Api, Cluster, FAST_REPAIR, Response, WAIT_TIMEOUT, WatchClient, assert_fails, parse_json, run_cli,
+    wait_until,
 };
 
 const JSON: &[(&str, &str)] = &[("content-type", "application/json")];
@@ -28,12 +29,16 @@ fn start_cluster(count: usize) -> Cluster {
 /// Sends `METHOD KEY?QUERY [BODY]`, and asserts the status.
 #[track_caller]
 fn send(api: Api, request: &str, status: u16) -> Response {
+    let response = send_unchecked(api, request);
+    assert_eq!(response.status, status, "{request}: {}", response.text());
+    response
+}
+
+fn send_unchecked(api: Api, request: &str) -> Response {
     let mut words = request.splitn(3, ' ');
     let (method, target) =
         (words.next().unwrap().parse().unwrap(), format!("/v1/kv/{}", words.next().unwrap()));
-    let response = api.send(method, &target, &[], words.next().unwrap_or_default().to_owned()).unwrap();
-    assert_eq!(response.status, status, "{request}: {}", response.text());
-    response
+    api.send(method, &target, &[], words.next().unwrap_or_default().to_owned()).unwrap()
 }
 
 #[test]
@@ -69,6 +74,100 @@ fn concurrent_writes_merge_on_members_and_followers() {
         assert_eq!(user.json(), json!({"fields": {"name": {"text": "Ada"}}}));
         assert_eq!(api.get("tags").json(), json!({"elements": ["b"]}));
     }
+}
+
+/// Sends requests to two members that cannot reach each other, in this order, and then ends the partition.
+fn send_concurrently(cluster: &Cluster, requests: &[(usize, &str)]) {
+    cluster.wait_equal_roots();
+    cluster.api(0).isolate("10m");
+    for (index, request) in requests {
+        assert!(send_unchecked(cluster.api(*index), request).is_success(), "{request}");
+    }
+    cluster.heal(0);
+    cluster.wait_equal_roots();
+}
+
+#[test]
+fn puts_and_deletes_decide_the_ttl_of_concurrent_writes() {
+    let cluster = start_cluster(2);
+    let api = cluster.api(0);
+    for key in ["recreated", "deleted"] {
+        send(api, &format!("PUT {key}?field=old x"), 201);
+        send(api, &format!("PATCH {key}?ttl=1h"), 204);
+    }
+    send(api, "PATCH reset?incr=1&ttl=1h", 200);
+    send_concurrently(
+        &cluster,
+        &[
+            (0, "DELETE recreated"),
+            (0, "PUT recreated?field=new y"),
+            (1, "PUT recreated?field=concurrent z"),
+            (0, "DELETE deleted"),
+            (1, "PUT deleted?field=concurrent z"),
+            (0, "PUT reset 0"),
+            (1, "PATCH reset?incr=1"),
+            (0, "PUT rate?ttl=1h 0"),
+            (1, "PATCH rate?incr=1"),
+            (0, "PUT price old"),
+            (1, "PUT price new"),
+            (1, "PATCH price?ttl=2s"),
+        ],
+    );
+    for (key, expires) in [("recreated", false), ("deleted", false), ("reset", false), ("rate", true)] {
+        assert_eq!(
+            send(api, &format!("GET {key}"), 200).header("mangrove-expires").is_some(),
+            expires,
+            "{key}"
+        );
+    }
+    cluster.wait_everywhere("price", None);
+}
+
+#[test]
+fn restored_counter_keeps_only_concurrent_increments() {
+    let cluster = start_cluster(2);
+    let (east, west) = (cluster.api(0), cluster.api(1));
+    let export = cluster.temp_dir().join("export");
+    let export = export.to_str().unwrap();
+    for request in ["PATCH count?incr=10&w=all", "PATCH gone?incr=1&w=all"] {
+        send(west, request, 200);
+    }
+    send(east, "DELETE gone", 204);
+    send(east, "PUT tags?element=a", 201);
+    send(east, "DELETE warm-up?w=all", 204);
+    assert_eq!(parse_json(&run_cli(east, &["export", export, "--json"]).expect_code(0))["keys"], 2);
+    let output = run_cli(east, &["import", export]).expect_code(0);
+    assert!(!String::from_utf8_lossy(&output.stdout).contains("refused"));
+
+    send(east, "PUT tags?element=b", 201);
+    run_cli(east, &["export", "--verify", export]).expect_code(1);
+    send(west, "PATCH count?incr=5000&ttl=1h&w=all", 200);
+    east.isolate("10m");
+    send(west, "PATCH count?incr=1", 200);
+    let restore = ["import", export, "--restore", "--yes"];
+    run_cli(east, &restore).expect_code(0);
+    let restored = send(east, "GET count", 200);
+    assert_eq!((restored.text().as_str(), restored.header("mangrove-type")), ("10", Some("counter")));
+    run_cli(east, &restore).expect_code(0);
+    assert_eq!(east.get("count").header("etag"), restored.header("etag"), "a second restore writes nothing");
+    cluster.heal(0);
+    cluster.wait_everywhere("count", Some("11"));
+    assert_eq!(west.get("count").header("mangrove-expires"), None);
+}
+
+#[test]
+fn elements_that_two_members_have_added_count_once() {
+    let cluster = start_cluster(2);
+    cluster.api(0).isolate("10m");
+    let puts = (0..600).map(|n| json!({"op": "put", "key": "online", "element": n.to_string()}));
+    let batch = json!({"operations": puts.collect::<Vec<_>>()}).to_string();
+    for api in cluster.apis() {
+        assert!(api.send(Method::POST, "/v1/batch", JSON, batch.clone()).unwrap().is_success());
+    }
+    cluster.heal(0);
+    cluster.wait_equal_roots();
+    send(cluster.api(0), "GET online?element=599", 200);
+    send(cluster.api(0), "PUT online?element=new", 201);
 }
 
 #[test]

@@ -24,6 +24,8 @@ impl Capabilities {
     /// The node can store extended siblings: counters, hashes, sets and TTL updates. It can also decode
     /// [`crate::wire::Frame::TypeSupportRequest`] and its response.
     pub const TYPES: Self = Self(32);
+    /// The node can remove expired data by [`model::ExpiryRules::Current`].
+    pub const EXPIRY_RULES: Self = Self(64);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -31,7 +33,8 @@ impl Capabilities {
             | Self::COMPRESSION.0
             | Self::FRAME_HASH.0
             | Self::BULK_LOAD.0
-            | Self::TYPES.0,
+            | Self::TYPES.0
+            | Self::EXPIRY_RULES.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

@@ -134,7 +134,7 @@ impl Meta {
     }
 
     /// Returns the bounds up to which the store may collect garbage. A node that is behind may lack TTL updates of any
-    /// age, so it removes no extended siblings (`Rule::ExtendedSiblingsWaitForWatermark`).
+    /// age, so it removes no single siblings (`Rule::ExtendedSiblingsWaitForWatermark`).
     pub fn store_gc_bounds(&self, rules: Rules) -> GcBounds {
         let shared = self.stability.gc_bounds();
         match (rules.is_enabled(Rule::ExtendedSiblingsWaitForWatermark), self.caught_up) {

@@ -233,7 +233,7 @@ define_rules! {
     /// A stale copy with the old expiry would otherwise delete a value whose TTL was extended.
     MergeBeforeRemovingExpired(T12) = "a received entry is merged before its expired siblings are removed",
     /// A member that has missed an extension would otherwise delete the value everywhere.
-    ExtendedSiblingsWaitForWatermark(T13) = "an expired extended sibling is removed only once the watermark has passed its expiry",
+    ExtendedSiblingsWaitForWatermark(T13) = "an entry that outlives an expired sibling loses it only once the watermark has passed its expiry",
     /// A member that has dropped the expired entry would otherwise reject the extended sibling as obsolete, and
     /// record it as deleted.
     LeaveUnknownExtendedToRepair(T14) = "a rumor with an unknown extended sibling at or below the watermark is left to repair",
@@ -267,6 +267,7 @@ impl Rules {
         TtlAdoption {
             without_ttl: self.is_enabled(Rule::ComponentWithoutTtlAdoptsTtl),
             with_ttl: self.is_enabled(Rule::ComponentAdoptsLaterTtl),
+            ..TtlAdoption::default()
         }
     }
 

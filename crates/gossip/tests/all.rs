@@ -8,6 +8,7 @@ mod bulk_transfer;
 mod convergence;
 mod cost;
 mod digest_reads;
+mod expiry_rules;
 mod freshness;
 mod joining;
 mod leaving;

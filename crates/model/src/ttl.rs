@@ -1,9 +1,14 @@
-//! Decides when the siblings of an entry expire, and when an expired sibling may be removed.
+//! Decides when the siblings of an entry expire.
 //!
 //! A *TTL update* changes the expiry of the siblings that its coordinator holds, and keeps their dots. A component
 //! that another member writes concurrently misses the update, so it adopts the TTL of the components beside it.
+//!
+//! A put and a delete count as TTL updates too, so the TTL of the value that they replace does not outlive them. The
+//! *base* of a counter is its newest plain sibling, whose dot dates its TTL. A delete leaves a [`TtlMarker`].
 
-use crate::{Contribution, Entry, Expiry, Hlc, Kind, Sibling, ValueType};
+use std::collections::BTreeMap;
+
+use crate::{Contribution, Dot, Entry, Expiry, Hlc, Kind, Sibling, ValueType, WriterId, parse_integer};
 
 /// An expiry time and its version. The later update is the greater one, even if it expires earlier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,60 +29,208 @@ impl Ttl {
     }
 }
 
-/// The components that adopt a TTL update which they have missed. Only the simulator uses anything but the default.
+/// The TTLs that siblings adopt. Only the simulator disables the first two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TtlAdoption {
     /// Whether a component that has never had a TTL adopts one.
     pub without_ttl: bool,
     /// Whether a component that has a TTL adopts a later update.
     pub with_ttl: bool,
+    /// Whether puts and deletes count as TTL updates, and TTLs apply across values. Releases before 0.3 do neither.
+    pub across_writes: bool,
+}
+
+impl TtlAdoption {
+    /// The rules of releases before 0.3.
+    pub(crate) const LEGACY: Self = Self { without_ttl: true, with_ttl: true, across_writes: false };
 }
 
 impl Default for TtlAdoption {
     fn default() -> Self {
-        Self { without_ttl: true, with_ttl: true }
+        Self { across_writes: true, ..Self::LEGACY }
     }
+}
+
+/// A TTL update that needs a sibling of its own, because concurrent writes may replace all siblings that it has changed.
+///
+/// It is stored as a reset marker that cancels no contribution, so every release that has counters preserves it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TtlMarker {
+    /// The new TTL. After a delete, it never expires.
+    pub ttl: Ttl,
+    /// The time of the latest update that the coordinator had. A component with a later one does not adopt the marker,
+    /// because it may belong to a value that the coordinator has never seen.
+    pub replaces_up_to: Hlc,
+    /// The time of the first of the value's updates that this marker stands for.
+    pub since: Hlc,
+}
+
+impl From<TtlMarker> for Contribution {
+    fn from(TtlMarker { ttl, replaces_up_to, since }: TtlMarker) -> Self {
+        let total = (u128::from(since.as_u64()) << 64 | u128::from(ttl.expiry.as_u64())).cast_signed();
+        Self { writer: WriterId(0), day_end: ttl.updated, first: replaces_up_to, last: ttl.updated, total }
+    }
+}
+
+impl Sibling {
+    /// Decodes a TTL marker, or returns `None` for any other sibling.
+    pub fn ttl_marker(&self) -> Option<TtlMarker> {
+        // The day of a real contribution ends after its last increment.
+        let marker = self
+            .reset_marker()
+            .filter(|marker| marker.writer == WriterId(0) && marker.day_end == marker.last)?;
+        let [since, expiry] = [marker.total >> 64, marker.total].map(|half| Hlc::from_u64(half as u64));
+        let ttl = Ttl { updated: marker.last, expiry: Expiry::at(expiry) };
+        Some(TtlMarker { ttl, replaces_up_to: marker.first, since })
+    }
+
+    /// Returns the TTL with the time at which it was set, which for a put is the time of its dot.
+    pub fn dated_ttl(&self) -> Ttl {
+        if self.is_extended() { self.ttl() } else { Ttl { updated: self.dot().hlc, expiry: self.expiry() } }
+    }
+}
+
+/// A TTL that siblings can adopt.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TtlUpdate {
+    ttl: Ttl,
+    source: UpdateSource,
+    /// The time since which the source has had this TTL, or a TTL that this one has extended.
+    since: Hlc,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum UpdateSource {
+    /// A sibling of a value with this type.
+    Value(ValueType),
+    /// A marker, with its [`TtlMarker::replaces_up_to`].
+    Marker(Hlc),
 }
 
 impl Entry {
     /// Returns the effective TTL of each sibling, in order.
     ///
     /// A component adopts a later TTL update of its value, unless the component had expired before the update, or
-    /// the updated sibling had expired before the component was written. A reset marker lasts at least as long as
-    /// the contributions that it affects. A plain sibling has its own TTL.
+    /// the updated sibling had expired before the component was written. So does a base that is an integer. A value
+    /// expires no later than a newer value whose TTL was updated after both were written. A reset marker lasts at
+    /// least as long as the contributions that it affects.
     pub fn ttls(&self, adoption: TtlAdoption) -> Vec<Ttl> {
-        let updates = self.ttl_updates();
-        let adopt = |sibling: &Sibling| {
-            let may_adopt = if sibling.ttl() == Ttl::NONE { adoption.without_ttl } else { adoption.with_ttl };
-            if !may_adopt || matches!(sibling.kind(), Kind::Plain | Kind::ResetMarker) {
-                return sibling.ttl();
-            }
-            let own_updates =
-                updates.iter().filter(|(_, value_type)| *value_type == sibling.kind().value_type());
-            own_updates.fold(sibling.ttl(), |ttl, (update, _)| {
-                let overlaps = !ttl.expiry.is_expired_at(update.updated)
-                    && !update.expiry.is_expired_at(sibling.dot().hlc);
-                if overlaps { ttl.max(*update) } else { ttl }
-            })
-        };
-        let mut ttls: Vec<Ttl> = self.siblings().iter().map(adopt).collect();
+        let mut ttls = self.adopted_ttls(adoption);
+        if adoption.across_writes {
+            self.cap_older_values(&mut ttls);
+        }
         if self.siblings().iter().any(|sibling| sibling.kind() == Kind::ResetMarker) {
             self.extend_markers(&mut ttls);
         }
         ttls
     }
 
-    /// Returns the distinct TTL updates that components can adopt, in ascending order. Among plain siblings, only the
-    /// newest one is part of a counter.
-    fn ttl_updates(&self) -> Vec<(Ttl, ValueType)> {
-        let base = self.siblings().iter().rfind(|sibling| sibling.kind() == Kind::Plain);
+    /// Returns whether any sibling may have another effective TTL than its stored one.
+    pub(crate) fn may_adopt_ttls(&self) -> bool {
+        self.siblings().len() > 1 && self.has_extended_siblings()
+    }
+
+    fn base(&self) -> Option<&Sibling> {
+        self.siblings().iter().rfind(|sibling| sibling.kind() == Kind::Plain)
+    }
+
+    fn adopted_ttls(&self, adoption: TtlAdoption) -> Vec<Ttl> {
+        let (updates, base) = (self.ttl_updates(adoption), self.base().filter(|_| adoption.across_writes));
+        let adopt = |sibling: &Sibling| {
+            let is_adopter = match sibling.kind() {
+                Kind::Plain => base
+                    .is_some_and(|base| base.dot() == sibling.dot() && parse_integer(base.value()).is_some()),
+                kind => kind != Kind::ResetMarker,
+            };
+            let may_adopt = if sibling.ttl() == Ttl::NONE { adoption.without_ttl } else { adoption.with_ttl };
+            if !is_adopter || !may_adopt {
+                return sibling.ttl();
+            }
+            let has_base = base.is_some_and(|base| !base.expiry().is_expired_at(sibling.dot().hlc));
+            let adopted = updates.iter().fold(sibling.dated_ttl(), |ttl, update| {
+                let value_type = sibling.kind().value_type();
+                let applies = match update.source {
+                    UpdateSource::Value(source_type) => source_type == value_type,
+                    // No increment replaces a base, so it has every update that applies to its counter.
+                    UpdateSource::Marker(_) if value_type == ValueType::String && has_base => false,
+                    UpdateSource::Marker(replaces_up_to) => {
+                        // Two markers that replace the same update belong to one value.
+                        let is_rival = |other: &TtlUpdate| (other.ttl, other.source) == (ttl, update.source);
+                        ttl.updated <= replaces_up_to || updates.iter().any(is_rival)
+                    }
+                };
+                // An expired base must not return because of a later increment.
+                let start = match (update.source, sibling.kind()) {
+                    (UpdateSource::Marker(_), _) | (_, Kind::Plain) => update.since,
+                    (UpdateSource::Value(_), _) => update.ttl.updated,
+                };
+                let overlaps =
+                    !ttl.expiry.is_expired_at(start) && !update.ttl.expiry.is_expired_at(sibling.dot().hlc);
+                if applies && overlaps { ttl.max(update.ttl) } else { ttl }
+            });
+            // The base needs no update time for its own TTL, and neither do the components that have inherited it.
+            let is_ttl_of_base =
+                base.is_some_and(|base| (base.dated_ttl(), base.ttl()) == (adopted, sibling.ttl()));
+            if is_ttl_of_base { sibling.ttl() } else { adopted }
+        };
+        self.siblings().iter().map(adopt).collect()
+    }
+
+    /// Returns the distinct TTL updates that siblings can adopt, in ascending order.
+    fn ttl_updates(&self, adoption: TtlAdoption) -> Vec<TtlUpdate> {
+        let to_update = |sibling: &Sibling| match sibling.ttl_marker().filter(|_| adoption.across_writes) {
+            Some(TtlMarker { ttl, replaces_up_to, since }) => {
+                TtlUpdate { ttl, source: UpdateSource::Marker(replaces_up_to), since }
+            }
+            None => {
+                let ttl = if adoption.across_writes { sibling.dated_ttl() } else { sibling.ttl() };
+                let source = UpdateSource::Value(sibling.kind().value_type());
+                TtlUpdate { ttl, source, since: ttl.updated.max(sibling.dot().hlc) }
+            }
+        };
         let components = self.siblings().iter().filter(|sibling| sibling.kind() != Kind::Plain);
-        let updated = components.chain(base).filter(|sibling| sibling.ttl().updated > Hlc::ZERO);
-        let mut updates: Vec<_> =
-            updated.map(|sibling| (sibling.ttl(), sibling.kind().value_type())).collect();
+        let mut updates: Vec<_> = components
+            .chain(self.base())
+            .map(to_update)
+            .filter(|update| update.ttl.updated > Hlc::ZERO)
+            .collect();
         updates.sort_unstable();
-        updates.dedup();
+        updates.dedup_by_key(|update| (update.ttl, update.source));
         updates
+    }
+
+    /// Keeps an older, concurrent value from taking the place of a value that expires, which would look like a
+    /// rollback to a client that sees only the winner. Had the writes been serial, the newer one would have replaced it.
+    fn cap_older_values(&self, ttls: &mut [Ttl]) {
+        let base = self.base();
+        let is_base = |sibling: &Sibling| base.is_some_and(|base| base.dot() == sibling.dot());
+        let is_counter = base.is_none_or(|base| parse_integer(base.value()).is_some());
+        // Every plain sibling other than the base is a value by itself. A base that is not an integer hides the counter.
+        let value_of = |sibling: &Sibling| match sibling.kind() {
+            Kind::ResetMarker => None,
+            Kind::Contribution | Kind::CompactedTotal if !is_counter => None,
+            Kind::Plain if !is_base(sibling) => Some((ValueType::String, Some(sibling.dot()))),
+            kind => Some((kind.value_type(), None)),
+        };
+        let mut values: BTreeMap<_, (Dot, Ttl)> = BTreeMap::new();
+        for (sibling, ttl) in self.siblings().iter().zip(&*ttls) {
+            if let Some(value) = value_of(sibling) {
+                let latest = values.entry(value).or_insert((sibling.dot(), *ttl));
+                *latest = (sibling.dot(), latest.1.max(*ttl));
+            }
+        }
+        if values.len() < 2 {
+            return;
+        }
+        // The TTL of a put concerns only its own value, even if that has become a counter.
+        let put_ttl = base.filter(|base| !base.is_extended()).map(Sibling::dated_ttl);
+        for (sibling, ttl) in self.siblings().iter().zip(ttls) {
+            let Some((dot, _)) = value_of(sibling).and_then(|value| values.get(&value)) else { continue };
+            let newer = values.values().filter(|(other_dot, other)| {
+                other_dot > dot && other.updated >= dot.hlc && Some(*other) != put_ttl
+            });
+            ttl.expiry = newer.map(|(_, other)| other.expiry).fold(ttl.expiry, Expiry::min);
+        }
     }
 
     fn extend_markers(&self, ttls: &mut [Ttl]) {
@@ -92,58 +245,15 @@ impl Entry {
         }
     }
 
-    /// Stores the TTLs that components have adopted, so that they keep them when other siblings are removed.
-    pub fn store_adopted_ttls(&mut self, adoption: TtlAdoption) {
-        let mut ttls = self.ttls(adoption);
-        for (sibling, ttl) in self.siblings().iter().zip(&mut ttls) {
-            if sibling.kind() == Kind::ResetMarker {
-                *ttl = sibling.ttl();
-            }
-        }
-        self.set_ttls(&ttls);
-    }
-
-    /// Returns the earliest effective expiry of any sibling, or the entry's maximum expiry if it has no siblings.
-    /// Returns [`Expiry::NEVER`] if nothing will expire.
-    pub fn next_expiry(&self) -> Expiry {
-        let sibling_expiry = match self.has_components() {
-            true => self.ttls(TtlAdoption::default()).iter().map(|ttl| ttl.expiry).min(),
-            false => self.siblings().iter().map(Sibling::expiry).min(),
-        };
-        let entry_expiry = Some(self.max_expiry()).filter(|expiry| *expiry != Expiry::UNSET);
-        sibling_expiry.or(entry_expiry).unwrap_or(Expiry::NEVER)
-    }
-
-    /// Removes the siblings that are expired at `time` and returns their number. The context still covers
-    /// their dots.
-    pub fn remove_expired(&mut self, time: Hlc) -> usize {
-        if !self.next_expiry().is_expired_at(time) {
-            return 0;
-        }
-        let mut ttls = self.ttls(TtlAdoption::default()).into_iter();
-        self.store_adopted_ttls(TtlAdoption::default());
-        self.remove_siblings(|_| ttls.next().is_some_and(|ttl| ttl.expiry.is_expired_at(time))).len()
-    }
-
-    /// Garbage-collects expired data, and returns whether the entry has changed. An entry that has expired as a whole
-    /// becomes blank.
+    /// Stores the TTLs that siblings have adopted, so that they keep them when other siblings are removed. Returns
+    /// whether the entry has changed.
     ///
-    /// To other replicas, the removal of a single sibling looks like a delete. An entry with extended siblings
-    /// therefore loses them only at `extended_horizon`, a time up to which this replica has every TTL update. If all of
-    /// its siblings expire with the entry, it is dropped at `horizon` like any other, because that leaves no context.
-    pub fn collect_expired(&mut self, horizon: Hlc, extended_horizon: Hlc) -> bool {
-        let mut is_changed = false;
-        while self.has_extended_siblings() && self.remove_expired(extended_horizon) > 0 {
-            is_changed = true;
-        }
-        if self.has_extended_siblings() && self.next_expiry() != self.max_expiry() {
-            return is_changed;
-        }
-        if self.is_fully_expired_at(horizon) {
-            *self = Self::default();
-            return true;
-        }
-        self.remove_expired(horizon) > 0 || is_changed
+    /// The cap on an older value is not stored, because it must end if the newer value is deleted.
+    pub fn store_adopted_ttls(&mut self, adoption: TtlAdoption) -> bool {
+        let ttls = self.adopted_ttls(adoption);
+        let is_changed = !self.siblings().iter().map(Sibling::ttl).eq(ttls.iter().copied());
+        self.set_ttls(&ttls);
+        is_changed
     }
 
     pub(crate) fn has_components(&self) -> bool {

@@ -118,10 +118,10 @@ impl Value {
         self.hash.prefix_hex()
     }
 
-    fn from_plain(sibling: &Sibling) -> Self {
+    fn from_plain((sibling, ttl): Part<'_>) -> Self {
         let (bytes, content_type) = (sibling.value().clone(), sibling.content_type().map(str::to_owned));
         let contents = Contents::Plain { bytes, content_type };
-        Self { contents, dot: sibling.dot(), ttl: sibling.ttl(), hash: *sibling.hash(), sibling_count: 1 }
+        Self { contents, dot: sibling.dot(), ttl, hash: *sibling.hash(), sibling_count: 1 }
     }
 
     /// Returns `None` if there are no parts other than reset markers.
@@ -138,9 +138,9 @@ impl Value {
 impl Entry {
     /// Returns the values that have not expired at `time`, in ascending order of their dots.
     pub fn values_at(&self, time: Hlc, adoption: TtlAdoption) -> Vec<Value> {
-        if !self.has_components() {
+        if !self.has_components() && !self.may_adopt_ttls() {
             let unexpired = self.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(time));
-            return unexpired.map(Value::from_plain).collect();
+            return unexpired.map(|sibling| Value::from_plain((sibling, sibling.ttl()))).collect();
         }
         let (mut values, mut counter, mut hash, mut set) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut base = None;
@@ -148,7 +148,7 @@ impl Entry {
             match sibling.kind() {
                 Kind::ResetMarker => counter.push(part),
                 _ if ttl.expiry.is_expired_at(time) => {}
-                Kind::Plain => values.extend(base.replace(sibling).map(Value::from_plain)),
+                Kind::Plain => values.extend(base.replace(part).map(Value::from_plain)),
                 Kind::Contribution | Kind::CompactedTotal => counter.push(part),
                 Kind::Field => hash.push(part),
                 Kind::Element => set.push(part),
@@ -171,7 +171,7 @@ impl Entry {
 
     /// Returns the number of values that [`Entry::values_at`] returns. For plain siblings, it copies nothing.
     pub fn value_count_at(&self, time: Hlc) -> usize {
-        match self.has_components() {
+        match self.has_components() || self.may_adopt_ttls() {
             true => self.values_at(time, TtlAdoption::default()).len(),
             false => self.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(time)).count(),
         }
@@ -179,10 +179,10 @@ impl Entry {
 }
 
 /// Adds the components of a counter to `base`. A base that is not an integer hides them.
-fn assemble_string<'a>(base: Option<&'a Sibling>, mut parts: Vec<Part<'a>>) -> Option<Value> {
+fn assemble_string<'a>(base: Option<Part<'a>>, mut parts: Vec<Part<'a>>) -> Option<Value> {
     let sum = Counter::from_siblings(parts.iter().map(|(sibling, _)| *sibling)).sum_up_to(Hlc::MAX);
-    let base_number = base.map_or(Some(0), |base| parse_integer(base.value()));
-    parts.extend(base.map(|base| (base, base.ttl())));
+    let base_number = base.map_or(Some(0), |(base, _)| parse_integer(base.value()));
+    parts.extend(base);
     match sum.zip(base_number) {
         Some((sum, base)) => Value::from_parts(Contents::Counter(sum.wrapping_add(base.into())), &parts),
         None => {

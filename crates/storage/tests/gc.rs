@@ -17,8 +17,9 @@ fn hlc(millis: u64) -> Hlc {
     Hlc::new(millis, 0)
 }
 
+/// Returns the bounds of a store that has every TTL update up to the horizon.
 fn gc_bounds(watermark: u64, horizon: u64) -> GcBounds {
-    GcBounds::new(hlc(watermark), hlc(horizon))
+    GcBounds { extended_horizon: hlc(horizon), ..GcBounds::new(hlc(watermark), hlc(horizon)) }
 }
 
 fn memory_store() -> (Arc<MemoryEngine>, Store) {

@@ -28,6 +28,7 @@ use rand::{RngExt, SeedableRng};
 pub use self::failure::{Failure, FailureKind};
 pub use self::link::TrafficCounters;
 use self::link::{Link, LinkContext, LinkEnd};
+pub use self::reconcile::Reconciler;
 use self::replica::Replica;
 pub use self::replica::{Disk, FollowerMeta, RecoveredReplica, ServedReplica};
 use self::search::{Accepted, Search};

@@ -1,11 +1,12 @@
 //! The rule by which a follower combines its entry for a key with its upstream's.
 
-use model::{Entry, Hlc};
+use model::{Entry, Hlc, Sibling, Ttl, TtlAdoption};
 use storage::GcBounds;
 
 use crate::rules::{Rule, Rules};
 
-pub(super) struct Reconciler {
+/// Combines the entries of one round.
+pub struct Reconciler {
     /// The watermark of the round. The upstream has applied every write up to this time.
     pub watermark: Hlc,
     /// The bounds up to which the follower removes expired values.
@@ -41,17 +42,34 @@ impl Reconciler {
             return (upstream, true);
         }
         let needs_floor = !upstream.context().includes(local.context());
+        let extended = self.extended_siblings_unknown_to(&upstream, &local);
         local.merge(if needs_floor && self.rules.is_enabled(Rule::MergeCoversWatermark) {
             &seen
         } else {
             &upstream
         });
+        for sibling in extended {
+            if local.sibling(sibling.dot()).is_none() {
+                local.insert(sibling);
+            }
+        }
         let is_exact = local == upstream || (self.is_collected(&local) && self.is_collected(&upstream));
         (local, is_exact)
     }
 
+    /// Returns the siblings that the upstream lacks although they are below the watermark, and whose TTL was updated above
+    /// it. The upstream may have missed that update and dropped them as expired, so their absence is not a delete.
+    fn extended_siblings_unknown_to(&self, upstream: &Entry, local: &Entry) -> Vec<Sibling> {
+        let is_kept = |(sibling, ttl): &(&Sibling, Ttl)| {
+            let dot = sibling.dot();
+            dot.hlc <= self.watermark && ttl.updated > self.watermark && !upstream.context().covers(dot)
+        };
+        let ttls = local.siblings().iter().zip(local.ttls(TtlAdoption::default()));
+        ttls.filter(is_kept).map(|(sibling, _)| sibling.clone()).collect()
+    }
+
     fn without_expired(&self, mut entry: Entry) -> Entry {
-        entry.collect_expired(self.gc_bounds.horizon, self.gc_bounds.extended_horizon);
+        self.gc_bounds.collect_expired(&mut entry);
         entry
     }
 

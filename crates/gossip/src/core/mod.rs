@@ -325,6 +325,7 @@ impl Core {
             Event::Frame { from, incarnation, frame } => self.handle_frame(from, incarnation, frame, env),
             Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
             Event::Connected { peer, incarnation, address, capabilities } => {
+                self.node.record_expiry_rules(peer, capabilities);
                 self.handle_connected(peer, incarnation, address, env);
                 self.peers.record_capabilities(peer, incarnation, capabilities);
                 self.type_support.handle_connected(peer, capabilities, &mut self.node);

@@ -11,11 +11,13 @@
 //! replaced or deleted are skipped too, unless the operator asks to restore them.
 //!
 //! The components of counters, hashes and sets are imported one by one, like values. A contribution brings the reset
-//! marker that applies to it.
+//! marker that applies to it. A counter that is restored or undeleted is written as one starting value instead.
 
 use std::borrow::Cow;
 
-use model::{Component, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, TtlAdoption};
+use model::{
+    Component, Contents, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlAdoption, Value,
+};
 use storage::GcBounds;
 
 use crate::requests::coordinator::{self, visible_count};
@@ -67,10 +69,10 @@ pub fn import_entry(
 ) -> Result<ImportedEntry, OperationError> {
     let gc_bounds = GcBounds::new(editor.snapshot.watermark, editor.horizon);
     let params = ImportParams { is_same_cluster: options.is_same_cluster, gc_bounds, now_ms: editor.now_ms };
-    let (stored_values, values) = (comparable(stored), comparable(exported));
+    let values = comparable(exported);
     let statuses = match options.restore {
-        true => classify_for_restore(&stored_values, &values, params),
-        false => classify(&stored_values, &values, params),
+        true => classify_for_restore(stored, exported, params),
+        false => classify(stored, exported, params),
     };
     let pairs = values.siblings().iter().zip(statuses.iter().copied());
     let selected: Vec<_> = pairs.filter(|(_, status)| options.should_import(*status)).collect();
@@ -82,10 +84,24 @@ pub fn import_entry(
     if options.restore {
         editor.reset(&mut entry, |_| Ok(()))?;
     }
+    // A value that returns is a new write. Its TTL must win against those that it replaces, and its counter must not
+    // continue the contributions that other members may still add to.
+    let is_returning = options.restore || selected.iter().all(|(_, status)| *status != ImportStatus::Missing);
+    let updated = is_returning.then(|| editor.new_ttl(stored, Expiry::NEVER)).transpose()?;
+    let to_ttl = |ttl: Ttl| Ttl { updated: updated.map_or(ttl.updated, |new| new.updated), ..ttl };
+    let counter = counter_of(exported, params).filter(|_| is_returning);
     let exported_counter = Counter::from_siblings(exported.siblings());
     for (sibling, status) in &selected {
+        if let Some((number, value)) =
+            counter.as_ref().filter(|_| is_part_of_counter(sibling, &values, params))
+        {
+            if sibling.dot() == value.dot {
+                editor.start_counter(&mut entry, *number, to_ttl(value.ttl))?;
+            }
+            continue;
+        }
         if let Some(contribution) = sibling.contribution() {
-            if options.restore || *status != ImportStatus::Missing {
+            if *status != ImportStatus::Missing {
                 entry.remove_siblings(|other| {
                     other.reset_marker().is_some_and(|marker| contribution.is_affected_by(&marker))
                 });
@@ -95,7 +111,8 @@ pub fn import_entry(
                 .filter(|marker| contribution.is_affected_by(marker));
             marker.map_or(Ok(()), |marker| editor.insert_marker(&mut entry, *marker))?;
         }
-        entry.insert(copy(sibling, &entry, editor)?);
+        let ttl = if sibling.is_extended() { to_ttl(sibling.ttl()) } else { sibling.ttl() };
+        entry.insert(copy(sibling, ttl, &entry, editor)?);
     }
     let mut entry = editor.finish_addition(entry, &[stored, exported])?;
     coordinator::check_limits(&entry, editor.limits)?;
@@ -109,14 +126,41 @@ pub fn import_entry(
 fn comparable(entry: &Entry) -> Cow<'_, Entry> {
     let mut entry = Cow::Borrowed(entry);
     if entry.has_extended_siblings() {
-        entry.to_mut().store_adopted_ttls(TtlAdoption::default());
+        let ttls = entry.ttls(TtlAdoption::default());
+        entry.to_mut().set_ttls(&ttls);
         entry.to_mut().remove_siblings(|sibling| sibling.kind() == Kind::ResetMarker);
     }
     entry
 }
 
+/// Returns the entry's unexpired counter, if it has one, with its number.
+fn counter_of(entry: &Entry, params: ImportParams) -> Option<(i128, Value)> {
+    let mut values = entry.values_at(params.expiry_cutoff(), TtlAdoption::default()).into_iter();
+    values.find_map(
+        |value| if let Contents::Counter(number) = value.contents { Some((number, value)) } else { None },
+    )
+}
+
+/// Returns whether a sibling belongs to the counter of `entry`, which must be [`comparable`].
+fn is_part_of_counter(sibling: &Sibling, entry: &Entry, params: ImportParams) -> bool {
+    let is_base = |other: &&Sibling| {
+        other.kind() == Kind::Plain && !other.expiry().is_expired_at(params.expiry_cutoff())
+    };
+    matches!(sibling.kind(), Kind::Contribution | Kind::CompactedTotal)
+        || entry.siblings().iter().rfind(is_base).is_some_and(|base| base.dot() == sibling.dot())
+}
+
+fn is_same_value(value: &Value, other: &Value) -> bool {
+    value.contents == other.contents && value.ttl.expiry == other.ttl.expiry
+}
+
 /// Copies an exported sibling to the next dot of `entry`.
-fn copy(sibling: &Sibling, entry: &Entry, editor: &EntryEditor<'_>) -> Result<Sibling, OperationError> {
+fn copy(
+    sibling: &Sibling,
+    ttl: Ttl,
+    entry: &Entry,
+    editor: &EntryEditor<'_>,
+) -> Result<Sibling, OperationError> {
     let plain_value: &[u8] = if sibling.kind() == Kind::Plain { sibling.value() } else { &[] };
     coordinator::check_value(plain_value, sibling.content_type(), editor.limits)?;
     let dot = editor.next_dot(entry)?;
@@ -125,10 +169,10 @@ fn copy(sibling: &Sibling, entry: &Entry, editor: &EntryEditor<'_>) -> Result<Si
             .contribution()
             .filter(|_| !editor.limits.rules.is_enabled(Rule::ContributionNamesWriter))
         {
-            None => sibling.rewritten(dot, sibling.ttl()),
+            None => sibling.rewritten(dot, ttl),
             Some(original) => {
                 let renamed = Contribution { writer: dot.writer, first: dot.hlc, last: dot.hlc, ..original };
-                Sibling::from_component(dot, &Component::Contribution(renamed), sibling.ttl())
+                Sibling::from_component(dot, &Component::Contribution(renamed), ttl)
             }
         },
     )
@@ -168,10 +212,16 @@ impl ImportParams {
     }
 }
 
-/// Returns the status of each sibling of `exported`, in order. For an absent key, pass [`Entry::default`] as
+/// Returns the status of each sibling of `exported` other than reset markers, in order. For an absent key, pass [`Entry::default`] as
 /// `stored`.
 fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
     let has_visible_values = visible_count(stored, params.now_ms) > 0;
+    // A restored counter has the exported value, but other siblings.
+    let has_counter = exported.has_extended_siblings()
+        && counter_of(exported, params)
+            .zip(counter_of(stored, params))
+            .is_some_and(|((_, exported), (_, stored))| is_same_value(&exported, &stored));
+    let (stored, exported) = (&*comparable(stored), &*comparable(exported));
     let expiry_cutoff = params.expiry_cutoff();
     let status = |sibling: &Sibling| {
         if stored
@@ -184,6 +234,8 @@ fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<Impor
             ImportStatus::Expired
         } else if !was_overwritten(stored, sibling, params) {
             ImportStatus::Missing
+        } else if has_counter && is_part_of_counter(sibling, exported, params) {
+            ImportStatus::Present
         } else if has_visible_values {
             ImportStatus::Superseded
         } else {
@@ -200,20 +252,12 @@ fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<Impor
 fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
     let expiry_cutoff = params.expiry_cutoff();
     let is_unexpired = |sibling: &&Sibling| !sibling.expiry().is_expired_at(expiry_cutoff);
-    let now = Hlc::end_of_millisecond(params.now_ms);
-    let visible: Vec<&Sibling> =
-        stored.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(now)).collect();
-    let is_present =
-        |sibling: &Sibling| visible.iter().any(|stored_sibling| makes_redundant(stored_sibling, sibling));
-    let is_in_export = |stored_sibling: &Sibling| {
-        exported
-            .siblings()
-            .iter()
-            .filter(is_unexpired)
-            .any(|sibling| makes_redundant(stored_sibling, sibling))
+    let visible = coordinator::visible_values(stored, params.now_ms);
+    let restored = exported.values_at(expiry_cutoff, TtlAdoption::default());
+    let includes = |values: &[Value], others: &[Value]| {
+        others.iter().all(|other| values.iter().any(|value| is_same_value(value, other)))
     };
-    let key_matches_export = exported.siblings().iter().filter(is_unexpired).all(is_present)
-        && visible.iter().all(|sibling| is_in_export(sibling));
+    let key_matches_export = includes(&visible, &restored) && includes(&restored, &visible);
     let status = |sibling: &Sibling| {
         if !is_unexpired(&sibling) {
             ImportStatus::Expired
@@ -227,7 +271,7 @@ fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportParams) 
             ImportStatus::Missing
         }
     };
-    exported.siblings().iter().map(status).collect()
+    comparable(exported).siblings().iter().map(status).collect()
 }
 
 /// Returns whether `stored` makes importing `exported` redundant.

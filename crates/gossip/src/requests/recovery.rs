@@ -14,7 +14,7 @@ use model::{
 };
 
 use crate::requests::coordinator;
-use crate::requests::operations::{CounterSnapshot, EntryEditor, OperationError};
+use crate::requests::operations::{BeforeReset, EntryEditor, OperationError};
 
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveryOptions<'a> {
@@ -56,7 +56,7 @@ pub fn recover_entry(
         old.kind() == Kind::Contribution && saved.siblings().iter().any(is_continued)
     });
     let (counter, saved_cutoff) =
-        (CounterSnapshot::of(&entry), Counter::from_siblings(saved.siblings()).cutoff());
+        (BeforeReset::of_counter(&entry), Counter::from_siblings(saved.siblings()).cutoff());
     removed.extend(entry.remove_siblings(|old| was_removed(old, &saved, saved_cutoff)));
     let is_ttl_updated = copy_ttl_updates(&mut entry, &saved);
 

@@ -11,7 +11,7 @@
 //!
 //! Expired values are removed in a single phase, once their expiry time is at or below the *horizon*. The
 //! horizon is the time up to which the cluster agrees that values have expired. The watermark and the horizon
-//! together are the *GC bounds*. An entry whose TTL can be updated may also have to wait for the watermark.
+//! together are the *GC bounds*. An entry that outlives a sibling keeps it until the watermark has passed it too.
 
 use std::ops::Bound;
 
@@ -83,7 +83,7 @@ impl Store {
     ///
     /// A tombstone is collected if the newest timestamp in its causal context is at or below the watermark.
     /// The tombstone stays on disk. An entry is removed if every write that it has seen, even a replaced one,
-    /// has expired at the horizon. Other entries only lose their expired siblings.
+    /// has expired at the horizon. Other entries only lose their expired siblings, at the extended horizon.
     ///
     /// A call processes at most `limit` entries (a limit of 0 is treated as 1), and releases the write lock
     /// between batches. Repeat the call until the result is `done`.
@@ -103,6 +103,9 @@ impl Store {
         let mut remaining = limit.max(1);
         while remaining > 0 && !progress.done {
             let mut state = self.lock_for_write()?;
+            if self.gc_bounds().expiry_rules != gc_bounds.expiry_rules {
+                state.last_deferred_expiry = None;
+            }
             let gc_bounds = self.gc_bounds.raise(gc_bounds);
             let rows_max = remaining.min(ROWS_PER_TXN);
             let mut processed = self.expire_batch(&mut state, gc_bounds, rows_max, &mut progress)?;
@@ -195,7 +198,7 @@ impl Store {
             let already_in_change_log = ttls.iter().all(|ttl| ttl.expiry.time() == Some(*time))
                 && self.expiry_notifier.is_in_change_log(*time);
             let previous = if already_in_change_log { previous.without_siblings() } else { *previous };
-            if !loaded.entry.collect_expired(gc_bounds.horizon, gc_bounds.extended_horizon) {
+            if !gc_bounds.collect_expired(&mut loaded.entry) {
                 state.last_deferred_expiry = Some(std::mem::take(row));
                 continue;
             }

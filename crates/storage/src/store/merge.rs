@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use model::{Entry, Hlc, Key, MergeOutcome};
+use model::{Entry, ExpiryRules, Hlc, Key, MergeOutcome};
 
 use super::record;
 use crate::store::txn::{PreviousRecord, WriteTxn};
@@ -75,7 +75,7 @@ impl IncomingEntry<'_> {
         let has_expired = self.entry.siblings().iter().any(|sibling| sibling.expiry().is_expired_at(horizon));
         has_expired.then(|| {
             let mut entry = self.entry.clone();
-            entry.remove_expired(horizon);
+            entry.remove_expired(horizon, ExpiryRules::Legacy);
             entry
         })
     }
@@ -92,10 +92,10 @@ impl Store {
     /// Two timestamps decide what counts as garbage. The *horizon* is the time up to which the cluster agrees
     /// that values have expired. The *watermark* is the time up to which every member has every write.
     ///
-    /// - Siblings that expire at or before the horizon are dropped.
-    /// - An entry in which every write has expired is ignored if the key has no stored entry. Otherwise its
-    ///   causal context is still merged, because the context identifies the writes that were replaced.
-    /// - If either entry has extended siblings, expired data is dropped only after the merge.
+    /// - Expired data is dropped after the merge, as in [`Store::advance_gc`].
+    /// - With [`ExpiryRules::Legacy`], entries without extended siblings lose their expired siblings before the merge
+    ///   instead. If every write of such an entry has expired, its causal context is still merged into a stored entry,
+    ///   because the context identifies the writes that were replaced.
     /// - A tombstone whose context is at or below the watermark is stored, but not added to the Merkle tree.
     ///
     /// # Errors
@@ -111,8 +111,13 @@ impl Store {
         let (mut changed, mut dot_collisions) = (vec![false; batch.len()], 0);
         self.write_chunks::<A>(batch, |loaded, group, gc_cursor, txn| {
             let gc_bounds = self.gc_bounds();
-            let is_extended = loaded.entry.has_extended_siblings()
-                || group.iter().any(|incoming| incoming.entry.has_extended_siblings());
+            let may_have_ttl_update = |entry: &Entry| {
+                entry.has_extended_siblings()
+                    || gc_bounds.expiry_rules == ExpiryRules::Current
+                        && entry.next_expiry().is_expired_at(gc_bounds.horizon)
+            };
+            let is_extended = may_have_ttl_update(&loaded.entry)
+                || group.iter().any(|incoming| may_have_ttl_update(incoming.entry));
             dot_collisions += match is_extended {
                 true => self.merge_extended_key(loaded, group, gc_bounds, gc_cursor, txn, &mut changed),
                 false => self.merge_key(loaded, group, gc_bounds.horizon, gc_cursor, txn, &mut changed),
@@ -297,7 +302,7 @@ impl Store {
         for incoming in group {
             let outcome = entry.merge(incoming.entry);
             dot_collisions += outcome.dot_collisions;
-            if entry.collect_expired(gc_bounds.horizon, gc_bounds.extended_horizon) || outcome.changed {
+            if gc_bounds.collect_expired(&mut entry) || outcome.changed {
                 let new_digest = (!entry.is_blank()).then(|| entry.digest(first.key, &self.digest_key));
                 if let Some(changed) = changed.get_mut(incoming.index) {
                     *changed = outcome.changed && new_digest != digest;
@@ -319,7 +324,7 @@ impl Store {
         if entry.is_fully_expired_at(horizon) {
             return (Entry::default(), None);
         }
-        if entry.remove_expired(horizon) == 0 {
+        if !entry.remove_expired(horizon, ExpiryRules::Legacy) {
             return (entry, digest);
         }
         let digest = entry.digest(key, &self.digest_key);

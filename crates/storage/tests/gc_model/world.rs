@@ -30,7 +30,7 @@ pub fn apply_horizon(mut entry: Entry, horizon: Hlc) -> Option<Entry> {
     if entry.is_fully_expired_at(horizon) {
         return None;
     }
-    entry.remove_expired(horizon);
+    entry.remove_expired(horizon, model::ExpiryRules::Legacy);
     Some(entry)
 }
 
@@ -79,8 +79,9 @@ pub fn open_checked(engine: &Arc<dyn Engine>, gc_bounds: GcBounds) -> Store {
 impl World {
     pub fn new(backend: Backend) -> World {
         let engine = backend.open();
-        let store = Some(open_checked(&engine, GcBounds::default()));
-        let gc_bounds = GcBounds::default();
+        // Under these rules, plain values depend on the horizon alone.
+        let gc_bounds = GcBounds { expiry_rules: model::ExpiryRules::Legacy, ..GcBounds::default() };
+        let store = Some(open_checked(&engine, gc_bounds));
         World {
             backend,
             engine,
@@ -176,7 +177,7 @@ impl World {
         in_order.sort_by_key(|((key, _), _)| engine_key(key));
         for ((key, mut remote), changed) in in_order {
             let before = self.expected.get(&key).cloned().and_then(|entry| apply_horizon(entry, horizon));
-            remote.remove_expired(horizon);
+            remote.remove_expired(horizon, model::ExpiryRules::Legacy);
             let after = match before.clone() {
                 Some(mut entry) => {
                     entry.merge(&remote);
@@ -211,7 +212,8 @@ impl World {
             assert!(remaining > 0, "garbage collection does not terminate");
         }
         // Lower bounds than the current ones have no effect.
-        assert!(self.store().advance_gc(GcBounds::default(), 1).unwrap().done);
+        let lower_bounds = GcBounds { expiry_rules: self.gc_bounds.expiry_rules, ..GcBounds::default() };
+        assert!(self.store().advance_gc(lower_bounds, 1).unwrap().done);
         self.handle_gc_done();
     }
 

@@ -9,22 +9,32 @@ use model::{
     Component, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, Ttl, Value, ValueType, WriterId,
 };
 
-use super::{EntryEditor, OperationError, inherited_ttl};
+use super::ttl::InheritableTtl;
+use super::{EntryEditor, OperationError};
 use crate::clock::ReservationRequired;
 use crate::rules::Rule;
 
-/// The contributions and reset markers that an entry had before a write which may remove them.
+/// The parts of an entry from which a write that may remove them leaves markers.
 #[derive(Debug)]
-pub(crate) struct CounterSnapshot(Vec<Sibling>);
+pub(crate) struct BeforeReset {
+    /// The contributions and the reset markers.
+    counter: Vec<Sibling>,
+    ttl: Option<InheritableTtl>,
+}
 
-impl CounterSnapshot {
-    pub fn of(entry: &Entry) -> Self {
+impl BeforeReset {
+    /// Returns the state before a write that keeps the value, and with it the TTL.
+    pub(crate) fn of_counter(entry: &Entry) -> Self {
         let is_needed = |sibling: &&Sibling| matches!(sibling.kind(), Kind::Contribution | Kind::ResetMarker);
-        Self(entry.siblings().iter().filter(is_needed).cloned().collect())
+        Self { counter: entry.siblings().iter().filter(is_needed).cloned().collect(), ttl: None }
     }
 }
 
 impl EntryEditor<'_> {
+    pub(super) fn before_reset(&self, entry: &Entry) -> BeforeReset {
+        BeforeReset { ttl: self.inheritable_ttl(entry), ..BeforeReset::of_counter(entry) }
+    }
+
     /// Adds `by` to the counter, and returns its new value.
     pub(super) fn increment(
         &self,
@@ -37,16 +47,35 @@ impl EntryEditor<'_> {
             .map_or(Some(0), |value| value.contents.as_integer())
             .ok_or(OperationError::NotAnInteger)?;
         let result = i64::try_from(number.saturating_add(by.into())).map_err(|_| OperationError::Overflow)?;
+        let mut ttl = self.inherited_ttl(entry, current)?;
+        let initial_expiry = self.expiry_after(initial_ttl)?;
         self.prepare(entry, ValueType::String)?;
-
-        let mut ttl = inherited_ttl(current);
-        let initial_ttl =
-            initial_ttl.map(|initial_ttl| self.new_ttl(entry, Some(initial_ttl))).transpose()?;
-        if let Some(initial_ttl) = initial_ttl.filter(|_| ttl.expiry == Expiry::NEVER) {
-            ttl = initial_ttl;
+        if ttl.expiry == Expiry::NEVER && initial_expiry != Expiry::NEVER {
+            ttl = self.new_ttl(entry, initial_expiry)?;
             current.map_or(Ok(()), |_| self.update_ttl(entry, ttl))?;
         }
+        self.contribute(entry, by.into(), ttl)?;
+        self.compact(entry, ttl)?;
+        Ok(result)
+    }
 
+    /// Starts a counter at `number`, in an entry that has been reset.
+    ///
+    /// The number is a base, so it counts once even if several members do this concurrently. The contribution makes the
+    /// value a counter, and holds whatever exceeds 64 bits.
+    pub(crate) fn start_counter(
+        &self,
+        entry: &mut Entry,
+        number: i128,
+        ttl: Ttl,
+    ) -> Result<(), OperationError> {
+        let base = i64::try_from(number).unwrap_or(0);
+        entry.insert(Sibling::with_ttl(self.next_dot(entry)?, base.to_string().into(), None, ttl));
+        self.contribute(entry, number.wrapping_sub(base.into()), ttl)
+    }
+
+    /// Adds `amount` to this run's contribution for the current day.
+    fn contribute(&self, entry: &mut Entry, amount: i128, ttl: Ttl) -> Result<(), OperationError> {
         let (counter, dot) = (Counter::from_siblings(entry.siblings()), self.next_dot(entry)?);
         // An imported total may come from a cluster whose clocks were ahead. It must not hide this increment.
         let day_end = self.end_of_day(dot.hlc.max(counter.cutoff()));
@@ -57,11 +86,10 @@ impl EntryEditor<'_> {
         let own =
             counter.contributions().map(|(own, _)| *own).filter(|own| own.slot() == (writer, day_end)).last();
         let own = own.unwrap_or(Contribution { writer, day_end, first: dot.hlc, last: dot.hlc, total: 0 });
-        let new = Contribution { last: dot.hlc, total: own.total.wrapping_add(by.into()), ..own };
+        let new = Contribution { last: dot.hlc, total: own.total.wrapping_add(amount), ..own };
         entry.remove_siblings(|sibling| sibling.contribution().is_some_and(|old| old.id() == new.id()));
         entry.insert(Sibling::from_component(dot, &Component::Contribution(new), ttl));
-        self.compact(entry, ttl)?;
-        Ok(result)
+        Ok(())
     }
 
     fn end_of_day(&self, time: Hlc) -> Hlc {
@@ -114,9 +142,9 @@ impl EntryEditor<'_> {
     pub(crate) fn leave_reset_markers(
         &self,
         entry: &mut Entry,
-        before: CounterSnapshot,
+        before: BeforeReset,
     ) -> Result<(), ReservationRequired> {
-        let removed = before.0.into_iter().filter(|sibling| entry.sibling(sibling.dot()).is_none());
+        let removed = before.counter.into_iter().filter(|sibling| entry.sibling(sibling.dot()).is_none());
         let (markers, contributions): (Vec<_>, Vec<_>) =
             removed.partition(|sibling| sibling.kind() == Kind::ResetMarker);
         markers.into_iter().for_each(|marker| entry.insert(marker));
@@ -138,7 +166,7 @@ impl EntryEditor<'_> {
                 self.insert_marker(entry, old)?;
             }
         }
-        Ok(())
+        before.ttl.map_or(Ok(()), |ttl| self.mark_ttl_as_removed(entry, ttl))
     }
 
     /// The entry must not be dropped as a whole before the watermark has passed the marker's day.

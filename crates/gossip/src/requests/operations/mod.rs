@@ -8,9 +8,9 @@
 
 mod counter;
 mod plain;
+mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use bytes::Bytes;
 use model::{
@@ -19,7 +19,7 @@ use model::{
 };
 use thiserror::Error;
 
-pub(crate) use self::counter::CounterSnapshot;
+pub(crate) use self::counter::BeforeReset;
 pub use self::plain::PlainWriteError;
 use crate::clock::ReservationRequired;
 use crate::core::TimeSource;
@@ -158,8 +158,8 @@ impl EntryEditor<'_> {
             Action::Delete => self.overwrite_all(entry, None).map(|()| exists),
             Action::Increment { by, initial_ttl } => self.increment(entry, current, *by, *initial_ttl),
             Action::UpdateTtl(ttl) => {
-                let ttl = self.new_ttl(entry, *ttl)?;
-                current.map_or(Ok(0), |_| self.update_ttl(entry, ttl).map(|()| 1))
+                let expiry = self.expiry_after(*ttl)?;
+                current.map_or(Ok(0), |_| self.update_ttl(entry, self.new_ttl(entry, expiry)?).map(|()| 1))
             }
             Action::SetFields(fields) => {
                 let components = fields.iter().map(|(name, value)| (name, to_field((name, value))));
@@ -213,10 +213,10 @@ impl EntryEditor<'_> {
         entry: &mut Entry,
         write: impl FnOnce(&mut Entry) -> Result<(), OperationError>,
     ) -> Result<(), OperationError> {
-        let counter = CounterSnapshot::of(entry);
+        let before = self.before_reset(entry);
         entry.remove_siblings(|_| true);
         write(entry)?;
-        Ok(self.leave_reset_markers(entry, counter)?)
+        Ok(self.leave_reset_markers(entry, before)?)
     }
 
     fn replace(
@@ -226,10 +226,13 @@ impl EntryEditor<'_> {
         contents: &Contents,
         ttl: NewTtl,
     ) -> Result<(), OperationError> {
-        let ttl = match ttl {
-            NewTtl::None => Ttl::NONE,
-            NewTtl::Keep => inherited_ttl(current),
-            NewTtl::After(ttl) => self.new_ttl(entry, Some(ttl))?,
+        let kept = current.map(|value| value.ttl).filter(|ttl| ttl.expiry != Expiry::NEVER);
+        let ttl = match (ttl, kept) {
+            (NewTtl::After(ttl), _) => self.new_ttl(entry, self.expiry_after(Some(ttl))?)?,
+            (NewTtl::Keep, Some(kept)) => kept,
+            // The dot of a plain value dates its TTL.
+            _ if contents.value_type() == ValueType::String => Ttl::NONE,
+            _ => self.new_ttl(entry, Expiry::NEVER)?,
         };
         let (value, content_type) = match contents {
             Contents::Plain { bytes, content_type } => (bytes.clone(), content_type.clone()),
@@ -250,31 +253,6 @@ impl EntryEditor<'_> {
         self.overwrite_all(entry, Some(NewValue { value, content_type, ttl }))
     }
 
-    /// Returns a TTL that starts now, and that wins against every update that `entry` has.
-    fn new_ttl(&self, entry: &Entry, ttl: Option<Duration>) -> Result<Ttl, OperationError> {
-        let expiry = coordinator::compute_expiry(ttl, self.now_ms, self.horizon, self.limits.rules)?;
-        if !self.is_enabled(Rule::LaterTtlUpdateWins) {
-            return Ok(Ttl { updated: expiry.time().unwrap_or(Hlc::MAX), expiry });
-        }
-        let observed = entry.siblings().iter().map(|sibling| sibling.ttl().updated).max().unwrap_or_default();
-        Ok(Ttl { updated: observed.next().unwrap_or(observed).max(Hlc::new(self.now_ms, 0)), expiry })
-    }
-
-    /// Sets the TTL of all unexpired siblings except reset markers. The expired ones stay, because this node's clock
-    /// may be fast.
-    fn update_ttl(&self, entry: &mut Entry, ttl: Ttl) -> Result<(), OperationError> {
-        entry.store_adopted_ttls(self.limits.rules.ttl_adoption());
-        let is_updated =
-            |sibling: &Sibling| sibling.kind() != Kind::ResetMarker && !self.has_expired(sibling);
-        if !self.is_enabled(Rule::TtlUpdateKeepsDot) {
-            return self.rewrite(entry, is_updated, |_| ttl);
-        }
-        let new_ttl = |sibling: &Sibling| if is_updated(sibling) { ttl } else { sibling.ttl() };
-        entry.set_ttls(&entry.siblings().iter().map(new_ttl).collect::<Vec<_>>());
-        entry.record_write(self.next_dot(entry)?, ttl.expiry);
-        Ok(())
-    }
-
     /// Copies siblings to new dots. Only the simulator reaches this function, when it disables a rule.
     fn rewrite(
         &self,
@@ -288,25 +266,26 @@ impl EntryEditor<'_> {
         Ok(())
     }
 
-    /// The entry must have stored its adopted TTLs.
-    fn has_expired(&self, sibling: &Sibling) -> bool {
-        sibling.expiry().is_expired_at(Hlc::end_of_millisecond(self.now_ms))
-    }
-
     /// Removes what a write to a component must not build on or expose: expired siblings, and those of other types.
     fn prepare(&self, entry: &mut Entry, value_type: ValueType) -> Result<(), OperationError> {
-        entry.store_adopted_ttls(self.limits.rules.ttl_adoption());
+        let expired = self.store_ttls_and_find_expired(entry);
         if self.is_enabled(Rule::WriteRemovesExpiredSiblings) {
-            entry.remove_siblings(|sibling| sibling.kind() != Kind::ResetMarker && self.has_expired(sibling));
+            entry.remove_siblings(|sibling| expired.contains(&sibling.dot()));
+        }
+        if !entry.is_live() {
+            // A new value must not adopt the TTL of one that is gone.
+            entry.remove_siblings(|sibling| {
+                sibling.ttl_marker().is_some_and(|marker| marker.ttl.expiry != Expiry::NEVER)
+            });
         }
         let has_other_type = |sibling: &Sibling| {
             sibling.kind().value_type() != value_type && sibling.kind() != Kind::ResetMarker
         };
         if self.is_enabled(Rule::WriteRemovesOtherTypes) && entry.siblings().iter().any(has_other_type) {
-            let counter = CounterSnapshot::of(entry);
+            let before = BeforeReset::of_counter(entry);
             entry.remove_siblings(has_other_type);
             self.record_removal(entry)?;
-            self.leave_reset_markers(entry, counter)?;
+            self.leave_reset_markers(entry, before)?;
         }
         Ok(())
     }
@@ -323,6 +302,7 @@ impl EntryEditor<'_> {
         if components.len() > COMPONENTS_MAX {
             return Err(WriteLimitError::TooManyComponents.into());
         }
+        let ttl = self.inherited_ttl(entry, current)?;
         self.prepare(entry, value_type)?;
         entry.remove_siblings(|sibling| {
             name_of(sibling, value_type).is_some_and(|name| components.contains_key(&name))
@@ -330,9 +310,7 @@ impl EntryEditor<'_> {
         if !self.is_enabled(Rule::SiblingPerField) {
             self.rewrite(entry, |sibling| name_of(sibling, value_type).is_some(), Sibling::ttl)?;
         }
-        components
-            .values()
-            .try_for_each(|component| self.insert(entry, component, inherited_ttl(current)))?;
+        components.values().try_for_each(|component| self.insert(entry, component, ttl))?;
         Ok(components.keys().filter(|name| !has_name(current, name)).count() as i64)
     }
 
@@ -354,11 +332,6 @@ impl EntryEditor<'_> {
         }
         Ok(names.len() as i64)
     }
-}
-
-/// Returns the TTL of a new component.
-fn inherited_ttl(current: Option<&Value>) -> Ttl {
-    current.map_or(Ttl::NONE, |value| value.ttl)
 }
 
 fn to_field((name, value): (&Bytes, &Bytes)) -> Component {

@@ -2,7 +2,6 @@
 
 use model::{ClientContext, Context, Dot, Entry, Hlc, Ttl};
 
-use super::counter::CounterSnapshot;
 use super::{EntryEditor, OperationError};
 use crate::clock::ReservationRequired;
 use crate::requests::WriteOp;
@@ -64,7 +63,7 @@ impl EntryEditor<'_> {
                     // The empty context replaces no sibling.
                     context = Some(Context::default());
                 }
-                let ttl = Ttl::fixed(coordinator::compute_expiry(*ttl, self.now_ms, self.horizon, rules)?);
+                let ttl = Ttl::fixed(self.expiry_after(*ttl)?);
                 Some(NewValue { value: value.clone(), content_type: content_type.clone(), ttl })
             }
         };
@@ -91,13 +90,13 @@ impl EntryEditor<'_> {
         dot: Dot,
         value: Option<NewValue>,
     ) -> Result<Option<Entry>, PlainWriteError> {
-        let (counter, watermark) = (CounterSnapshot::of(&entry), self.snapshot.watermark);
+        let (before, watermark) = (self.before_reset(&entry), self.snapshot.watermark);
         let mut written = match value {
             Some(value) => Some(coordinator::put(entry, context, dot, value, watermark, self.limits)?),
             None => coordinator::delete(entry, context, dot, watermark, self.limits)?,
         };
         if let Some(entry) = &mut written {
-            self.leave_reset_markers(entry, counter)?;
+            self.leave_reset_markers(entry, before)?;
         }
         Ok(written)
     }
