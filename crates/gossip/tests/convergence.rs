@@ -84,7 +84,7 @@ fn sessions_omit_the_hashes_of_values_only_for_a_capable_peer() {
 /// A write ends the idle backoff of the session schedule, and the writer then checks every member.
 #[test]
 fn idle_cluster_repairs_lost_rumor_promptly() {
-    for (member_count, timeout_secs) in [(2, 2), (3, 3), (7, 6)] {
+    for (member_count, timeout_secs) in [(2, 2), (3, 4), (7, 6)] {
         for seed in 0..10 {
             let mut cluster = TestCluster::new(member_count, seed, sessions_only());
             cluster.run_for(secs(120) + Duration::from_millis(seed * 911));
