@@ -38,6 +38,18 @@ fn failure_prints_replay_command_that_reproduces_it() {
 }
 
 #[test]
+fn search_reports_how_often_each_exemption_applied() {
+    let arguments = ["--seeds", "0..10"];
+    let text = String::from_utf8_lossy(&simulate(&arguments).stdout).into_owned();
+    let report = parse_json(&simulate(&[&arguments[..], &["--json"]].concat()));
+    let counts = report["count"]["exemptions"].as_object().unwrap();
+    assert!(counts.values().any(|count| count != 0), "{report}");
+    for (name, count) in counts {
+        assert_eq!(text.contains(&format!(" {count} exempt: {name}\n")), count != 0, "{name}: {text}");
+    }
+}
+
+#[test]
 fn scenario_fails_only_with_its_rule_disabled() {
     let passed = simulate(&["--scenario", "H31"]);
     assert_eq!(passed.status.code(), Some(0));

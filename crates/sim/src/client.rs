@@ -25,6 +25,7 @@ use model::{
 };
 use storage::{UpdateError, UpdateOutcome};
 
+use crate::exemption::Exemption;
 use crate::host::{HostId, Waiter};
 use crate::ledger::{ClientDelete, LedgerWrite};
 use crate::quorum::ReplicationRequirement;
@@ -405,7 +406,7 @@ impl World {
         key: &Key,
         client_context: Option<&ClientContext>,
     ) -> Vec<Dot> {
-        let is_discarded = |write: &LedgerWrite| !write.acknowledged && write.is_loss_expected;
+        let is_discarded = |write: &LedgerWrite| !write.acknowledged && write.loss.is_some();
         // A delete has no `value_hash`.
         let is_delete_or_expired =
             |write: &LedgerWrite| write.value_hash.is_none() || self.ledger.is_expired(write);
@@ -454,7 +455,8 @@ impl World {
         // The *watermark* is the time up to which every member has every write. Peers treat a new write at
         // or below the watermark as already replaced. If the node had no way to learn that watermark, the
         // write is expected to be lost.
-        let is_loss_expected = self.is_below_watermark_unknown_to_node(host, dot);
+        let loss =
+            self.is_below_watermark_unknown_to_node(host, dot).then_some(Exemption::WriteBelowWatermark);
         let ledger_write = LedgerWrite {
             cluster,
             key: key.clone(),
@@ -462,13 +464,14 @@ impl World {
             node,
             value_hash: hash,
             expiry,
+            extended_expiry: expiry,
             replaced_by: Vec::new(),
             acknowledged: false,
             lost_a_copy: false,
-            is_loss_expected,
+            loss,
             quarantined: false,
             deleted_without_dot: false,
-            may_resurrect: false,
+            resurrection: None,
             members_at_majority_ack: BTreeSet::new(),
         };
         self.ledger.record_write(dot, ledger_write, replaced_dots);

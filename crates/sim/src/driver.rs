@@ -488,6 +488,7 @@ impl World {
         let (ready, requested_seq) =
             (member.flusher.waiters.release(Some(flushed_seq)), member.flusher.requested_seq);
         self.trace.hash_event(self.now, id, "flushed", flushed_seq.0);
+        self.record_flush(id);
         ready.for_each(|waiter| self.wake_waiter(id, waiter));
         // Send the frames that were waiting for this flush.
         self.drain_all_queues(id);

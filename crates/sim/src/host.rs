@@ -226,6 +226,8 @@ pub(crate) struct ObservedState {
     pub(crate) required_dots: BTreeMap<Key, BTreeSet<Dot>>,
     /// The contexts of the tombstones that this incarnation has purged from its disk.
     pub(crate) purged_contexts: BTreeMap<Key, Context>,
+    /// The writes that the node has applied, each with the position in the store that makes it durable.
+    pub(crate) unflushed_applied_writes: Vec<(Seq, Dot)>,
 }
 
 impl Host {

@@ -12,6 +12,7 @@ use gossip::membership::MembershipVersion;
 use model::{ClusterId, Context, Dot, Expiry, Hash, Hlc, Key, NodeId, Sibling, Ttl, WriterId};
 
 use crate::checks::{HorizonLimits, MemberHistories, TypedHistory};
+use crate::exemption::{Exemption, ExemptionLog};
 use crate::host::HostId;
 
 /// The ledger's record of one write.
@@ -25,24 +26,25 @@ pub(crate) struct LedgerWrite {
     /// The hash of the sibling that the write created, or `None` for a delete or a TTL update. If the sibling's
     /// TTL may be updated, this is its [`hash_without_ttl`].
     pub(crate) value_hash: Option<Hash>,
-    /// The value's expiry. A delete never expires. If the TTL may be updated, this is the earliest expiry of the key.
+    /// The earliest expiry that the value may have on any node. A delete never expires.
     pub(crate) expiry: Expiry,
+    /// The earliest expiry that the value may have on a node that has received all of its TTL updates.
+    pub(crate) extended_expiry: Expiry,
     /// The later writes that were intended to replace this write.
     pub(crate) replaced_by: Vec<Dot>,
     pub(crate) acknowledged: bool,
     /// Whether a fault destroyed at least one copy of the write.
     pub(crate) lost_a_copy: bool,
-    /// Whether the write is expected to be lost. Either faults destroyed every copy, or a node that was
+    /// Why the write is expected to be lost. Either faults destroyed every copy, or a node that was
     /// restored from a backup assigned a timestamp that the cluster's watermark may already have passed.
-    pub(crate) is_loss_expected: bool,
+    pub(crate) loss: Option<Exemption>,
     /// Whether a node moved the write from its store to a quarantine file, which operators can inspect.
     pub(crate) quarantined: bool,
     /// Whether the write was removed by a delete that created no dot. Such a delete is not in the ledger, so
     /// it cannot appear in `replaced_by`.
     pub(crate) deleted_without_dot: bool,
-    /// Whether the write is allowed to reappear after it was replaced or lost. See
-    /// `Ledger::allow_resurrection`.
-    pub(crate) may_resurrect: bool,
+    /// Why the write is allowed to reappear after it was replaced or lost.
+    pub(crate) resurrection: Option<Exemption>,
     /// The membership under which a majority acknowledged the write. Empty if no majority acknowledged it.
     pub(crate) members_at_majority_ack: BTreeSet<NodeId>,
 }
@@ -58,10 +60,15 @@ impl LedgerWrite {
         self.value_hash.is_some_and(|hash| hash == *sibling.hash() || hash == hash_without_ttl(sibling))
     }
 
-    /// Returns whether the write is exempt from the checks, because it may be missing from the nodes even
-    /// though no later write replaced it.
-    pub(crate) fn is_exempt_from_checks(&self) -> bool {
-        self.is_loss_expected || self.quarantined || self.deleted_without_dot
+    /// Returns the exemption under which the write may be missing from the nodes, even though no later write
+    /// replaced it.
+    pub(crate) fn exemption(&self) -> Option<Exemption> {
+        self.loss.or(self.quarantined.then_some(Exemption::Quarantined))
+    }
+
+    /// Marks the write as lost if `is_lost` is set. The first cause of a loss is kept.
+    pub(crate) fn record_loss_if(&mut self, is_lost: bool, cause: Exemption) {
+        self.loss = self.loss.or(is_lost.then_some(cause));
     }
 }
 
@@ -94,8 +101,12 @@ pub(crate) struct Ledger {
     pub(crate) horizon_limits: BTreeMap<ClusterId, HorizonLimits>,
     /// The dots that each member has acquired over time.
     pub(crate) histories: MemberHistories,
-    /// The merged contexts of the tombstones that have been purged from at least one disk.
-    pub(crate) purged_contexts: BTreeMap<(ClusterId, Key), Context>,
+    /// The merged contexts of the tombstones that have been purged from at least one disk, by the exemption under
+    /// which their values may reappear.
+    pub(crate) purged_contexts: BTreeMap<(ClusterId, Key), BTreeMap<Option<Exemption>, Context>>,
+    /// The writes that each member has applied on its disk, except for those that a fault has since taken from it.
+    pub(crate) applied_writes: BTreeMap<NodeId, BTreeSet<Dot>>,
+    pub(crate) exemptions: ExemptionLog,
     /// The highest watermark that each cluster has ever persisted.
     pub(crate) max_watermarks: BTreeMap<ClusterId, Hlc>,
     /// The highest expiry horizon that each cluster has ever persisted.
@@ -151,15 +162,16 @@ impl Ledger {
     /// Allows every write that has been replaced, deleted or lost so far to reappear. This is expected when
     /// the cluster loses track of what it has garbage-collected, for example because every member has lost
     /// data.
-    pub(crate) fn allow_resurrection(&mut self, cluster: ClusterId) {
+    pub(crate) fn allow_resurrection(&mut self, cluster: ClusterId, cause: Exemption) {
         for write in self.writes.values_mut().filter(|write| write.cluster == cluster) {
-            write.may_resurrect |=
-                write.deleted_without_dot || write.is_loss_expected || !write.replaced_by.is_empty();
+            let is_gone = write.deleted_without_dot || write.loss.is_some() || !write.replaced_by.is_empty();
+            write.resurrection = write.resurrection.or(is_gone.then_some(cause));
         }
     }
 
-    pub(crate) fn may_resurrect(&self, dot: Dot) -> bool {
-        self.writes.get(&dot).is_some_and(|write| write.may_resurrect)
+    /// Returns the exemption under which a write may reappear after it was replaced or lost.
+    pub(crate) fn resurrection_exemption(&self, dot: Dot) -> Option<Exemption> {
+        self.writes.get(&dot)?.resurrection
     }
 
     /// Marks writes as removed by a delete that created no dot.
@@ -171,58 +183,79 @@ impl Ledger {
         }
     }
 
-    /// Returns whether the write's value has expired according to the cluster's agreed horizon.
+    /// Returns the highest expiry horizon that the cluster has agreed on.
+    pub(crate) fn horizon(&self, cluster: ClusterId) -> Hlc {
+        self.horizon_limits.get(&cluster).map_or(Hlc::ZERO, |limits| limits.highest_horizon)
+    }
+
+    /// Returns whether the write's value may have expired on some node, according to the cluster's agreed horizon.
     pub(crate) fn is_expired(&self, write: &LedgerWrite) -> bool {
-        self.horizon_limits
-            .get(&write.cluster)
-            .is_some_and(|limits| write.expiry.is_expired_at(limits.highest_horizon))
+        write.expiry.is_expired_at(self.horizon(write.cluster))
     }
 
-    /// Returns whether `write` was replaced, directly or transitively, by a write that satisfies
-    /// `predicate`.
-    pub(crate) fn is_replaced(
-        &self,
-        write: &LedgerWrite,
-        predicate: &dyn Fn(Dot, &LedgerWrite) -> bool,
-    ) -> bool {
-        let mut stack: Vec<Dot> = write.replaced_by.clone();
-        let mut visited = BTreeSet::new();
-        while let Some(dot) = stack.pop() {
-            let Some(successor) = self.writes.get(&dot).filter(|_| visited.insert(dot)) else { continue };
-            if predicate(dot, successor) {
-                return true;
+    /// Returns whether the write's value may have expired even on a node that has all of its TTL updates.
+    pub(crate) fn is_expired_despite_extensions(&self, write: &LedgerWrite) -> bool {
+        write.extended_expiry.is_expired_at(self.horizon(write.cluster))
+    }
+
+    /// Returns the *successors* of a write: the writes that replaced it, directly or transitively.
+    pub(crate) fn successors(&self, write: &LedgerWrite) -> impl Iterator<Item = (Dot, &LedgerWrite)> {
+        let (mut stack, mut visited) = (write.replaced_by.clone(), BTreeSet::new());
+        std::iter::from_fn(move || {
+            loop {
+                let dot = stack.pop()?;
+                if let Some(successor) = self.writes.get(&dot).filter(|_| visited.insert(dot)) {
+                    stack.extend(&successor.replaced_by);
+                    return Some((dot, successor));
+                }
             }
-            stack.extend(&successor.replaced_by);
-        }
-        false
+        })
     }
 
-    /// Returns whether a write is *obsolete*, which means that a node may legitimately have no trace of it.
-    /// The *successors* of a write are the writes that replaced it, directly or transitively. A write is
-    /// obsolete if one of these holds:
+    /// Returns whether a write is *obsolete*, which means that a node needs no trace of it. One of these must hold:
     ///
-    /// - Its value has expired.
+    /// - Its value has expired, or was removed by a delete without a dot.
     /// - It is a delete at or below `watermark`.
-    /// - A successor at or below `watermark` is a delete, has expired, or is exempt (see
-    ///   `is_exempt_from_checks`).
+    /// - A successor at or below `watermark` is a delete, or has expired.
     /// - The node has seen a successor. `is_covered` tells whether the node's version vector covers a dot.
     pub(crate) fn is_obsolete(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
-        let mut stack = vec![dot];
-        let mut visited = BTreeSet::new();
-        while let Some(dot) = stack.pop() {
-            let Some(write) = self.writes.get(&dot).filter(|_| visited.insert(dot)) else { continue };
-            // The first visited write is the original one, and all later ones are its successors.
-            let is_exempt_successor = visited.len() > 1 && write.is_exempt_from_checks();
-            let leaves_no_value = write.value_hash.is_none() || self.is_expired(write) || is_exempt_successor;
-            if (leaves_no_value && dot.hlc <= watermark) || (visited.len() > 1 && is_covered(dot)) {
-                return true;
-            }
-            if visited.len() == 1 && self.is_expired(write) {
-                return true;
-            }
-            stack.extend(&write.replaced_by);
-        }
-        false
+        let Some(write) = self.writes.get(&dot) else { return false };
+        let is_gone =
+            |write: &LedgerWrite| write.deleted_without_dot || self.is_expired_despite_extensions(write);
+        let is_collected = |dot: Dot, write: &LedgerWrite| {
+            dot.hlc <= watermark && (write.value_hash.is_none() || is_gone(write))
+        };
+        is_gone(write)
+            || is_collected(dot, write)
+            || self.successors(write).any(|(dot, successor)| is_covered(dot) || is_collected(dot, successor))
+    }
+
+    /// Returns the exemption under which a node may have no trace of a write that is not obsolete.
+    pub(crate) fn absence_exemption(&self, dot: Dot, watermark: Hlc) -> Option<Exemption> {
+        let write = self.writes.get(&dot)?;
+        write.exemption().or_else(|| self.expiry_or_replacement_exemption(write, watermark))
+    }
+
+    /// Returns the exemption under which a node may have removed a value as expired or as replaced, although it is not
+    /// obsolete.
+    pub(crate) fn expiry_or_replacement_exemption(
+        &self,
+        write: &LedgerWrite,
+        watermark: Hlc,
+    ) -> Option<Exemption> {
+        let expired = |write| self.is_expired(write).then_some(Exemption::MissedExtension);
+        expired(write).or_else(|| {
+            self.successors(write).filter(|(dot, _)| dot.hlc <= watermark).find_map(|(_, successor)| {
+                expired(successor).or(successor.exemption().map(|_| Exemption::ReplacedByLostWrite))
+            })
+        })
+    }
+
+    /// Returns whether a node may have no trace of a write, because the write is obsolete or exempt. Call this only
+    /// for a write that is missing, because it counts the exemption.
+    pub(crate) fn excuse_absence(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
+        self.is_obsolete(dot, watermark, is_covered)
+            || self.exemptions.excuse(dot, self.absence_exemption(dot, watermark))
     }
 
     pub(crate) fn writes_for_key(

@@ -14,7 +14,7 @@
 //! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
 //! | `client`, `reads`, `digest_reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
 //! | `typed` | client writes to counters, hashes and sets, and TTL updates |
-//! | `checks` | the invariant checks |
+//! | `checks`, `exemption` | the invariant checks, and the situations in which they accept a violation |
 //! | `fault` | fault injection |
 //! | `fleet` | followers, with their connections, faults and checks |
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
@@ -44,6 +44,7 @@ mod clock;
 mod digest_reads;
 mod disk;
 mod driver;
+mod exemption;
 pub mod experiments;
 pub mod fault;
 pub mod fleet;
@@ -63,6 +64,7 @@ pub mod typed;
 mod world;
 
 pub use disk::SurvivingWrites;
+pub use exemption::{Exemption, ExemptionCounts};
 pub use gossip::rules::{Rule, Rules, UnknownRuleError};
 pub use host::{HostId, HostSettings};
 pub use network::NetworkConfig;

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use gossip::requests::import::{ImportOptions, import_entry};
 use gossip::requests::operations::OperationError;
 use gossip::requests::{WriteCoordinator, WriteOp, WriteRejection};
-use model::{Action, ClusterId, Contents, Dot, Entry, Key, NewTtl, Preconditions, Sibling};
+use model::{Action, ClusterId, Contents, Dot, Entry, Hlc, Key, NewTtl, Preconditions, Sibling};
 use storage::{UpdateError, UpdateOutcome};
 
 use crate::client::{OpRequest, OpResult, no_member_running};
+use crate::exemption::Exemption;
 use crate::host::HostId;
 use crate::ledger::hash_without_ttl;
 use crate::world::World;
@@ -152,7 +153,6 @@ impl World {
 
         let history = self.ledger.typed_histories.entry((cluster, key.clone())).or_default();
         history.record(op, last_dot, before, after);
-        let earliest_expiry = history.earliest_expiry();
         for dot in companions.iter().copied().chain([last_dot]) {
             let sibling = after.sibling(dot);
             // A TTL update has no sibling, and leaves no trace once its entry is dropped.
@@ -165,17 +165,13 @@ impl World {
                 &if dot == last_dot { removed.clone() } else { BTreeSet::new() },
             );
         }
-        // Any sibling of the key may adopt or receive the shortest TTL.
-        let dots: Vec<Dot> = self.ledger.writes_for_key(cluster, key).map(|(dot, _)| dot).collect();
+        let now = Hlc::end_of_millisecond(self.expiry_now_ms(host));
+        self.ledger.update_expiries(cluster, key, now, before, after);
         // A replaced value can reappear if another member extends it while the entry that replaced it is dropped.
         let may_be_dropped =
             after.max_expiry().remaining(last_dot.hlc.millis()).is_some_and(|ttl| ttl < LONG_TTL / 2);
-        for dot in dots {
-            let write = self.ledger.writes.get_mut(&dot)?;
-            write.may_resurrect |= may_be_dropped && removed.contains(&dot);
-            if write.value_hash.is_some() {
-                write.expiry = write.expiry.min(earliest_expiry);
-            }
+        for dot in removed.iter().filter(|_| may_be_dropped) {
+            self.ledger.writes.get_mut(dot)?.resurrection.get_or_insert(Exemption::ReplacementExpired);
         }
         self.ledger.companion_dots.insert(last_dot, companions.into_iter().collect());
         self.check_key(host, key);

@@ -23,6 +23,7 @@ use crate::client::Op;
 use crate::clock::WallClock;
 use crate::digest_reads::DigestRpc;
 use crate::disk::Disk;
+use crate::exemption::ExemptionCounts;
 use crate::fault::Fault;
 use crate::fleet::{Fleet, FleetConfig, FleetEvent};
 use crate::host::{Host, HostId, HostSettings, HostState};
@@ -76,6 +77,8 @@ pub struct RunStats {
     /// Acknowledged writes that a node moved to its quarantine file, because it could not tell whether the
     /// cluster had deleted them. This excludes writes that were later overwritten.
     pub quarantined_writes: u64,
+    /// How often the checks needed each exemption.
+    pub exemptions: ExemptionCounts,
 }
 
 impl RunStats {
@@ -91,6 +94,7 @@ impl RunStats {
             checks: self.checks + other.checks,
             lost_writes: self.lost_writes + other.lost_writes,
             quarantined_writes: self.quarantined_writes + other.quarantined_writes,
+            exemptions: self.exemptions.plus(other.exemptions),
         }
     }
 }
@@ -254,11 +258,12 @@ impl World {
     /// Returns the counters of the run so far.
     pub fn stats(&self) -> RunStats {
         let acknowledged_writes = || self.ledger.writes.values().filter(|write| write.acknowledged);
-        let lost = acknowledged_writes().filter(|write| write.is_loss_expected).count() as u64;
+        let lost = acknowledged_writes().filter(|write| write.loss.is_some()).count() as u64;
         let is_only_in_quarantine = |write: &&LedgerWrite| write.quarantined && write.replaced_by.is_empty();
         RunStats {
             lost_writes: lost,
             quarantined_writes: acknowledged_writes().filter(is_only_in_quarantine).count() as u64,
+            exemptions: self.ledger.exemptions.counts(),
             ..self.stats
         }
     }

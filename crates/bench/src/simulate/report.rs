@@ -6,7 +6,7 @@
 use std::fmt::{self, Write};
 
 use model::hex::hex;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use sim::RunStats;
 use sim::checks::Violation;
 use sim::plan::Plan;
@@ -66,7 +66,7 @@ impl fmt::Display for FailureReport<'_> {
 
 /// Formats the counters of a run. The lost writes are not violations: either faults destroyed every copy, or
 /// the documented guarantees permit the loss. A quarantine file keeps values that only a removed or restored
-/// node had.
+/// node had. Each exemption that applied follows on its own line.
 fn format_stats(stats: RunStats) -> String {
     let RunStats {
         steps,
@@ -77,12 +77,17 @@ fn format_stats(stats: RunStats) -> String {
         checks,
         lost_writes: lost,
         quarantined_writes: quarantined,
+        exemptions,
     } = stats;
-    format!(
+    let mut text = format!(
         "{steps} steps, {faults} faults, {requests} requests, {acknowledged} writes acknowledged \
          ({lost} lost as the guarantees permit, {quarantined} in quarantine files), {frames} frames, \
          {checks} checks"
-    )
+    );
+    for (exemption, count) in exemptions.iter().filter(|(_, count)| *count > 0) {
+        let _ = write!(text, "\n  {count:>7} exempt: {}", exemption.name());
+    }
+    text
 }
 
 fn stats_json(stats: RunStats) -> Value {
@@ -95,10 +100,13 @@ fn stats_json(stats: RunStats) -> Value {
         checks,
         lost_writes: lost,
         quarantined_writes: quarantined,
+        exemptions,
     } = stats;
+    let exemptions: Map<String, Value> =
+        exemptions.iter().map(|(exemption, count)| (exemption.name().to_owned(), count.into())).collect();
     json!({
         "steps": steps, "faults": faults, "requests": requests, "acknowledged": acknowledged, "frames": frames,
-        "checks": checks, "lost": lost, "quarantined": quarantined,
+        "checks": checks, "lost": lost, "quarantined": quarantined, "exemptions": exemptions,
     })
 }
 

@@ -6,17 +6,14 @@
 //!
 //! The checks compare the nodes with the ledger, which is the simulator's record of every write.
 
-use std::iter::successors;
-
 use gossip::core::ResourceUsage;
-use gossip::membership::Membership;
 use gossip::meta::Meta;
-use model::{ClusterId, Dot, Entry, Hlc, Key, NodeId};
+use model::{ClusterId, Dot, Entry, Hlc, Key};
 use storage::GcBounds;
 
-use super::durability::durable_entry;
+use crate::exemption::Exemption;
 use crate::host::{HostId, context_of};
-use crate::ledger::{Ledger, LedgerWrite};
+use crate::ledger::Ledger;
 use crate::world::World;
 
 // The `dots` check: dots are unique, and their timestamps increase. This holds for each writer id (the id of
@@ -28,7 +25,7 @@ impl World {
     pub(crate) fn check_new_dot(&mut self, host: HostId, dot: Dot) {
         let member = self.hosts.get(&host).and_then(|h| h.member());
         let Some((node, cluster)) = member.map(|member| (member.node, member.cluster)) else { return };
-        let watermark = self.watermark_to_exceed(host, cluster, dot);
+        let watermark = self.watermark_to_exceed(host, cluster);
         let is_duplicate = self.ledger.writes.contains_key(&dot);
         let last_writer_hlc = self.ledger.last_hlc_by_writer.insert(dot.writer, dot.hlc);
         let last_node_hlc = self.ledger.last_hlc_by_node.insert(node, dot.hlc);
@@ -38,7 +35,9 @@ impl World {
             Err(format!("{host} issued {dot} after a later dot of the same writer"))
         } else if last_node_hlc.is_some_and(|last| last >= dot.hlc) {
             Err(format!("{host} issued {dot} at or below a timestamp of an earlier incarnation"))
-        } else if dot.hlc <= watermark {
+        } else if dot.hlc <= watermark
+            && !self.ledger.exemptions.excuse(dot, self.low_dot_exemption(host, dot))
+        {
             Err(format!(
                 "{host} issued {dot} at or below the watermark {watermark}, so peers treat it as replaced"
             ))
@@ -103,20 +102,22 @@ impl World {
 
     /// Returns the watermark that the host's new dots must exceed. This is the highest watermark of any node
     /// that lists the host as a member.
-    ///
-    /// Until a restored node has learned the current watermark, it only has to exceed its own. The writes
-    /// that it accepts in the meantime may be quarantined (moved from the store to a separate file).
-    fn watermark_to_exceed(&self, host: HostId, cluster: ClusterId, dot: Dot) -> Hlc {
+    fn watermark_to_exceed(&self, host: HostId, cluster: ClusterId) -> Hlc {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
             return Hlc::ZERO;
         };
-        if self.reuses_published_time(&local_meta, dot) || self.may_have_stale_watermark(&local_meta) {
-            return local_meta.stability.watermark;
-        }
         let metas = self.hosts.values().filter_map(|host| host.stored_meta());
         let metas_listing_node =
             metas.filter(|meta| meta.cluster == cluster && meta.membership.contains(local_meta.node));
         metas_listing_node.map(|meta| meta.stability.watermark).max().unwrap_or_default()
+    }
+
+    /// Until a restored node has learned the current watermark, its dots only have to exceed its own. The writes
+    /// that it accepts in the meantime may be quarantined (moved from the store to a separate file).
+    fn low_dot_exemption(&self, host: HostId, dot: Dot) -> Option<Exemption> {
+        let meta = self.hosts.get(&host)?.stored_meta()?;
+        let is_restored = self.reuses_published_time(&meta, dot) || self.may_have_stale_watermark(&meta);
+        (is_restored && dot.hlc > meta.stability.watermark).then_some(Exemption::WriteBelowWatermark)
     }
 
     /// Records that the host was restored from a backup. The node may now reuse timestamps, but never writer
@@ -190,9 +191,8 @@ impl World {
         let membership = &member.core.meta().membership;
         let result = shrink_error.map_or(Ok(()), Err).and_then(|()| match &current {
             Some(entry) => {
-                let is_only_outside_cluster =
-                    |dot, write: &LedgerWrite| self.exists_only_outside_cluster(membership, dot, write);
-                verify_coverage(&self.ledger, cluster, key, entry, watermark, &is_only_outside_cluster)
+                let only_outside_cluster = |dot| self.exists_only_outside_cluster(membership, dot);
+                verify_coverage(&self.ledger, cluster, key, entry, watermark, &only_outside_cluster)
                     .map_err(|reason| format!("{host} {reason}"))
             }
             None => Ok(()),
@@ -201,6 +201,7 @@ impl World {
         if let Some(entry) = &current {
             self.check_no_rejected_value(host, key, entry);
             self.check_no_double_count(host, cluster, key, entry);
+            self.record_applied_writes(host, key, entry);
         }
         self.record_acquired_writes(host, key, &context_of(previous.as_ref()), &context_of(current.as_ref()));
         // A tombstone that was purged (removed from disk) must not return, nor may the values that it
@@ -224,76 +225,6 @@ pub(crate) fn is_collected_tombstone(entry: &Entry, watermark: Hlc) -> bool {
     entry.is_tombstone() && entry.context().max_timestamp() <= watermark
 }
 
-impl World {
-    /// Returns whether a write exists only outside the cluster, so that the members may continue without it.
-    /// This requires that no current member has the value, not counting orphans (see `is_orphan`). In
-    /// addition, one of the following must be true:
-    ///
-    /// - A removed member coordinated the write, or still has the write after a fault destroyed another copy.
-    ///   That member's disk is retained for operators to inspect.
-    /// - A node that is unknown to `membership` has the write. This happens if a member admits the node and
-    ///   then loses its own disk. The admitted node will be removed and must join again
-    ///   (`Rule::RemoveLateAdditions`).
-    pub(crate) fn exists_only_outside_cluster(
-        &self,
-        membership: &Membership,
-        dot: Dot,
-        write: &LedgerWrite,
-    ) -> bool {
-        // The membership may have garbage-collected the id of a removed node, so the ledger is consulted too.
-        let is_removed_and_collected = |node| {
-            membership.gc_cutoff() > Hlc::ZERO
-                && membership.addition(node).is_none()
-                && self.ledger.removed_nodes.contains(&node)
-        };
-        let is_removed =
-            |node: NodeId| membership.removals().any(|(id, _)| id == node) || is_removed_and_collected(node);
-        let any_host_has_entry = |matches_meta: &dyn Fn(&Meta) -> bool,
-                                  matches_entry: &dyn Fn(&Entry) -> bool| {
-            self.hosts.values().any(|host| match host.member() {
-                Some(member) => {
-                    matches_meta(member.core.meta())
-                        && member.observed_store.entries.get(&write.key).is_some_and(matches_entry)
-                }
-                None => {
-                    let is_match = host.stored_meta().is_some_and(|meta| matches_meta(&meta));
-                    is_match && durable_entry(host, &write.key).as_ref().is_some_and(matches_entry)
-                }
-            })
-        };
-        let has_sibling = |entry: &Entry| entry.sibling(dot).is_some();
-        let covers = |entry: &Entry| entry.context().covers(dot);
-        let non_member_wrote_or_has_write = is_removed(write.node)
-            || any_host_has_entry(&|meta| membership.addition(meta.node).is_none(), &covers)
-            || (write.lost_a_copy && any_host_has_entry(&|meta| is_removed(meta.node), &covers));
-        let is_non_orphan_member =
-            |meta: &Meta| membership.contains(meta.node) && !self.is_orphan(meta, dot.hlc);
-        non_member_wrote_or_has_write && !any_host_has_entry(&is_non_orphan_member, &has_sibling)
-    }
-
-    /// Returns whether the node is an orphan at time `at`: the cluster's watermark has reached `at` without
-    /// waiting for this node. All of the following must be true:
-    ///
-    /// - The node's introducer (the member that admitted it) was later removed, or is itself an orphan.
-    /// - The node's own watermark has not reached the time of its admission.
-    /// - The node's own watermark is below `at`, or the node has not caught up with the other members.
-    pub(super) fn is_orphan(&self, meta: &Meta, at: Hlc) -> bool {
-        let (membership, watermark) = (&meta.membership, meta.stability.watermark);
-        let addition_above_watermark =
-            |id| membership.addition(id).filter(|addition| addition.added_at > watermark);
-        // The node that created the cluster is its own introducer, so the chain would never end without a
-        // length limit.
-        let mut introducer_chain = successors(addition_above_watermark(meta.node), |addition| {
-            addition_above_watermark(addition.introducer)
-        })
-        .take(membership.id_count());
-        let lags_cluster_watermark =
-            self.max_watermark(meta.cluster) >= at && (watermark < at || !meta.caught_up);
-        lags_cluster_watermark
-            && introducer_chain.any(|addition| self.ledger.removed_nodes.contains(&addition.introducer))
-    }
-}
-
 /// Verifies an entry against the ledger. Every sibling must be a write that a client made. If the context
 /// covers a write that is not a sibling, there must be a valid reason for its absence.
 pub(crate) fn verify_coverage(
@@ -302,7 +233,7 @@ pub(crate) fn verify_coverage(
     key: &Key,
     entry: &Entry,
     watermark: Hlc,
-    is_only_outside_cluster: &dyn Fn(Dot, &LedgerWrite) -> bool,
+    only_outside_cluster: &dyn Fn(Dot) -> Option<Exemption>,
 ) -> Result<(), String> {
     let context = entry.context();
     let covers = |dot| context.covers(dot);
@@ -318,11 +249,8 @@ pub(crate) fn verify_coverage(
         // garbage-collected.
         let is_accounted_for = !context.covers(dot)
             || write.value_hash.is_none()
-            || write.is_exempt_from_checks()
-            || ledger.is_expired(write)
-            || write.replaced_by.iter().any(|successor| context.covers(*successor))
-            || ledger.is_obsolete(dot, watermark, &covers)
-            || is_only_outside_cluster(dot, write);
+            || ledger.excuse_absence(dot, watermark, &covers)
+            || ledger.exemptions.excuse(dot, only_outside_cluster(dot));
         if !is_accounted_for {
             return Err(format!(
                 "claims to have seen {dot} of {key}, written on {}, but that write is neither a sibling nor \

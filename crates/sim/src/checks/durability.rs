@@ -3,15 +3,14 @@
 //! should still serve.
 //!
 //! The *ledger* is the simulator's record of every write. If a fault destroys a write, this file marks it as
-//! lost in the ledger (`is_loss_expected`), and the checks no longer require it.
+//! lost in the ledger (`LedgerWrite::loss`), and the checks no longer require it.
 //!
 //! - A *dot* is the unique id of a write. An entry's context *covers* the dots that the entry has seen.
 //! - The *watermark* is the time up to which every member has every write, so older tombstones can be
 //!   garbage-collected. The *horizon* is the time up to which expired values can be removed.
 //! - A write is *obsolete* if no node needs to keep a trace of it. For example, the write has expired, or it
 //!   was deleted and the tombstone was garbage-collected.
-//! - A write is *exempt* from the checks if it was destroyed by faults, quarantined, or removed by a delete
-//!   that has no dot of its own.
+//! - A write is *exempt* from the checks if it was destroyed by faults or quarantined.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -24,6 +23,7 @@ use storage::{Engine, GcBounds, Space};
 
 use crate::client::OpRequest;
 use crate::disk::{list_storage_keys, parse_storage_key, storage_key};
+use crate::exemption::Exemption;
 use crate::host::{Host, HostId};
 use crate::ledger::{Ledger, LedgerWrite};
 use crate::world::World;
@@ -84,7 +84,7 @@ impl Ledger {
         self.writes.get(&dot).is_some_and(|write| {
             write.lost_a_copy
                 && write.value_hash.is_some()
-                && !self.is_replaced(write, &|_, successor| !successor.is_loss_expected)
+                && self.successors(write).all(|(_, successor)| successor.loss.is_some())
         })
     }
 }
@@ -127,12 +127,11 @@ impl World {
     /// Checks that every acknowledged write is on some disk, is obsolete or is exempt.
     pub(crate) fn check_acknowledged_writes_survive(&mut self) {
         let result = self.entries_on_disks(None).and_then(|disks| {
-            let must_be_durable = |write: &LedgerWrite| write.acknowledged && !write.is_exempt_from_checks();
-            for (dot, write) in self.ledger.writes.iter().filter(|(_, write)| must_be_durable(write)) {
+            for (dot, write) in self.ledger.writes.iter().filter(|(_, write)| write.acknowledged) {
                 let covers = |dot| any_disk_covers(&disks, write.cluster, &write.key, dot);
-                let is_obsolete =
-                    || self.ledger.is_obsolete(*dot, self.max_watermark(write.cluster), &covers);
-                if !covers(*dot) && !is_obsolete() {
+                if !covers(*dot)
+                    && !self.ledger.excuse_absence(*dot, self.max_watermark(write.cluster), &covers)
+                {
                     let (host, key) = (write.host, &write.key);
                     return Err(format!(
                         "{dot} of {key} was acknowledged by {host} but is no longer on any disk"
@@ -166,7 +165,7 @@ impl World {
         let lost: Vec<Dot> = dots.map(|(dot, _)| *dot).collect();
         for dot in lost {
             if let Some(write) = self.ledger.writes.get_mut(&dot) {
-                write.is_loss_expected = true;
+                write.loss.get_or_insert(Exemption::LastCopyLost);
             }
         }
         self.check_acknowledged_writes_survive();
@@ -177,7 +176,10 @@ impl World {
     pub(crate) fn record_loss_of_unflushed_writes(&mut self, host: HostId) {
         let Ok(disks) = self.entries_on_disks(None) else { return };
         for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, w)| w.host == host && !w.acknowledged) {
-            write.is_loss_expected |= !any_disk_covers(&disks, write.cluster, &write.key, *dot);
+            write.record_loss_if(
+                !any_disk_covers(&disks, write.cluster, &write.key, *dot),
+                Exemption::NeverAcknowledged,
+            );
         }
     }
 
@@ -185,6 +187,7 @@ impl World {
     /// copy as lost.
     pub(crate) fn record_entry_loss(&mut self, host: HostId, key: &Key) {
         self.ledger.data_loss_count += 1;
+        self.forget_applied_writes(host, Some(key));
         let (Some(sim_host), Ok(other_disks)) = (self.hosts.get(&host), self.entries_on_disks(Some(host)))
         else {
             return;
@@ -218,7 +221,7 @@ impl World {
                     true => any_disk_has_value(&other_disks, cluster, key, dot),
                     false => any_disk_covers(&other_disks, cluster, key, dot),
                 };
-                write.is_loss_expected |= !is_on_other_disk;
+                write.record_loss_if(!is_on_other_disk, Exemption::LastCopyLost);
             }
         }
         // A node that started without its data must get the writes in `required_dots` back before it serves
@@ -257,16 +260,20 @@ impl World {
             return;
         }
         if watermark_regressed {
-            self.ledger.allow_resurrection(cluster);
-            self.ledger.purged_contexts.retain(|(key_cluster, _), _| *key_cluster != cluster);
+            self.ledger.allow_resurrection(cluster, Exemption::GcBoundsLost);
+            let purged = self.ledger.purged_contexts.iter_mut().filter(|((other, _), _)| *other == cluster);
+            for (_, contexts) in purged {
+                let context = contexts.remove(&None).unwrap_or_default();
+                contexts.entry(Some(Exemption::GcBoundsLost)).or_default().merge(&context);
+            }
         }
         for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, write)| write.cluster == cluster) {
             let expired_only_by_lost_horizon = write.expiry.is_expired_at(max_horizon)
                 && !write.expiry.is_expired_at(remaining_bounds.horizon);
             let may_be_collected =
                 expired_only_by_lost_horizon || (watermark_regressed && dot.hlc > remaining_bounds.watermark);
-            write.is_loss_expected |=
-                may_be_collected && !any_disk_covers(other_disks, cluster, &write.key, *dot);
+            let is_lost = may_be_collected && !any_disk_covers(other_disks, cluster, &write.key, *dot);
+            write.record_loss_if(is_lost, Exemption::GcBoundsLost);
         }
     }
 
@@ -278,7 +285,10 @@ impl World {
             let Some(write) = self.ledger.writes.get_mut(&dot).filter(|write| write.lost_a_copy) else {
                 continue;
             };
-            write.is_loss_expected |= !any_disk_covers(&other_disks, write.cluster, &write.key, dot);
+            write.record_loss_if(
+                !any_disk_covers(&other_disks, write.cluster, &write.key, dot),
+                Exemption::LastCopyLost,
+            );
         }
     }
 
@@ -300,6 +310,7 @@ impl World {
     /// Records that the host is about to lose its disk, and marks the writes that have no other copy as lost.
     pub(crate) fn record_disk_loss(&mut self, host: HostId) {
         self.ledger.data_loss_count += 1;
+        self.forget_applied_writes(host, None);
         let Ok(other_disks) = self.entries_on_disks(Some(host)) else { return };
         let meta = self.hosts.get(&host).and_then(Host::stored_meta);
         let is_removed = meta.is_some_and(|meta| self.ledger.removed_nodes.contains(&meta.node));
@@ -327,7 +338,7 @@ impl World {
                 && lost_entries.get(&write.key).is_some_and(|entry| entry.sibling(dot).is_some())
                 && !any_disk_has_value(&other_disks, write.cluster, &write.key, dot);
             write.lost_a_copy = true;
-            write.is_loss_expected |= !survives || was_last_copy;
+            write.record_loss_if(!survives || was_last_copy, Exemption::LastCopyLost);
         }
         self.record_gc_bounds_loss(host, &other_disks);
         // A node that started without its data must get the writes in `required_dots` back before it serves
@@ -417,34 +428,21 @@ impl World {
         outcome: Result<(), QuorumError>,
     ) {
         let ReplicationExpectation { dot, quorum, start_state } = expectation;
-        let Some(end_state) = self
-            .capture_members_and_losses(host)
-            .filter(|end_state| end_state.data_loss_count == start_state.data_loss_count)
-        else {
-            return;
-        };
-        // A coordinator that was removed in the meantime still counts its own disk, so its report is not
-        // checked.
-        if self
-            .hosts
-            .get(&host)
-            .and_then(Host::stored_meta)
-            .is_none_or(|meta| !end_state.membership.contains(&meta.node))
-        {
-            return;
-        }
+        let Some(end_state) = self.capture_members_and_losses(host) else { return };
         // Consider only the nodes that were members throughout the request. The coordinator did not count
         // members that joined later, and the disk of a member that has left no longer counts as a copy.
         let members_throughout_request: BTreeSet<NodeId> =
             start_state.membership.intersection(&end_state.membership).copied().collect();
-        // Skip the check if a member was removed without the coordinator's knowledge, because the coordinator
-        // may have counted its disk. A member that the coordinator knows to be leaving was not counted.
         let Some(member) = self.hosts.get(&host).and_then(Host::member) else { return };
         let removed: BTreeSet<NodeId> =
             self.ledger.removed_nodes.intersection(&members_throughout_request).copied().collect();
-        if !removed.iter().all(|id| member.core.meta().membership.is_leaving(*id)) {
-            return;
-        }
+        // A coordinator counts its own disk even after its removal, and that of a member whose removal it has missed.
+        // It does not count a member that it knows to be leaving.
+        let may_count_removed_member = !end_state.membership.contains(&member.node)
+            || !removed.iter().all(|id| member.core.meta().membership.is_leaving(*id));
+        let exemption = (end_state.data_loss_count != start_state.data_loss_count)
+            .then_some(Exemption::QuorumChanged)
+            .or(may_count_removed_member.then_some(Exemption::RemovedMemberCounted));
         let reported_copies = match outcome {
             // `quorum.of(n)` is the number of copies that the quorum requires among `n` members.
             Ok(()) => quorum.of(members_throughout_request.len()),
@@ -456,10 +454,16 @@ impl World {
         let Some(write) = self.ledger.writes.get(dot) else { return };
         // With `|_| false`, a later write makes this one obsolete only if the later write is at or below the
         // watermark.
-        let is_obsolete = || self.ledger.is_obsolete(*dot, self.max_watermark(write.cluster), &|_| false);
-        // The coordinator's quarantine file counts as a copy.
-        let copies = copies + usize::from(write.quarantined);
-        let result = if copies >= reported_copies || is_obsolete() {
+        let watermark = self.max_watermark(write.cluster);
+        let is_obsolete = || self.ledger.is_obsolete(*dot, watermark, &|_| false);
+        // The coordinator's quarantine file makes up for one copy.
+        let is_excused = || {
+            let quarantined =
+                (write.quarantined && copies + 1 >= reported_copies).then_some(Exemption::Quarantined);
+            let replacement = || self.ledger.expiry_or_replacement_exemption(write, watermark);
+            self.ledger.exemptions.excuse(*dot, exemption.or(quarantined).or_else(replacement))
+        };
+        let result = if copies >= reported_copies || is_obsolete() || is_excused() {
             Ok(())
         } else {
             Err(format!(
@@ -468,8 +472,11 @@ impl World {
         };
         self.record_check("copies", result);
         // If a majority stored the write, record who the members were. The check of quorum reads needs them.
-        if let Some(write) =
-            self.ledger.writes.get_mut(dot).filter(|_| reported_copies > members_throughout_request.len() / 2)
+        if let Some(write) = self
+            .ledger
+            .writes
+            .get_mut(dot)
+            .filter(|_| exemption.is_none() && reported_copies > members_throughout_request.len() / 2)
         {
             write.members_at_majority_ack = members_throughout_request;
         }
@@ -522,21 +529,22 @@ impl World {
     fn may_be_quarantined(&self, host: HostId, dot: Dot, write: &LedgerWrite) -> bool {
         let Some(member) = self.hosts.get(&host).and_then(|host| host.member()) else { return true };
         let is_removed = |node| self.ledger.removed_nodes.contains(&node);
-        let is_surviving_write = |dot, successor: &LedgerWrite| {
-            (successor.acknowledged || !successor.is_loss_expected) && !self.only_on_removed_members(dot)
+        let is_surviving_write = |(dot, successor): (Dot, &LedgerWrite)| {
+            (successor.acknowledged || successor.loss.is_none())
+                && self.only_on_removed_members(dot).is_none()
         };
-        // An obsolete write may always be quarantined. With `|_| false`, a later write makes it obsolete
-        // only if the later write is at or below the watermark, so that every member has seen it.
-        let is_obsolete = || self.ledger.is_obsolete(dot, self.max_watermark(write.cluster), &|_| false);
+        let is_only_outside_cluster = || {
+            is_removed(member.node)
+                || ((is_removed(write.node) || write.lost_a_copy)
+                    && !self.is_served_by_another_member(host, dot, write))
+        };
+        // With `|_| false`, a later write makes this one obsolete only if the later write is at or below the
+        // watermark, so that every member has seen it.
         !write.acknowledged
-            || write.is_exempt_from_checks()
-            || write.may_resurrect
-            || self.ledger.is_replaced(write, &is_surviving_write)
-            || self.ledger.is_expired(write)
-            || is_obsolete()
-            || is_removed(member.node)
-            || ((is_removed(write.node) || write.lost_a_copy)
-                && !self.is_served_by_another_member(host, dot, write))
+            || self.ledger.successors(write).any(is_surviving_write)
+            || self.ledger.excuse_absence(dot, self.max_watermark(write.cluster), &|_| false)
+            || self.ledger.exemptions.excuse(dot, write.resurrection)
+            || self.ledger.exemptions.excuse(dot, is_only_outside_cluster().then_some(Exemption::Quarantined))
     }
 
     /// Returns whether an up-to-date member on a host other than `except` has the write's value.

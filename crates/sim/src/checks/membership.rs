@@ -16,6 +16,7 @@ use gossip::membership::GC_SENTINEL;
 use gossip::meta::Meta;
 use model::NodeId;
 
+use crate::exemption::Exemption;
 use crate::host::{Host, HostId};
 use crate::world::World;
 
@@ -58,6 +59,10 @@ impl World {
             return;
         };
         self.allow_resurrection_if_all_were_behind(previous, current);
+        // A node that falls behind may discard the writes that the other members lack.
+        if previous.caught_up && !current.caught_up {
+            self.forget_applied_writes(host, None);
+        }
         self.check_watermark(host, previous, current);
         // An *orphan* is a node whose introducer (the member that admitted it) was later removed. The other
         // members may have advanced the watermark without waiting for the orphan.
@@ -180,7 +185,7 @@ impl World {
             && !previous.caught_up
             && !self.hosts.values().filter_map(Host::stored_meta).any(is_caught_up_peer)
         {
-            self.ledger.allow_resurrection(current.cluster);
+            self.ledger.allow_resurrection(current.cluster, Exemption::AllMembersBehind);
         }
     }
 

@@ -34,15 +34,18 @@
 //! | `types` | `types` | An increment counts exactly once until it is reset, and a timely TTL extension holds. | 12, 13 |
 //! | `quiescence` | `quiet` | After faults, members converge, purge tombstones and resurrect nothing. | 5 |
 //!
-//! The checks of followers are in the module `fleet`.
+//! The checks of followers are in the module `fleet`. The module `removed` decides which writes only removed members
+//! had, and `ttls` decides when a value may expire.
 
 mod dots;
 mod durability;
 mod membership;
 mod quiescence;
+mod removed;
 mod responses;
 mod stability;
 mod tree;
+mod ttls;
 mod types;
 
 use std::fmt;
@@ -120,7 +123,6 @@ mod tests {
     use super::*;
     use crate::client::{Condition, OpRequest, OpResult, RequestOptions, key, request_conditions};
     use crate::host::Member;
-    use crate::ledger::LedgerWrite;
     use crate::world::SimConfig;
 
     // Other tests show that most checks can fail, by disabling a safety rule of the protocol (`Rule`). The
@@ -165,8 +167,7 @@ mod tests {
         let member = first_member(world);
         let (cluster, watermark) = (member.cluster, member.store.gc_bounds().watermark);
         // No write is excused for existing only on nodes outside the cluster.
-        let is_only_outside_cluster = |_: Dot, _: &LedgerWrite| false;
-        verify_coverage(&world.ledger, cluster, &key(1), entry, watermark, &is_only_outside_cluster)
+        verify_coverage(&world.ledger, cluster, &key(1), entry, watermark, &|_| None)
     }
 
     #[test]
@@ -274,7 +275,7 @@ mod tests {
         assert!(tombstone.is_tombstone());
         let targets = world.gc_targets();
         world.run_until_quiescent().unwrap();
-        assert_eq!(world.verify_gc_complete(&targets), Ok(()));
+        assert_eq!(world.verify_gc_complete(&targets), Ok(Vec::new()));
         first_member(&mut world).observed_store.entries.insert(key(1), tombstone);
         let result = world.verify_gc_complete(&targets);
         assert!(result.as_ref().is_err_and(|reason| reason.contains("a tombstone")), "{result:?}");

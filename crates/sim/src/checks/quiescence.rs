@@ -4,7 +4,7 @@
 //! The *watermark* is the time up to which every member has every write, so older tombstones can be
 //! garbage-collected. A node is *behind* if it may lack data, and it does not serve clients until it has
 //! caught up. A *dot* is the unique ID of a write. The *ledger* is the simulator's record of every write. A
-//! write is *lost* if faults destroyed it (`is_loss_expected`), and a member is *lost* if it will never
+//! write is *lost* if faults destroyed it (`LedgerWrite::loss`), and a member is *lost* if it will never
 //! return.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,9 +17,9 @@ use gossip::stability::{STEP_MS, floor_to_step};
 use model::{ClusterId, Dot, Entry, Hlc, NodeId, Sibling};
 
 use super::Violation;
-use super::durability::durable_entry;
+use crate::exemption::Exemption;
 use crate::host::{Host, HostId, HostState, Member};
-use crate::ledger::LedgerWrite;
+use crate::ledger::{ClientDelete, LedgerWrite};
 use crate::world::World;
 
 // Convergence: within a bounded time, all members serve clients and have equal memberships and Merkle roots.
@@ -32,14 +32,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to keep waiting if a node appears to be blocked permanently. It may still recover, because two
 /// nodes that do not know each other can meet through their seed nodes.
 const BLOCKED_NODE_WAIT: Duration = Duration::from_secs(90);
-
-/// The extent to which the members have converged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Convergence {
-    Complete,
-    /// All members have converged, except for nodes that wait for permanently lost members.
-    ExceptBlockedNodes,
-}
 
 impl World {
     /// Ends all faults, starts every host, and runs until the members have converged.
@@ -64,13 +56,21 @@ impl World {
             let verify_gc = |world: &Self, targets: &mut Option<GcTargets>| {
                 let reusable = targets.take().filter(|previous| !world.targets_are_stale(previous));
                 let targets = targets.insert(reusable.unwrap_or_else(|| world.gc_targets()));
-                if world.core_config.gc_enabled { world.verify_gc_complete(targets) } else { Ok(()) }
+                if world.core_config.gc_enabled { world.verify_gc_complete(targets) } else { Ok(Vec::new()) }
             };
             let convergence = self.convergence();
-            let seems_blocked = convergence == Ok(Convergence::ExceptBlockedNodes);
-            match convergence.and_then(|_| verify_gc(self, &mut gc_targets)) {
-                Ok(()) if seems_blocked && self.now < started_at + BLOCKED_NODE_WAIT => {}
-                Ok(()) => break,
+            let seems_blocked = convergence
+                .iter()
+                .flatten()
+                .any(|exemption| matches!(exemption, Exemption::NoRepairSource | Exemption::NoHandoffTarget));
+            match convergence
+                .and_then(|exemptions| Ok([exemptions, verify_gc(self, &mut gc_targets)?].concat()))
+            {
+                Ok(_) if seems_blocked && self.now < started_at + BLOCKED_NODE_WAIT => {}
+                Ok(exemptions) => {
+                    exemptions.into_iter().for_each(|exemption| self.ledger.exemptions.record(exemption));
+                    break;
+                }
                 Err(reason) if self.now >= deadline => {
                     self.record_check(
                         "quiet",
@@ -81,24 +81,29 @@ impl World {
                 Err(_) => {}
             }
         }
-        let result = self.verify_writes_present().and_then(|()| self.verify_no_resurrection());
-        self.record_check("quiet", result);
-        self.check_typed_values();
+        self.check_final_values();
         self.check_all()
     }
 
-    /// Returns the extent to which the members of each cluster have converged, or the reason why they have
-    /// not.
-    fn convergence(&self) -> Result<Convergence, String> {
+    /// Compares the values of the converged members with the ledger.
+    pub(crate) fn check_final_values(&mut self) {
+        let result = self.verify_writes_present().and_then(|()| self.verify_no_resurrection());
+        self.record_check("quiet", result);
+        self.check_typed_values();
+    }
+
+    /// Verifies that the members of each cluster have converged, and returns the exemptions of the nodes that do not
+    /// serve.
+    fn convergence(&self) -> Result<Vec<Exemption>, String> {
         let mut reference_by_cluster: BTreeMap<ClusterId, (HostId, &Meta, merkle::RangeDigest)> =
             BTreeMap::new();
-        let (mut any_blocked, mut any_bootstrapping) = (false, false);
+        let mut exemptions = Vec::new();
         for (id, host) in self.hosts.iter().filter(|(_, host)| host.permanent_exit_reason.is_none()) {
             match &host.state {
                 HostState::Down => return Err(format!("{id} is down")),
                 HostState::Bootstrap(_) => {
                     self.verify_reason_for_not_joining(*id, host)?;
-                    any_bootstrapping = true;
+                    exemptions.push(Exemption::CannotJoin);
                 }
                 HostState::Member(member) => {
                     let meta = member.core.meta();
@@ -107,11 +112,11 @@ impl World {
                         continue;
                     }
                     if serving == Some(&ServingState::Behind) && self.has_no_repair_source(meta) {
-                        any_blocked = true;
+                        exemptions.push(Exemption::NoRepairSource);
                         continue;
                     }
                     if serving == Some(&ServingState::Leaving) && self.has_no_handoff_target(meta) {
-                        any_blocked = true;
+                        exemptions.push(Exemption::NoHandoffTarget);
                         continue;
                     }
                     if serving != Some(&ServingState::Ready) {
@@ -129,14 +134,13 @@ impl World {
                 }
             }
         }
-        if reference_by_cluster.is_empty()
-            && !any_blocked
-            && !any_bootstrapping
-            && !self.have_nodes_of_several_clusters_exited()
-        {
-            return Err("no member is serving".into());
+        if reference_by_cluster.is_empty() && exemptions.is_empty() {
+            if !self.have_nodes_of_several_clusters_exited() {
+                return Err("no member is serving".into());
+            }
+            exemptions.push(Exemption::SeedsInAnotherCluster);
         }
-        Ok(if any_blocked { Convergence::ExceptBlockedNodes } else { Convergence::Complete })
+        Ok(exemptions)
     }
 
     /// Returns whether the nodes that have exited permanently belong to more than one cluster. A node exits
@@ -278,65 +282,53 @@ impl World {
             // `observed_store` is the checker's copy of the member's store.
             let entries = &member.observed_store.entries;
             for (dot, write) in &self.ledger.writes {
-                // An exempt write may be missing, for example because a fault destroyed it. A write without a
-                // value hash is a delete.
-                let is_required =
-                    write.acknowledged && !write.is_exempt_from_checks() && write.value_hash.is_some();
-                if !is_required
-                    || write.cluster != member.cluster
-                    || self.only_on_removed_members(*dot)
-                    || self.exists_only_outside_cluster(&member.core.meta().membership, *dot, write)
-                {
+                // A write without a value hash is a delete.
+                if !write.acknowledged || write.value_hash.is_none() || write.cluster != member.cluster {
                     continue;
                 }
                 let entry = entries.get(&write.key);
-                let is_present = entry.is_some_and(|entry| entry.sibling(*dot).is_some());
-                let is_replaced = entry.is_some_and(|entry| {
-                    write.replaced_by.iter().any(|successor| entry.context().covers(*successor))
-                });
                 let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
-                // A node need not have any trace of a write that has expired or was replaced.
-                let may_have_left_no_trace =
-                    || self.ledger.is_obsolete(*dot, self.max_watermark(member.cluster), &covers);
-                if !is_present && !is_replaced && !may_have_left_no_trace() {
+                let membership = &member.core.meta().membership;
+                if entry.is_none_or(|entry| entry.sibling(*dot).is_none())
+                    && !self.ledger.excuse_absence(*dot, self.max_watermark(member.cluster), &covers)
+                    && !self.ledger.exemptions.excuse(*dot, self.loss_exemption(membership, *dot))
+                {
                     return Err(format!("{dot} of {} was acknowledged but is missing at {id}", write.key));
                 }
             }
             for delete in self.ledger.acked_deletes.iter().filter(|delete| delete.cluster == member.cluster) {
                 let Some(entry) = entries.get(&delete.key) else { continue };
                 let is_resurrected =
-                    |dot: model::Dot| delete.deleted_dots.contains(&dot) && !self.ledger.may_resurrect(dot);
-                if let Some(resurrected) =
-                    entry.siblings().iter().find(|sibling| is_resurrected(sibling.dot()))
-                {
-                    let (dot, key) = (resurrected.dot(), &delete.key);
-                    if self.must_stay_deleted(delete) {
-                        return Err(format!(
-                            "{dot} of {key} was deleted on {} but is present at {id}",
-                            delete.host
-                        ));
-                    }
+                    |dot: &Dot| delete.deleted_dots.contains(dot) && !self.excuse_undone_delete(*dot, delete);
+                if let Some(dot) = entry.siblings().iter().map(Sibling::dot).find(is_resurrected) {
+                    let ClientDelete { key, host, .. } = delete;
+                    return Err(format!("{dot} of {key} was deleted on {host} but is present at {id}"));
                 }
             }
         }
         Ok(())
     }
 
-    /// Returns whether a delete must still be in effect. Returns false if faults destroyed all copies of the
-    /// delete, or if only removed members have it.
-    fn must_stay_deleted(&self, delete: &crate::ledger::ClientDelete) -> bool {
-        delete.deleted_dots.iter().all(|deleted| {
-            let Some(write) = self.ledger.writes.get(deleted) else { return true };
-            let successor_dots = write.replaced_by.iter();
-            let successor_writes: Vec<_> =
-                successor_dots.filter_map(|dot| Some((dot, self.ledger.writes.get(dot)?))).collect();
-            successor_writes.is_empty()
-                || successor_writes.iter().any(|(dot, successor)| {
-                    successor.acknowledged
-                        && !successor.is_loss_expected
-                        && !self.only_on_removed_members(**dot)
-                })
-        })
+    /// Returns whether the value `dot` may be present although a client deleted it. That requires an exemption for the
+    /// value, or for all acknowledged writes that replaced one of the deleted values.
+    fn excuse_undone_delete(&self, dot: Dot, delete: &ClientDelete) -> bool {
+        let mut deleted = delete.deleted_dots.iter().filter_map(|dot| self.ledger.writes.get(dot));
+        deleted.any(|write| !write.replaced_by.is_empty() && self.excuse_lost_replacements(dot, write))
+            || self.ledger.exemptions.excuse(dot, self.ledger.resurrection_exemption(dot))
+    }
+
+    /// Returns whether the cluster may lack every acknowledged write that replaced `write`, whose value is `dot`.
+    fn excuse_lost_replacements(&self, dot: Dot, write: &LedgerWrite) -> bool {
+        let exemptions = self
+            .acknowledged_replacements(write)
+            .map(|(dot, replacement)| replacement.exemption().or_else(|| self.only_on_removed_members(dot)));
+        self.ledger.exemptions.excuse_all(dot, exemptions)
+    }
+
+    fn acknowledged_replacements(&self, write: &LedgerWrite) -> impl Iterator<Item = (Dot, &LedgerWrite)> {
+        let replacements =
+            write.replaced_by.iter().filter_map(|dot| Some((*dot, self.ledger.writes.get(dot)?)));
+        replacements.filter(|(_, replacement)| replacement.acknowledged)
     }
 }
 
@@ -356,41 +348,26 @@ impl World {
             for (key, sibling) in
                 entries.flat_map(|(key, entry)| entry.siblings().iter().map(move |s| (key, s)))
             {
-                // Skip a value that a fault allows to reappear (`may_resurrect`). Also skip an expired value
-                // if its loss was expected, or if this member hides it. The client that overwrote that value may
-                // have considered it expired already, so the overwrite need not have removed it.
+                let dot = sibling.dot();
+                let Some(write) = self.ledger.writes.get(&dot) else { continue };
+                // An expired value may remain if its loss was expected, or if this member hides it. The client that
+                // overwrote it may have considered it expired already, so the overwrite need not have removed it.
                 let is_hidden = sibling.expiry().is_expired_at(Hlc::new(self.expiry_now_ms(*id), 0));
-                let must_stay_replaced = |write: &&LedgerWrite| {
-                    !(write.may_resurrect
-                        || (write.is_loss_expected || is_hidden) && self.ledger.is_expired(write))
-                };
-                let Some(write) = self.ledger.writes.get(&sibling.dot()).filter(must_stay_replaced) else {
-                    continue;
-                };
-                if let Some(replacement) =
-                    write.replaced_by.iter().find(|replacement| self.write_survives(**replacement))
+                let is_expired = (write.loss.is_some() || is_hidden) && self.ledger.is_expired(write);
+                let exemption = write.resurrection.or(is_expired.then_some(Exemption::ExpiredValueReturns));
+                if !self.excuse_lost_replacements(dot, write)
+                    && !self.ledger.exemptions.excuse(dot, exemption)
                 {
-                    let dot = sibling.dot();
+                    let replacements: Vec<_> =
+                        self.acknowledged_replacements(write).map(|(dot, _)| dot.to_string()).collect();
                     return Err(format!(
-                        "{dot} of {key} is present at {id}, although the acknowledged write {replacement} \
-                         replaced it"
+                        "{dot} of {key} is present at {id}, although the acknowledged write {} replaced it",
+                        replacements.join(" and ")
                     ));
                 }
             }
         }
         Ok(())
-    }
-
-    /// Returns whether a write was acknowledged and is still in the cluster. It must not be lost, quarantined
-    /// (moved from the store to a separate file), or stored only on removed members.
-    pub(super) fn write_survives(&self, dot: Dot) -> bool {
-        let write = self.ledger.writes.get(&dot);
-        write.is_some_and(|write| {
-            write.acknowledged
-                && !write.is_loss_expected
-                && !write.quarantined
-                && !self.only_on_removed_members(dot)
-        })
     }
 
     /// Returns whether the write `dot` has been applied to an entry. The entry's context must cover the dot,
@@ -399,45 +376,8 @@ impl World {
     /// Expired values are ignored. A node that was restored from an old backup may still have an expired
     /// value after it has applied the write that replaced or deleted that value.
     pub(crate) fn is_write_applied(&self, entry: &Entry, dot: Dot) -> bool {
-        let is_replaced_by_write = |sibling: &Sibling| {
-            let write = self.ledger.writes.get(&sibling.dot());
-            write.is_some_and(|write| write.replaced_by.contains(&dot) && !self.ledger.is_expired(write))
-        };
-        entry.context().covers(dot) && !entry.siblings().iter().any(is_replaced_by_write)
-    }
-
-    /// Returns whether only removed members have the write. They retain it for operators to inspect.
-    pub(crate) fn only_on_removed_members(&self, dot: Dot) -> bool {
-        let Some(write) = self.ledger.writes.get(&dot) else { return false };
-        // The ledger counts a value as expired after any TTL update, but that update may be on a removed member too.
-        let horizon = self.ledger.max_horizons.get(&write.cluster).copied().unwrap_or_default();
-        let is_replaced_but_unexpired = |sibling: &Sibling| {
-            !sibling.expiry().is_expired_at(horizon)
-                && self.ledger.writes.get(&sibling.dot()).is_some_and(|old| old.replaced_by.contains(&dot))
-        };
-        let is_write_applied = |entry: &Entry| {
-            self.is_write_applied(entry, dot) && !entry.siblings().iter().any(is_replaced_but_unexpired)
-        };
-        let has_write = |host: &&Host| match host.member() {
-            Some(member) => {
-                let stored_entry =
-                    member.observed_store.entries.get(&write.key).filter(|_| member.cluster == write.cluster);
-                stored_entry.is_some_and(is_write_applied)
-            }
-            None => {
-                host.stored_meta().is_some_and(|meta| meta.cluster == write.cluster)
-                    && durable_entry(host, &write.key).as_ref().is_some_and(is_write_applied)
-            }
-        };
-        let is_removed = |host: &Host| {
-            let member = host.member();
-            member.is_some_and(|member| {
-                member.status.as_ref().is_some_and(|status| status.serving == ServingState::Removed)
-            }) || host.permanent_exit_reason.is_some()
-                || host.stored_meta().is_some_and(|meta| self.ledger.removed_nodes.contains(&meta.node))
-        };
-        let holders: Vec<&Host> = self.hosts.values().filter(has_write).collect();
-        !holders.is_empty() && holders.iter().all(|host| is_removed(host))
+        entry.context().covers(dot)
+            && self.values_replaced_by(entry, dot).all(|(_, write)| self.ledger.is_expired(write))
     }
 }
 
@@ -457,6 +397,8 @@ pub(super) struct GcTargets {
     /// The nodes that were serving when the targets were computed.
     serving_nodes: BTreeSet<(ClusterId, NodeId)>,
     watermarks: BTreeMap<ClusterId, Hlc>,
+    /// The targets that would apply if no clock were stalled.
+    unstalled_watermarks: BTreeMap<ClusterId, Hlc>,
 }
 
 impl World {
@@ -465,27 +407,32 @@ impl World {
     /// The watermark advances in steps of `STEP_MS`, and the target is normally the next step. If a node's
     /// clock is stalled because its wall clock was set back, the target is the current step.
     pub(super) fn gc_targets(&self) -> GcTargets {
-        let mut watermarks = BTreeMap::new();
+        let (mut watermarks, mut unstalled_watermarks) = (BTreeMap::new(), BTreeMap::new());
         for (_, host, member) in self.serving_members() {
             let Some(next_timestamp) = member.clock.peek_next(host.wall_clock.unix_ms(self.now)) else {
                 continue;
             };
             let is_clock_stalled =
                 next_timestamp.millis() > host.wall_clock.unix_ms(self.now) + STALLED_CLOCK_LEAD_MS;
+            let next_step = Hlc::new(floor_to_step(next_timestamp).millis() + STEP_MS, 0);
             let host_target = match (is_clock_stalled, self.ledger.ever_restored_nodes.contains(&member.node))
             {
-                (false, _) => Hlc::new(floor_to_step(next_timestamp).millis() + STEP_MS, 0),
+                (false, _) => next_step,
                 (true, false) => Hlc::new(floor_to_step(next_timestamp).millis(), 0),
                 // Before it was restored from a backup, this node reported a later time to its peers. The
                 // peers wait for its clock to reach that time again, which takes longer than this check's
                 // timeout.
                 (true, true) => Hlc::ZERO,
             };
-            let host_target = host_target.min(self.watermark_step_after_last_change(member.cluster));
-            let target = watermarks.entry(member.cluster).or_insert(host_target);
-            *target = host_target.min(*target);
+            let last_step = self.watermark_step_after_last_change(member.cluster);
+            for (targets, host_target) in
+                [(&mut watermarks, host_target), (&mut unstalled_watermarks, next_step)]
+            {
+                let target = targets.entry(member.cluster).or_insert(last_step);
+                *target = host_target.min(*target);
+            }
         }
-        GcTargets { serving_nodes: self.serving_nodes(), watermarks }
+        GcTargets { serving_nodes: self.serving_nodes(), watermarks, unstalled_watermarks }
     }
 
     /// Returns the first multiple of `STEP_MS` after the cluster's latest write or member addition. An idle
@@ -538,33 +485,42 @@ impl World {
     }
 
     /// Verifies that every serving member has reached its target watermark and has purged the tombstones up
-    /// to it.
-    pub(super) fn verify_gc_complete(&self, targets: &GcTargets) -> Result<(), String> {
-        let blocked = self.gc_blocked_clusters();
-        for (id, _, member) in
-            self.serving_members().filter(|(_, _, member)| !blocked.contains(&member.cluster))
-        {
-            let Some(target) = targets.watermarks.get(&member.cluster) else { continue };
-            let watermark = member.store.gc_bounds().watermark;
-            if watermark < *target {
-                let blocker = member.status.as_ref().and_then(|status| status.gc.blocker);
-                let blocker_name = blocker.map_or("no member".to_owned(), |blocker| {
-                    member.core.meta().membership.display_name(blocker.member)
-                });
-                return Err(format!(
-                    "{id} has a watermark of {watermark}, below {target}, and is waiting for {blocker_name}"
-                ));
-            }
-            let is_overdue =
-                |entry: &Entry| entry.is_tombstone() && entry.context().max_timestamp() <= *target;
-            let overdue = member.observed_store.entries.iter().find(|(_, entry)| is_overdue(entry));
-            if let Some((key, _)) =
-                overdue.filter(|_| self.core_config.purge_grace <= AWAITED_PURGE_GRACE_MAX)
-            {
-                return Err(format!("{id} still has a tombstone of {key} on its disk"));
+    /// to it. Returns the exemptions of the members that have not.
+    pub(super) fn verify_gc_complete(&self, targets: &GcTargets) -> Result<Vec<Exemption>, String> {
+        let (blocked, mut exemptions) = (self.gc_blocked_clusters(), Vec::new());
+        for (id, _, member) in self.serving_members() {
+            let verify = |targets: &BTreeMap<ClusterId, Hlc>| {
+                targets
+                    .get(&member.cluster)
+                    .map_or(Ok(()), |target| self.verify_gc_target(id, member, *target))
+            };
+            match verify(&targets.watermarks) {
+                Ok(()) => exemptions
+                    .extend(verify(&targets.unstalled_watermarks).err().map(|_| Exemption::GcWaitsForClock)),
+                Err(_) if blocked.contains(&member.cluster) => exemptions.push(Exemption::GcWaitsForMember),
+                Err(reason) => return Err(reason),
             }
         }
-        Ok(())
+        Ok(exemptions)
+    }
+
+    fn verify_gc_target(&self, id: HostId, member: &Member, target: Hlc) -> Result<(), String> {
+        let watermark = member.store.gc_bounds().watermark;
+        if watermark < target {
+            let blocker = member.status.as_ref().and_then(|status| status.gc.blocker);
+            let blocker_name = blocker.map_or("no member".to_owned(), |blocker| {
+                member.core.meta().membership.display_name(blocker.member)
+            });
+            return Err(format!(
+                "{id} has a watermark of {watermark}, below {target}, and is waiting for {blocker_name}"
+            ));
+        }
+        let is_overdue = |entry: &Entry| entry.is_tombstone() && entry.context().max_timestamp() <= target;
+        let overdue = member.observed_store.entries.iter().find(|(_, entry)| is_overdue(entry));
+        match overdue.filter(|_| self.core_config.purge_grace <= AWAITED_PURGE_GRACE_MAX) {
+            Some((key, _)) => Err(format!("{id} still has a tombstone of {key} on its disk")),
+            None => Ok(()),
+        }
     }
 }
 
@@ -597,7 +553,7 @@ mod tests {
             world.put(HostId(1), &key(1), value.into(), None);
             world.run_for(Duration::from_secs(2)).unwrap();
         }
-        assert_eq!(world.convergence(), Ok(Convergence::Complete));
+        assert_eq!(world.convergence(), Ok(Vec::new()));
         assert_eq!((world.verify_writes_present(), world.verify_no_resurrection()), (Ok(()), Ok(())));
         (world, old_entry.unwrap())
     }

@@ -2,9 +2,8 @@
 //! sufficiently recent data, and only one of several competing conditional writes succeeds.
 //!
 //! A write may legitimately be missing in two cases. It is *obsolete* if it has expired, or if a later write
-//! or garbage collection has removed it. It is *exempt* if a fault destroyed it, a node moved it to a
-//! quarantine file, or a delete removed it without creating a dot (a write ID) of its own. A write is marked
-//! `may_resurrect` if it is allowed to reappear after it was replaced or lost.
+//! or garbage collection has removed it. It is *exempt* if a fault destroyed it, or a node moved it to a
+//! quarantine file.
 //!
 //! An entry's context *covers* the dots that the entry has seen. The *ledger* is the simulator's record of
 //! all writes. The *watermark* is the time up to which every member has every write.
@@ -16,6 +15,7 @@ use model::{ClientContext, Dot, Entry, Hlc, Key, Preconditions};
 
 use super::durability::{MembersAndLosses, durable_entries};
 use crate::client::OpRequest;
+use crate::exemption::Exemption;
 use crate::host::{HostId, context_of};
 use crate::ledger::{ClientDelete, LedgerWrite};
 use crate::world::World;
@@ -80,20 +80,23 @@ impl World {
     pub(crate) fn check_caught_up(&mut self, host: HostId, key: &Key) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         let is_write = false;
-        // A sole member has no peer to catch up with.
-        if self.refusal_reason(host, is_write).is_some() || member.core.meta().membership.len() == 1 {
+        if self.refusal_reason(host, is_write).is_some() {
             return;
         }
         let Some(required) = member.observed_store.required_dots.get(key) else { return };
         let Ok(entry) = member.store.get(key) else { return };
         let context = context_of(entry.as_ref());
         let covers = |dot| context.covers(dot);
-        let is_obsolete = |dot| self.ledger.is_obsolete(dot, self.max_watermark(member.cluster), &covers);
+        // A sole member has no peer to catch up with.
+        let exemption = (member.core.meta().membership.len() == 1).then_some(Exemption::SoleMember);
         // The required dots come from the members' contexts. A context implicitly covers every dot up to a
         // certain time, including dots that the member never received. The required dots can therefore
         // include writes that were lost.
-        let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt_from_checks);
-        let missing = required.iter().find(|dot| !covers(**dot) && !is_obsolete(**dot) && !is_exempt(dot));
+        let is_excused = |dot| {
+            self.ledger.excuse_absence(dot, self.max_watermark(member.cluster), &covers)
+                || self.ledger.exemptions.excuse(dot, exemption)
+        };
+        let missing = required.iter().find(|dot| !covers(**dot) && !is_excused(**dot));
         let result = missing.map_or(Ok(()), |dot| {
             Err(format!("{host} serves {key} without {dot}, which all other members had when it started"))
         });
@@ -124,7 +127,7 @@ impl World {
 pub(crate) struct ReadExpectation {
     dots: Vec<Dot>,
     /// The set of members and the number of data losses at the start of the read. If either changes during
-    /// the read, the check is skipped.
+    /// the read, the guarantee does not apply.
     start_state: Option<MembersAndLosses>,
 }
 
@@ -169,20 +172,15 @@ impl World {
         expectation: &ReadExpectation,
         stored_entry: Option<&model::Entry>,
     ) {
-        // The guarantee does not apply if the membership changed or data was lost during the read.
-        if expectation.start_state.is_none()
-            || self.capture_members_and_losses(host) != expectation.start_state
-        {
-            return;
-        }
+        let has_changed = self.capture_members_and_losses(host) != expectation.start_state;
         let context = context_of(stored_entry);
         let covers = |dot| context.covers(dot);
         let is_accounted_for = |dot: &Dot| {
             covers(*dot)
                 || self.ledger.writes.get(dot).is_none_or(|write| {
-                    write.is_exempt_from_checks()
-                        || self.ledger.is_obsolete(*dot, self.max_watermark(write.cluster), &covers)
+                    self.ledger.excuse_absence(*dot, self.max_watermark(write.cluster), &covers)
                 })
+                || self.ledger.exemptions.excuse(*dot, has_changed.then_some(Exemption::QuorumChanged))
         };
         let missing = expectation.dots.iter().find(|dot| !is_accounted_for(dot));
         let result = missing.map_or(Ok(()), |dot| {
@@ -221,14 +219,18 @@ impl World {
         let context = context_of(stored_entry);
         let covers = |dot| context.covers(dot);
         let watermark = self.max_watermark(member.cluster);
-        let is_exempt = |dot: Dot, write: &LedgerWrite| {
-            write.is_exempt_from_checks() || write.may_resurrect || self.only_on_removed_members(dot)
+        let exemption = |dot: Dot| {
+            let write = self.ledger.writes.get(&dot)?;
+            write.exemption().or_else(|| self.only_on_removed_members(dot)).or(write.resurrection)
         };
-        for (dot, write) in self.ledger.writes_for_key(member.cluster, key) {
+        for (dot, _) in self.ledger.writes_for_key(member.cluster, key) {
             if !client_context.context().covers(dot) {
                 continue;
             }
-            if !covers(dot) && !self.ledger.is_obsolete(dot, watermark, &covers) && !is_exempt(dot, write) {
+            if !covers(dot)
+                && !self.ledger.excuse_absence(dot, watermark, &covers)
+                && !self.ledger.exemptions.excuse(dot, exemption(dot))
+            {
                 return Err(format!("{key} without {dot}, which its client has seen"));
             }
         }
@@ -237,15 +239,13 @@ impl World {
         for model::Value { dot, .. } in
             stored_entry.iter().flat_map(|entry| coordinator::visible_values(entry, now_ms))
         {
-            let Some(visible_write) =
-                self.ledger.writes.get(&dot).filter(|visible_write| !visible_write.may_resurrect)
-            else {
-                continue;
-            };
+            let Some(visible_write) = self.ledger.writes.get(&dot) else { continue };
             let client_saw_replacement = |replacement: &&Dot| {
-                let replacing_write = self.ledger.writes.get(*replacement);
                 client_context.context().covers(**replacement)
-                    && replacing_write.is_some_and(|successor| !is_exempt(**replacement, successor))
+                    && !self
+                        .ledger
+                        .exemptions
+                        .excuse(dot, exemption(**replacement).or(visible_write.resurrection))
             };
             if let Some(replacement) = visible_write.replaced_by.iter().find(client_saw_replacement) {
                 return Err(format!(
@@ -319,19 +319,21 @@ impl World {
     /// expired or have been lost. Ignores `new_dot`, the write whose precondition is being checked.
     fn value_may_be_gone(&self, host: HostId, dot: Dot, new_dot: Dot) -> bool {
         let now = Hlc::end_of_millisecond(self.expiry_now_ms(host));
-        let mut stack = vec![dot];
-        while let Some(dot) = stack.pop() {
-            let Some(write) = self.ledger.writes.get(&dot).filter(|_| dot != new_dot) else { continue };
-            let may_be_missing = write.is_exempt_from_checks() || write.lost_a_copy || write.may_resurrect;
-            if write.value_hash.is_none()
-                || may_be_missing
+        let Some(write) = self.ledger.writes.get(&dot) else { return false };
+        let successors = || self.ledger.successors(write).filter(|(dot, _)| *dot != new_dot);
+        let writes = || successors().map(|(_, successor)| successor).chain([write]);
+        let is_gone = |write: &LedgerWrite| {
+            write.value_hash.is_none()
+                || write.deleted_without_dot
                 || write.expiry.is_expired_at(now)
                 || self.ledger.is_expired(write)
-            {
-                return true;
-            }
-            stack.extend(&write.replaced_by);
-        }
-        false
+        };
+        let exemption = |write: &LedgerWrite| {
+            write
+                .exemption()
+                .or(write.lost_a_copy.then_some(Exemption::ConditionAfterDataLoss))
+                .or(write.resurrection)
+        };
+        writes().any(is_gone) || self.ledger.exemptions.excuse(dot, writes().find_map(exemption))
     }
 }

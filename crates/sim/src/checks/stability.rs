@@ -25,6 +25,7 @@ use model::{ClusterId, Context, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, W
 
 use super::dots::is_collected_tombstone;
 use super::durability::durable_entry;
+use crate::exemption::Exemption;
 use crate::host::{Host, HostId, Member, context_of};
 use crate::ledger::LedgerWrite;
 use crate::world::World;
@@ -138,11 +139,8 @@ impl World {
         for node in current.membership.members() {
             let (from, to) =
                 (previous.map_or(Hlc::ZERO, |meta| component(meta, node)), component(current, node));
-            // A node whose disk may have been lost or restored is not expected to have its own earlier
-            // writes.
-            let history_is_unknown =
-                previous.is_none() || self.ledger.unvalidated_restored_nodes.contains(&local_node);
-            if from >= to || (node == local_node && history_is_unknown) {
+            // Without earlier metadata, the node's disk may have been lost, with the node's own earlier writes.
+            if from >= to || (node == local_node && previous.is_none()) {
                 continue;
             }
             let Some(history) = self.ledger.histories.0.get(&(current.cluster, node)) else { continue };
@@ -156,9 +154,14 @@ impl World {
                     return;
                 };
                 let entry = durable_entry(sim_host, &acquired.key);
-                // A corrupted record is not a violation until the node has detected it.
+                let exemption = || {
+                    let is_restored =
+                        node == local_node && self.ledger.unvalidated_restored_nodes.contains(&node);
+                    let restored = is_restored.then_some(Exemption::UnvalidatedBackup);
+                    restored.or_else(|| self.damage_exemption(host, &acquired.key))
+                };
                 if !self.is_covered_or_may_be_missing(current, entry.as_ref(), acquired)
-                    && !self.has_undetected_corruption(host, Some(&acquired.key))
+                    && !self.ledger.exemptions.excuse(acquired.dot, exemption())
                 {
                     let holder = if node == local_node { "it" } else { "that member" };
                     let AcquiredWrite { dot, key, .. } = acquired;
@@ -182,19 +185,15 @@ impl World {
         acquired: &AcquiredWrite,
     ) -> bool {
         let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
-        // The cluster may continue without a write that only non-members have. This closure judges by the
-        // node's own membership. `only_on_removed_members` also counts removals that the node has not heard
-        // of.
-        let is_only_outside_cluster =
-            |write: &LedgerWrite| self.exists_only_outside_cluster(&meta.membership, acquired.dot, write);
-        covers(acquired.dot)
-            || self.only_on_removed_members(acquired.dot)
-            || self
-                .ledger
-                .writes
-                .get(&acquired.dot)
-                .is_none_or(|write| write.is_exempt_from_checks() || is_only_outside_cluster(write))
-            || self.ledger.is_obsolete(acquired.dot, self.max_watermark(meta.cluster), &covers)
+        let dot = acquired.dot;
+        covers(dot)
+            || self.ledger.excuse_absence(dot, self.max_watermark(meta.cluster), &covers)
+            || self.ledger.exemptions.excuse(dot, self.loss_exemption(&meta.membership, dot))
+    }
+
+    /// A corrupted record is not a violation until the node has detected it.
+    fn damage_exemption(&self, host: HostId, key: &Key) -> Option<Exemption> {
+        self.has_undetected_corruption(host, Some(key)).then_some(Exemption::UndetectedDamage)
     }
 
     /// Checks all components of the persisted vector, including those that were checked before.
@@ -245,31 +244,30 @@ impl World {
         let max_dot_at = |hlc| Dot { hlc, writer: WriterId(u64::MAX) };
         let range = (Bound::Excluded(max_dot_at(from)), Bound::Included(max_dot_at(to)));
         for (dot, write) in self.ledger.writes.range(range) {
-            // Skip writes from a node that this host does not know. Such a node joined across a partition, so
-            // the watermark advanced without it. It is removed when the partition ends
-            // (`Rule::RemoveLateAdditions`).
-            let is_unknown_writer = meta.membership.addition(write.node).is_none();
-            if !write.acknowledged
-                || write.is_exempt_from_checks()
-                || write.cluster != meta.cluster
-                || is_unknown_writer
-            {
+            if !write.acknowledged || write.cluster != meta.cluster {
                 continue;
             }
             let key = &write.key;
             let local_context = context_of(member.observed_store.entries.get(key));
             let covers = |dot| local_context.covers(dot);
+            let exemption = || {
+                // A node that this host does not know joined across a partition, so the watermark advanced without
+                // it. It is removed when the partition ends (`Rule::RemoveLateAdditions`).
+                let is_unknown_writer = meta.membership.addition(write.node).is_none();
+                // A sole member keeps serving after it has lost data, because it has no peer to catch up with.
+                let is_sole_member = write.lost_a_copy && meta.membership.len() == 1;
+                self.loss_exemption(&meta.membership, *dot)
+                    .or(is_unknown_writer.then_some(Exemption::UnknownMember))
+                    .or_else(|| self.damage_exemption(host, key))
+                    .or(is_sole_member.then_some(Exemption::SoleMember))
+            };
             let is_known = covers(*dot)
-                // A delete (a write without a `value_hash`) counts as known if the node has none of the
-                // deleted values.
-                || (write.value_hash.is_none() && !self.has_value_replaced_by(member, *dot, key))
-                || (write.value_hash.is_some() && self.ledger.is_obsolete(*dot, to, &covers))
-                || self.exists_only_outside_cluster(&meta.membership, *dot, write)
-                || self.only_on_removed_members(*dot)
-                || self.has_undetected_corruption(host, Some(key))
-                // A sole member keeps serving after it has lost data, because it has no peer to catch up
-                // with.
-                || (write.lost_a_copy && meta.membership.len() == 1);
+                || match write.value_hash {
+                    // A delete counts as known if the node has none of the deleted values.
+                    None => self.excuse_values_replaced_by(member, *dot, key),
+                    Some(_) => self.ledger.excuse_absence(*dot, to, &covers),
+                }
+                || self.ledger.exemptions.excuse(*dot, exemption());
             if !is_known {
                 return Err(format!(
                     "{host} has a watermark of {to} but has not seen {dot} of {key}, written on {}, so its \
@@ -281,15 +279,16 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether the member still has a value that the write `dot` was intended to replace.
-    fn has_value_replaced_by(&self, member: &Member, dot: Dot, key: &Key) -> bool {
-        let siblings = member.observed_store.entries.get(key).into_iter().flat_map(Entry::siblings);
-        let mut sibling_writes = siblings.filter_map(|sibling| self.ledger.writes.get(&sibling.dot()));
-        sibling_writes.any(|write| {
-            let may_remain =
-                write.is_exempt_from_checks() || write.may_resurrect || self.ledger.is_expired(write);
-            write.replaced_by.contains(&dot) && !may_remain
-        })
+    /// Returns whether every value that the member has, although the write `dot` replaced it, has expired or is exempt.
+    fn excuse_values_replaced_by(&self, member: &Member, dot: Dot, key: &Key) -> bool {
+        let entries = member.observed_store.entries.get(key).into_iter();
+        let values = entries.flat_map(|entry| self.values_replaced_by(entry, dot)).map(|(_, write)| write);
+        let exemptions =
+            values.filter(|write| !self.ledger.is_expired_despite_extensions(write)).map(|write| {
+                let expired = self.ledger.is_expired(write).then_some(Exemption::ExpiredValueReturns);
+                write.exemption().or(write.resurrection).or(expired)
+            });
+        self.ledger.exemptions.excuse_all(dot, exemptions)
     }
 }
 
@@ -321,14 +320,12 @@ impl World {
                 // A restored node can coordinate a delete whose timestamp is below the cluster's watermark.
                 // That delete is lost when the node learns the watermark, so the values that it deleted may
                 // remain.
-                let is_lost_delete = |(dot, write): (Dot, &LedgerWrite)| {
-                    write.is_loss_expected && write.value_hash.is_none() && tombstone.context().covers(dot)
+                let loss_of_delete = |(dot, write): (Dot, &LedgerWrite)| {
+                    write.loss.filter(|_| write.value_hash.is_none() && tombstone.context().covers(dot))
                 };
-                if self.ledger.writes_for_key(cluster, key).any(is_lost_delete) {
-                    return;
-                }
-                let purged_context = self.ledger.purged_contexts.entry((cluster, key.clone())).or_default();
-                purged_context.merge(tombstone.context());
+                let exemption = self.ledger.writes_for_key(cluster, key).find_map(loss_of_delete);
+                let purged_contexts = self.ledger.purged_contexts.entry((cluster, key.clone())).or_default();
+                purged_contexts.entry(exemption).or_default().merge(tombstone.context());
                 for other in self.hosts.keys().copied().collect::<Vec<_>>() {
                     self.check_no_resurrection(other, cluster, key);
                 }
@@ -353,27 +350,41 @@ impl World {
     /// Checks that an up-to-date member has no value of `key` that a purged tombstone deleted.
     fn check_no_resurrection(&mut self, host: HostId, cluster: ClusterId, key: &Key) {
         let Some(purged) = self.ledger.purged_contexts.get(&(cluster, key.clone())) else { return };
-        let result = self.hosts.get(&host).filter(|h| self.is_up_to_date_member(h, cluster)).and_then(|h| {
-            let member = h.member().filter(|m| !self.is_orphan(m.core.meta(), purged.max_timestamp()))?;
-            let entry = member.observed_store.entries.get(key)?;
-            let horizon =
-                self.ledger.horizon_limits.get(&cluster).map_or(Hlc::ZERO, |limits| limits.highest_horizon);
+        let member = self.hosts.get(&host).and_then(Host::member);
+        let Some(member) = member.filter(|member| self.is_up_to_date_member(member, cluster)) else { return };
+        let meta = member.core.meta();
+        // A node that was restored from a backup may be outdated until it is validated. While such a node exists, any
+        // unvalidated node may have synced only with it.
+        let may_be_restored = !self.ledger.unvalidated_restored_nodes.is_empty()
+            && meta.stability.cap_while_unvalidated.is_some();
+        let exemption = |dot: Dot, purged: &Context| {
+            let write = self.ledger.writes.get(&dot)?;
             // A tombstone can also result from expiry, and a late TTL update may have kept the value alive elsewhere.
             // A write that replaced the value after the purge is no part of that tombstone.
-            let has_only_expired = |write: &LedgerWrite| {
-                !write.replaced_by.iter().any(|dot| purged.covers(*dot)) && self.ledger.is_expired(write)
-            };
-            let may_resurrect = |dot| {
-                self.ledger.may_resurrect(dot) || self.ledger.writes.get(&dot).is_some_and(has_only_expired)
-            };
-            Some(verify_no_purged_sibling(entry, purged, horizon, &may_resurrect).map_err(|dot| {
-                format!(
-                    "{host} has {dot} of {key}, but the tombstone that deleted it was already purged, so the \
-                     value can be resurrected"
-                )
-            }))
+            let has_only_expired =
+                !write.replaced_by.iter().any(|dot| purged.covers(*dot)) && self.ledger.is_expired(write);
+            may_be_restored
+                .then_some(Exemption::UnvalidatedBackup)
+                .or(self.is_orphan(meta, purged.max_timestamp()).then_some(Exemption::UnknownMember))
+                .or(write.resurrection)
+                .or(has_only_expired.then_some(Exemption::ExpiredValueReturns))
+        };
+        let is_resurrected = |dot: &Dot| {
+            let tombstones = purged.iter().filter(|(_, context)| context.covers(*dot));
+            let exemptions = tombstones.map(|(cause, context)| exemption(*dot, context).or(*cause));
+            !self.ledger.exemptions.excuse_all(*dot, exemptions)
+        };
+        // Each node removes expired siblings independently, and at a slightly different time.
+        let siblings = member.observed_store.entries.get(key).into_iter().flat_map(Entry::siblings);
+        let unexpired =
+            siblings.filter(|sibling| !sibling.expiry().is_expired_at(self.ledger.horizon(cluster)));
+        let result = unexpired.map(Sibling::dot).find(is_resurrected).map_or(Ok(()), |dot| {
+            Err(format!(
+                "{host} has {dot} of {key}, but the tombstone that deleted it was already purged, so the value can \
+                 be resurrected"
+            ))
         });
-        self.record_check("purged", result.unwrap_or(Ok(())));
+        self.record_check("purged", result);
     }
 
     /// Runs `check_no_resurrection` on all keys of a member, for example after it has started or caught up.
@@ -385,36 +396,14 @@ impl World {
         }
     }
 
-    /// Returns whether the host runs an *up-to-date* member of `cluster`: one that is caught up, has not been
-    /// removed, and cannot have outdated data from a backup.
-    ///
-    /// A node that was restored from a backup may be outdated until it is validated. While such a node
-    /// exists, no unvalidated node counts as up to date, because it may have synced only with the restored
-    /// node.
-    fn is_up_to_date_member(&self, host: &Host, cluster: ClusterId) -> bool {
-        let Some(member) = host.member() else { return false };
+    /// Returns whether a node is an *up-to-date* member of `cluster`: one that is caught up and has not been removed.
+    fn is_up_to_date_member(&self, member: &Member, cluster: ClusterId) -> bool {
         let meta = member.core.meta();
-        let may_be_restored = !self.ledger.unvalidated_restored_nodes.is_empty()
-            && meta.stability.cap_while_unvalidated.is_some();
         member.cluster == cluster
             && meta.caught_up
-            && !may_be_restored
             && meta.membership.contains(member.node)
             && !self.ledger.removed_nodes.contains(&member.node)
     }
-}
-
-/// Verifies that `purged` covers no sibling, and returns the dot of the first covered sibling as the error.
-/// Siblings that have expired at `horizon` are ignored, because each node removes them independently and at a
-/// slightly different time.
-fn verify_no_purged_sibling(
-    entry: &Entry,
-    purged: &Context,
-    horizon: Hlc,
-    may_resurrect: &dyn Fn(Dot) -> bool,
-) -> Result<(), Dot> {
-    let unexpired = entry.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(horizon));
-    unexpired.map(Sibling::dot).find(|dot| purged.covers(*dot) && !may_resurrect(*dot)).map_or(Ok(()), Err)
 }
 
 // The `expired` check: the horizon does not exceed the *majority time*, which is the latest time that a

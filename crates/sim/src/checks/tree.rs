@@ -15,7 +15,6 @@ use storage::{GcBounds, StoreSnapshot, read_all};
 use super::dots::is_collected_tombstone;
 use super::durability::durable_entries;
 use crate::host::{HostId, Member};
-use crate::ledger::LedgerWrite;
 use crate::world::World;
 
 impl World {
@@ -68,15 +67,14 @@ impl World {
         // be such a write. If the entry's version vector covers a write that is not among the siblings, there
         // must be a valid reason for that write's absence.
         for (key, entry) in entries {
-            let is_only_outside_cluster =
-                |dot, write: &LedgerWrite| self.exists_only_outside_cluster(&membership, dot, write);
+            let only_outside_cluster = |dot| self.exists_only_outside_cluster(&membership, dot);
             let result = super::dots::verify_coverage(
                 &self.ledger,
                 cluster,
                 &key,
                 &entry,
                 watermark,
-                &is_only_outside_cluster,
+                &only_outside_cluster,
             );
             self.record_check(
                 "covered",

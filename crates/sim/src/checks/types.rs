@@ -3,13 +3,13 @@
 //! The nth increment of a key adds 4^n, so each base-4 digit of a counter shows how often one increment is counted.
 //! The other checks cover fields and elements, because the ledger records every component as a write.
 
-use model::{
-    ClusterId, Contents, Context, Counter, Dot, Entry, Expiry, Hlc, Key, Kind, Sibling, Ttl, TtlAdoption,
-};
+use model::{ClusterId, Contents, Context, Counter, Dot, Entry, Hlc, Key, Kind, Sibling, TtlAdoption};
 
+use super::ttls::TtlHistory;
+use crate::exemption::Exemption;
 use crate::host::{HostId, Member};
 use crate::ledger::LedgerWrite;
-use crate::typed::{LONG_TTL, TypedOp};
+use crate::typed::TypedOp;
 use crate::world::World;
 
 /// The number of increments that the digits of a 64-bit counter can identify.
@@ -27,12 +27,7 @@ pub(crate) struct TypedHistory {
     resets: Vec<Reset>,
     /// The dot and the mask of each compacted total.
     compactions: Vec<(Dot, i128)>,
-    /// The earliest expiry that any value of the key has had.
-    earliest_expiry: Option<Expiry>,
-    /// The TTL update that wins against all others.
-    last_update: Option<TtlUpdate>,
-    /// The number of writes other than TTL updates.
-    value_writes: usize,
+    pub(crate) ttls: TtlHistory,
 }
 
 #[derive(Debug)]
@@ -40,14 +35,6 @@ struct Reset {
     dot: Dot,
     mask: i128,
     context: Context,
-}
-
-#[derive(Debug)]
-struct TtlUpdate {
-    dot: Dot,
-    ttl: Ttl,
-    /// The sibling with the greatest dot among those that it updated.
-    sibling: Dot,
 }
 
 /// Returns the sum of the entry's increments, including the expired ones.
@@ -62,15 +49,11 @@ impl TypedHistory {
         (self.increments.len() < INCREMENTS_MAX).then(|| 1 << (2 * self.increments.len()))
     }
 
-    pub(crate) fn earliest_expiry(&self) -> Expiry {
-        self.earliest_expiry.unwrap_or(Expiry::NEVER)
-    }
-
     /// Records a write whose last dot is `dot`. `op` is `None` for an import.
     pub(crate) fn record(&mut self, op: Option<TypedOp>, dot: Dot, before: &Entry, after: &Entry) {
         let values = || after.siblings().iter().filter(|sibling| sibling.kind() != Kind::ResetMarker);
         let new_siblings = || values().filter(|sibling| before.sibling(sibling.dot()).is_none());
-        self.earliest_expiry = values().map(Sibling::expiry).chain(self.earliest_expiry).min();
+        self.ttls.record(op, dot, before, after);
         let mask = counted_increments(before) & !counted_increments(after);
         self.removed_mask |= mask;
         for total in new_siblings().filter(|sibling| sibling.kind() == Kind::CompactedTotal) {
@@ -78,14 +61,6 @@ impl TypedHistory {
                 .push((total.dot(), Counter::from_siblings([total]).sum_up_to(Hlc::MAX).unwrap_or(0)));
         }
         match op {
-            Some(TypedOp::UpdateTtl(_)) => {
-                let updated = values().max_by_key(|sibling| sibling.ttl());
-                let update =
-                    updated.map(|sibling| TtlUpdate { dot, ttl: sibling.ttl(), sibling: sibling.dot() });
-                self.last_update =
-                    self.last_update.take().into_iter().chain(update).max_by_key(|update| update.ttl);
-                return;
-            }
             Some(TypedOp::Increment(_)) => {
                 self.increments.push(new_siblings().next().map_or(dot, Sibling::dot))
             }
@@ -94,7 +69,6 @@ impl TypedHistory {
             }
             _ => {}
         }
-        self.value_writes += 1;
     }
 }
 
@@ -133,7 +107,7 @@ impl World {
             {
                 let entry = member.observed_store.entries.get(key).cloned().unwrap_or_default();
                 let verified = self.verify_increments(member, history, &entry);
-                let verified = verified.and_then(|()| self.verify_extension(member, history, &entry));
+                let verified = verified.and_then(|()| self.verify_extensions(member, &history.ttls, &entry));
                 result = result.and(verified.map_err(|reason| format!("{key} on {host} {reason}")));
             }
         }
@@ -150,28 +124,28 @@ impl World {
         for (index, dot) in history.increments.iter().enumerate() {
             let digit = 1 << (2 * index);
             let Some(write) = self.ledger.writes.get(dot) else { continue };
-            // A write that replaced the increment's sibling, and was then lost, takes the increment with it.
-            let is_lost = |dot, successor: &LedgerWrite| {
-                !self.must_have_effect(member, dot) && (successor.acknowledged || !successor.is_loss_expected)
-            };
-            let is_required = history.removed_mask & digit == 0
-                && self.must_have_effect(member, *dot)
-                && !self.ledger.is_expired(write)
-                && !self.ledger.is_replaced(write, &is_lost);
-            if is_required && sum & digit == 0 {
-                return Err(format!("lacks the acknowledged increment {dot}"));
+            if sum & digit == 0 {
+                if history.removed_mask & digit == 0 && !self.excuse_missing_increment(member, *dot, write) {
+                    return Err(format!("lacks the acknowledged increment {dot}"));
+                }
+                continue;
             }
-            // A concurrent compaction keeps its total.
-            let is_exact = |reset: &&Reset| {
-                let is_seen = |(dot, mask): &(Dot, i128)| mask & digit == 0 || reset.context.covers(*dot);
-                reset.mask & digit != 0
-                    && history.compactions.iter().all(is_seen)
-                    && self.must_have_effect(member, reset.dot)
+            let resurrection = || {
+                write
+                    .resurrection
+                    .or_else(|| self.ledger.successors(write).find_map(|(_, other)| other.resurrection))
             };
-            let may_return =
-                write.may_resurrect || self.ledger.is_replaced(write, &|_, other| other.may_resurrect);
-            if let Some(reset) =
-                history.resets.iter().find(is_exact).filter(|_| sum & digit != 0 && !may_return)
+            let exemption = |reset: &Reset| {
+                let is_seen = |(dot, mask): &(Dot, i128)| mask & digit == 0 || reset.context.covers(*dot);
+                self.loss_exemption(&member.core.meta().membership, reset.dot)
+                    .or((!history.compactions.iter().all(is_seen)).then_some(Exemption::ConcurrentCompaction))
+                    .or_else(resurrection)
+            };
+            let is_acknowledged = |dot| self.ledger.writes.get(&dot).is_some_and(|write| write.acknowledged);
+            let mut resets =
+                history.resets.iter().filter(|reset| reset.mask & digit != 0 && is_acknowledged(reset.dot));
+            if !self.ledger.exemptions.excuse_all(*dot, resets.clone().map(exemption))
+                && let Some(reset) = resets.find(|reset| exemption(reset).is_none())
             {
                 return Err(format!("counts the increment {dot}, although {} reset it", reset.dot));
             }
@@ -179,25 +153,27 @@ impl World {
         Ok(())
     }
 
-    /// Verifies that a value which was written once is present, if its last TTL update is a long extension that was
-    /// made before any of the key's expiry times.
-    fn verify_extension(&self, member: &Member, history: &TypedHistory, entry: &Entry) -> Result<(), String> {
-        let Some(TtlUpdate { dot, ttl, sibling }) = history.last_update else { return Ok(()) };
-        let is_required = history.value_writes == 1
-            && ttl.expiry.remaining(dot.hlc.millis()).is_none_or(|remaining| remaining > LONG_TTL / 2)
-            && !history.earliest_expiry().is_expired_at(dot.hlc)
-            && self.must_have_effect(member, dot)
-            && self.must_have_effect(member, sibling);
-        match entry.sibling(sibling).is_some_and(|sibling| sibling.ttl() == ttl) || !is_required {
-            true => Ok(()),
-            false => Err(format!("lacks the TTL extension {dot} of {sibling}")),
-        }
-    }
-
-    /// Returns whether a write was acknowledged, and no fault excuses its absence from the member's cluster.
-    fn must_have_effect(&self, member: &Member, dot: Dot) -> bool {
-        let membership = &member.core.meta().membership;
-        let is_outside = |write| self.exists_only_outside_cluster(membership, dot, write);
-        self.write_survives(dot) && !self.ledger.writes.get(&dot).is_some_and(is_outside)
+    /// Returns whether a counter may lack an increment that no write has removed. `dot` is its first contribution.
+    fn excuse_missing_increment(&self, member: &Member, dot: Dot, write: &LedgerWrite) -> bool {
+        // The successors are the later contributions and totals that contain the increment.
+        let writes = || self.ledger.successors(write).map(|(_, successor)| successor).chain([write]);
+        let loss = |dot| self.loss_exemption(&member.core.meta().membership, dot);
+        // A write that replaced the increment's sibling, and was then lost, takes the increment with it.
+        let is_lost = |(dot, successor): (Dot, &LedgerWrite)| match successor.acknowledged {
+            true => loss(dot).is_some(),
+            false => successor.loss.is_none(),
+        };
+        let exemption = || {
+            // `verify_extensions` decides whether the last contribution may be missing for this reason.
+            let is_expired = writes().any(|write| self.ledger.is_expired(write));
+            loss(dot).or(is_expired.then_some(Exemption::MissedExtension)).or(self
+                .ledger
+                .successors(write)
+                .any(is_lost)
+                .then_some(Exemption::ReplacedByLostWrite))
+        };
+        !write.acknowledged
+            || writes().any(|write| self.ledger.is_expired_despite_extensions(write))
+            || self.ledger.exemptions.excuse(dot, exemption())
     }
 }

@@ -14,15 +14,16 @@
 //! A replica *reflects* a write if it shows the write's value, unless that was replaced or has expired, and
 //! shows no value that the write replaced.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use follow::{BLOCKED_AFTER, Lineage, ServedReplica, WINDOW_BYTES};
-use model::Dot;
+use model::{Dot, Ttl};
 use storage::Seq;
 
 use super::{FollowerId, Node};
+use crate::exemption::Exemption;
 use crate::ledger::LedgerWrite;
 use crate::world::World;
 
@@ -42,7 +43,8 @@ pub(super) struct ObservedReplica {
     last_seq: Option<Seq>,
     /// The simulated time from which the stated staleness counts.
     fresh_as_of: Option<Duration>,
-    shown: BTreeSet<Dot>,
+    /// The values in the replica, with their TTLs.
+    shown: BTreeMap<Dot, Ttl>,
     removed: BTreeSet<Dot>,
 }
 
@@ -91,7 +93,7 @@ impl World {
                 served: served.clone(),
                 last_seq: None,
                 fresh_as_of: None,
-                shown: BTreeSet::new(),
+                shown: BTreeMap::new(),
                 removed: BTreeSet::new(),
             });
         let last_seq = Some(served.store.last_seq());
@@ -114,7 +116,7 @@ impl World {
     fn verify_monotonic(&self, observed: &mut ObservedReplica) -> CheckResult {
         let page = observed.served.store.read_range(None, 0, u64::MAX, usize::MAX, usize::MAX);
         let rows = page.map_err(|error| ("monotonic", format!("cannot read its store: {error}")))?.rows;
-        let mut shown = BTreeSet::new();
+        let mut shown = BTreeMap::new();
         for (key, stored) in &rows {
             for sibling in stored.entry.siblings() {
                 let dot = sibling.dot();
@@ -123,18 +125,19 @@ impl World {
                     return Err(("monotonic", format!("shows {dot} of {key}, which no client wrote")));
                 };
                 if observed.removed.contains(&dot)
-                    && !self.ledger.is_expired(write)
-                    && !self.is_key_in_doubt(write)
+                    && !sibling.expiry().is_expired_at(self.ledger.horizon(write.cluster))
+                    && !self.ledger.exemptions.excuse(dot, self.reappearance_exemption(dot, write))
                 {
                     return Err(("monotonic", format!("shows {dot} of {key} again after it had removed it")));
                 }
-                shown.insert(dot);
+                shown.insert(dot, sibling.ttl());
             }
         }
-        for dot in observed.shown.difference(&shown) {
+        for (dot, ttl) in observed.shown.iter().filter(|(dot, _)| !shown.contains_key(dot)) {
             if let Some(write) = self.ledger.writes.get(dot)
                 && self.is_current_value(write)
-                && !self.is_key_in_doubt(write)
+                && !self.ledger.exemptions.excuse(*dot, self.lost_write_exemption(*dot))
+                && !self.excuse_expiry_at_follower(*dot, write, *ttl)
             {
                 let reason = format!("removed {dot} of {}, which is neither replaced nor expired", write.key);
                 return Err(("monotonic", reason));
@@ -148,37 +151,48 @@ impl World {
     /// Verifies the follower's watermark and its staleness bound.
     fn verify_claims(&self, observed: &ObservedReplica) -> CheckResult {
         let ObservedReplica { served, shown, fresh_as_of, .. } = observed;
-        let verify = |dot: Dot, write: &LedgerWrite, is_watermark_binding: bool| {
+        // The replica does not reflect the write `dot`, which matters only if one of its claims includes that write.
+        let verify = |dot: Dot,
+                      write: &LedgerWrite,
+                      is_watermark_binding: bool,
+                      exemption: &dyn Fn() -> Option<Exemption>| {
             let key = &write.key;
-            if dot.hlc <= served.watermark && is_watermark_binding {
-                let reason =
-                    format!("states the watermark {}, but does not reflect {dot} of {key}", served.watermark);
-                return Err(("complete", reason));
-            }
-            match (self.majority_reached_at(dot), fresh_as_of) {
-                (Some(reached_at), Some(as_of)) if reached_at < *as_of && !self.is_key_in_doubt(write) => {
-                    let (stated, actual) = (self.now - *as_of, self.now - reached_at);
-                    let reason = format!(
-                        "states a staleness of {stated:.3?}, but does not reflect {dot} of {key}, which a \
-                         majority had {actual:.3?} ago"
-                    );
-                    Err(("staleness", reason))
-                }
-                _ => Ok(()),
-            }
-        };
-        for (dot, write) in &self.ledger.writes {
-            if write.cluster == served.lineage.cluster && self.is_current_value(write) && !shown.contains(dot)
+            let violation = if dot.hlc <= served.watermark && is_watermark_binding {
+                let watermark = served.watermark;
+                ("complete", format!("states the watermark {watermark}, but does not reflect {dot} of {key}"))
+            } else if let Some(as_of) = *fresh_as_of
+                && let Some(reached_at) = self.majority_reached_before(dot, as_of)
             {
-                verify(*dot, write, !self.is_key_in_doubt(write))?;
+                let (stated, actual) = (self.now - as_of, self.now - reached_at);
+                let reason = format!(
+                    "states a staleness of {stated:.3?}, but does not reflect {dot} of {key}, which a majority had \
+                     {actual:.3?} ago"
+                );
+                ("staleness", reason)
+            } else {
+                return Ok(());
+            };
+            let exemption = write.exemption().or_else(|| self.lost_write_exemption(dot)).or_else(exemption);
+            if self.ledger.exemptions.excuse(dot, exemption) { Ok(()) } else { Err(violation) }
+        };
+        let if_expired = |write, exemption| self.ledger.is_expired(write).then_some(exemption);
+        for (dot, write) in &self.ledger.writes {
+            if write.cluster == served.lineage.cluster
+                && self.is_current_value(write)
+                && !shown.contains_key(dot)
+            {
+                verify(*dot, write, true, &|| if_expired(write, Exemption::MissedExtension))?;
             }
         }
-        for (dot, write) in shown.iter().filter_map(|dot| self.ledger.writes.get_key_value(dot)) {
-            let successors = write.replaced_by.iter().filter_map(|dot| self.ledger.writes.get_key_value(dot));
-            for (successor_dot, successor) in successors.filter(|_| !self.ledger.is_expired(write)) {
-                if !self.is_in_doubt(successor) && !write.may_resurrect {
-                    verify(*successor_dot, successor, dot.hlc <= served.watermark)?;
-                }
+        let shown_writes = shown.keys().filter_map(|dot| self.ledger.writes.get_key_value(dot));
+        for (dot, write) in
+            shown_writes.filter(|(_, write)| !self.ledger.is_expired_despite_extensions(write))
+        {
+            let exemption = || write.resurrection.or(if_expired(write, Exemption::ExpiredValueReturns));
+            for (successor_dot, successor) in
+                write.replaced_by.iter().filter_map(|dot| self.ledger.writes.get_key_value(dot))
+            {
+                verify(*successor_dot, successor, dot.hlc <= served.watermark, &exemption)?;
             }
         }
         Ok(())
@@ -188,26 +202,24 @@ impl World {
     fn is_current_value(&self, write: &LedgerWrite) -> bool {
         write.replaced_by.is_empty()
             && write.value_hash.is_some()
-            && !write.is_exempt_from_checks()
-            && !self.ledger.is_expired(write)
+            && !write.deleted_without_dot
+            && !self.ledger.is_expired_despite_extensions(write)
     }
 
-    /// Returns whether the members may have lost a write, or may undo its replacement.
-    fn is_in_doubt(&self, write: &LedgerWrite) -> bool {
-        let removed_nodes = &self.ledger.removed_nodes;
-        write.is_exempt_from_checks()
-            || write.may_resurrect
-            || removed_nodes.contains(&write.node)
-            || (write.lost_a_copy && !removed_nodes.is_empty())
+    /// Returns an exemption if the members have lost a write that a follower could have received.
+    pub(super) fn lost_write_exemption(&self, dot: Dot) -> Option<Exemption> {
+        let write = self.ledger.writes.get(&dot)?;
+        let was_never_durable = write.loss == Some(Exemption::NeverAcknowledged) && !write.lost_a_copy;
+        (!was_never_durable && self.is_lost_to_members(dot)).then_some(Exemption::FollowerHasLostWrite)
     }
 
-    /// Returns whether the members may have lost a write to the same key that a follower could have received.
-    /// Such a write hides the values that it replaced until the watermark passes it.
-    pub(super) fn is_key_in_doubt(&self, write: &LedgerWrite) -> bool {
-        let was_never_durable =
-            |write: &LedgerWrite| write.is_loss_expected && !write.acknowledged && !write.lost_a_copy;
-        let mut writes = self.ledger.writes_for_key(write.cluster, &write.key);
-        writes.any(|(_, write)| self.is_in_doubt(write) && !was_never_durable(write))
+    /// Returns the exemption under which a follower may show a value again. A lost write comes and goes as the follower
+    /// changes its upstream, and it hides the values that it replaced until the watermark passes it.
+    fn reappearance_exemption(&self, dot: Dot, write: &LedgerWrite) -> Option<Exemption> {
+        let mut dots = std::iter::once(dot).chain(self.ledger.successors(write).map(|(dot, _)| dot));
+        dots.find_map(|dot| self.lost_write_exemption(dot))
+            .or(write.resurrection)
+            .or(self.ledger.is_expired(write).then_some(Exemption::ExpiredValueReturns))
     }
 
     pub(super) fn check_blocked_report(&mut self, id: FollowerId) {

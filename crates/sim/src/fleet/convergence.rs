@@ -10,10 +10,11 @@ use follow::frames::Bounds;
 use follow::lineage::reset_key;
 use follow::{FailureKind, Follower, Lineage, Refusal};
 use gossip::core::ServingState;
-use model::{ClusterId, Dot, Hlc};
+use model::{ClusterId, Hlc};
 
 use super::{FollowerFault, FollowerId, Node};
 use crate::checks::{CONVERGENCE_TIMEOUT, Violation};
+use crate::exemption::Exemption;
 use crate::host::{HostId, Member};
 use crate::world::World;
 
@@ -93,6 +94,7 @@ impl World {
         let needs_wipe: Vec<FollowerId> =
             differing.iter().copied().filter(|id| self.has_future_generation(*id)).collect();
         for id in &needs_wipe {
+            self.ledger.exemptions.record(Exemption::FollowerNeedsReset);
             self.inject_follower_fault(*id, &FollowerFault::Wipe(Duration::ZERO));
         }
         for id in &needs_seeds {
@@ -105,7 +107,8 @@ impl World {
                 self.drop_upstream(id, /* power_loss */ false);
             }
         }
-        if let Some((host, replaces)) = reset {
+        if let Some((host, replaces, exemption)) = reset {
+            self.ledger.exemptions.record(exemption);
             self.reset_followers(host, replaces);
         }
         !needs_seeds.is_empty() || !needs_wipe.is_empty() || needs_slots || reset.is_some()
@@ -149,15 +152,15 @@ impl World {
         failures.iter().any(|failure| failure.kind == FailureKind::Refused(Refusal::Full))
     }
 
-    /// If only a reset can make a follower equal to the members, returns the member at which to run it and the
-    /// cluster that it replaces.
-    fn required_reset(&self, id: FollowerId) -> Option<(HostId, Option<ClusterId>)> {
+    /// If only a reset can make a follower equal to the members, returns the member at which to run it, the
+    /// cluster that it replaces, and the reason.
+    fn required_reset(&self, id: FollowerId) -> Option<(HostId, Option<ClusterId>, Exemption)> {
         let follower = self.follower(id)?;
         let (served, (_, bounds)) = (follower.served()?, follower.status().replica?);
         let Some((host, member)) = self.ready_member_of(served.lineage.cluster) else {
             let seeds = &self.fleet.followers.get(&id)?.settings.seeds;
             let (host, _) = self.ready_members().find(|(id, _)| seeds.contains(&Node::Member(*id)))?;
-            return Some((host, Some(served.lineage.cluster)));
+            return Some((host, Some(served.lineage.cluster), Exemption::FollowerNeedsReset));
         };
         let lineage = lineage_of(member);
         if lineage.succeeds(&served.lineage) {
@@ -168,34 +171,27 @@ impl World {
         let member_bounds = peers
             .map(|(_, peer)| Bounds::from(peer.core.meta().stability.gc_bounds()))
             .reduce(Bounds::union)?;
+        if lineage != served.lineage || !member_bounds.includes(bounds) {
+            return Some((host, None, Exemption::FollowerNeedsReset));
+        }
         // A lost write remains on a follower until the watermark passes it, which may take arbitrarily long.
         let rows = served.store.read_range(None, 0, u64::MAX, usize::MAX, usize::MAX).ok()?.rows;
         let is_gc_blocked = self.gc_blocked_clusters().contains(&member.cluster);
-        let has_unknown_write = rows.iter().any(|(key, stored)| {
-            let context = stored.entry.context();
+        let exemption = rows.iter().find_map(|(key, stored)| {
             let mut seen = member.store.get(key).ok().flatten().unwrap_or_default();
             seen.raise_floor(member_bounds.watermark);
-            let writes = || self.ledger.writes_for_key(member.cluster, key);
-            // The members also keep no trace of a write that expired before they merged it with a concurrent
-            // one. A follower that merged the two has the same values, but a larger context.
-            let is_stuck = |dot: Dot| is_gc_blocked || self.is_ahead_of_members(dot.hlc);
-            let has_forgotten_write = stored.entry.siblings() == seen.siblings()
-                && writes().any(|(dot, write)| {
-                    context.covers(dot)
-                        && !seen.context().covers(dot)
-                        && self.ledger.is_expired(write)
-                        && is_stuck(dot)
-                });
-            // A write counts as lost if the only members that have it were evicted or have exited permanently.
-            let has_stranded_write =
-                || writes().any(|(dot, _)| context.covers(dot) && self.only_on_removed_members(dot));
-            !seen.context().includes(context)
-                && (writes().next().is_some_and(|(_, write)| self.is_key_in_doubt(write))
-                    || has_forgotten_write
-                    || (is_gc_blocked && has_stranded_write()))
+            let is_unknown = |dot| stored.entry.context().covers(dot) && !seen.context().covers(dot);
+            let writes = self.ledger.writes_for_key(member.cluster, key);
+            writes.filter(|(dot, _)| is_unknown(*dot)).find_map(|(dot, write)| {
+                // The members also keep no trace of a write that expired before they merged it with a concurrent
+                // one. A follower that merged the two has the same values, but a larger context.
+                let is_forgotten = stored.entry.siblings() == seen.siblings()
+                    && self.ledger.is_expired(write)
+                    && (is_gc_blocked || self.is_ahead_of_members(dot.hlc));
+                self.lost_write_exemption(dot).or(is_forgotten.then_some(Exemption::FollowerHasExpiredWrite))
+            })
         });
-        (lineage != served.lineage || !member_bounds.includes(bounds) || has_unknown_write)
-            .then_some((host, None))
+        Some((host, None, exemption?))
     }
 }
 

@@ -7,6 +7,7 @@ use model::{Dot, Entry, Key, NodeId};
 
 use super::FleetEvent;
 use crate::checks::durable_entry;
+use crate::exemption::Exemption;
 use crate::world::World;
 
 /// The disks are examined this long after a flush, so that one sample covers several flushes.
@@ -17,6 +18,8 @@ pub(super) struct Majorities {
     reached_at: BTreeMap<Dot, Duration>,
     /// The value of `World::quorum_epoch` for which `reached_at` is valid.
     epoch: u64,
+    /// The times from earlier epochs.
+    outdated: BTreeMap<Dot, Duration>,
     is_sample_scheduled: bool,
 }
 
@@ -28,10 +31,16 @@ impl World {
         ledger.data_loss_count + (ledger.known_member_pairs.len() + ledger.removed_nodes.len()) as u64
     }
 
-    /// Returns a time since which a majority of the members has had the write.
-    pub(super) fn majority_reached_at(&self, dot: Dot) -> Option<Duration> {
+    /// Returns a time before `as_of` at which a majority of the members had the write, unless there is none or the
+    /// quorums have changed since. Call this only for a write that a replica lacks, because it counts the exemption.
+    pub(super) fn majority_reached_before(&self, dot: Dot, as_of: Duration) -> Option<Duration> {
         let majorities = &self.fleet.majorities;
-        majorities.reached_at.get(&dot).copied().filter(|_| majorities.epoch == self.quorum_epoch())
+        let get = |times: &BTreeMap<Dot, Duration>| times.get(&dot).copied().filter(|at| *at < as_of);
+        let reached_at = get(&majorities.reached_at).filter(|_| majorities.epoch == self.quorum_epoch());
+        if reached_at.is_none() && get(&majorities.reached_at).or(get(&majorities.outdated)).is_some() {
+            self.ledger.exemptions.excuse(dot, Some(Exemption::QuorumChanged));
+        }
+        reached_at
     }
 
     pub(super) fn schedule_majority_sample(&mut self) {
@@ -45,7 +54,9 @@ impl World {
     pub(super) fn sample_majorities(&mut self) {
         let (mut majorities, epoch) = (std::mem::take(&mut self.fleet.majorities), self.quorum_epoch());
         if majorities.epoch != epoch {
-            majorities.reached_at.clear();
+            for (dot, at) in std::mem::take(&mut majorities.reached_at) {
+                majorities.outdated.entry(dot).or_insert(at);
+            }
         }
         let disks: Vec<_> =
             self.hosts.values().filter_map(|host| Some((host, host.stored_meta()?))).collect();

@@ -16,6 +16,7 @@
 //! | [`followers`] | the rules of followers |
 //! | `limitations` | tests that demonstrate known limitations |
 //! | `stalls` | tests of slow or stalled links, hung disks and idle clusters |
+//! | `violations` | tests that no exemption hides a known violation |
 
 mod behind;
 mod deletes;
@@ -30,6 +31,8 @@ mod quorum;
 mod stalls;
 mod types;
 mod vectors;
+#[cfg(test)]
+mod violations;
 mod writes;
 
 use std::time::Duration;
