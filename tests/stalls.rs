@@ -12,15 +12,22 @@ use std::{fs, thread};
 
 use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, listen, random_bytes, run_cli, wait_until};
 
-/// An `LD_PRELOAD` library that blocks `fsync` and `fdatasync` while the file named by `$HANG` exists.
+/// An `LD_PRELOAD` library that blocks `fsync` and `fdatasync` while the file named by `$HANG` exists. It also
+/// blocks one large `pread` for each time that the file named by `$HANG_READ` is created. It renames that file to
+/// `$HELD_READ`, and returns once the renamed file is gone.
 const HANG_SHIM_SOURCE: &str = r#"
 #define _GNU_SOURCE
+#include <stdio.h>
 #include <stdlib.h>
 #include <sys/syscall.h>
 #include <unistd.h>
-static void hold(void) { while (access(getenv("HANG"), F_OK) == 0) usleep(20000); }
-int fsync(int fd) { hold(); return syscall(SYS_fsync, fd); }
-int fdatasync(int fd) { hold(); return syscall(SYS_fdatasync, fd); }
+static void hold(const char *name) { while (getenv(name) && access(getenv(name), F_OK) == 0) usleep(20000); }
+int fsync(int fd) { hold("HANG"); return syscall(SYS_fsync, fd); }
+int fdatasync(int fd) { hold("HANG"); return syscall(SYS_fdatasync, fd); }
+ssize_t pread64(int fd, void *buffer, size_t count, off64_t offset) {
+    if (count > 10000 && getenv("HANG_READ") && rename(getenv("HANG_READ"), getenv("HELD_READ")) == 0) hold("HELD_READ");
+    return syscall(SYS_pread64, fd, buffer, count, offset);
+}
 "#;
 
 fn build_hang_shim(temp_dir: &Path) -> PathBuf {
@@ -100,6 +107,70 @@ fn startup_and_shutdown_log_hung_disk() {
     fs::write(&hang_file, "").unwrap();
     cluster.nodes[0].terminate();
     cluster.nodes[0].wait_log(" hangs: ", 2);
+}
+
+/// Blocks one read at a time on the last node of the cluster, and probes that node through new connections.
+fn assert_hung_read_leaves_node_responsive(mut cluster: Cluster) {
+    const KEY_COUNT: usize = 40;
+    // The data is larger than the cache, and the restart empties the cache.
+    (0..KEY_COUNT).for_each(|number| drop(cluster.api(0).put(&format!("k{number}"), random_bytes(number as u64, 500_000))));
+    cluster.wait_equal_roots();
+    let [hang_file, held_file] = ["hang", "held"].map(|name| cluster.temp_dir().join(name));
+    let shim = build_hang_shim(cluster.temp_dir());
+    let node = cluster.nodes.last_mut().unwrap();
+    node.stop();
+    let mut command = node.command();
+    command.env("LD_PRELOAD", shim).env("HANG_READ", &hang_file).env("HELD_READ", &held_file);
+    node.start_with(command);
+    node.wait_ready();
+    let (api, mut keys) = (node.api(), (0..KEY_COUNT).cycle().take(10 * KEY_COUNT));
+    // The effect depends on which worker runs the read, so the case is repeated.
+    for is_last_round in [false, false, false, false, false, false, false, true] {
+        fs::write(&hang_file, "").unwrap();
+        let read = loop {
+            let key = format!("k{}", keys.next().expect("no read reached the disk"));
+            // A read on an open connection to an idle node runs on the worker that polls the sockets.
+            let mut socket = TcpStream::connect(api.address).unwrap();
+            thread::sleep(Duration::from_millis(50));
+            write!(socket, "GET /v1/kv/{key} HTTP/1.0\r\n\r\n").unwrap();
+            let read = thread::spawn(move || {
+                let mut response = Vec::new();
+                socket.read_to_end(&mut response).map(|_| response)
+            });
+            wait_until("the read returns or hangs", WAIT_TIMEOUT, || {
+                if read.is_finished() || held_file.exists() { Ok(()) } else { Err(key.clone()) }
+            });
+            if held_file.exists() {
+                break read;
+            }
+        };
+        for target in ["/healthz", "/readyz", "/metrics", "/v1/cluster"] {
+            assert_eq!(api.fetch(target).unwrap().status, 200, "{target}");
+        }
+        if is_last_round {
+            wait_for_text(api, "/readyz", "hangs: a read or write for a client", true);
+            wait_for_text(api, "/metrics", "\nmangrove_disk_hung 1\n", true);
+        }
+        fs::remove_file(&held_file).unwrap();
+        assert!(read.join().unwrap().unwrap().starts_with(b"HTTP/1.0 200"));
+    }
+    node.wait_ready();
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn member_responds_and_reports_a_hung_read() {
+    let flags = ["--engine", "fjall", "--cache-memory", "8MiB", "--scrub-bytes-per-second", "0"];
+    assert_hung_read_leaves_node_responsive(Cluster::start(1, &flags));
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn follower_responds_and_reports_a_hung_read() {
+    let mut cluster = Cluster::start(1, &["--followers-max", "1"]);
+    cluster.add_follower("f1", &[0], &[]);
+    cluster.nodes[1].start_and_wait();
+    assert_hung_read_leaves_node_responsive(cluster);
 }
 
 /// The limits that the proxy applies to traffic towards a node. Zero means no limit.

@@ -70,7 +70,7 @@ impl ServeArgs {
 /// Runs the node on a Tokio runtime that suits its role.
 ///
 /// A member gets one worker per core, plus one because a worker may be blocked on disk I/O at any time. A
-/// follower shares its machine with an application, so it serves from one thread.
+/// follower shares its machine with an application, so it counts as having one core.
 pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
     let loaded = arguments.load_settings()?;
     if arguments.print_config {
@@ -79,14 +79,12 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
     restart::record_program_path();
     #[cfg(target_os = "linux")]
     huge_pages::disable(arguments.can_load_settings_again());
-    let builder = if loaded.settings.is_follower() {
-        Builder::new_current_thread()
-    } else {
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let mut builder = Builder::new_multi_thread();
-        builder.worker_threads(cores + 1);
-        builder
+    let cores = match loaded.settings.is_follower() {
+        true => 1,
+        false => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
     };
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(cores + 1);
     super::block_on(builder, serve(loaded, arguments))
 }
 

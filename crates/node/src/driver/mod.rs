@@ -196,7 +196,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<Node
     let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
     tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), redis = bound_redis_address.map(tracing::field::display), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     // The guard lives until this function returns, so the watchdog also covers the final flush.
-    let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir);
+    let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir)?;
     upstream::member::spawn(&node.node_state, &node.settings, draining.clone())?;
     let server = node.spawn_client_server(listeners, tls, &draining);
     telemetry::readiness::log_if_removed(meta.as_ref().filter(|_| !node.settings.rejoin));
@@ -326,7 +326,7 @@ impl Node {
             digest_key: meta.digest_key.clone(),
             context_token_key: ContextTokenKey::derive(&meta.digest_key),
             store,
-            blocking_limiter: disk::blocking_limiter::BlockingLimiter::for_current_runtime(),
+            blocking_limiter: disk::blocking_limiter::BlockingLimiter::for_current_runtime(&self.node_state.watchdog.client_operations),
             flusher,
             acknowledges_before_flush: self.settings.durability == Durability::Interval,
             watches: service::watches::Watches::new(incarnation, watches_max),

@@ -136,7 +136,7 @@ mod tests {
             digest_key,
             flusher: Flusher::spawn(Arc::clone(&store)).unwrap(),
             store,
-            blocking_limiter: BlockingLimiter::for_current_runtime(),
+            blocking_limiter: BlockingLimiter::for_current_runtime(&Arc::default()),
             acknowledges_before_flush: false,
             watches: Watches::new(WriterId(1), 1),
             serving: watch::channel(true).1,

@@ -1,5 +1,5 @@
 //! Runs store operations on the runtime's worker threads. Any operation may block on the disk, so one worker
-//! is always kept free.
+//! is always kept free. The watchdog wakes that worker if it is parked.
 //!
 //! Most operations are served from memory and take less time than a handoff to another thread. They therefore
 //! run inline on the worker. The number of *inline slots* is the number of workers minus one. If all slots
@@ -8,12 +8,15 @@
 //! serving a request.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
-use tokio::task::block_in_place;
+use tokio::task::{JoinError, block_in_place, spawn_blocking};
+
+use super::watchdog::ClientOperations;
 
 /// The maximum number of concurrent store operations. Each may need one of the 512 threads in Tokio's
 /// blocking pool.
@@ -28,6 +31,8 @@ const YIELDS_MAX: usize = 24;
 pub struct BlockingLimiter {
     permits: Semaphore,
     write_permits: Semaphore,
+    scan_permits: Arc<Semaphore>,
+    operations: Arc<ClientOperations>,
     /// The number of operations that are running inline and therefore occupy a worker thread.
     inline_count: AtomicUsize,
     inline_max: usize,
@@ -43,15 +48,17 @@ impl Drop for InlineGuard<'_> {
 }
 
 impl BlockingLimiter {
-    /// Creates a limiter sized for the current Tokio runtime.
+    /// Creates a limiter sized for the current Tokio runtime. It reports all work to `operations`.
     ///
     /// # Panics
     /// Panics if called outside a runtime.
-    pub fn for_current_runtime() -> Self {
+    pub fn for_current_runtime(operations: &Arc<ClientOperations>) -> Self {
         let worker_count = Handle::current().metrics().num_workers();
         Self {
             permits: Semaphore::new(CONCURRENCY_MAX),
             write_permits: Semaphore::new(worker_count.saturating_sub(1).max(1)),
+            scan_permits: Arc::new(Semaphore::new(2 * worker_count)),
+            operations: Arc::clone(operations),
             inline_count: AtomicUsize::new(0),
             inline_max: worker_count.saturating_sub(1),
         }
@@ -77,9 +84,29 @@ impl BlockingLimiter {
         self.run(work).await
     }
 
+    /// Runs a read of many keys on a blocking thread. Few of them run at a time, because the allocator retains
+    /// memory for every thread.
+    ///
+    /// # Errors
+    /// Returns an error if `work` panics.
+    pub async fn run_scan<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
+        let permit = Arc::clone(&self.scan_permits).acquire_owned().await;
+        let operations = Arc::clone(&self.operations);
+        spawn_blocking(move || {
+            // The closure owns the permit because it keeps running if the client disconnects.
+            let _permit = permit;
+            operations.track(work)
+        })
+        .await
+    }
+
     /// Like [`BlockingLimiter::run`], but does not wait for a permit. This is for the few callers that cannot
     /// wait.
     pub fn run_without_permit<T>(&self, work: impl FnOnce() -> T) -> T {
+        let work = || self.operations.track(work);
         let guard = InlineGuard(self);
         if self.inline_count.fetch_add(1, Ordering::Relaxed) < self.inline_max {
             return work();
@@ -110,14 +137,14 @@ async fn yield_to_run_queue() {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Barrier};
+    use std::sync::Barrier;
 
     use super::*;
 
     /// Simulates a hung disk: no operation returns until the test releases all of them.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn keeps_one_worker_free_while_others_block() {
-        let limiter = Arc::new(BlockingLimiter::for_current_runtime());
+        let limiter = Arc::new(BlockingLimiter::for_current_runtime(&Arc::default()));
         let (all_blocked, unblock) = (Arc::new(Barrier::new(21)), Arc::new(Barrier::new(21)));
         let spawn_read = || {
             let (limiter, all_blocked, unblock) =
@@ -143,7 +170,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn queued_writers_use_no_threads_or_read_permits() {
         let (limiter, lock) =
-            (Arc::new(BlockingLimiter::for_current_runtime()), Arc::new(tokio::sync::Mutex::new(())));
+            (Arc::new(BlockingLimiter::for_current_runtime(&Arc::default())), Arc::new(tokio::sync::Mutex::new(())));
         let (guard, (started_tx, mut started_rx)) =
             (lock.lock().await, tokio::sync::mpsc::unbounded_channel());
         let spawn_write = |_| {

@@ -1,5 +1,5 @@
 //! Runs a node as a follower: a read-only replica that is not a cluster member. A follower has no transport, no
-//! hybrid logical clock and no periodic tasks, so an idle one costs almost nothing.
+//! hybrid logical clock and no periodic tasks other than the watchdog, so an idle one costs almost nothing.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -65,6 +65,7 @@ pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Resu
     let state = Arc::new(FollowerState::new(&settings, id, bound_address, metrics, tracer));
     tracing::info!(name = %settings.name, %id, http = %bound_address, follow = %settings.follow.join(","), "starting");
 
+    let _watchdog_guard = state.watchdog.start(&settings.data_dir)?;
     let connections = Connections::new();
     let inputs = connections.input_sender();
     let admission = settings.relay.as_ref().map(|_| Admission::new(inputs.clone(), &settings));

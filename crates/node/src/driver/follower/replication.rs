@@ -16,7 +16,7 @@ use super::dial::Dialer;
 use super::disk::FollowerDisk;
 use super::state::{FollowerState, Published, Serving};
 use crate::driver::disk::blocking_limiter::BlockingLimiter;
-use crate::driver::disk::watchdog::OperationTracker;
+use crate::driver::disk::watchdog::DiskOperation;
 use crate::driver::replica::Replica;
 use crate::driver::runtime::clock::{MonotonicClock, time_since_boot, wall_ms};
 use crate::driver::security::https::CertificateResolver;
@@ -146,7 +146,7 @@ impl Replicator {
             digest_key: progress.digest_key.clone(),
             context_token_key: ContextTokenKey::derive(&progress.digest_key),
             store: Arc::clone(&progress.store),
-            blocking_limiter: BlockingLimiter::for_current_runtime(),
+            blocking_limiter: BlockingLimiter::for_current_runtime(&self.state.watchdog.client_operations),
             flusher,
             acknowledges_before_flush: false,
             is_durable_elsewhere: true,
@@ -156,7 +156,7 @@ impl Replicator {
             monotonic_clock: MonotonicClock::start(),
             rules: gossip::rules::Rules::default(),
         });
-        self.state.metrics.observe_flushes(&replica.store, OperationTracker::default());
+        self.state.metrics.observe_flushes(&replica.store, self.state.watchdog.tracker(DiskOperation::Flush));
         watches::spawn_dispatcher(&replica, self.draining.clone());
         Ok((Serving { replica, progress }, is_serving))
     }

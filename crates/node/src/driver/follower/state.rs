@@ -9,6 +9,7 @@ use model::NodeId;
 use service::ServiceError;
 use tokio::sync::watch;
 
+use crate::driver::disk::watchdog::Watchdog;
 use crate::driver::replica::Replica;
 use crate::driver::runtime::clock::time_since_boot;
 use crate::driver::telemetry::metrics::MetricsCollector;
@@ -40,6 +41,7 @@ pub(super) struct FollowerState {
     pub started_at: Instant,
     pub metrics: MetricsCollector,
     pub tracer: Option<Arc<Tracer>>,
+    pub watchdog: Arc<Watchdog>,
     /// Updated after each step of the replication thread.
     pub published: watch::Sender<Published>,
 }
@@ -65,6 +67,7 @@ impl FollowerState {
             started_at: Instant::now(),
             metrics,
             tracer,
+            watchdog: Arc::default(),
             published: watch::Sender::default(),
         }
     }

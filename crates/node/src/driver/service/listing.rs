@@ -66,7 +66,7 @@ pub(crate) async fn scan(
     let Some(first_token) = cursor.checked_mul(1 << SCAN_CURSOR_SHIFT) else {
         return Ok(ScanPage::default());
     };
-    run_blocking(move || {
+    run_blocking(replica, move |replica| {
         let now_ms = replica.now_for_expiry().now_ms;
         let page = replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
         let cursor_of = |key: &Key| key.token().0 >> SCAN_CURSOR_SHIFT;
@@ -204,13 +204,15 @@ async fn read_page<T: Send + 'static>(
     limit: usize,
     convert: impl FnOnce(ListingPage) -> T + Send + 'static,
 ) -> Result<T, ServiceError> {
-    run_blocking(move || replica.store.list(&query, limit, LIST_BYTES_MAX).map(convert)).await
+    run_blocking(replica, move |replica| replica.store.list(&query, limit, LIST_BYTES_MAX).map(convert)).await
 }
 
 async fn run_blocking<T: Send + 'static>(
-    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+    replica: Arc<Replica>,
+    read: impl FnOnce(&Replica) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, ServiceError> {
-    let result = tokio::task::spawn_blocking(read).await;
+    let task_replica = Arc::clone(&replica);
+    let result = replica.blocking_limiter.run_scan(move || read(&task_replica)).await;
     result
         .map_err(|error| ServiceError::Internal { reason: error.to_string() })?
         .map_err(|error| to_service_error(&error))

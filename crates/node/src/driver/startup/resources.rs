@@ -64,7 +64,7 @@ impl NodeResources {
     pub async fn acquire(settings: &Settings, gate: DurabilityGate) -> Result<Self, FatalError> {
         let mut retry = Retry::new(settings.start_wait);
         let watchdog = Arc::<Watchdog>::default();
-        let _watchdog_guard = watchdog.start(&settings.data_dir);
+        let _watchdog_guard = watchdog.start(&settings.data_dir)?;
         let open = async || {
             if settings.require_data {
                 NodeFiles::require_data(&settings.data_dir)?;
