@@ -113,7 +113,9 @@ fn startup_and_shutdown_log_hung_disk() {
 fn assert_hung_read_leaves_node_responsive(mut cluster: Cluster) {
     const KEY_COUNT: usize = 40;
     // The data is larger than the cache, and the restart empties the cache.
-    (0..KEY_COUNT).for_each(|number| drop(cluster.api(0).put(&format!("k{number}"), random_bytes(number as u64, 500_000))));
+    (0..KEY_COUNT).for_each(|number| {
+        drop(cluster.api(0).put(&format!("k{number}"), random_bytes(number as u64, 500_000)))
+    });
     cluster.wait_equal_roots();
     let [hang_file, held_file] = ["hang", "held"].map(|name| cluster.temp_dir().join(name));
     let shim = build_hang_shim(cluster.temp_dir());

@@ -49,6 +49,7 @@ mod leave;
 mod lost_disks;
 mod maintenance;
 mod membership;
+mod memory_limit;
 mod metrics;
 mod openapi;
 mod operations;

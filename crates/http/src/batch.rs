@@ -15,8 +15,8 @@ use axum::response::Response;
 use bytes::Bytes;
 use model::Key;
 use service::{
-    Access, BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteResponse,
-    PutResponse, Service, ServiceError, rfc3339,
+    Access, BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, BatchResponse,
+    DeleteResponse, PutResponse, Service, ServiceError, rfc3339,
 };
 
 use self::parse::{deserialize_operations, parse_operation};
@@ -32,6 +32,9 @@ use crate::problem::{Problem, ProblemKind, key_not_found, overloaded};
 use crate::target::Query;
 use crate::update::{UpdateKind, Updated};
 use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
+
+/// The approximate memory of a parsed operation and its result, without the key and the value.
+const OPERATION_OVERHEAD_BYTES: usize = 1_024;
 
 /// The encoding of a batch request and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,8 +60,10 @@ pub(crate) async fn run_batch<S: Service>(
     let trace_span = options::sampled_span(&parts.headers);
     let format = batch_format(&parts.headers)?;
     let limits = BodyLimits { bytes_max: BATCH_BYTES_MAX, ..app.body_limits };
-    let (bytes, _reservation) = app.read_body(&mut body, &limits).await.map_err(reword_too_large_error)?;
+    let (bytes, mut reservation) = app.read_body(&mut body, &limits).await.map_err(reword_too_large_error)?;
     let (operation_metas, operations) = parse_batch(&bytes, format)?;
+    let parsed_bytes = bytes.len() + operations.len() * OPERATION_OVERHEAD_BYTES;
+    app.options.limits.request_memory.grow(&mut reservation, parsed_bytes)?;
     // A member frees the body here. A follower may have to forward it.
     let forwarding = Forwarding::new(&app, &parts).zip(Some(bytes));
     let client_ip = body.client_ip;
@@ -70,8 +75,9 @@ pub(crate) async fn run_batch<S: Service>(
         (Err(ServiceError::MemberRequired { .. }), Some((forwarding, bytes))) => {
             forward_batch(forwarding, bytes, format, charge_budget).await
         }
-        (outcomes, _) => {
-            Ok(as_of.add_to(build_response(&operation_metas, outcomes?, format, &access, charge_budget)?))
+        (response, _) => {
+            let BatchResponse { outcomes, memory: _memory } = response?;
+            Ok(as_of.add_to(build_response(&operation_metas, outcomes, format, &access, charge_budget)?))
         }
     }
 }

@@ -21,11 +21,10 @@ impl From<BudgetExhausted> for Problem {
 
 /// Responses below this size are not charged to the budget, because the connection's own buffers are larger
 /// anyway.
-const BUDGETED_RESPONSE_BYTES_MIN: usize = 64 * 1024;
+pub(crate) const BUDGETED_RESPONSE_BYTES_MIN: usize = 64 * 1024;
 
 /// Reserves budget for a large response until the response has been sent or dropped. This bounds the memory
-/// that slow readers can tie up. Fails if the budget is exhausted. Streaming responses have separate limits
-/// and are not charged.
+/// that slow readers can tie up. Fails if the budget is exhausted. A streaming response is not charged here.
 pub(crate) fn reserve_response_memory(
     response: Response,
     client_ip: Option<IpAddr>,
@@ -69,6 +68,11 @@ impl HttpBody for BudgetedBody {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
+}
+
+/// Keeps `reservation` until the connection has sent or dropped `data`.
+pub(crate) fn budgeted_chunk(data: Bytes, reservation: BudgetReservation) -> Bytes {
+    Bytes::from_owner(BudgetedBytes { data, _reservation: Arc::new(reservation) })
 }
 
 struct BudgetedBytes {

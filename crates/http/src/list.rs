@@ -1,7 +1,9 @@
 //! Handlers that list, count or delete a range of keys. A listing is either a JSON page or an NDJSON stream.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::{
     Content, CountView, DeletedView, FolderView, ItemView, KeyRange, LastLine, ListView, Listed, NameView,
@@ -15,6 +17,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::unfold;
+use listener::{BudgetReservation, MemoryBudget};
 use model::{KEY_BYTES_MAX, Key};
 use serde::Serialize;
 use service::{
@@ -22,15 +25,18 @@ use service::{
     rfc3339,
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::{Instant, sleep};
 
 use crate::accept::{self, with_vary_accept};
 use crate::access::redact_problem;
 use crate::app::{App, json_response};
 use crate::body::empty_body_without_length;
+use crate::budget::{BUDGETED_RESPONSE_BYTES_MIN, budgeted_chunk};
 use crate::forward::Forwarding;
 use crate::middleware::AdmittedRequest;
 use crate::options::CONTEXT;
 use crate::problem::{Problem, ProblemKind};
+use crate::server::ClientInfo;
 use crate::target::{Query, has_any_param};
 use crate::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, kv};
 
@@ -82,12 +88,15 @@ async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) ->
             as_text,
             remaining: limit.unwrap_or(u64::MAX),
             access: access.clone(),
+            sent_rows: 0,
+            budget: app.options.limits.response_memory.clone(),
+            client_ip: ClientInfo::address(parts).map(|address| address.ip()),
         };
         return stream_response(app, listing, parts).await;
     }
     request.limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_LIMIT_DEFAULT);
     let has_delimiter = !request.delimiter.is_empty();
-    let ListPage { rows, next_page_key: next } = app.service.list(access, request).await?;
+    let ListPage { rows, next_page_key: next, memory: _memory } = app.service.list(access, request).await?;
     // As in S3, a `delimiter` groups the keys that share a prefix up to that delimiter into one row.
     let as_common_prefix = |row: &ListRow| match row {
         ListRow::CommonPrefix(prefix) => Some(prefix.clone()),
@@ -234,11 +243,15 @@ const ROWS_PER_PAGE: usize = 1_024;
 /// The number of pages that may be queued in addition to the one being sent.
 const QUEUED_PAGES_MAX: usize = 1;
 
+/// How long a stream waits for memory for its next page before it ends with a problem.
+const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A listing of any length that is streamed as NDJSON in constant memory.
 ///
 /// The next page is read while the previous one is being sent. No iterator stays open in the store between
-/// pages, so a slow client ties up only the memory of two pages. The last line of the response reports
-/// whether the listing is complete.
+/// pages, so a slow client ties up only the memory of two pages, which are charged to the budget for responses.
+/// The last line of the response reports whether the listing is complete.
 struct StreamedListing {
     pub request: ListRequest,
     /// Whether to return values as text if they are valid UTF-8.
@@ -246,17 +259,27 @@ struct StreamedListing {
     /// The number of rows that may still be sent.
     pub remaining: u64,
     pub access: Access,
+    sent_rows: u64,
+    budget: MemoryBudget,
+    client_ip: Option<IpAddr>,
+}
+
+/// The lines of one page.
+struct EncodedPage {
+    chunk: Bytes,
+    row_count: u64,
+    /// The key from which the stream continues, or `None` if the chunk ends with the last line.
+    next: Option<Key>,
 }
 
 /// Reads the first page and returns the streaming response. A HEAD request gets no body.
 async fn stream_response<S: Service>(
     app: &App<S>,
-    mut listing: StreamedListing,
+    listing: StreamedListing,
     parts: &Parts,
 ) -> Result<Response, Problem> {
     let permit = app.try_acquire_stream_permit()?;
-    let request = listing.next_request();
-    let first_page = app.service.list(&listing.access, request).await?;
+    let first_page = listing.read_page_within_budget(&app.service, Duration::ZERO).await?;
     let body = match parts.method {
         Method::HEAD => empty_body_without_length(),
         _ => spawn_stream_body(app.service.clone(), listing, first_page, permit),
@@ -271,7 +294,7 @@ async fn stream_response<S: Service>(
 fn spawn_stream_body<S: Service>(
     service: ServiceHandle<S>,
     listing: StreamedListing,
-    first_page: ListPage,
+    first_page: EncodedPage,
     permit: OwnedSemaphorePermit,
 ) -> Body {
     let revocation = service.wait_for_revocation(&listing.access);
@@ -281,6 +304,7 @@ fn spawn_stream_body<S: Service>(
         tokio::select! {
             // A send error means that the client has disconnected.
             _ = listing.send_pages(&service, first_page, &sender) => {}
+            () = sender.closed() => {}
             () = revocation => {}
         }
     });
@@ -290,45 +314,80 @@ fn spawn_stream_body<S: Service>(
 }
 
 impl StreamedListing {
-    fn next_request(&mut self) -> ListRequest {
-        self.request.limit =
+    async fn read_page<S: Service>(&self, service: &ServiceHandle<S>) -> Result<EncodedPage, ServiceError> {
+        let limit =
             usize::try_from(self.remaining).map_or(ROWS_PER_PAGE, |remaining| remaining.min(ROWS_PER_PAGE));
-        self.request.clone()
+        let mut page = service.list(&self.access, ListRequest { limit, ..self.request.clone() }).await?;
+        let row_count = page.rows.len() as u64;
+        let (next, last_line) = match page.next_page_key.take() {
+            Some(next) if self.remaining > row_count => (Some(next), None),
+            next => (
+                None,
+                Some(LastLine { complete: true, count: self.sent_rows + row_count, next, problem: None }),
+            ),
+        };
+        Ok(EncodedPage { chunk: self.encode_page(page, last_line.as_ref()), row_count, next })
+    }
+
+    /// Reads the next page and charges it to the budget. If it does not fit, the page is dropped, and is read again
+    /// once its memory is reserved.
+    async fn read_page_within_budget<S: Service>(
+        &self,
+        service: &ServiceHandle<S>,
+        timeout: Duration,
+    ) -> Result<EncodedPage, ServiceError> {
+        let deadline = Instant::now() + timeout;
+        let mut reservation = self.budget.empty_reservation(self.client_ip);
+        loop {
+            let page = self.read_page(service).await?;
+            let bytes = page.chunk.len();
+            if bytes < BUDGETED_RESPONSE_BYTES_MIN || self.budget.grow(&mut reservation, bytes).is_ok() {
+                return Ok(EncodedPage { chunk: budgeted_chunk(page.chunk, reservation), ..page });
+            }
+            drop((page, reservation));
+            reservation = self.wait_for_budget(bytes, deadline).await?;
+        }
+    }
+
+    async fn wait_for_budget(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<BudgetReservation, ServiceError> {
+        let mut reservation = self.budget.empty_reservation(self.client_ip);
+        while Instant::now() < deadline {
+            sleep(MEMORY_RETRY_INTERVAL).await;
+            if self.budget.grow(&mut reservation, bytes).is_ok() {
+                return Ok(reservation);
+            }
+        }
+        Err(ServiceError::Overloaded)
     }
 
     async fn send_pages<S: Service>(
         mut self,
         service: &ServiceHandle<S>,
-        mut page: ListPage,
+        mut page: EncodedPage,
         sender: &mpsc::Sender<Bytes>,
-    ) -> Result<(), mpsc::error::SendError<Bytes>> {
-        let mut total_rows = 0;
+    ) -> Result<(), mpsc::error::SendError<()>> {
+        let mut slot = sender.reserve().await?;
         loop {
-            let page_rows = page.rows.len() as u64;
-            total_rows += page_rows;
-            self.remaining = self.remaining.saturating_sub(page_rows);
-            let next = match page.next_page_key.take() {
-                Some(next) if self.remaining > 0 => next,
-                next => {
-                    let last_line = LastLine { complete: true, count: total_rows, next, problem: None };
-                    return sender.send(self.encode_page(page, Some(&last_line))).await;
-                }
-            };
+            slot.send(page.chunk);
+            let Some(next) = page.next else { return Ok(()) };
+            self.sent_rows += page.row_count;
+            self.remaining = self.remaining.saturating_sub(page.row_count);
             self.advance_to(&next);
-            let request = self.next_request();
-            let next_page = service.list(&self.access, request);
-            let (next_page, send_result) =
-                tokio::join!(next_page, async { sender.send(self.encode_page(page, None)).await });
-            send_result?;
-            page = match next_page {
-                Ok(page) => page,
-                Err(error) => {
-                    let problem = Some(redact_problem(error.into(), self.access.is_admin()).to_document());
-                    let last_line =
-                        LastLine { complete: false, count: total_rows, next: Some(next), problem };
-                    return sender.send(self.encode_page(ListPage::default(), Some(&last_line))).await;
+            slot = sender.reserve().await?;
+            page = self.read_page_within_budget(service, MEMORY_WAIT_TIMEOUT).await.unwrap_or_else(|error| {
+                let problem = Some(redact_problem(error.into(), self.access.is_admin()).to_document());
+                let last_line =
+                    LastLine { complete: false, count: self.sent_rows, next: Some(next), problem };
+                EncodedPage {
+                    chunk: self.encode_page(ListPage::default(), Some(&last_line)),
+                    row_count: 0,
+                    next: None,
                 }
-            };
+            });
         }
     }
 

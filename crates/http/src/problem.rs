@@ -130,6 +130,7 @@ impl From<ServiceError> for Problem {
                     to_sentence(&reason)
                 ),
             ),
+            ServiceError::Overloaded => overloaded(),
             ServiceError::BadTtl { reason } => bad_ttl(&reason),
             ServiceError::ValueTooLarge { limit_bytes } => value_too_large(limit_bytes),
             ServiceError::ResponseTooLarge { .. }

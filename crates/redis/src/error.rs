@@ -91,6 +91,7 @@ impl From<ServiceError> for CommandError {
                 ErrorPrefix::WrongType,
                 "Operation against a key holding the wrong kind of value",
             ),
+            ServiceError::Overloaded => Self::overloaded(),
             ServiceError::NotAnInteger => Self::not_an_integer(),
             ServiceError::CounterOverflow => Self::new("increment or decrement would overflow"),
             ServiceError::BadTtl { reason } => Self::new(format!("invalid expire time: {reason}")),

@@ -1,28 +1,38 @@
 //! Runs the commands that access keys.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use api::{KeyRange, Show};
 use bytes::Bytes;
 use model::{Action, Condition, Key, NewTtl, Operation, Outcome};
-use service::{Access, ListRequest, ListRow, Service, ServiceError, UpdateRequest, WriteOptions};
+use service::{
+    Access, ListRequest, ListRow, MemoryPermit, Service, ServiceError, UpdateRequest, WriteOptions,
+};
 use tokio::task::coop::consume_budget;
 
 use crate::Server;
 use crate::commands::{DataCommand, KeyCommand, KeyFilter, scan_reply};
 use crate::database::Database;
 use crate::error::CommandError;
+use crate::memory::MemoryCharge;
 use crate::output::Output;
 use crate::reply::Reply;
 
 /// The number of keys that `KEYS` reads at a time.
 const LIST_PAGE_KEYS: usize = 1_000;
 
+/// The memory for each key of a command with several keys.
+const COMMAND_OVERHEAD_BYTES: usize = size_of::<KeyCommand>() + size_of::<Reply>();
+
 /// A client's view of the store during one command.
 pub(crate) struct Keyspace<'a, S> {
     pub server: &'a Server<S>,
     pub access: &'a Access,
+    pub client: IpAddr,
     pub output: &'a mut Output,
+    /// Covers the latest read, until its reply has been charged to the output.
+    pub read_memory: MemoryPermit,
 }
 
 impl<S: Service> Keyspace<'_, S> {
@@ -39,6 +49,8 @@ impl<S: Service> Keyspace<'_, S> {
         match command {
             DataCommand::Key(command) => self.run_on_key(command).await,
             DataCommand::Each(commands, combine) => {
+                // A command and its reply need several times the memory of their key in the request.
+                let _memory = self.charge_request(commands.len() * COMMAND_OVERHEAD_BYTES)?;
                 let mut replies = Vec::with_capacity(commands.len());
                 for command in commands {
                     replies.push(self.run_on_key(command).await?);
@@ -55,6 +67,12 @@ impl<S: Service> Keyspace<'_, S> {
             }
             DataCommand::Flush(database) => self.flush(database).await,
         }
+    }
+
+    fn charge_request(&self, bytes: usize) -> Result<MemoryCharge, CommandError> {
+        let mut memory = MemoryCharge::new(&self.server.options.limits.request_memory, self.client);
+        memory.set(bytes).map_err(|_| CommandError::overloaded())?;
+        Ok(memory)
     }
 
     /// Runs commands on one key as a single update.
@@ -103,12 +121,14 @@ impl<S: Service> Keyspace<'_, S> {
         key: Key,
         operations: Vec<Operation>,
     ) -> Result<Vec<Result<Outcome, ServiceError>>, ServiceError> {
+        self.read_memory = None;
         // An update rarely waits, so a long pipeline would otherwise keep other connections from running.
         consume_budget().await;
         let request =
             UpdateRequest { key, operations, options: WriteOptions::default(), describes_key: false };
         let pending = self.server.service.start_update(self.access, request).await?;
         self.output.hold_for(pending.acknowledgement);
+        self.read_memory = pending.memory;
         Ok(pending.response.outcomes)
     }
 
@@ -116,6 +136,8 @@ impl<S: Service> Keyspace<'_, S> {
     async fn rename(&mut self, from: Key, to: Key) -> Result<Reply, CommandError> {
         let source = self.apply(from.clone(), Action::Read.into()).await?;
         let value = source.previous.ok_or_else(|| CommandError::new("no such key"))?;
+        // The writes reserve no memory of their own, so they cannot wait for this permit.
+        let _memory = self.read_memory.take();
         if from != to {
             let ttl = source
                 .previous_ttl

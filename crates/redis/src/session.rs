@@ -301,7 +301,13 @@ impl<S: Service> Session<S> {
 
     fn keyspace(&mut self) -> Result<Keyspace<'_, S>, CommandError> {
         let access = self.access.as_ref().map_err(Clone::clone)?;
-        Ok(Keyspace { server: &self.server, access, output: &mut self.output })
+        Ok(Keyspace {
+            server: &self.server,
+            access,
+            client: self.address.ip(),
+            output: &mut self.output,
+            read_memory: None,
+        })
     }
 
     async fn run(&mut self, command: Command) -> Result<Reply, CommandError> {

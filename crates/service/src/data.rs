@@ -11,6 +11,7 @@ use std::time::Duration;
 use api::{KeyRange, RangeDeleted, Show};
 use bytes::Bytes;
 use model::{Dot, HowMany, Key, Part, Preconditions, SiblingSelection, SpanRef, ValueType};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
     ChangeStream, EventEncoder, EventStream, PendingUpdate, ServiceError, UpdateRequest, UpdateResponse,
@@ -25,6 +26,12 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
 /// The maximum length of a value's media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
+
+/// The memory that a node has reserved for a large read, or `None` for a small one.
+///
+/// It covers the response and its encoding. A front end keeps it until it has encoded the response. Other reads
+/// wait for this memory, so the front end must drop it before it waits for the client or reads again.
+pub type MemoryPermit = Option<OwnedSemaphorePermit>;
 
 /// Reads, writes and watches of clients' keys.
 ///
@@ -41,8 +48,8 @@ pub trait DataService {
     /// Reads the selected siblings of a key. Returns `None` if the key has no entry, not even a tombstone.
     ///
     /// # Errors
-    /// Returns [`ServiceError::NotReady`], [`ServiceError::WritesStopped`], [`ServiceError::Timeout`] or
-    /// [`ServiceError::Internal`]. Depending on the options, it may also return [`ServiceError::BadContext`],
+    /// Returns [`ServiceError::NotReady`], [`ServiceError::WritesStopped`], [`ServiceError::Timeout`],
+    /// [`ServiceError::Overloaded`] or [`ServiceError::Internal`]. Depending on the options, it may also return [`ServiceError::BadContext`],
     /// [`ServiceError::ClusterTooSmall`], [`ServiceError::TooFewMembers`], [`ServiceError::TooFewResponses`]
     /// or [`ServiceError::ContextNotReplicated`].
     fn get(
@@ -121,7 +128,7 @@ pub trait DataService {
     fn batch(
         &self,
         request: BatchRequest,
-    ) -> impl Future<Output = Result<BatchOutcomes, ServiceError>> + Send;
+    ) -> impl Future<Output = Result<BatchResponse, ServiceError>> + Send;
 
     /// Streams the changes under a prefix, starting now or after a given event. Every write that starts after
     /// this call returns is reported.
@@ -233,7 +240,7 @@ pub struct PutResponse {
 }
 
 /// The result of a read.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct GetResponse {
     /// The selected siblings in descending dot order. Empty if the key was deleted or has expired.
     pub siblings: Vec<SiblingData>,
@@ -241,6 +248,8 @@ pub struct GetResponse {
     pub sibling_count: usize,
     /// A context token that covers the whole entry. It is set only if the response includes every sibling.
     pub context: Option<String>,
+    /// The memory that is reserved for this response.
+    pub memory: MemoryPermit,
 }
 
 impl GetResponse {
@@ -303,21 +312,25 @@ pub struct ListRequest {
 }
 
 /// One page of a listing.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Default)]
 pub struct ListPage {
     /// The rows in the requested order, up to the requested limit.
     pub rows: Vec<ListRow>,
     /// The key to pass as [`KeyRange::start`] to get the next page, or as [`KeyRange::end`] in a reverse
     /// listing. `None` on the last page.
     pub next_page_key: Option<Key>,
+    /// The memory that is reserved for this response.
+    pub memory: MemoryPermit,
 }
 
 /// One page of a scan. It may be empty even if more pages follow.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Default)]
 pub struct ScanPage {
     pub keys: Vec<(Key, ValueType)>,
     /// The cursor for the next page, or 0 after the last page. It has at most 52 bits.
     pub next_cursor: u64,
+    /// The memory that is reserved for this response.
+    pub memory: MemoryPermit,
 }
 
 /// One row of a listing.
@@ -415,6 +428,14 @@ pub struct BatchGetResponse {
     pub sibling_count: usize,
     /// A context token. It is set only if the response includes every sibling.
     pub context: Option<String>,
+}
+
+/// The response to a batch.
+#[derive(Debug)]
+pub struct BatchResponse {
+    pub outcomes: BatchOutcomes,
+    /// The memory that is reserved for this response.
+    pub memory: MemoryPermit,
 }
 
 /// The results of a batch, in the order of its operations.

@@ -146,6 +146,9 @@ pub enum ServiceError {
         /// A context token for the key. It is set only if the key has no live sibling.
         context: Option<String>,
     },
+    /// The memory that the request needs did not become available in time. Nothing was stored.
+    #[error("this node has no memory for the request")]
+    Overloaded,
     /// The node has reached its limit of watches.
     #[error("limit of {limit} watches reached")]
     TooManyWatches {

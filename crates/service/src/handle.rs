@@ -12,8 +12,8 @@ use model::{ClusterId, Key, SpanRef, TraceParent};
 
 use crate::Permission::{Read, Write};
 use crate::{
-    Access, AccessError, AccessPolicy, AccessToken, AccessTokenRequest, BatchOperation, BatchOutcomes,
-    BatchRequest, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
+    Access, AccessError, AccessPolicy, AccessToken, AccessTokenRequest, BatchOperation, BatchRequest,
+    BatchResponse, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
     EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, Forwarder, GetResponse, ImportRequest,
     Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken, PairView, PendingUpdate, PutRequest,
     PutResponse, ReadOptions, Readiness, SampleView, ScanPage, Service, ServiceError, TracedRequest,
@@ -180,7 +180,7 @@ impl<S: Service> ServiceHandle<S> {
     }
 
     /// Rejects the whole batch if the client lacks permission for any of its operations.
-    pub async fn batch(&self, access: &Access, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
+    pub async fn batch(&self, access: &Access, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
         access.check_has_any_key_permission()?;
         for operation in &request.operations {
             match operation {
@@ -192,8 +192,11 @@ impl<S: Service> ServiceHandle<S> {
         }
         check_timeout(request.timeout)?;
         let redact = |error| access.redact_error(error);
-        let outcomes = self.service.batch(request).await.map_err(redact)?;
-        Ok(outcomes.into_iter().map(|outcome| outcome.map_err(redact)).collect())
+        let BatchResponse { outcomes, memory } = self.service.batch(request).await.map_err(redact)?;
+        Ok(BatchResponse {
+            outcomes: outcomes.into_iter().map(|outcome| outcome.map_err(redact)).collect(),
+            memory,
+        })
     }
 
     /// The stream ends when the client's access token is revoked.

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use model::{Key, Operation, Outcome};
 
-use crate::{ServiceError, WriteOptions};
+use crate::{MemoryPermit, ServiceError, WriteOptions};
 
 /// Operations on one key, which take effect together.
 #[derive(Debug, Clone)]
@@ -56,6 +56,8 @@ pub struct PendingUpdate {
     pub response: UpdateResponse,
     /// `None` if there is nothing to wait for.
     pub acknowledgement: Option<Acknowledgement>,
+    /// The memory that is reserved for this response.
+    pub memory: MemoryPermit,
 }
 
 impl PendingUpdate {

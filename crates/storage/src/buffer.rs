@@ -342,8 +342,19 @@ impl<E: Engine> Shared<E> {
 
 impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let read =
-            || self.shared.get_buffered(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok);
+        self.get_if(space, key, &mut |_| true)
+    }
+
+    fn get_if(
+        &self,
+        space: Space,
+        key: &[u8],
+        should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError> {
+        let mut read = || match self.shared.get_buffered(space, key) {
+            Some(buffered) => Ok(buffered),
+            None => self.shared.engine.get_if(space, key, should_read),
+        };
         match self.cache_for(space) {
             Some(cache) => cache.get_or_read(key, read),
             None => read(),

@@ -84,6 +84,12 @@ pub(crate) fn decode_value(encoded: &[u8]) -> Option<EncodedValue<'_>> {
     }
 }
 
+/// Returns whether `encoded` is the header of a large value whose length `should_read` rejects.
+pub(crate) fn is_declined(encoded: &[u8], should_read: &mut dyn FnMut(usize) -> bool) -> bool {
+    matches!(decode_value(encoded), Some(EncodedValue::Large(header))
+        if !should_read(usize::try_from(header.len).unwrap_or(usize::MAX)))
+}
+
 /// Returns a small value in full, or the prefix of a large value (see [`crate::ValuePart::InlineOrPrefix`]).
 pub(crate) fn decode_inline_or_prefix(encoded: &Bytes) -> Result<Bytes, EngineError> {
     let (EncodedValue::Inline(bytes) | EncodedValue::Large(LargeValueHeader { prefix: bytes, .. })) =

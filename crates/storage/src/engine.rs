@@ -237,6 +237,20 @@ pub trait Engine: Send + Sync {
     /// Returns an error if the read fails or the data is damaged. The engine's state does not change.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
+    /// Like `get`, but first passes the length of a large value to `should_read`, and returns `None` if that
+    /// returns false. An engine need not ask about a value that it already has in memory.
+    ///
+    /// # Errors
+    /// See [`Engine::get`].
+    fn get_if(
+        &self,
+        space: Space,
+        key: &[u8],
+        _should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.get(space, key)
+    }
+
     /// Like `get`, but for a large value returns only the prefix that is cheap to read (see
     /// [`ValuePart::InlineOrPrefix`]).
     ///

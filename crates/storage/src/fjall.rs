@@ -53,7 +53,7 @@ pub use self::reopen::FjallEngine;
 use self::scan_start::ScanStart;
 use crate::chunks::{
     EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueId, VALUE_BYTES_MAX, decode_inline_or_prefix,
-    decode_value, encode_header, encode_inline,
+    decode_value, encode_header, encode_inline, is_declined,
 };
 use crate::disk_engine::{EngineOptions, EngineProfile, OpenError, describe_rollback};
 use crate::engine::{
@@ -381,10 +381,20 @@ fn read_recovered_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
 
 impl Engine for OpenDatabase {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.get_if(space, key, &mut |_| true)
+    }
+
+    fn get_if(
+        &self,
+        space: Space,
+        key: &[u8],
+        should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError> {
         const OPERATION: &str = "read a value";
         let (tree, key) = (self.trees.for_space(space), self::prefixed_key(space, key));
         catch_panic(OPERATION, || match tree.get(&key).map_err(|e| to_engine_error(OPERATION, e))? {
             None => Ok(None),
+            Some(encoded) if is_declined(&encoded, should_read) => Ok(None),
             Some(encoded) => self.read_full_value(tree, &key, encoded),
         })
     }

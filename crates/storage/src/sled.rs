@@ -50,7 +50,7 @@ use self::table::{PlainTable, RowWrite, Table};
 use crate::chunks::{
     CHUNK_BYTES, EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueHeader, LargeValueId,
     VALUE_BYTES_MAX, chunk_count, chunk_key, decode_chunk_key, decode_inline_or_prefix, decode_owner,
-    decode_value, encode_header, encode_inline, encode_owner,
+    decode_value, encode_header, encode_inline, encode_owner, is_declined,
 };
 use crate::crash_cleanup;
 use crate::disk_engine::{
@@ -381,7 +381,19 @@ impl DiskEngine for SledEngine {
 
 impl Engine for SledEngine {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_encoded(space, key, |encoded| self.read_full_value(space, key, encoded))
+        self.get_if(space, key, &mut |_| true)
+    }
+
+    fn get_if(
+        &self,
+        space: Space,
+        key: &[u8],
+        should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.with_encoded(space, key, |encoded| match is_declined(&encoded, should_read) {
+            true => Ok(None),
+            false => self.read_full_value(space, key, encoded),
+        })
     }
 
     fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {

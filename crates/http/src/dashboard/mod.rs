@@ -40,9 +40,9 @@ use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::Response;
-use futures_util::StreamExt;
 use futures_util::future::select;
 use futures_util::stream::unfold;
+use futures_util::{FutureExt, StreamExt};
 use maud::{DOCTYPE, Markup, html};
 use model::{KEY_BYTES_MAX, Key, SiblingSelection};
 use service::{Access, AccessError, ListRequest, NodeView, ReadOptions, Service, ServiceHandle};
@@ -70,7 +70,7 @@ pub(crate) async fn dashboard<S: Service>(
 ) -> Result<Response, Problem> {
     let (app, parts, access) = (&*app, &request.into_parts().0, &access);
     let path = parts.uri.path();
-    let (tab, page_result) = match path.strip_prefix("/dashboard/").unwrap_or(path) {
+    let (tab, page) = match path.strip_prefix("/dashboard/").unwrap_or(path) {
         "/" => {
             let member_filter = parse_member_filter(parts)?;
             let data = load_overview_data(&app.service, access).await?;
@@ -81,23 +81,22 @@ pub(crate) async fn dashboard<S: Service>(
             ));
         }
         "live" => return stream_overview(app, parts, access),
-        "differences" => (Tab::Differences, differences_page(app, parts, access).await),
-        "keys" => (Tab::Keys, keys_page(app, parts, access).await),
-        "key" => (Tab::Keys, key_page(app, parts, access).await),
+        "differences" => (Tab::Differences, differences_page(app, parts, access).boxed()),
+        "keys" => (Tab::Keys, keys_page(app, parts, access).boxed()),
+        "key" => (Tab::Keys, key_page(app, parts, access).boxed()),
         name => return asset_response(name).ok_or_else(route_not_found),
     };
+    // The page is rendered last, so that it is not held during a wait before it is charged to the memory budget.
+    let node = app.service.cluster_view(access).await?.node;
     // Errors are rendered as normal pages rather than as JSON.
-    let (status, title, main) = match page_result {
+    let (status, title, main) = match page.await {
         Ok((title, main)) => (StatusCode::OK, title, main),
         Err(problem) => {
             let problem = redact_problem(problem, access.is_admin());
             (problem.kind.status(), problem.kind.title().to_owned(), render_problem(&problem))
         }
     };
-    Ok(html_response(
-        status,
-        render_layout(app, &app.service.cluster_view(access).await?.node, access, tab, &title, &main),
-    ))
+    Ok(html_response(status, render_layout(app, &node, access, tab, &title, &main)))
 }
 
 fn render_problem(problem: &Problem) -> Markup {

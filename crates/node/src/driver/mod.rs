@@ -12,6 +12,7 @@
 //! | `upstream` | serving followers |
 //! | `follower` | running as a follower instead of a member |
 //! | `replica` | the open store, and the state that local reads need |
+//! | `memory_pool` | the limit on the memory of large reads |
 //! | `state` | the state that these modules share |
 //!
 //! An *incarnation* is one run of the node as a member. `Meta` is a member's persisted metadata, such as its
@@ -19,6 +20,7 @@
 
 mod disk;
 mod follower;
+mod memory_pool;
 mod replica;
 mod runtime;
 mod security;
@@ -326,10 +328,13 @@ impl Node {
             digest_key: meta.digest_key.clone(),
             context_token_key: ContextTokenKey::derive(&meta.digest_key),
             store,
-            blocking_limiter: disk::blocking_limiter::BlockingLimiter::for_current_runtime(&self.node_state.watchdog.client_operations),
+            blocking_limiter: disk::blocking_limiter::BlockingLimiter::for_current_runtime(
+                &self.node_state.watchdog.client_operations,
+            ),
+            read_memory: memory_pool::MemoryPool::for_reads(&self.settings),
             flusher,
             acknowledges_before_flush: self.settings.durability == Durability::Interval,
-            watches: service::watches::Watches::new(incarnation, watches_max),
+            watches: service::watches::Watches::new(incarnation, watches_max, self.settings.body_memory_max),
             serving: serving_rx,
             expiry_clock: Arc::clone(&clock.expiry),
             is_durable_elsewhere: false,

@@ -9,11 +9,12 @@ use gossip::clock::ExpiryClockReading;
 use gossip::requests::reads::{ReadCoordinator, ReadPlan};
 use gossip::rules::Rules;
 use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Entry, Hlc, Key, context_token};
-use service::ServiceError;
+use service::{MemoryPermit, ServiceError};
 use storage::{Flusher, Store, StoreError};
 use tokio::sync::watch;
 
 use super::disk::blocking_limiter::BlockingLimiter;
+use super::memory_pool::MemoryPool;
 use super::runtime::clock::{MonotonicClock, SharedExpiryClock};
 use super::service::to_service_error;
 use super::service::watches::Watches;
@@ -29,6 +30,8 @@ pub struct Replica {
     /// Runs store operations, which may block on the disk, without stalling all of the runtime's worker
     /// threads.
     pub blocking_limiter: BlockingLimiter,
+    /// The memory for large reads, until their responses are encoded.
+    pub read_memory: MemoryPool,
     /// Makes writes durable by group commit.
     pub flusher: Flusher,
     /// True if writes are acknowledged before they are durable (`--durability interval`).
@@ -55,6 +58,7 @@ pub struct LocalRead {
     pub client_context: Option<ClientContext>,
     /// Whether the node can answer with `entry`, or must first contact other members.
     pub plan: ReadPlan,
+    pub memory: MemoryPermit,
 }
 
 impl Replica {
@@ -76,8 +80,34 @@ impl Replica {
         ReadCoordinator { now_ms: time.now_ms, horizon: self.store.gc_bounds().horizon, rules: self.rules }
     }
 
+    /// Reads an entry that the caller only inspects, and drops before it waits for anything.
     pub async fn read_entry(&self, key: &Key) -> Result<Option<Entry>, ServiceError> {
-        self.blocking_limiter.run(|| self.store.get(key)).await.map_err(|error| to_service_error(&error))
+        self.read_entry_reserving(key, &mut None).await
+    }
+
+    /// Reads an entry, after growing `memory` to cover it.
+    pub async fn read_entry_reserving(
+        &self,
+        key: &Key,
+        memory: &mut MemoryPermit,
+    ) -> Result<Option<Entry>, ServiceError> {
+        loop {
+            match self.try_read_entry(key, |bytes| self.read_memory.try_reserve_read(memory, bytes)).await {
+                Err(StoreError::MemoryRefused { bytes }) => {
+                    self.read_memory.reserve_read(memory, bytes).await?
+                }
+                result => return result.map_err(|error| to_service_error(&error)),
+            }
+        }
+    }
+
+    /// Reads an entry unless `reserve` rejects its size. See [`Store::get_reserving`].
+    pub async fn try_read_entry(
+        &self,
+        key: &Key,
+        mut reserve: impl FnMut(usize) -> bool,
+    ) -> Result<Option<Entry>, StoreError> {
+        self.blocking_limiter.run(|| self.store.get_reserving(key, &mut reserve)).await
     }
 
     /// Reads the local entry for a GET, and decides whether it suffices (see [`ReadCoordinator::plan`]).
@@ -91,10 +121,11 @@ impl Replica {
         required_members: usize,
     ) -> Result<LocalRead, ServiceError> {
         let client_context = context_token.map(|text| self.decode_context_token(key, text)).transpose()?;
-        let entry = self.read_entry(key).await?;
+        let mut memory = None;
+        let entry = self.read_entry_reserving(key, &mut memory).await?;
         let coordinator = self.read_coordinator(self.now_for_expiry());
         let plan = coordinator.plan(entry.as_ref(), client_context.as_ref(), watermark, required_members);
-        Ok(LocalRead { entry, client_context, plan })
+        Ok(LocalRead { entry, client_context, plan, memory })
     }
 
     pub fn decode_context_token(&self, key: &Key, text: &str) -> Result<ClientContext, ServiceError> {
@@ -137,8 +168,9 @@ mod tests {
             flusher: Flusher::spawn(Arc::clone(&store)).unwrap(),
             store,
             blocking_limiter: BlockingLimiter::for_current_runtime(&Arc::default()),
+            read_memory: MemoryPool::new(1 << 20, 0),
             acknowledges_before_flush: false,
-            watches: Watches::new(WriterId(1), 1),
+            watches: Watches::new(WriterId(1), 1, 1 << 20),
             serving: watch::channel(true).1,
             expiry_clock: Arc::default(),
             is_durable_elsewhere: false,

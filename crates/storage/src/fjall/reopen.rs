@@ -129,6 +129,15 @@ impl Engine for FjallEngine {
         self.with_database(|database| database.get(space, key))
     }
 
+    fn get_if(
+        &self,
+        space: Space,
+        key: &[u8],
+        should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.with_database(|database| database.get_if(space, key, should_read))
+    }
+
     fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.with_database(|database| database.get_value_head(space, key))
     }

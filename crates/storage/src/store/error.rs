@@ -34,6 +34,12 @@ pub enum StoreError {
     /// A damaged record could not be saved for inspection, so it remains in the engine.
     #[error("a damaged record could not be saved for inspection: {0}")]
     LossHandlerFailed(LossHandlerError),
+    /// The caller of a read did not grant the memory for it. The store is not affected.
+    #[error("no memory was reserved for a read of {bytes} bytes")]
+    MemoryRefused {
+        /// An estimate of the size of the complete read.
+        bytes: usize,
+    },
     /// The maximum number of snapshots is already open.
     #[error("the limit of {0} open snapshots has been reached")]
     TooManySnapshots(usize),

@@ -96,12 +96,32 @@ impl Store {
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<ListingPage, StoreError> {
+        self.list_reserving(query, rows_max, bytes_max, &mut |_| true)
+    }
+
+    /// Like [`Store::list`], but calls `reserve` with the total size of the page whenever the page is about to grow.
+    ///
+    /// # Errors
+    /// Also returns [`StoreError::MemoryRefused`] if `reserve` returns false.
+    pub fn list_reserving(
+        &self,
+        query: &ListingQuery,
+        rows_max: usize,
+        bytes_max: usize,
+        reserve: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<ListingPage, StoreError> {
         let rows_max = rows_max.max(1);
+        // The estimate assumes that the remaining rows resemble the earlier ones.
+        let refusal = |page: &ListingPage, needed_bytes: usize| {
+            let row_bytes = needed_bytes.div_ceil(page.rows.len() + 1);
+            let page_bytes = row_bytes.saturating_mul(rows_max).min(bytes_max.saturating_add(row_bytes));
+            StoreError::MemoryRefused { bytes: page_bytes.max(needed_bytes) }
+        };
         let keys_per_read =
             if query.delimiter.is_empty() { KEYS_PER_READ_MAX } else { KEYS_PER_DELIMITED_READ_MAX };
         let mut page = ListingPage { rows: Vec::new(), next: None };
         let mut cursor = ListCursor::new(query);
-        let (mut bytes, mut scanned_keys) = (0, 0);
+        let (mut bytes, mut held_bytes, mut scanned_keys) = (0, 0, 0);
         // An expired value may be removed or may arrive during a read of the index, so this is checked both before
         // and after each read.
         let mut needs_entries = query.include_entries || self.key_index_may_need_filtering(query.now)?;
@@ -117,7 +137,15 @@ impl Store {
                 }
                 scanned_keys += 1;
                 let scan_limit_reached = scanned_keys > KEYS_SCANNED_PER_PAGE_MAX;
-                let entry = if needs_entries { self.unexpired_entry(&key, query.now)? } else { None };
+                let mut reserve_record =
+                    |record_bytes: usize| reserve(record_bytes.saturating_add(held_bytes));
+                let entry =
+                    match needs_entries.then(|| self.unexpired_entry(&key, query.now, &mut reserve_record)) {
+                        Some(Err(StoreError::MemoryRefused { bytes })) => {
+                            return Err(refusal(&page, bytes.saturating_add(held_bytes)));
+                        }
+                        entry => entry.transpose()?.flatten(),
+                    };
                 if needs_entries && entry.is_none() && !scan_limit_reached {
                     cursor.mark_visited(&key);
                     continue;
@@ -127,7 +155,14 @@ impl Store {
                     return Ok(page);
                 }
                 bytes += entry.as_ref().map_or(0, |entry| entry.estimated_size() + key.as_bytes().len());
-                page.rows.push(cursor.emit_row(key, entry.filter(|_| query.include_entries)));
+                let entry = entry.filter(|_| query.include_entries);
+                held_bytes += size_of::<ListingRow>()
+                    + key.as_bytes().len()
+                    + entry.as_ref().map_or(0, Entry::estimated_size);
+                if !reserve(held_bytes) {
+                    return Err(refusal(&page, held_bytes));
+                }
+                page.rows.push(cursor.emit_row(key, entry));
             }
             if !cursor.advance_past(&last_key) {
                 return Ok(page);
@@ -148,8 +183,13 @@ impl Store {
     }
 
     /// Returns the key's entry if it has an unexpired sibling.
-    fn unexpired_entry(&self, key: &Key, now: Hlc) -> Result<Option<Entry>, StoreError> {
-        let Some(entry) = self.get(key)?.filter(Entry::is_live) else {
+    fn unexpired_entry(
+        &self,
+        key: &Key,
+        now: Hlc,
+        reserve: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Entry>, StoreError> {
+        let Some(entry) = self.get_reserving(key, reserve)?.filter(Entry::is_live) else {
             self.remove_stale_index_key(key);
             return Ok(None);
         };

@@ -230,6 +230,34 @@ impl Store {
         Ok(loaded.digest.map(|_| loaded.entry))
     }
 
+    /// Like [`Store::get`], but calls `reserve` with the size of the record before it allocates memory for a large
+    /// one. It may call `reserve` again with the same size.
+    ///
+    /// # Errors
+    /// Also returns [`StoreError::MemoryRefused`] if `reserve` returns false.
+    pub fn get_reserving(
+        &self,
+        key: &Key,
+        reserve: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Entry>, StoreError> {
+        let mut refused_bytes = None;
+        let mut should_read = |bytes| {
+            refused_bytes = (!reserve(bytes)).then_some(bytes);
+            refused_bytes.is_none()
+        };
+        let engine_key = record::engine_key(key.token().0, key.as_bytes());
+        let record = self.engine.get_if(Space::Entries, &engine_key, &mut should_read);
+        // Decoding copies the record, even if the engine had it in memory.
+        if let Ok(Some(record)) = &record {
+            should_read(record.len());
+        }
+        if let Some(bytes) = refused_bytes {
+            return Err(StoreError::MemoryRefused { bytes });
+        }
+        let loaded = self.verify_record(key, record)?;
+        Ok(loaded.digest.map(|_| loaded.entry))
+    }
+
     /// Atomically reads, modifies and writes the entry of a key.
     ///
     /// `compute_new_entry` receives the current entry, which is blank if the key has none, and returns the

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 pub use followers::{FakeForwarder, sample_fleet_view, sample_follower_view};
 use members::sample_cluster_view;
 use service::{
-    AccessPolicy, AccessToken, AccessTokenRequest, AdminService, BatchOperation, BatchOutcomes, BatchRequest,
+    AccessPolicy, AccessToken, AccessTokenRequest, AdminService, BatchOperation, BatchRequest, BatchResponse,
     ChangeStream, ClusterView, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventId,
     EventStream, EvictionView, ExportStream, GetResponse, Identity, ImportRequest, Limits, ListPage,
     ListRequest, MetricsEncoder, NewAccessToken, PairView, PendingUpdate, PutRequest, PutResponse,
@@ -271,6 +271,7 @@ impl DataService for FakeService {
             sibling_count: siblings.len(),
             context: (selection == SiblingSelection::All || siblings.len() < 2)
                 .then(|| state.context_token(&key)),
+            memory: None,
         }))
     }
 
@@ -296,6 +297,7 @@ impl DataService for FakeService {
         Ok(PendingUpdate {
             response: UpdateResponse { outcomes, ..Default::default() },
             acknowledgement: None,
+            memory: None,
         })
     }
 
@@ -303,7 +305,7 @@ impl DataService for FakeService {
         self.start_call().await?;
         let keys = self.live_keys_in(&KeyRange::prefix(prefix)).into_iter();
         let keys = keys.map(|key| (Key::new(key).unwrap(), model::ValueType::String)).collect();
-        Ok(ScanPage { keys, next_cursor: 0 })
+        Ok(ScanPage { keys, next_cursor: 0, memory: None })
     }
 
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
@@ -321,14 +323,14 @@ impl DataService for FakeService {
         self.apply_range_delete(&range, limit).await
     }
 
-    async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
+    async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
         if request.operations.iter().all(|operation| matches!(operation, BatchOperation::Get(..))) {
             self.start_call().await?;
         } else {
             self.start_member_call().await?;
         }
         self.state.lock().unwrap().last_batch_options = (request.w, request.timeout);
-        Ok(self.apply_batch(request).await)
+        Ok(BatchResponse { outcomes: self.apply_batch(request).await, memory: None })
     }
 
     async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {

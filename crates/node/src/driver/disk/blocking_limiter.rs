@@ -169,8 +169,10 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn queued_writers_use_no_threads_or_read_permits() {
-        let (limiter, lock) =
-            (Arc::new(BlockingLimiter::for_current_runtime(&Arc::default())), Arc::new(tokio::sync::Mutex::new(())));
+        let (limiter, lock) = (
+            Arc::new(BlockingLimiter::for_current_runtime(&Arc::default())),
+            Arc::new(tokio::sync::Mutex::new(())),
+        );
         let (guard, (started_tx, mut started_rx)) =
             (lock.lock().await, tokio::sync::mpsc::unbounded_channel());
         let spawn_write = |_| {

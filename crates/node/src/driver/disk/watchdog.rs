@@ -222,7 +222,10 @@ impl Watchdog {
                 (None, None) => last_healthy = Instant::now(),
                 (None, Some(reason)) => tracing::error!("{reason}; this node is not ready in the meantime"),
                 (Some(_), None) => {
-                    tracing::info!(refused_s = last_healthy.elapsed().as_secs(), "the disk is responsive again");
+                    tracing::info!(
+                        refused_s = last_healthy.elapsed().as_secs(),
+                        "the disk is responsive again"
+                    );
                 }
                 (Some(_), Some(_)) => {}
             }
@@ -231,8 +234,11 @@ impl Watchdog {
     }
 
     fn check(&self, observations: &mut Observations, data_dir: &Path) -> Option<String> {
-        let running_ids =
-            self.trackers.iter().map(OperationTracker::running_id).chain([self.client_operations.running_id()]);
+        let running_ids = self
+            .trackers
+            .iter()
+            .map(OperationTracker::running_id)
+            .chain([self.client_operations.running_id()]);
         for (running, (previous_id, unchanged_checks)) in running_ids.zip(observations.iter_mut()) {
             *unchanged_checks = if running.is_some() && running == *previous_id {
                 unchanged_checks.saturating_add(1)
@@ -276,7 +282,8 @@ mod tests {
     fn detects_a_hung_read_while_other_reads_finish() {
         let (watchdog, mut observations) = (Watchdog::default(), Observations::default());
         let reads = &watchdog.client_operations;
-        let mut check_during_a_read = || reads.track(|| watchdog.check(&mut observations, Path::new("/data")));
+        let mut check_during_a_read =
+            || reads.track(|| watchdog.check(&mut observations, Path::new("/data")));
         assert!((0..3 * HANG_THRESHOLD_CHECKS).all(|_| check_during_a_read().is_none()));
         let reason = reads.track(|| (0..HANG_THRESHOLD_CHECKS + 2).find_map(|_| check_during_a_read()));
         assert!(reason.unwrap().contains("a read or write for a client"));

@@ -17,6 +17,7 @@ use super::disk::FollowerDisk;
 use super::state::{FollowerState, Published, Serving};
 use crate::driver::disk::blocking_limiter::BlockingLimiter;
 use crate::driver::disk::watchdog::DiskOperation;
+use crate::driver::memory_pool::MemoryPool;
 use crate::driver::replica::Replica;
 use crate::driver::runtime::clock::{MonotonicClock, time_since_boot, wall_ms};
 use crate::driver::security::https::CertificateResolver;
@@ -147,10 +148,15 @@ impl Replicator {
             context_token_key: ContextTokenKey::derive(&progress.digest_key),
             store: Arc::clone(&progress.store),
             blocking_limiter: BlockingLimiter::for_current_runtime(&self.state.watchdog.client_operations),
+            read_memory: MemoryPool::for_reads(&self.settings),
             flusher,
             acknowledges_before_flush: false,
             is_durable_elsewhere: true,
-            watches: Watches::new(progress.run_id, connection_limits::from_settings(&self.settings).watches),
+            watches: Watches::new(
+                progress.run_id,
+                connection_limits::from_settings(&self.settings).watches,
+                self.settings.body_memory_max,
+            ),
             serving,
             expiry_clock: Arc::default(),
             monotonic_clock: MonotonicClock::start(),

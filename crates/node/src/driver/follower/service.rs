@@ -12,7 +12,7 @@ use follow::frames::to_millis;
 use gossip::requests::reads::ReadPlan;
 use model::{ClusterId, HowMany, Key};
 use service::{
-    AccessToken, AccessTokenRequest, AdminService, BatchOutcomes, BatchRequest, ChangeStream, DataService,
+    AccessToken, AccessTokenRequest, AdminService, BatchRequest, BatchResponse, ChangeStream, DataService,
     DeleteRequest, DeleteResponse, EventEncoder, EventStream, EvictionView, ExportStream, FollowFeatures,
     FollowerAcceptor, FollowerService, Forwarder, GetResponse, Identity, ImportRequest, Limits, ListPage,
     ListRequest, NewAccessToken, PendingUpdate, PutRequest, PutResponse, ReadOptions, ScanPage, ServiceError,
@@ -88,7 +88,7 @@ impl DataService for FollowerNodeService {
                 progress.membership_hash,
             )
         };
-        read.entry.map(build).transpose()
+        Ok(read.entry.map(build).transpose()?.map(|response| GetResponse { memory: read.memory, ..response }))
     }
 
     async fn delete(&self, _: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
@@ -115,7 +115,7 @@ impl DataService for FollowerNodeService {
         self.member_required()
     }
 
-    async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
+    async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
         let Some(keys) = batch::keys_if_read_only(&request.operations) else { return self.member_required() };
         let Serving { replica, progress } = self.state.serving_for_read()?;
         Ok(batch::read_keys(&replica, progress.membership_hash, keys).await)

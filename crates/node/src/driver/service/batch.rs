@@ -9,13 +9,16 @@ use std::sync::Arc;
 use futures_util::{StreamExt, stream};
 use gossip::requests::WriteOp;
 use model::{Entry, Key, Part};
-use service::{BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError};
-use storage::Seq;
+use service::{
+    BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, BatchResponse, DeleteRequest, MemoryPermit,
+    ServiceError,
+};
+use storage::{Seq, StoreError};
 
 use super::listing::WRITES_PER_YIELD;
 use super::quorum::Quorum;
 use super::write::{apply_write, to_put_op};
-use super::{NodeService, ServingMember};
+use super::{NodeService, ServingMember, to_service_error};
 use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
@@ -50,6 +53,10 @@ struct BatchProgress {
     last_seq: Option<Seq>,
     /// The total size of the values read so far.
     response_bytes: usize,
+    /// Covers those values.
+    memory: MemoryPermit,
+    /// Whether a wait for memory has timed out. The batch then does not wait again.
+    is_overloaded: bool,
 }
 
 /// Writes that have not been sent to peers yet. Dropping this value queues the changed keys, so that the
@@ -62,7 +69,7 @@ struct UnsentWrites {
 pub(crate) async fn run_batch(
     service: &NodeService,
     request: BatchRequest,
-) -> Result<BatchOutcomes, ServiceError> {
+) -> Result<BatchResponse, ServiceError> {
     let internal_error = |reason: String| ServiceError::Internal { reason };
     // A batch that waits for a hung disk keeps its permit. So if the disk is hung and no permit is left,
     // fail instead of waiting indefinitely.
@@ -84,7 +91,7 @@ pub(crate) async fn run_batch(
     if let Some((quorum, unsent)) = replication {
         progress.replicate(service, quorum, unsent).await;
     }
-    Ok(progress.outcomes)
+    Ok(progress.into_response())
 }
 
 /// Runs all operations locally. Also returns the writes to replicate, if the quorum includes other members.
@@ -96,7 +103,7 @@ async fn run_operations(
     let mut progress = BatchProgress::default();
     if let Some(keys) = keys_if_read_only(&operations) {
         let member = service.member_for_read()?;
-        progress.outcomes = read_keys(&member.replica, member.membership_hash(), keys).await;
+        progress.run_gets(&member.replica, member.membership_hash(), keys).await;
         return Ok((progress, None));
     }
     let serving_member = service.member_for_write()?;
@@ -128,18 +135,47 @@ pub(crate) async fn read_keys(
     replica: &Replica,
     membership_hash: u64,
     keys: Vec<(Key, Option<Part>)>,
-) -> BatchOutcomes {
+) -> BatchResponse {
     let mut progress = BatchProgress::default();
-    for (key, part) in keys {
-        progress.run_get(replica, membership_hash, &key, part.as_ref()).await;
-        tokio::task::yield_now().await;
-    }
-    progress.outcomes
+    progress.run_gets(replica, membership_hash, keys).await;
+    progress.into_response()
 }
 
 impl BatchProgress {
+    fn into_response(self) -> BatchResponse {
+        BatchResponse { outcomes: self.outcomes, memory: self.memory }
+    }
+
+    /// Reads an entry once there is memory for it and for the values that the batch already holds.
+    ///
+    /// Those values have no permit during a wait. Their total is still bounded, because no other request can grow
+    /// its permit while one waits, and because a batch waits for all that it may need.
+    async fn read_entry(&mut self, replica: &Replica, key: &Key) -> Result<Option<Entry>, ServiceError> {
+        let pool = &replica.read_memory;
+        loop {
+            let reserve = |bytes| pool.try_reserve_read(&mut self.memory, self.response_bytes + bytes);
+            match replica.try_read_entry(key, reserve).await {
+                Err(StoreError::MemoryRefused { .. }) if self.is_overloaded => {
+                    return Err(ServiceError::Overloaded);
+                }
+                Err(StoreError::MemoryRefused { bytes }) => {
+                    let needed_bytes = RESPONSE_BYTES_MAX + bytes;
+                    self.is_overloaded = pool.reserve_read(&mut self.memory, needed_bytes).await.is_err();
+                }
+                result => return result.map_err(|error| to_service_error(&error)),
+            }
+        }
+    }
+
+    async fn run_gets(&mut self, replica: &Replica, membership_hash: u64, keys: Vec<(Key, Option<Part>)>) {
+        for (key, part) in keys {
+            self.run_get(replica, membership_hash, &key, part.as_ref()).await;
+            tokio::task::yield_now().await;
+        }
+    }
+
     async fn run_get(&mut self, replica: &Replica, membership_hash: u64, key: &Key, part: Option<&Part>) {
-        let outcome = replica.read_entry(key).await.and_then(|entry| {
+        let outcome = self.read_entry(replica, key).await.and_then(|entry| {
             let response = replica.build_batch_get_response(key, entry.as_ref(), part, membership_hash)?;
             let bytes = response.winner.as_ref().map_or(0, |winner| winner.value.len());
             if self.response_bytes + bytes > RESPONSE_BYTES_MAX {

@@ -5,7 +5,7 @@ use gossip::requests::reads::ReadPlan;
 use gossip::requests::{AccessKind, ServingSnapshot, WriteOp};
 use model::Key;
 use service::{
-    BatchOutcomes, BatchRequest, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,
+    BatchRequest, BatchResponse, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,
     EventStream, GetResponse, Limits, ListPage, ListRequest, PendingUpdate, PutRequest, PutResponse,
     ReadOptions, ScanPage, ServiceError, UpdateRequest, WatchRequest,
 };
@@ -30,7 +30,7 @@ impl DataService for NodeService {
         let (member, ServingSnapshot { watermark, .. }) = self.member_for_access(AccessKind::Read)?;
         let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
-        let LocalRead { entry: local_entry, client_context, plan } =
+        let LocalRead { entry: local_entry, client_context, plan, memory } =
             member.replica.read_local(&key, options.context.as_deref(), watermark, quorum.required).await?;
         drop(timer);
         // A read that involves other members may go through the thread that runs the gossip protocol. That
@@ -62,7 +62,7 @@ impl DataService for NodeService {
                 membership_hash,
             )
         };
-        entry.map(build).transpose()
+        Ok(entry.map(build).transpose()?.map(|response| GetResponse { memory, ..response }))
     }
 
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
@@ -95,7 +95,7 @@ impl DataService for NodeService {
         self.abort_on_disk_hang(listing::delete_range(self, range, limit)).await
     }
 
-    async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
+    async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
         self.abort_on_disk_hang(batch::run_batch(self, request)).await
     }
 

@@ -8,7 +8,7 @@ use gossip::clock::ExpiryClockReading;
 use gossip::requests::WriteOp;
 use gossip::requests::coordinator;
 use model::{Entry, Hlc, Key, Preconditions};
-use service::{ListItem, ListPage, ListRequest, ListRow, ScanPage, ServiceError};
+use service::{ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
 
 use super::responses::to_sibling_data;
@@ -50,9 +50,10 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
             Some(ListRow::Key(key, Some(to_list_item(&entry, now_for_expiry, show)?)))
         }
     };
-    read_page(replica, query, limit, move |page| ListPage {
+    read_page(replica, query, limit, move |page, memory| ListPage {
         rows: page.rows.into_iter().filter_map(to_list_row).collect(),
         next_page_key: page.next,
+        memory,
     })
     .await
 }
@@ -66,7 +67,10 @@ pub(crate) async fn scan(
     let Some(first_token) = cursor.checked_mul(1 << SCAN_CURSOR_SHIFT) else {
         return Ok(ScanPage::default());
     };
-    run_blocking(replica, move |replica| {
+    // The values are decoded but not encoded, so they need half as much memory as in other reads.
+    let mut memory = None;
+    replica.read_memory.reserve_read(&mut memory, SCAN_PAGE_BYTES / 2).await?;
+    let page = run_blocking(&replica, move |replica| {
         let now_ms = replica.now_for_expiry().now_ms;
         let page = replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
         let cursor_of = |key: &Key| key.token().0 >> SCAN_CURSOR_SHIFT;
@@ -82,9 +86,9 @@ pub(crate) async fn scan(
         let keys = rows.filter_map(|(key, stored)| {
             Some((key, coordinator::visible_values(&stored.entry, now_ms).pop()?.contents.value_type()))
         });
-        Ok(ScanPage { keys: keys.collect(), next_cursor: next_cursor.unwrap_or(0) })
-    })
-    .await
+        Ok(ScanPage { keys: keys.collect(), next_cursor: next_cursor.unwrap_or(0), memory })
+    });
+    page.await?.map_err(|error| to_service_error(&error))
 }
 
 /// Counts the keys in a range. `replica_for_read` is called for each page, and fails if the node stops serving.
@@ -96,7 +100,7 @@ pub(crate) async fn count(
     let mut query = ListingQuery { now, ..to_listing_query(range) };
     let mut count = 0;
     loop {
-        let count_page = |page: ListingPage| (page.rows.len() as u64, page.next);
+        let count_page = |page: ListingPage, _| (page.rows.len() as u64, page.next);
         let (page_key_count, next) =
             read_page(replica_for_read()?, query.clone(), COUNT_PAGE_KEYS, count_page).await?;
         count += page_key_count;
@@ -150,8 +154,9 @@ async fn delete_page(
 ) -> Result<(u64, u64, Option<Key>), ServiceError> {
     let serving_member: ServingMember = service.member_for_write()?;
     let member = &serving_member.0;
-    let ListingPage { rows, next } =
-        read_page(Arc::clone(&member.replica), query.clone(), keys_max, |page| page).await?;
+    let (ListingPage { rows, next }, _memory) =
+        read_page(Arc::clone(&member.replica), query.clone(), keys_max, |page, memory| (page, memory))
+            .await?;
     let _in_flight_guard = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
     let (mut next, mut last_seq) = (next, None);
     let (mut deleted_count, mut scanned, mut changed_keys) = (0, 0, Vec::new());
@@ -197,25 +202,40 @@ fn to_listing_query(range: KeyRange) -> ListingQuery {
     ListingQuery { prefix, start, end, ..ListingQuery::default() }
 }
 
-/// Reads and converts a page on a blocking thread.
+/// Reads and converts a page on a blocking thread, once there is memory for it.
 async fn read_page<T: Send + 'static>(
     replica: Arc<Replica>,
     query: ListingQuery,
     limit: usize,
-    convert: impl FnOnce(ListingPage) -> T + Send + 'static,
+    convert: impl FnOnce(ListingPage, MemoryPermit) -> T + Copy + Send + 'static,
 ) -> Result<T, ServiceError> {
-    run_blocking(replica, move |replica| replica.store.list(&query, limit, LIST_BYTES_MAX).map(convert)).await
+    let (mut memory, mut reserved_bytes) = (None, 0);
+    loop {
+        let (query, mut task_memory) = (query.clone(), memory.take());
+        let read = move |replica: &Replica| {
+            let mut reserve = |bytes| replica.read_memory.try_reserve_read(&mut task_memory, bytes);
+            let page = replica.store.list_reserving(&query, limit, LIST_BYTES_MAX, &mut reserve)?;
+            Ok(convert(page, task_memory))
+        };
+        match run_blocking(&replica, read).await? {
+            Err(StoreError::MemoryRefused { bytes }) => {
+                // The size is an estimate. A margin and doubling keep the number of attempts small.
+                reserved_bytes =
+                    bytes.saturating_add(bytes / 8).max(usize::saturating_mul(reserved_bytes, 2));
+                replica.read_memory.reserve_read(&mut memory, reserved_bytes).await?;
+            }
+            result => return result.map_err(|error| to_service_error(&error)),
+        }
+    }
 }
 
 async fn run_blocking<T: Send + 'static>(
-    replica: Arc<Replica>,
+    replica: &Arc<Replica>,
     read: impl FnOnce(&Replica) -> Result<T, StoreError> + Send + 'static,
-) -> Result<T, ServiceError> {
-    let task_replica = Arc::clone(&replica);
+) -> Result<Result<T, StoreError>, ServiceError> {
+    let task_replica = Arc::clone(replica);
     let result = replica.blocking_limiter.run_scan(move || read(&task_replica)).await;
-    result
-        .map_err(|error| ServiceError::Internal { reason: error.to_string() })?
-        .map_err(|error| to_service_error(&error))
+    result.map_err(|error| ServiceError::Internal { reason: error.to_string() })
 }
 
 /// Converts an entry to a listing item. Returns `None` if all of its values have expired.

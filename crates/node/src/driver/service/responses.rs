@@ -78,6 +78,7 @@ impl Replica {
             context: outcome
                 .issues_context_token
                 .then(|| self.issue_context_token(key, entry, membership_hash)),
+            memory: None,
         })
     }
 

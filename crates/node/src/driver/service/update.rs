@@ -18,7 +18,8 @@ const NAMED_MEMBERS_MAX: usize = 10;
 
 /// Evaluates operations that are not writes.
 pub(super) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<PendingUpdate, ServiceError> {
-    let entry = replica.read_entry(&request.key).await?.unwrap_or_default();
+    let mut memory = None;
+    let entry = replica.read_entry_reserving(&request.key, &mut memory).await?.unwrap_or_default();
     let now_ms = replica.now_for_expiry().now_ms;
     let read = |operation| {
         operations::read(&entry, operation, now_ms, replica.rules)
@@ -28,7 +29,7 @@ pub(super) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<P
         outcomes: request.operations.iter().map(read).collect(),
         ..UpdateResponse::default()
     };
-    Ok(PendingUpdate { response, acknowledgement: None })
+    Ok(PendingUpdate { response, acknowledgement: None, memory })
 }
 
 impl NodeService {
@@ -46,7 +47,7 @@ impl NodeService {
             async move { service.abort_on_disk_hang(write.acknowledge(&key, &updated)).await.map(drop) }
                 .boxed()
         });
-        Ok(PendingUpdate { response, acknowledgement })
+        Ok(PendingUpdate { response, acknowledgement, memory: None })
     }
 
     /// Applies an update to the store, without waiting for the disk or notifying peers.

@@ -12,8 +12,8 @@
 //! until the value is durable, and queues the event for each subscriber. Rapid changes to a key are therefore
 //! coalesced, and a write never waits for a client.
 //!
-//! If a subscriber's queue overflows, the subscriber's stream reads the log itself, at the client's pace. If
-//! the log drops changes that the client has not received yet, the client is disconnected.
+//! If a subscriber's queue overflows, or there is no memory for an event, the subscriber's stream reads the log
+//! itself, at the client's pace. If the log drops changes that the client has not received yet, the client is disconnected.
 
 mod expiry;
 mod queue;
@@ -21,12 +21,12 @@ mod reader;
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use model::{Key, RESERVED_PREFIX, WriterId};
-use queue::EventQueue;
+use queue::{EventQueue, WatchMemory};
 pub use reader::{watch, watch_key};
 use service::{DisconnectReason, EventEncoder, EventId, ResetReason, WatchEvent};
 use storage::{Seq, Store};
@@ -46,7 +46,7 @@ pub struct Watches {
     registry: Mutex<Registry>,
     /// Wakes the dispatcher when there may be changes to deliver.
     dispatcher_wakeup: Arc<Notify>,
-    queued_bytes: Arc<AtomicUsize>,
+    memory: Arc<WatchMemory>,
 }
 
 /// The subscribers, and the dispatcher's position in the change log.
@@ -115,7 +115,8 @@ pub(crate) struct WatchedChange {
 struct RenderedChange {
     seq: Seq,
     key: Key,
-    events: Vec<(EventFormat, Bytes)>,
+    /// An event is `None` if there was no memory to keep it.
+    events: Vec<(EventFormat, Option<Bytes>)>,
 }
 
 /// A subscriber's registration, which is removed on drop.
@@ -145,14 +146,14 @@ pub struct WatchStats {
 
 impl Watches {
     /// Creates an empty registry that allows `watches_max` concurrent watches.
-    pub fn new(incarnation: WriterId, watches_max: usize) -> Arc<Self> {
+    pub fn new(incarnation: WriterId, watches_max: usize, body_memory_max: u64) -> Arc<Self> {
         Arc::new(Self {
             incarnation,
             watches_max,
             permits: Arc::new(Semaphore::new(watches_max)),
             registry: Mutex::default(),
             dispatcher_wakeup: Arc::default(),
-            queued_bytes: Arc::default(),
+            memory: Arc::new(WatchMemory::new(body_memory_max)),
         })
     }
 
@@ -165,7 +166,7 @@ impl Watches {
         WatchStats {
             open: self.watches_max.saturating_sub(self.permits.available_permits()),
             max: self.watches_max,
-            queued_bytes: self.queued_bytes.load(Ordering::Relaxed),
+            queued_bytes: self.memory.queued_bytes.load(Ordering::Relaxed),
         }
     }
 
@@ -180,7 +181,7 @@ impl Watches {
         prefix: &[u8],
         interest: Interest,
     ) -> Subscription {
-        let queue = Arc::new(EventQueue::new(&self.queued_bytes));
+        let queue = Arc::new(EventQueue::new(&self.memory));
         let start_seq = registry.scanned_seq;
         let handle = registry
             .subscribers
@@ -265,10 +266,10 @@ impl Watches {
                     Interest::KeyChange { key_len } if key_len == key.len() => subscriber.queue.wake_reader(),
                     Interest::KeyChange { .. } => {}
                     Interest::Events(format) => {
-                        if let Some((_, event)) =
-                            change.events.iter().find(|(event_format, _)| *event_format == format)
-                        {
-                            subscriber.queue.push(change.seq, event);
+                        match change.events.iter().find(|(event_format, _)| *event_format == format) {
+                            Some((_, Some(event))) => subscriber.queue.push(change.seq, event),
+                            Some((_, None)) => subscriber.queue.overflow(change.seq),
+                            None => {}
                         }
                     }
                 }

@@ -12,8 +12,8 @@ use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use model::{Key, RESERVED_PREFIX};
 use service::{
-    ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, ResetReason, ServiceError,
-    SiblingData, WatchEvent, WatchRequest,
+    ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, MemoryPermit, ResetReason,
+    ServiceError, SiblingData, WatchEvent, WatchRequest,
 };
 use storage::{Seq, StoreError};
 use tokio::sync::OwnedSemaphorePermit;
@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::queue::QueueItem;
 use super::{EventFormat, Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry};
+use crate::driver::memory_pool::attach_permit;
 use crate::driver::replica::Replica;
 use crate::driver::service::responses::visible_sibling_data;
 
@@ -228,14 +229,25 @@ impl WatchReader {
 
     async fn replay_backlog(&mut self) -> Bytes {
         let Some(replica) = self.replica.upgrade() else { return self.disconnect_not_serving() };
-        match render_backlog(&replica, self.backlog.make_contiguous(), self.format, CHUNK_BYTES_MAX).await {
-            Ok((chunk, count)) => {
-                self.backlog.drain(..count.min(self.backlog.len()));
-                chunk.into()
-            }
-            Err(error) => {
-                let detail = format!("This node cannot read the changed keys: {error}.");
-                self.disconnect(DisconnectReason::NotReady, &detail)
+        let mut memory = None;
+        loop {
+            let changed = self.backlog.make_contiguous();
+            match render_backlog(&replica, changed, self.format, CHUNK_BYTES_MAX, memory.take()).await {
+                Ok((chunk, count)) => {
+                    self.backlog.drain(..count.min(self.backlog.len()));
+                    return chunk;
+                }
+                Err(StoreError::MemoryRefused { bytes }) => {
+                    if self.watches.memory.pool.reserve_read(&mut memory, bytes).await.is_err() {
+                        let detail =
+                            "This node has no memory for more events. Reconnect, or watch another node.";
+                        return self.disconnect(DisconnectReason::Overloaded, detail);
+                    }
+                }
+                Err(error) => {
+                    let detail = format!("This node cannot read the changed keys: {error}.");
+                    return self.disconnect(DisconnectReason::NotReady, &detail);
+                }
             }
         }
     }
@@ -352,14 +364,17 @@ async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> 
         if index % READS_PER_YIELD == READS_PER_YIELD - 1 {
             tokio::task::yield_now().await;
         }
-        let state =
-            if formats.is_empty() { ChangedKey::default() } else { ChangedKey::read(replica, &key).await? };
+        let state = if formats.is_empty() {
+            ChangedKey::default()
+        } else {
+            ChangedKey::read(replica, &key, |_| true).await?
+        };
         let id = replica.watches.event_id(seq);
         let mut rendered = Vec::with_capacity(formats.len());
         for format in formats {
             let event = state.encode(id, &key, format);
             value_event_bytes += if format.with_values { event.len() } else { 0 };
-            rendered.push((format, event));
+            rendered.push((format, replica.watches.memory.try_keep(event)));
         }
         events.push(RenderedChange { seq, key, events: rendered });
         if value_event_bytes > DISPATCH_BYTES_MAX {
@@ -393,8 +408,12 @@ struct ChangedKey {
 }
 
 impl ChangedKey {
-    async fn read(replica: &Replica, key: &Key) -> Result<Self, StoreError> {
-        let entry = replica.blocking_limiter.run(|| replica.store.get(key)).await?.unwrap_or_default();
+    async fn read(
+        replica: &Replica,
+        key: &Key,
+        reserve: impl FnMut(usize) -> bool,
+    ) -> Result<Self, StoreError> {
+        let entry = replica.try_read_entry(key, reserve).await?.unwrap_or_default();
         let siblings = visible_sibling_data(&entry, replica.now_for_expiry());
         let has_expired = siblings.is_empty() && entry.is_live();
         Ok(Self { siblings, has_expired })
@@ -409,22 +428,28 @@ impl ChangedKey {
 }
 
 /// Renders events for the first keys of `changed`, up to about `bytes_max`, and waits until their values are
-/// durable. Returns the chunk and the number of keys in it.
+/// durable. Returns the chunk and the number of keys in it. The chunk ends early if `memory` cannot grow.
 async fn render_backlog(
     replica: &Replica,
     changed: &[(Seq, Key)],
     format: EventFormat,
     bytes_max: usize,
-) -> Result<(Vec<u8>, usize), StoreError> {
+    mut memory: MemoryPermit,
+) -> Result<(Bytes, usize), StoreError> {
     let (mut chunk, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
-        let state = ChangedKey::read(replica, key).await?;
+        let reserve = |bytes| replica.watches.memory.pool.try_reserve_read(&mut memory, chunk.len() + bytes);
+        let state = match ChangedKey::read(replica, key, reserve).await {
+            Err(StoreError::MemoryRefused { .. }) if count > 0 => break,
+            state => state?,
+        };
         chunk.extend_from_slice(&state.encode(replica.watches.event_id(*seq), key, format));
         count += 1;
         if chunk.len() >= bytes_max {
             break;
         }
     }
+    let chunk = attach_permit(chunk.into(), memory);
     replica.wait_all_durable().await?;
     Ok((chunk, count))
 }
