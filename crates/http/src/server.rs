@@ -24,8 +24,8 @@ use tower::Service;
 use crate::problem::{Problem, ProblemKind};
 
 /// The size limit of a connection's read buffer. If the request line and headers do not fit, the response is
-/// 431.
-const READ_BUFFER_BYTES_MAX: usize = 256 * 1024;
+/// 431. No budget covers this buffer, and a connection keeps it after an upload.
+const READ_BUFFER_BYTES_MAX: usize = 72 * 1024;
 
 /// The problem document for a client that sends plain HTTP to an HTTPS port.
 const HTTPS_REQUIRED_PROBLEM: &str = r#"{"type":"about:blank","title":"This node serves HTTPS","status":400,"detail":"This node serves HTTPS. Use https:// instead of http://."}"#;

@@ -532,7 +532,8 @@ define_settings! {
 
         body_memory_max: u64 {
             summary: "Memory for all request bodies together; when it is full, requests get 503",
-            details: "Large responses that clients read slowly have a separate budget of the same size.",
+            details: "Large responses that clients read slowly have a separate budget of the same size, \
+                      and large reads in progress have one of half that size.",
             syntax: SIZE,
             range: BODY_MEMORY_BYTES_MIN..=1 << 40,
             expected: "a size from 72MiB (enough for one import) to 1024GiB",

@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 
 use super::seeds::{Seeds, SendError, reports_cut_off};
 use super::state::{FollowerState, Serving};
+use crate::driver::memory_pool::MemoryPool;
 use crate::driver::service::listing;
 
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,9 +34,9 @@ pub(super) struct SeedForwarder {
 }
 
 impl SeedForwarder {
-    pub fn new(client: Http, state: Arc<FollowerState>, requests_max: usize) -> Self {
+    pub fn new(client: Http, state: Arc<FollowerState>, requests_max: usize, memory: MemoryPool) -> Self {
         let permits = Semaphore::new((requests_max / 2).max(1));
-        Self { seeds: Seeds::new(client, state.seeds.clone()), state, permits }
+        Self { seeds: Seeds::new(client, state.seeds.clone(), memory), state, permits }
     }
 
     async fn forward_to_seed(
@@ -79,7 +80,9 @@ impl SeedForwarder {
                 Err(error) => Err(error),
             };
             let is_healthy = |response: &ForwardedResponse| response.status < 500 && response.status != 421;
-            seeds.record_result(index, result.as_ref().is_ok_and(|response| response.iter().all(is_healthy)));
+            let has_worked = matches!(result, Err(SendError::NoMemory))
+                || result.as_ref().is_ok_and(|response| response.iter().all(is_healthy));
+            seeds.record_result(index, has_worked);
             match result {
                 Ok(response) => match response.as_ref().and_then(refusal_detail) {
                     // The seed has stored nothing, so the request can go to the next seed.
@@ -87,6 +90,12 @@ impl SeedForwarder {
                     None => return Ok(response),
                 },
                 Err(SendError::Unsent(cause)) => failures.push(format!("{seed}: {cause}")),
+                Err(SendError::NoMemory) if request.method == "GET" => return Err(ServiceError::Overloaded),
+                Err(SendError::NoMemory) => {
+                    let reason = "this follower forwarded the request, but has no memory for the response; a \
+                                  write may have been stored";
+                    return Err(ServiceError::Timeout { reason: reason.into() });
+                }
                 Err(SendError::OutcomeUnknown(cause)) => {
                     let reason = format!(
                         "this follower forwarded the request, but received no complete response ({cause}); a write \

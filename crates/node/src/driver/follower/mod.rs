@@ -36,6 +36,7 @@ use self::forward::SeedForwarder;
 use self::replication::Replicator;
 use self::service::FollowerNodeService;
 use self::state::FollowerState;
+use super::memory_pool::MemoryPool;
 use super::startup::client_server::{access_policy, spawn_server, stop_after_drain};
 use super::startup::retry::Retry;
 use super::startup::systemd;
@@ -69,7 +70,12 @@ pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Resu
     let connections = Connections::new();
     let inputs = connections.input_sender();
     let admission = settings.relay.as_ref().map(|_| Admission::new(inputs.clone(), &settings));
-    let forwarder = SeedForwarder::new(dialer.seed_client(), Arc::clone(&state), settings.requests_max);
+    let forwarder = SeedForwarder::new(
+        dialer.seed_client(),
+        Arc::clone(&state),
+        settings.requests_max,
+        MemoryPool::for_reads(&settings),
+    );
     let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
     let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
     let client_drain = ClientDrain::new(settings.drain_time);

@@ -13,10 +13,12 @@ use client::http::{Http, HttpError};
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt, StreamExt, stream};
 use hyper::Request;
+use hyper::header::CONTENT_LENGTH;
 use service::{ForwardedRequest, ForwardedResponse, MAJORITY_HEADER, MAJORITY_UNREACHABLE};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::dial::root_cause;
+use crate::driver::memory_pool::{MemoryPool, attach_permit};
 
 /// A member may wait this long for a quorum before it responds.
 const RESPONSE_TIMEOUT: Duration = service::TIMEOUT_MAX.saturating_add(Duration::from_secs(5));
@@ -38,11 +40,15 @@ pub(super) struct Seeds {
     client: Http,
     pub urls: Vec<String>,
     choice: Mutex<SeedChoice>,
+    /// Covers each large response until its client has received it.
+    memory: MemoryPool,
 }
 
 pub(super) enum SendError {
     Unsent(String),
     OutcomeUnknown(String),
+    /// The seed has responded, but the follower has no memory for the response.
+    NoMemory,
 }
 
 impl From<HttpError> for SendError {
@@ -104,11 +110,11 @@ impl SeedChoice {
 }
 
 impl Seeds {
-    pub fn new(client: Http, urls: Vec<String>) -> Arc<Self> {
+    pub fn new(client: Http, urls: Vec<String>, memory: MemoryPool) -> Arc<Self> {
         let seed_count = urls.len().max(1);
         let choice =
             SeedChoice { index: rand::random_range(0..seed_count), seed_count, ..SeedChoice::default() };
-        Arc::new(Self { client, urls, choice: Mutex::new(choice) })
+        Arc::new(Self { client, urls, choice: Mutex::new(choice), memory })
     }
 
     fn choice(&self) -> MutexGuard<'_, SeedChoice> {
@@ -224,6 +230,7 @@ impl Seeds {
             Ok(Err(SendError::Unsent(cause) | SendError::OutcomeUnknown(cause))) => {
                 Err(SendError::Unsent(cause))
             }
+            Ok(Err(SendError::NoMemory)) => Err(SendError::Unsent("its response is too large".into())),
             Err(_) => Err(SendError::Unsent("it did not respond in time".into())),
         }
     }
@@ -241,7 +248,14 @@ impl Seeds {
         let outgoing =
             builder.body(request.body.clone()).map_err(|error| SendError::Unsent(error.to_string()))?;
         let mut response = self.client.send_with_idle_timeout(outgoing, RESPONSE_TIMEOUT).await?;
-        let mut body = Vec::new();
+        // A node declares the length of every response that a follower forwards.
+        let length = response.headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        let length = length.filter(|_| request.method != "HEAD").unwrap_or(0).min(RESPONSE_BYTES_MAX);
+        let mut memory = None;
+        if !self.memory.try_reserve_read(&mut memory, length) {
+            self.memory.reserve_read(&mut memory, length).await.map_err(|_| SendError::NoMemory)?;
+        }
+        let mut body = Vec::with_capacity(length);
         while let Some(chunk) = response.chunk().await? {
             if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
                 return Err(SendError::OutcomeUnknown("the response is too large; ask a member".into()));
@@ -254,7 +268,7 @@ impl Seeds {
             headers: headers
                 .map(|(name, value)| (name.to_string(), Bytes::copy_from_slice(value.as_bytes())))
                 .collect(),
-            body: body.into(),
+            body: attach_permit(body.into(), memory),
         })
     }
 }
