@@ -101,6 +101,18 @@ impl Replica {
         }
     }
 
+    /// Reserves memory for an entry without reading it.
+    pub async fn reserve_for_entry(&self, key: &Key) -> Result<MemoryPermit, ServiceError> {
+        let mut memory = None;
+        // A write reports any other error itself.
+        if let Err(StoreError::MemoryRefused { bytes }) = self.try_read_entry(key, |_| false).await
+            && !self.read_memory.try_reserve_read(&mut memory, bytes)
+        {
+            self.read_memory.reserve_read(&mut memory, bytes).await?;
+        }
+        Ok(memory)
+    }
+
     /// Reads an entry unless `reserve` rejects its size. See [`Store::get_reserving`].
     pub async fn try_read_entry(
         &self,

@@ -14,7 +14,6 @@ use gossip::governor::GovernorStatus;
 use gossip::meta::Meta;
 use gossip::requests::coordinator::WriteLimits;
 use model::{Hlc, NodeId, WriterId};
-use storage::{Seq, StoreError};
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
@@ -117,14 +116,6 @@ impl Drop for WritePermit {
 }
 
 impl ActiveMember {
-    /// Waits until the write `seq` is durable. With `--durability interval`, returns immediately.
-    pub async fn wait_until_acknowledgeable(&self, seq: Seq) -> Result<(), StoreError> {
-        if self.replica.acknowledges_before_flush {
-            return Ok(());
-        }
-        self.replica.flusher.wait_durable(seq).await
-    }
-
     /// Waits until the store can accept a write without blocking on the disk. The wait occupies no worker
     /// thread, so other requests are still served.
     ///

@@ -175,13 +175,18 @@ pub(crate) async fn create(
         ttl,
         options: options.clone(),
     };
-    let write_result = service.write(&key, None, &options, &to_put_op(request)).await;
-    let (member, _, entry) = write_result.map_err(|error| match error {
+    let write_result = service
+        .write(&key, None, &options, &to_put_op(request), |member, _, entry| {
+            entry
+                .siblings()
+                .last()
+                .and_then(|sibling| to_view(&name, sibling, member.replica.now_for_expiry()))
+        })
+        .await;
+    let view = write_result.map_err(|error| match error {
         ServiceError::ConditionFailed { .. } => exists_error(),
         error => error,
     })?;
-    let view =
-        entry.siblings().last().and_then(|sibling| to_view(&name, sibling, member.replica.now_for_expiry()));
     let view = view.ok_or_else(|| ServiceError::Internal {
         reason: "the access token is missing after it was stored".into(),
     })?;
@@ -201,16 +206,16 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
     // is the consistency level of the write.
     let quorum_options =
         WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..single_node_options.clone() };
-    let result = match service.write(&key, None, &quorum_options, &WriteOp::Delete).await {
+    let result = match service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| ()).await {
         Err(ServiceError::TooFewMembers { .. }) => {
-            service.write(&key, None, &single_node_options, &WriteOp::Delete).await
+            service.write(&key, None, &single_node_options, &WriteOp::Delete, |_, _, _| ()).await
         }
         result => result,
     };
     match result {
         // `TooFewCopies` means that the quorum did not confirm the delete. The delete is still stored
         // locally, and reaches the other members later.
-        Ok(_) | Err(ServiceError::TooFewCopies { .. }) => {}
+        Ok(()) | Err(ServiceError::TooFewCopies { .. }) => {}
         Err(ServiceError::ConditionFailed { .. }) => return Err(no_such_token_error()),
         Err(error) => return Err(error),
     }

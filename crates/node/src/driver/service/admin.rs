@@ -9,7 +9,7 @@ use api::{Drills, Imported, Leave, RepairBegun, TreeRange};
 use gossip::core::ServingState;
 use service::{
     AccessToken, AccessTokenRequest, AdminService, EvictionView, ExportStream, Identity, ImportRequest,
-    NewAccessToken, ServiceError, TreeComparison, TreePath,
+    NewAccessToken, ServiceError, TreeComparison, TreePath, WriteOptions,
 };
 
 use super::{NodeService, access_tokens, export_import, tree};
@@ -36,23 +36,21 @@ impl AdminService for NodeService {
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
-        let serving_member = self.member_for_write()?;
+        let write = self.admit_write(&WriteOptions::default())?.for_many_keys();
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
             self.node_state.disk_space.admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
-        let _write_permit = serving_member.0.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
-        self.abort_on_disk_hang(export_import::import(&serving_member, request)).await
+        self.abort_on_disk_hang(export_import::import(write, request)).await
     }
 
     async fn recover(&self, request: service::RecoveryRequest) -> Result<api::Recovered, ServiceError> {
-        let serving_member = self.member_for_write()?;
+        let write = self.admit_write(&WriteOptions::default())?.for_many_keys();
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|saved| saved.entry.siblings());
             self.node_state.disk_space.admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
-        let _write_permit = serving_member.0.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
-        self.abort_on_disk_hang(super::recovery::recover(&serving_member, request)).await
+        self.abort_on_disk_hang(super::recovery::recover(write, request)).await
     }
 
     async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {

@@ -3,24 +3,21 @@
 //! The operations run in order. The batch then waits once for the disk and once for replication, rather than
 //! after each write.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures_util::{StreamExt, stream};
 use gossip::requests::WriteOp;
 use model::{Entry, Key, Part};
 use service::{
     BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, BatchResponse, DeleteRequest, MemoryPermit,
-    ServiceError,
+    ServiceError, WriteOptions,
 };
-use storage::{Seq, StoreError};
+use storage::{StoreError, UpdateOutcome};
 
+use super::admission::MultiKeyWrite;
 use super::listing::WRITES_PER_YIELD;
-use super::quorum::Quorum;
 use super::write::{apply_write, to_put_op};
-use super::{NodeService, ServingMember, to_service_error};
+use super::{NodeService, to_service_error};
 use crate::driver::replica::Replica;
-use crate::driver::state::ActiveMember;
 
 /// The maximum total size of the values that one batch reads. It equals the size of the largest possible
 /// value.
@@ -35,8 +32,6 @@ pub(crate) const CONCURRENT_BATCHES_MAX: usize = 8;
 
 /// The maximum number of keys that are replicated concurrently, across all batches.
 pub(crate) const REPLICATIONS_MAX: usize = 512;
-/// The maximum number of keys that one batch replicates concurrently.
-const REPLICATIONS_PER_BATCH_MAX: usize = 128;
 
 /// The results of the operations that a batch has run so far.
 #[derive(Default)]
@@ -44,26 +39,14 @@ struct BatchProgress {
     outcomes: BatchOutcomes,
     /// The index in `outcomes` and the key of each successful write, including writes that changed nothing.
     successful_writes: Vec<(usize, Key)>,
-    /// For each written key, the entry after its last write, and whether any of the writes changed the entry.
-    written_entries: BTreeMap<Key, (Entry, bool)>,
-    /// Whether the entries are needed for a quorum. Otherwise `written_entries` holds blank ones.
-    holds_entries: bool,
-    held_bytes: usize,
-    /// The store's sequence number for the latest write of the batch.
-    last_seq: Option<Seq>,
     /// The total size of the values read so far.
     response_bytes: usize,
-    /// Covers those values.
+    /// The total size of the entries that the batch holds for a quorum.
+    held_bytes: usize,
+    /// Covers those values and entries.
     memory: MemoryPermit,
     /// Whether a wait for memory has timed out. The batch then does not wait again.
     is_overloaded: bool,
-}
-
-/// Writes that have not been sent to peers yet. Dropping this value queues the changed keys, so that the
-/// gossip protocol pushes them to the peers.
-struct UnsentWrites {
-    member: Arc<ActiveMember>,
-    written_entries: BTreeMap<Key, (Entry, bool)>,
 }
 
 pub(crate) async fn run_batch(
@@ -87,18 +70,19 @@ pub(crate) async fn run_batch(
         let _permit = permit;
         run_operations(&task_service, request).await
     });
-    let (mut progress, replication) = task.await.map_err(|error| internal_error(error.to_string()))??;
-    if let Some((quorum, unsent)) = replication {
-        progress.replicate(service, quorum, unsent).await;
+    let (mut progress, write) = task.await.map_err(|error| internal_error(error.to_string()))??;
+    if let Some(write) = write {
+        let failures = write.replicate(&service.replication_permits).await;
+        progress.fail_writes(|key| failures.get(key).cloned());
     }
     Ok(progress.into_response())
 }
 
-/// Runs all operations locally. Also returns the writes to replicate, if the quorum includes other members.
+/// Runs all operations locally. Also returns the writes if they are durable.
 async fn run_operations(
     service: &NodeService,
     request: BatchRequest,
-) -> Result<(BatchProgress, Option<(Quorum, UnsentWrites)>), ServiceError> {
+) -> Result<(BatchProgress, Option<MultiKeyWrite>), ServiceError> {
     let BatchRequest { operations, w, timeout, trace } = request;
     let mut progress = BatchProgress::default();
     if let Some(keys) = keys_if_read_only(&operations) {
@@ -106,20 +90,19 @@ async fn run_operations(
         progress.run_gets(&member.replica, member.membership_hash(), keys).await;
         return Ok((progress, None));
     }
-    let serving_member = service.member_for_write()?;
-    let member = &serving_member.0;
-    // `w` is the number of members that must have each write on disk.
-    let quorum = member.resolve_quorum(w, timeout, trace)?;
-    let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
-    progress.holds_entries = !quorum.is_local_only();
+    let mut write =
+        service.admit_write(&WriteOptions { w, timeout, trace, ..WriteOptions::default() })?.for_many_keys();
     for (operation, operation_count) in operations.into_iter().zip(1..) {
-        progress.run(service, &serving_member, operation).await;
+        progress.run(service, &mut write, operation).await;
         if operation_count % WRITES_PER_YIELD == 0 {
             tokio::task::yield_now().await;
         }
     }
-    let unsent = progress.wait_durable(member, quorum).await;
-    Ok((progress, unsent.filter(|_| !quorum.is_local_only()).map(|unsent| (quorum, unsent))))
+    if let Err(error) = write.wait_durable().await {
+        progress.fail_writes(|_| Some(error.clone()));
+        return Ok((progress, None));
+    }
+    Ok((progress, Some(write)))
 }
 
 /// Returns the keys of a batch that has only gets.
@@ -149,17 +132,19 @@ impl BatchProgress {
     /// Reads an entry once there is memory for it and for the values that the batch already holds.
     ///
     /// Those values have no permit during a wait. Their total is still bounded, because no other request can grow
-    /// its permit while one waits, and because a batch waits for all that it may need.
+    /// its permit while one waits, and because few batches run at a time.
     async fn read_entry(&mut self, replica: &Replica, key: &Key) -> Result<Option<Entry>, ServiceError> {
         let pool = &replica.read_memory;
         loop {
-            let reserve = |bytes| pool.try_reserve_read(&mut self.memory, self.response_bytes + bytes);
+            let reserve = |bytes| {
+                pool.try_reserve_read(&mut self.memory, self.response_bytes + self.held_bytes + bytes)
+            };
             match replica.try_read_entry(key, reserve).await {
                 Err(StoreError::MemoryRefused { .. }) if self.is_overloaded => {
                     return Err(ServiceError::Overloaded);
                 }
                 Err(StoreError::MemoryRefused { bytes }) => {
-                    let needed_bytes = RESPONSE_BYTES_MAX + bytes;
+                    let needed_bytes = RESPONSE_BYTES_MAX + self.held_bytes + bytes;
                     self.is_overloaded = pool.reserve_read(&mut self.memory, needed_bytes).await.is_err();
                 }
                 result => return result.map_err(|error| to_service_error(&error)),
@@ -187,13 +172,9 @@ impl BatchProgress {
         self.outcomes.push(outcome);
     }
 
-    async fn run(
-        &mut self,
-        service: &NodeService,
-        serving_member: &ServingMember,
-        operation: BatchOperation,
-    ) {
-        let outcome = match operation {
+    async fn run(&mut self, service: &NodeService, write: &mut MultiKeyWrite, operation: BatchOperation) {
+        let (serving, member) = (&write.serving, &write.serving.member);
+        let applied = match operation {
             BatchOperation::Put(request) => {
                 let bytes = request.key.as_bytes().len() + request.value.len();
                 if let Err(error) = service.node_state.disk_space.admit_write(bytes) {
@@ -202,101 +183,66 @@ impl BatchProgress {
                 let (key, context) = (request.key.clone(), request.context.clone());
                 let conditions = request.options.conditions.clone();
                 let applied =
-                    apply_write(serving_member, &key, context.as_deref(), &conditions, &to_put_op(request))
-                        .await;
+                    apply_write(serving, &key, context.as_deref(), &conditions, &to_put_op(request)).await;
                 applied.map(|(created, updated)| {
-                    let response = serving_member.0.build_put_response(&key, created, &updated.entry);
+                    let response = member.build_put_response(&key, created, &updated.entry);
                     (key, updated, BatchOutcome::Put(response))
                 })
             }
             BatchOperation::Delete(DeleteRequest { key, context, options }) => {
-                let applied = apply_write(
-                    serving_member,
-                    &key,
-                    context.as_deref(),
-                    &options.conditions,
-                    &WriteOp::Delete,
-                )
-                .await;
+                let applied =
+                    apply_write(serving, &key, context.as_deref(), &options.conditions, &WriteOp::Delete)
+                        .await;
                 applied.map(|(_, updated)| {
-                    let response = serving_member.0.build_delete_response(&key, &updated.entry);
+                    let response = member.build_delete_response(&key, &updated.entry);
                     (key, updated, BatchOutcome::Delete(response))
                 })
             }
-            BatchOperation::Update(_) if self.held_bytes > HELD_BYTES_MAX => {
-                Err(ServiceError::ResponseTooLarge { limit_bytes: HELD_BYTES_MAX })
-            }
             BatchOperation::Update(request) => {
-                let applied = service.apply_update(serving_member, &request).await;
+                let applied = match self.reserve_for_update(write, &request.key).await {
+                    Ok(()) => service.apply_update(serving, &request).await,
+                    Err(error) => Err(error),
+                };
                 applied.map(|(response, updated)| (request.key, updated, BatchOutcome::Update(response)))
             }
             BatchOperation::Get(key, part) => {
-                return self
-                    .run_get(
-                        &serving_member.0.replica,
-                        serving_member.0.membership_hash(),
-                        &key,
-                        part.as_ref(),
-                    )
-                    .await;
+                return self.run_get(&member.replica, member.membership_hash(), &key, part.as_ref()).await;
             }
         };
-        let outcome = outcome.map(|(key, updated, outcome)| {
-            self.successful_writes.push((self.outcomes.len(), key.clone()));
-            self.last_seq = self.last_seq.max(Some(updated.seq));
-            let (held_entry, changed) = self.written_entries.entry(key).or_default();
-            *changed |= updated.changed;
-            if self.holds_entries {
-                self.held_bytes = self.held_bytes.saturating_sub(held_entry.estimated_size())
-                    + updated.entry.estimated_size();
-                *held_entry = updated.entry;
-            }
-            outcome
-        });
-        self.outcomes.push(outcome);
-    }
-
-    /// Waits until all writes of the batch can be acknowledged, and returns them so that they can be sent to
-    /// peers. If the flush fails, marks all writes as failed and returns `None`.
-    async fn wait_durable(&mut self, member: &Arc<ActiveMember>, quorum: Quorum) -> Option<UnsentWrites> {
-        let seq = self.last_seq?;
-        let result = match quorum.is_local_only() {
-            // This waits for the flush, except with `--durability interval`.
-            true => member.wait_until_acknowledgeable(seq).await,
-            // A write must be on the local disk before it is replicated, even with `--durability interval`.
-            false => member.replica.flusher.wait_durable(seq).await,
-        };
-        if let Err(error) = result {
-            let error = member.handle_write_error(&error);
-            self.fail_writes(|_| Some(error.clone()));
-            return None;
+        match applied {
+            Ok((key, updated, outcome)) => self.record_write(write, key, updated, [Ok(outcome)]),
+            Err(error) => self.outcomes.push(Err(error)),
         }
-        Some(UnsentWrites {
-            member: Arc::clone(member),
-            written_entries: std::mem::take(&mut self.written_entries),
-        })
     }
 
-    /// Waits until a quorum stores the final entry of each written key. That entry supersedes the batch's
-    /// earlier writes to the key.
-    async fn replicate(&mut self, service: &NodeService, quorum: Quorum, mut unsent: UnsentWrites) {
-        let member = Arc::clone(&unsent.member);
-        // A delete of a key that was never written leaves a blank entry (no values and no causal context),
-        // which needs no replication.
-        let mut entries: Vec<(Key, Entry)> =
-            unsent.written_entries.iter().map(|(key, (entry, _))| (key.clone(), entry.clone())).collect();
-        entries.retain(|(_, entry)| !entry.is_blank());
-        let member = &member;
-        let replications = entries.into_iter().map(|(key, entry)| async move {
-            let _permit = service.replication_permits.acquire().await;
-            member.replicate_write(quorum, key.clone(), entry).await.err().map(|error| (key, error))
-        });
-        let results = stream::iter(replications).buffer_unordered(REPLICATIONS_PER_BATCH_MAX);
-        let failures: BTreeMap<Key, ServiceError> = results.filter_map(std::future::ready).collect().await;
-        // `replicate_write` has already sent these writes to the peers, so dropping `unsent` must not queue
-        // them again.
-        unsent.written_entries.clear();
-        self.fail_writes(|key| failures.get(key).cloned());
+    /// Reserves memory for the entry that an update leaves, if the batch will hold that entry for a quorum.
+    async fn reserve_for_update(&mut self, write: &MultiKeyWrite, key: &Key) -> Result<(), ServiceError> {
+        if self.held_bytes > HELD_BYTES_MAX {
+            return Err(ServiceError::ResponseTooLarge { limit_bytes: HELD_BYTES_MAX });
+        }
+        if write.needs_replicas() {
+            self.read_entry(&write.serving.member.replica, key).await?;
+        }
+        Ok(())
+    }
+
+    /// Records one update of the store, and the outcomes of the operations that it consists of.
+    fn record_write(
+        &mut self,
+        write: &mut MultiKeyWrite,
+        key: Key,
+        updated: UpdateOutcome,
+        outcomes: impl IntoIterator<Item = Result<BatchOutcome, ServiceError>>,
+    ) {
+        let earlier_write_count = self.successful_writes.len();
+        for outcome in outcomes {
+            self.successful_writes.extend(outcome.is_ok().then(|| (self.outcomes.len(), key.clone())));
+            self.outcomes.push(outcome);
+        }
+        if self.successful_writes.len() > earlier_write_count {
+            write.record(key, updated);
+            self.held_bytes = write.held_bytes();
+        }
     }
 
     /// Calls `error_for` with the key of each successful write. If it returns an error, that error replaces
@@ -307,12 +253,5 @@ impl BatchProgress {
                 *outcome = Err(error);
             }
         }
-    }
-}
-
-impl Drop for UnsentWrites {
-    fn drop(&mut self) {
-        let entries = std::mem::take(&mut self.written_entries).into_iter();
-        entries.filter(|(_, (_, changed))| *changed).for_each(|(key, _)| self.member.written_keys.push(key));
     }
 }

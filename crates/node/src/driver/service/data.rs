@@ -3,7 +3,7 @@
 use api::{KeyRange, RangeDeleted};
 use gossip::requests::reads::ReadPlan;
 use gossip::requests::{AccessKind, ServingSnapshot, WriteOp};
-use model::Key;
+use model::{Entry, Key};
 use service::{
     BatchRequest, BatchResponse, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,
     EventStream, GetResponse, Limits, ListPage, ListRequest, PendingUpdate, PutRequest, PutResponse,
@@ -11,23 +11,25 @@ use service::{
 };
 
 use super::write::to_put_op;
-use super::{NodeService, batch, listing, update, watches};
+use super::{NodeService, ServingMember, batch, listing, update, watches};
 use crate::driver::replica::LocalRead;
+use crate::driver::state::ActiveMember;
 
 impl DataService for NodeService {
     async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
         self.node_state.disk_space.admit_write(request.key.as_bytes().len() + request.value.len())?;
         let (key, context) = (request.key.clone(), request.context.clone());
         let options = request.options.clone();
-        let (member, created, entry) =
-            self.write(&key, context.as_deref(), &options, &to_put_op(request)).await?;
-        Ok(member.build_put_response(&key, created, &entry))
+        let respond =
+            |member: &ActiveMember, created, entry: &Entry| member.build_put_response(&key, created, entry);
+        self.write(&key, context.as_deref(), &options, &to_put_op(request), respond).await
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
         // `member` is this node's state as a cluster member. `watermark` is the time up to which every member
         // has every write.
-        let (member, ServingSnapshot { watermark, .. }) = self.member_for_access(AccessKind::Read)?;
+        let ServingMember { member, snapshot: ServingSnapshot { watermark, .. } } =
+            self.member_for_access(AccessKind::Read)?;
         let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
         let LocalRead { entry: local_entry, client_context, plan, memory } =
@@ -67,8 +69,8 @@ impl DataService for NodeService {
 
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
         let DeleteRequest { key, context, options } = request;
-        let (member, _, entry) = self.write(&key, context.as_deref(), &options, &WriteOp::Delete).await?;
-        Ok(member.build_delete_response(&key, &entry))
+        let respond = |member: &ActiveMember, _, entry: &Entry| member.build_delete_response(&key, entry);
+        self.write(&key, context.as_deref(), &options, &WriteOp::Delete, respond).await
     }
 
     async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {

@@ -13,7 +13,7 @@ use service::{ExportStream, ImportRequest, ServiceError};
 use storage::{ListingQuery, ListingRow, Seq, Store, StoreError};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::ServingMember;
+use super::admission::MultiKeyWrite;
 use super::to_service_error;
 use super::tree::entry_hash;
 use super::write::{reserve_clock, with_coordinator};
@@ -166,22 +166,18 @@ impl<'a> Exporter<'a> {
 
 /// Imports exported entries as a bulk load, not atomically. Returns once the writes meet the node's durability
 /// setting.
-pub async fn import(
-    serving_member: &ServingMember,
-    request: ImportRequest,
-) -> Result<Imported, ServiceError> {
-    let member = &serving_member.0;
+pub(super) async fn import(write: MultiKeyWrite, request: ImportRequest) -> Result<Imported, ServiceError> {
+    let is_same_cluster = request.header.cluster == write.serving.member.replica.cluster;
     let mut importer = Importer {
-        serving_member,
+        write,
         options: ImportOptions {
-            is_same_cluster: request.header.cluster == member.replica.cluster,
+            is_same_cluster,
             undelete: request.undelete || request.restore,
             restore: request.restore,
             dry_run: request.dry_run,
         },
         report: Imported::default(),
         last_seq: Seq(0),
-        changed_keys: Vec::new(),
     };
     let mut entries = request.entries.into_iter().peekable();
     while entries.peek().is_some() {
@@ -192,12 +188,10 @@ pub async fn import(
         // An import can have thousands of entries, and must not starve other tasks.
         tokio::task::yield_now().await;
     }
-    // A bulk load schedules no flush of its own.
-    drop(member.replica.flusher.wait_durable(importer.last_seq));
-    if let Err(error) = member.wait_until_acknowledgeable(importer.last_seq).await {
-        return Err(importer.partial_import_error(member.handle_write_error(&error)));
+    importer.write.record_load(importer.last_seq);
+    if let Err(error) = importer.write.wait_durable().await {
+        return Err(importer.partial_import_error(error));
     }
-    importer.changed_keys.into_iter().for_each(|key| member.written_keys.push(key));
     Ok(importer.report)
 }
 
@@ -210,16 +204,15 @@ struct EntryOutcome {
     is_changed: bool,
 }
 
-struct Importer<'a> {
-    serving_member: &'a ServingMember,
+struct Importer {
+    write: MultiKeyWrite,
     options: ImportOptions,
     report: Imported,
     /// The sequence number of the import's latest store write.
     last_seq: Seq,
-    changed_keys: Vec<Key>,
 }
 
-impl Importer<'_> {
+impl Importer {
     /// Takes the next chunk of entries, and reports those that are invalid.
     fn verify_chunk(&mut self, entries: impl Iterator<Item = ExportEntry>) -> Vec<(Key, Entry)> {
         let (mut chunk, mut bytes) = (Vec::new(), 0);
@@ -240,7 +233,7 @@ impl Importer<'_> {
         // If the export comes from this cluster, the import adds the entry's original dots (write IDs) to the
         // key's causal context, which marks those writes as seen. A forged dot could thus make an unrelated
         // write count as replaced, so the entry's keyed hash is verified first.
-        let digest_key = &self.serving_member.0.replica.digest_key;
+        let digest_key = &self.write.serving.member.replica.digest_key;
         if self.options.is_same_cluster && entry_hash(entry.digest(key, digest_key), &digest_key.0) != *hash {
             return Err("the entry claims to come from this cluster, but its hash is not valid");
         }
@@ -253,7 +246,7 @@ impl Importer<'_> {
     }
 
     async fn import_chunk(&mut self, mut chunk: Vec<(Key, Entry)>) -> Result<(), ServiceError> {
-        let member = &self.serving_member.0;
+        let member = &Arc::clone(&self.write.serving.member);
         while !chunk.is_empty() {
             member.wait_for_write_capacity().await;
             let (outcomes, result) = member.replica.blocking_limiter.run_write(|| self.load(&chunk)).await;
@@ -263,7 +256,9 @@ impl Importer<'_> {
                     Some(Ok(EntryOutcome { statuses, is_changed })) => {
                         statuses.iter().for_each(|status| self.count_sibling(*status));
                         self.record_dry_run_change(&key, &statuses);
-                        self.changed_keys.extend(is_changed.then_some(key));
+                        if is_changed {
+                            self.write.record_loaded_key(key);
+                        }
                     }
                     Some(Err(OperationError::NeedsReservation(required))) => {
                         reservation = Some(required);
@@ -288,7 +283,7 @@ impl Importer<'_> {
     /// Loads a chunk, and returns each entry's outcome and the sequence number that covers them. The load skips all
     /// entries after the first that needs a clock reservation, so that writes to the same key keep their order.
     fn load(&self, chunk: &[(Key, Entry)]) -> (Vec<Option<EntryResult>>, Result<Seq, StoreError>) {
-        let store = &self.serving_member.0.replica.store;
+        let store = &self.write.serving.member.replica.store;
         let mut outcomes: Vec<_> = chunk.iter().map(|_| None).collect();
         let mut needs_reservation = false;
         let result = store.load_with(chunk, |index, stored_entry, exported| {
@@ -297,7 +292,7 @@ impl Importer<'_> {
             };
             let import =
                 |editor: &EntryEditor<'_>| import_entry(&stored_entry, exported, self.options, editor);
-            match with_coordinator(self.serving_member, |coordinator| coordinator.with_editor(import)) {
+            match with_coordinator(&self.write.serving, |coordinator| coordinator.with_editor(import)) {
                 Ok(ImportedEntry { statuses, entry: new_entry }) => {
                     *outcome = Some(Ok(EntryOutcome { statuses, is_changed: new_entry.is_some() }));
                     new_entry.unwrap_or(stored_entry)
@@ -352,10 +347,10 @@ impl Importer<'_> {
     /// Wraps `error` to report how many entries were already stored, if any. The wrapper is `Timeout`, the
     /// error which tells a client that its request may have taken effect.
     fn partial_import_error(&self, error: ServiceError) -> ServiceError {
-        if self.changed_keys.is_empty() {
+        let stored_count = self.write.key_count();
+        if stored_count == 0 {
             return error;
         }
-        let stored_count = self.changed_keys.len();
         let reason = format!(
             "the import failed after storing up to {stored_count} entries: {error}; repeating the import is \
              safe and stores no duplicates"

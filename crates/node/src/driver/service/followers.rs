@@ -49,7 +49,8 @@ impl FollowerService for NodeService {
         let previous = Lineage::of_member(replica.cluster, replica.read_entry(&key).await?.as_ref());
         let value = reset_value(replaces.or(previous.replaces));
         let put = WriteOp::Put { value, content_type: None, ttl: None, add_as_sibling: false };
-        let (_, _, entry) = self.write(&key, None, &WriteOptions::default(), &put).await?;
+        let entry =
+            self.write(&key, None, &WriteOptions::default(), &put, |_, _, entry| entry.clone()).await?;
         let lineage = Lineage::of_member(replica.cluster, Some(&entry));
         let generation = rfc3339(lineage.generation.millis()).unwrap_or_default();
         Ok(FollowersReset { generation, replaces: lineage.replaces })

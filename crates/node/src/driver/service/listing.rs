@@ -8,12 +8,12 @@ use gossip::clock::ExpiryClockReading;
 use gossip::requests::WriteOp;
 use gossip::requests::coordinator;
 use model::{Entry, Hlc, Key, Preconditions};
-use service::{ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError};
+use service::{ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError, WriteOptions};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
 
 use super::responses::to_sibling_data;
 use super::write::apply_write;
-use super::{NodeService, ServingMember, to_service_error};
+use super::{NodeService, to_service_error};
 
 use crate::driver::replica::Replica;
 
@@ -152,48 +152,33 @@ async fn delete_page(
     query: &ListingQuery,
     keys_max: usize,
 ) -> Result<(u64, u64, Option<Key>), ServiceError> {
-    let serving_member: ServingMember = service.member_for_write()?;
-    let member = &serving_member.0;
+    // The page is read before the admission, so that the wait for memory does not count as a write in flight.
     let (ListingPage { rows, next }, _memory) =
-        read_page(Arc::clone(&member.replica), query.clone(), keys_max, |page, memory| (page, memory))
+        read_page(service.replica_for_read()?, query.clone(), keys_max, |page, memory| (page, memory))
             .await?;
-    let _in_flight_guard = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
-    let (mut next, mut last_seq) = (next, None);
-    let (mut deleted_count, mut scanned, mut changed_keys) = (0, 0, Vec::new());
+    let mut write = service.admit_write(&WriteOptions::default())?.for_many_keys();
+    let (mut next, mut deleted_count, mut scanned) = (next, 0, 0);
     for (row, row_number) in rows.iter().zip(1..) {
         let ListingRow::Key(key, _) = row else { continue };
-        let (had_no_value, outcome) = match apply_write(
-            &serving_member,
-            key,
-            None,
-            &Preconditions::default(),
-            &WriteOp::Delete,
-        )
-        .await
-        {
-            Ok(applied) => applied,
-            // Fail if nothing was deleted yet. Otherwise end the page here, so that the next page retries
-            // this key.
-            Err(error) if last_seq.is_none() => return Err(error),
-            Err(_) => {
-                next = Some(key.clone());
-                break;
-            }
-        };
-        (last_seq, scanned) = (last_seq.max(Some(outcome.seq)), row_number);
-        if outcome.changed {
-            changed_keys.push(key);
-            deleted_count += u64::from(!had_no_value);
-        }
+        let (had_no_value, outcome) =
+            match apply_write(&write.serving, key, None, &Preconditions::default(), &WriteOp::Delete).await {
+                Ok(applied) => applied,
+                // Fail if nothing was deleted yet. Otherwise end the page here, so that the next page retries
+                // this key.
+                Err(error) if write.key_count() == 0 => return Err(error),
+                Err(_) => {
+                    next = Some(key.clone());
+                    break;
+                }
+            };
+        scanned = row_number;
+        deleted_count += u64::from(outcome.changed && !had_no_value);
+        write.record(key.clone(), outcome);
         if row_number % WRITES_PER_YIELD == 0 {
             tokio::task::yield_now().await;
         }
     }
-    if let Some(seq) = last_seq {
-        member.wait_until_acknowledgeable(seq).await.map_err(|error| member.handle_write_error(&error))?;
-    }
-    // Queue the deleted keys, so that the gossip protocol pushes them to the peers.
-    changed_keys.into_iter().for_each(|key| member.written_keys.push(key.clone()));
+    write.wait_durable().await?;
     Ok((deleted_count, scanned as u64, next))
 }
 

@@ -6,6 +6,7 @@
 
 pub(super) mod access_tokens;
 mod admin;
+mod admission;
 pub(super) mod batch;
 mod data;
 pub(super) mod drill;
@@ -54,7 +55,10 @@ pub struct NodeService {
 
 /// This node's state as a cluster member, and a snapshot of the protocol state that a request needs. The
 /// snapshot is taken when the request is admitted.
-pub(crate) type ServingMember = (Arc<ActiveMember>, ServingSnapshot);
+pub(crate) struct ServingMember {
+    pub member: Arc<ActiveMember>,
+    pub snapshot: ServingSnapshot,
+}
 
 impl NodeService {
     /// Creates the service, wrapped in the handle that checks permissions. There is no other constructor, so
@@ -87,15 +91,7 @@ impl NodeService {
 
     /// Returns this node's member state, or an error if the node cannot serve reads.
     pub(crate) fn member_for_read(&self) -> Result<Arc<ActiveMember>, ServiceError> {
-        Ok(self.member_for_access(AccessKind::Read)?.0)
-    }
-
-    /// Returns this node's member state, or an error if the node cannot accept writes.
-    pub(crate) fn member_for_write(&self) -> Result<ServingMember, ServiceError> {
-        if let Some(reason) = self.node_state.watchdog.hang_reason() {
-            return Err(ServiceError::NotReady { reason });
-        }
-        self.member_for_access(AccessKind::Write)
+        Ok(self.member_for_access(AccessKind::Read)?.member)
     }
 
     /// Runs a request that may write, and aborts it if the disk starts to hang.
@@ -116,7 +112,7 @@ impl NodeService {
     fn member_for_access(&self, access: AccessKind) -> Result<ServingMember, ServiceError> {
         let member = self.node_state.member().ok_or_else(|| self.not_ready_error())?;
         let snapshot = requests::serving_snapshot(&member.status.borrow(), access, member.limits.rules);
-        snapshot.map(|snapshot| (member, snapshot)).ok_or_else(|| self.not_ready_error())
+        snapshot.map(|snapshot| ServingMember { member, snapshot }).ok_or_else(|| self.not_ready_error())
     }
 
     /// Returns an error if the disk is too full for client writes. Deletes and repairs skip this check,

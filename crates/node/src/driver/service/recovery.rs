@@ -1,5 +1,7 @@
 //! Applies the entries of a removed member's quarantine file to the store.
 
+use std::sync::Arc;
+
 use api::{Recovered, RecoveredKey};
 use gossip::requests::coordinator::visible_count;
 use gossip::requests::operations::{EntryEditor, OperationError};
@@ -9,14 +11,15 @@ use service::{RecoveryRequest, ServiceError};
 use storage::{UpdateError, UpdateOutcome};
 
 use super::ServingMember;
+use super::admission::MultiKeyWrite;
 use super::write::{reserve_clock, with_coordinator};
 
 /// Recovers each key atomically. Returns once the writes meet the node's durability setting.
-pub async fn recover(
-    serving_member: &ServingMember,
+pub(super) async fn recover(
+    mut write: MultiKeyWrite,
     request: RecoveryRequest,
 ) -> Result<Recovered, ServiceError> {
-    let member = &serving_member.0;
+    let member = Arc::clone(&write.serving.member);
     if request.header.cluster != member.replica.cluster {
         let reason = "this node does not serve the cluster from which the entries come".to_owned();
         return Err(ServiceError::NotReady { reason });
@@ -29,14 +32,11 @@ pub async fn recover(
         member_writers: &member_writers,
         undelete: request.undelete,
     };
-    let (mut keys, mut last_seq) = (Vec::new(), None);
+    let mut keys = Vec::new();
     for ExportEntry { key, entry, .. } in &request.entries {
         let mut report = RecoveredKey { key: key.to_percent(), ..RecoveredKey::default() };
-        match recover_key(serving_member, (key, entry), options, request.dry_run, &mut report).await? {
-            Ok(updated) if updated.changed => {
-                last_seq = Some(updated.seq);
-                member.written_keys.push(key.clone());
-            }
+        match recover_key(&write.serving, (key, entry), options, request.dry_run, &mut report).await? {
+            Ok(updated) if updated.changed => write.record(key.clone(), updated),
             Ok(_) => {}
             Err(reason) => report.refused = Some(reason),
         }
@@ -44,9 +44,7 @@ pub async fn recover(
         // A request can have thousands of entries, and must not starve other tasks.
         tokio::task::yield_now().await;
     }
-    if let Some(seq) = last_seq {
-        member.wait_until_acknowledgeable(seq).await.map_err(|error| member.handle_write_error(&error))?;
-    }
+    write.wait_durable().await?;
     Ok(Recovered { keys })
 }
 
@@ -63,7 +61,7 @@ async fn recover_key(
     if !content_types.flat_map(str::bytes).all(|byte| matches!(byte, b' '..=b'~')) {
         return Ok(Err("a content type is not printable ASCII".to_owned()));
     }
-    let member = &serving_member.0;
+    let member = &serving_member.member;
     loop {
         member.wait_for_write_capacity().await;
         let update = |stored: Entry| {

@@ -34,9 +34,10 @@ pub(super) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<P
 
 impl NodeService {
     pub(super) async fn start_write(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        let memory = self.reserve_for_replication(&request.key, &request.options).await?;
         let write = self.admit_write(&request.options)?;
         let (response, mut updated) =
-            self.abort_on_disk_hang(self.apply_update(&write.serving_member, &request)).await?;
+            self.abort_on_disk_hang(self.apply_update(&write.serving, &request)).await?;
         write.announce(&request.key, &updated);
         if !write.needs_replicas(&updated) {
             // A pipeline holds thousands of acknowledgements, and a small update can have a large entry.
@@ -44,8 +45,11 @@ impl NodeService {
         }
         let acknowledgement = (!write.is_acknowledgeable()).then(|| {
             let (service, key) = (self.clone(), request.key);
-            async move { service.abort_on_disk_hang(write.acknowledge(&key, &updated)).await.map(drop) }
-                .boxed()
+            async move {
+                let _memory = memory;
+                service.abort_on_disk_hang(write.acknowledge(&key, &updated)).await
+            }
+            .boxed()
         });
         Ok(PendingUpdate { response, acknowledgement, memory: None })
     }
@@ -65,7 +69,7 @@ impl NodeService {
             coordinator.run_operations(key, operations, &options.conditions)
         })
         .await?;
-        let member = &serving_member.0;
+        let member = &serving_member.member;
         let outcomes = outcomes
             .into_iter()
             .map(|outcome| outcome.map_err(|error| member.operation_error(error)))

@@ -3,8 +3,7 @@
 //! A write is applied under the store's write lock. Once it is durable, it is acknowledged, and the gossip protocol
 //! pushes it to the other members as a *rumor*.
 
-use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::sync::Arc;
 
 use gossip::clock::ReservationRequired;
 use gossip::core::Event;
@@ -14,115 +13,39 @@ use model::{Entry, Key, Preconditions};
 use service::{PutRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 
-use super::quorum::Quorum;
 use super::{NodeService, ServingMember, to_service_error};
-use crate::driver::state::{ActiveMember, NodeState, WritePermit};
-
-/// The local part of a write, which ends when this guard is dropped. The wait for the replicas does not count
-/// as in flight. It does not count as latency either, because the node throttles repairs only for local load.
-struct LocalWrite {
-    node_state: Weak<NodeState>,
-    started_at: Instant,
-    _in_flight_guard: WritePermit,
-}
-
-impl Drop for LocalWrite {
-    fn drop(&mut self) {
-        if let Some(node_state) = self.node_state.upgrade() {
-            node_state.latency.record(self.started_at.elapsed());
-        }
-    }
-}
+use crate::driver::state::ActiveMember;
 
 impl NodeService {
     /// Applies a client's write if its preconditions hold, and waits until it is durable on as many members
     /// as `options` requires.
     ///
-    /// Returns this node's member state, whether the write created the key, and the resulting entry.
-    pub(crate) async fn write(
+    /// `respond` builds the result from this node's member state, whether the write created the key, and the
+    /// resulting entry. It runs before the wait, so that waiting writes do not hold their entries.
+    pub(crate) async fn write<T>(
         &self,
         key: &Key,
         context_token: Option<&str>,
         options: &WriteOptions,
         op: &WriteOp,
-    ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
-        self.abort_on_disk_hang(self.write_durably(key, context_token, options, op)).await
-    }
-
-    async fn write_durably(
-        &self,
-        key: &Key,
-        context_token: Option<&str>,
-        options: &WriteOptions,
-        op: &WriteOp,
-    ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
-        let write = self.admit_write(options)?;
-        let (created, updated) =
-            apply_write(&write.serving_member, key, context_token, &options.conditions, op).await?;
-        write.announce(key, &updated);
-        let member = write.acknowledge(key, &updated).await?;
-        Ok((member, created, updated.entry))
-    }
-
-    /// Checks that the node can accept a write with these options.
-    pub(super) fn admit_write(&self, options: &WriteOptions) -> Result<AdmittedWrite, ServiceError> {
-        let serving_member = self.member_for_write()?;
-        let member = &serving_member.0;
-        let quorum = member.resolve_quorum(options.w, options.timeout, options.trace)?;
-        let local_write = LocalWrite {
-            node_state: Arc::downgrade(&self.node_state),
-            started_at: Instant::now(),
-            _in_flight_guard: member.write_gate.enter().ok_or_else(|| self.not_ready_error())?,
-        };
-        Ok(AdmittedWrite { serving_member, quorum, local_write })
-    }
-}
-
-/// A write to one key, from its admission until its acknowledgement.
-pub(super) struct AdmittedWrite {
-    pub serving_member: ServingMember,
-    quorum: Quorum,
-    local_write: LocalWrite,
-}
-
-impl AdmittedWrite {
-    /// Deleting an absent key yields a blank entry (no siblings and no context), which needs no replication.
-    pub fn needs_replicas(&self, updated: &UpdateOutcome) -> bool {
-        !self.quorum.is_local_only() && !updated.entry.is_blank()
-    }
-
-    /// Queues the rumor of an applied write, unless a quorum request will spread it. The rumor is prepared during the
-    /// flush, and leaves the send queue once the write is durable.
-    pub fn announce(&self, key: &Key, updated: &UpdateOutcome) {
-        if updated.changed && !self.needs_replicas(updated) {
-            self.serving_member.0.written_keys.push(key.clone());
-        }
-    }
-
-    /// Returns whether the write can be acknowledged at once, as a local-only write with `--durability interval` can.
-    pub fn is_acknowledgeable(&self) -> bool {
-        self.quorum.is_local_only() && self.serving_member.0.replica.acknowledges_before_flush
-    }
-
-    /// Waits until the write is durable on enough members, and returns this node's member state.
-    pub async fn acknowledge(
-        self,
-        key: &Key,
-        updated: &UpdateOutcome,
-    ) -> Result<Arc<ActiveMember>, ServiceError> {
-        let member = &self.serving_member.0;
-        if self.needs_replicas(updated) {
-            // This future is large, so boxing it keeps the future of a local write small.
-            Box::pin(member.replicate_when_durable(self.quorum, key, updated, self.local_write)).await?;
-        } else if !self.is_acknowledgeable() {
-            member
-                .replica
-                .flusher
-                .wait_durable(updated.seq)
-                .await
-                .map_err(|error| member.handle_write_error(&error))?;
-        }
-        Ok(self.serving_member.0)
+        respond: impl FnOnce(&ActiveMember, bool, &Entry) -> T,
+    ) -> Result<T, ServiceError> {
+        // Any other write leaves only its own value, which the front end has charged to its budget.
+        let keeps_values = context_token.is_some() || matches!(op, WriteOp::Put { add_as_sibling: true, .. });
+        let _memory = if keeps_values { self.reserve_for_replication(key, options).await? } else { None };
+        self.abort_on_disk_hang(async {
+            let write = self.admit_write(options)?;
+            let (created, mut updated) =
+                apply_write(&write.serving, key, context_token, &options.conditions, op).await?;
+            write.announce(key, &updated);
+            let response = respond(&write.serving.member, created, &updated.entry);
+            if !write.needs_replicas(&updated) {
+                updated.entry = Entry::default();
+            }
+            write.acknowledge(key, &updated).await?;
+            Ok(response)
+        })
+        .await
     }
 }
 
@@ -147,8 +70,9 @@ pub(crate) async fn apply_write(
     conditions: &Preconditions,
     op: &WriteOp,
 ) -> Result<(bool, UpdateOutcome), ServiceError> {
-    let client_context =
-        context_token.map(|text| serving_member.0.replica.decode_context_token(key, text)).transpose()?;
+    let client_context = context_token
+        .map(|text| serving_member.member.replica.decode_context_token(key, text))
+        .transpose()?;
     let outcome = coordinate(serving_member, key, |coordinator| {
         coordinator.write(key, op, client_context.as_ref(), conditions)
     });
@@ -157,7 +81,7 @@ pub(crate) async fn apply_write(
 
 /// Lends a write coordinator to `write`.
 pub(super) fn with_coordinator<T>(
-    (member, snapshot): &ServingMember,
+    ServingMember { member, snapshot }: &ServingMember,
     write: impl FnOnce(&WriteCoordinator<'_>) -> T,
 ) -> T {
     write(&WriteCoordinator {
@@ -177,7 +101,7 @@ pub(super) async fn coordinate<T>(
     key: &Key,
     write: impl Fn(&WriteCoordinator<'_>) -> Result<T, UpdateError<WriteRejection>>,
 ) -> Result<T, ServiceError> {
-    let member = &serving_member.0;
+    let member = &serving_member.member;
     loop {
         member.wait_for_write_capacity().await;
         match member.replica.blocking_limiter.run_write(|| with_coordinator(serving_member, &write)).await {
