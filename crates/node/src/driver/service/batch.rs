@@ -1,15 +1,17 @@
 //! Executes batch requests.
 //!
 //! The operations run in order. The batch then waits once for the disk and once for replication, rather than
-//! after each write.
+//! after each write. Consecutive updates of one key store its entry once.
 
+use std::iter::Peekable;
 use std::sync::Arc;
+use std::vec::IntoIter;
 
 use gossip::requests::WriteOp;
 use model::{Entry, Key, Part};
 use service::{
     BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, BatchResponse, DeleteRequest, MemoryPermit,
-    ServiceError, WriteOptions,
+    ServiceError, UpdateRequest, WriteOptions,
 };
 use storage::{StoreError, UpdateOutcome};
 
@@ -25,6 +27,9 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum total size of the entries that a batch holds for a quorum. A small update can have a large entry.
 const HELD_BYTES_MAX: usize = 128 << 20;
+
+/// The maximum number of consecutive updates that are stored together. They hold the store's write lock.
+const COMBINED_UPDATES_MAX: usize = 512;
 
 /// The maximum number of running batches, including those whose clients have disconnected. Further batches
 /// wait.
@@ -92,8 +97,10 @@ async fn run_operations(
     }
     let mut write =
         service.admit_write(&WriteOptions { w, timeout, trace, ..WriteOptions::default() })?.for_many_keys();
-    for (operation, operation_count) in operations.into_iter().zip(1..) {
-        progress.run(service, &mut write, operation).await;
+    let (mut operations, mut operation_count) = (operations.into_iter().peekable(), 0);
+    while let Some(operation) = operations.next() {
+        progress.run(service, &mut write, operation, &mut operations).await;
+        operation_count += 1;
         if operation_count % WRITES_PER_YIELD == 0 {
             tokio::task::yield_now().await;
         }
@@ -172,7 +179,14 @@ impl BatchProgress {
         self.outcomes.push(outcome);
     }
 
-    async fn run(&mut self, service: &NodeService, write: &mut MultiKeyWrite, operation: BatchOperation) {
+    /// Runs `operation`, and those of the `later` operations that can be stored together with it.
+    async fn run(
+        &mut self,
+        service: &NodeService,
+        write: &mut MultiKeyWrite,
+        operation: BatchOperation,
+        later: &mut Peekable<IntoIter<BatchOperation>>,
+    ) {
         let (serving, member) = (&write.serving, &write.serving.member);
         let applied = match operation {
             BatchOperation::Put(request) => {
@@ -199,11 +213,14 @@ impl BatchProgress {
                 })
             }
             BatchOperation::Update(request) => {
-                let applied = match self.reserve_for_update(write, &request.key).await {
-                    Ok(()) => service.apply_update(serving, &request).await,
-                    Err(error) => Err(error),
-                };
-                applied.map(|(response, updated)| (request.key, updated, BatchOutcome::Update(response)))
+                let (key, mut requests) = (request.key.clone(), vec![request]);
+                while requests.len() < COMBINED_UPDATES_MAX
+                    && let Some(BatchOperation::Update(next)) =
+                        later.next_if(|next| matches!(next, BatchOperation::Update(next) if next.key == key))
+                {
+                    requests.push(next);
+                }
+                return self.run_updates(service, write, key, &requests).await;
             }
             BatchOperation::Get(key, part) => {
                 return self.run_get(&member.replica, member.membership_hash(), &key, part.as_ref()).await;
@@ -212,6 +229,26 @@ impl BatchProgress {
         match applied {
             Ok((key, updated, outcome)) => self.record_write(write, key, updated, [Ok(outcome)]),
             Err(error) => self.outcomes.push(Err(error)),
+        }
+    }
+
+    async fn run_updates(
+        &mut self,
+        service: &NodeService,
+        write: &mut MultiKeyWrite,
+        key: Key,
+        requests: &[UpdateRequest],
+    ) {
+        let applied = match self.reserve_for_update(write, &key).await {
+            Ok(()) => service.apply_updates(&write.serving, &key, requests).await,
+            Err(error) => Err(error),
+        };
+        match applied {
+            Ok((responses, updated)) => {
+                let outcomes = responses.into_iter().map(|response| response.map(BatchOutcome::Update));
+                self.record_write(write, key, updated, outcomes);
+            }
+            Err(error) => self.outcomes.extend(std::iter::repeat_n(Err(error), requests.len())),
         }
     }
 

@@ -2,9 +2,9 @@
 
 use futures_util::FutureExt;
 use gossip::requests::coordinator;
-use gossip::requests::operations::{self, OperationError};
-use gossip::requests::{OperationsOutcome, should_issue_context_token};
-use model::{Action, Entry, Operation};
+use gossip::requests::operations::{self, EntryEditor, OperationError};
+use gossip::requests::{OperationsOutcome, WriteRejection, should_issue_context_token};
+use model::{Action, Entry, Key, Operation, Preconditions};
 use service::{KeyState, PendingUpdate, ServiceError, UpdateRequest, UpdateResponse};
 use storage::UpdateOutcome;
 
@@ -55,16 +55,13 @@ impl NodeService {
     }
 
     /// Applies an update to the store, without waiting for the disk or notifying peers.
-    pub(super) async fn apply_update(
+    async fn apply_update(
         &self,
         serving_member: &ServingMember,
         request: &UpdateRequest,
     ) -> Result<(UpdateResponse, UpdateOutcome), ServiceError> {
         let UpdateRequest { key, operations, options, describes_key } = request;
-        let added_bytes = operations.iter().filter_map(|operation| operation.action.added_bytes());
-        if let Some(bytes) = added_bytes.reduce(usize::saturating_add) {
-            self.node_state.disk_space.admit_write(key.as_bytes().len() + bytes)?;
-        }
+        self.check_space_for_update(request)?;
         let OperationsOutcome { updated, outcomes } = coordinate(serving_member, key, |coordinator| {
             coordinator.run_operations(key, operations, &options.conditions)
         })
@@ -78,9 +75,70 @@ impl NodeService {
             if *describes_key { member.describe_key(request, &updated.entry) } else { KeyState::default() };
         Ok((UpdateResponse { outcomes, key_state }, updated))
     }
+
+    /// Applies updates of `key` in order, and stores the entry once. Each update has the result that it would have had
+    /// by itself.
+    pub(super) async fn apply_updates(
+        &self,
+        serving_member: &ServingMember,
+        key: &Key,
+        requests: &[UpdateRequest],
+    ) -> Result<(Vec<Result<UpdateResponse, ServiceError>>, UpdateOutcome), ServiceError> {
+        let member = &serving_member.member;
+        let admissions: Vec<_> =
+            requests.iter().map(|request| self.check_space_for_update(request)).collect();
+        coordinate(serving_member, key, |coordinator| {
+            let mut responses = Vec::with_capacity(requests.len());
+            let updated = coordinator.edit(key, &Preconditions::default(), |mut entry, editor| {
+                for (request, admission) in requests.iter().zip(&admissions) {
+                    responses.push(match admission {
+                        Ok(()) => member.edit_entry(&mut entry, request, editor)?,
+                        Err(error) => Err(error.clone()),
+                    });
+                }
+                Ok(Some(entry))
+            })?;
+            Ok((responses, updated))
+        })
+        .await
+    }
+
+    fn check_space_for_update(&self, request: &UpdateRequest) -> Result<(), ServiceError> {
+        let added_bytes = request.operations.iter().filter_map(|operation| operation.action.added_bytes());
+        added_bytes.reduce(usize::saturating_add).map_or(Ok(()), |bytes| {
+            self.node_state.disk_space.admit_write(request.key.as_bytes().len() + bytes)
+        })
+    }
 }
 
 impl ActiveMember {
+    /// Applies one of several updates to `entry`. The outer error rejects all of them.
+    fn edit_entry(
+        &self,
+        entry: &mut Entry,
+        request: &UpdateRequest,
+        editor: &EntryEditor<'_>,
+    ) -> Result<Result<UpdateResponse, ServiceError>, WriteRejection> {
+        let conditions = &request.options.conditions;
+        if !conditions.is_empty()
+            && !conditions.are_met_by(&coordinator::visible_values(entry, editor.now_ms))
+        {
+            return Ok(Err(self.condition_failed_error(&request.key, entry)));
+        }
+        let mut outcomes = Vec::with_capacity(request.operations.len());
+        for operation in &request.operations {
+            match editor.apply(entry, operation) {
+                Err(OperationError::NeedsReservation(required)) => {
+                    return Err(WriteRejection::NeedsReservation(required));
+                }
+                outcome => outcomes.push(outcome.map_err(|error| self.operation_error(error))),
+            }
+        }
+        let key_state =
+            if request.describes_key { self.describe_key(request, entry) } else { KeyState::default() };
+        Ok(Ok(UpdateResponse { outcomes, key_state }))
+    }
+
     fn describe_key(&self, request: &UpdateRequest, entry: &Entry) -> KeyState {
         let time = self.replica.now_for_expiry();
         let values = coordinator::visible_values(entry, time.now_ms);
