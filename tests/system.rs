@@ -16,6 +16,7 @@ mod cli_arguments;
 mod cli_files;
 mod cli_tools;
 mod clocks;
+mod combined_writes;
 mod command_line;
 mod conflicts;
 mod connection_errors;

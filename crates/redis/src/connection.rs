@@ -161,11 +161,15 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
                     let may_have_more = self.unparsed.end == self.input.len();
                     let read = may_have_more.then(|| self.stream.read(&mut self.input).now_or_never());
                     let Some(read_bytes) = read.flatten() else { break };
+                    if read_bytes.is_err() {
+                        self.session.run_deferred().await;
+                    }
                     self.unparsed = 0..read_bytes?;
                 }
-                Err(error) => self.session.handle_protocol_error(error),
+                Err(error) => self.session.handle_protocol_error(error).await,
             }
         }
+        self.session.run_deferred().await;
         self.charge_input();
         self.session.output.acknowledge().await;
         Ok(pipeline.map(|pipeline| self.session.end_pipeline(pipeline)).is_some())

@@ -8,6 +8,7 @@
 //! | `commands` | defines every command, and translates its arguments without any I/O |
 //! | `session` | keeps a connection's state, and runs its commands |
 //! | `keyspace` | runs the commands that access keys |
+//! | `write_group` | collects consecutive writes to one key |
 //! | `notifications` | turns watches into keyspace notifications |
 //! | `output` | holds replies back until their writes are durable |
 
@@ -25,6 +26,7 @@ mod pattern;
 mod reply;
 mod server_info;
 mod session;
+mod write_group;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;

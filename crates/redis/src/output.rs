@@ -24,13 +24,20 @@ const SMALL_REPLY_BYTES_MAX: usize = 64;
 const HELD_BYTES_MAX: usize = 256 * 1024;
 const HELD_WRITES_MAX: usize = 4_096;
 
+/// A write on which one or more adjacent replies depend.
+struct HeldWrite {
+    /// The position of those replies in the buffer.
+    position: Range<usize>,
+    reply_count: usize,
+    acknowledgement: Acknowledgement,
+}
+
 pub(crate) struct Output {
     pub protocol: Protocol,
     buffer: Vec<u8>,
     /// The part of `buffer` that may be sent. The bytes before it were sent already.
     sendable: Range<usize>,
-    /// The positions of the replies that depend on writes, each with one of those writes.
-    held_writes: Vec<(Range<usize>, Acknowledgement)>,
+    held_writes: Vec<HeldWrite>,
     current_writes: Vec<Acknowledgement>,
     /// The size of the parts that the current command has collected for its reply.
     current_bytes: usize,
@@ -87,11 +94,19 @@ impl Output {
 
     /// Appends the reply to the current command.
     pub fn push(&mut self, reply: &Reply) {
+        self.push_all(std::slice::from_ref(reply));
+    }
+
+    /// Appends the replies to commands that ran as one update.
+    pub fn push_all(&mut self, replies: &[Reply]) {
         let start = self.buffer.len();
-        self.record_errors(reply);
-        reply.encode(self.protocol, &mut self.buffer);
-        let position = start..self.buffer.len();
-        self.held_writes.extend(self.current_writes.drain(..).map(|write| (position.clone(), write)));
+        for reply in replies {
+            self.record_errors(reply);
+            reply.encode(self.protocol, &mut self.buffer);
+        }
+        let (position, reply_count) = (start..self.buffer.len(), replies.len());
+        let hold = |acknowledgement| HeldWrite { position: position.clone(), reply_count, acknowledgement };
+        self.held_writes.extend(self.current_writes.drain(..).map(hold));
         self.current_bytes = 0;
         self.is_over_budget = self.memory.set(self.buffer.len()).is_err();
     }
@@ -115,13 +130,15 @@ impl Output {
     pub async fn acknowledge(&mut self) {
         // A replacement moves the later replies, so this goes backwards.
         let mut replaced_start = None;
-        while let Some((position, acknowledgement)) = self.held_writes.pop() {
+        while let Some(HeldWrite { position, reply_count, acknowledgement }) = self.held_writes.pop() {
             if let Err(error) = acknowledgement.await
                 && replaced_start.replace(position.start) != Some(position.start)
             {
                 let (reply, mut encoded) = (Reply::Error(error.into()), Vec::new());
-                self.record_errors(&reply);
-                reply.encode(self.protocol, &mut encoded);
+                for _ in 0..reply_count {
+                    self.record_errors(&reply);
+                    reply.encode(self.protocol, &mut encoded);
+                }
                 self.buffer.splice(position, encoded);
             }
         }
@@ -173,9 +190,12 @@ mod tests {
             results.into_iter().for_each(|result| output.hold_for(Some(async { result }.boxed())));
             output.push(&Reply::OK);
         }
+        output.hold_for(Some(async move { failure() }.boxed()));
+        output.push_all(&[Reply::OK, Reply::OK]);
         assert_eq!(output.sendable(), b"");
         output.acknowledge().now_or_never().unwrap();
-        let expected = "-ERR value is not an integer or out of range\r\n+OK\r\n".repeat(2);
+        let error = "-ERR value is not an integer or out of range\r\n";
+        let expected = format!("{error}+OK\r\n").repeat(2) + &error.repeat(2);
         assert_eq!(output.sendable(), expected.as_bytes());
     }
 }

@@ -20,6 +20,7 @@ use crate::notifications::Subscriptions;
 use crate::output::Output;
 use crate::parser::{ARGUMENT_OVERHEAD_BYTES, Limits, ProtocolError, Request, Skipped};
 use crate::reply::{Protocol, Reply};
+use crate::write_group::WriteGroup;
 use crate::{Server, server_info};
 
 /// The maximum size of one command, and of all commands in a transaction.
@@ -43,6 +44,7 @@ pub(crate) struct Session<S> {
     /// Whether the node had no capacity for the current pipeline.
     is_overloaded: bool,
     transaction: Option<Transaction>,
+    write_group: WriteGroup,
     subscriptions: Subscriptions,
     input_memory: MemoryCharge,
     pub output: Output,
@@ -83,6 +85,7 @@ impl<S: Service> Session<S> {
             },
             is_overloaded: false,
             transaction: None,
+            write_group: WriteGroup::new(MemoryCharge::new(&limits.request_memory, address.ip())),
             subscriptions: Subscriptions::default(),
             input_memory: MemoryCharge::new(&limits.request_memory, address.ip()),
             output: Output::new(output_memory, Arc::clone(&server.options.metrics)),
@@ -146,7 +149,8 @@ impl<S: Service> Session<S> {
         self.server.options.metrics.durations.observe(pipeline.started_at.elapsed());
     }
 
-    pub fn handle_protocol_error(&mut self, error: ProtocolError) {
+    pub async fn handle_protocol_error(&mut self, error: ProtocolError) {
+        self.run_deferred().await;
         self.is_closing = true;
         if error == ProtocolError::Http {
             self.log_refusal(&error.to_string());
@@ -160,18 +164,36 @@ impl<S: Service> Session<S> {
         }
     }
 
-    /// Runs or queues a request, and appends its reply to the output.
+    /// Runs or queues a request, and appends its reply to the output. A write may be deferred until the next request
+    /// or [`Self::run_deferred`].
     pub async fn handle(&mut self, request: Request) {
         let is_exec = request.iter().flatten().next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"));
         let result = match self.admit(request) {
             Ok((spec, arguments)) if self.transaction.is_some() && !spec.has(Flag::NeverQueued) => {
                 self.queue(spec, arguments).inspect_err(|_| self.fail_transaction())
             }
-            Ok((spec, arguments)) => match spec.translate(arguments, self.database) {
-                Ok(Command::Exec) => Box::pin(self.exec()).await,
-                Ok(command) => self.run(command).await,
-                Err(error) => Err(error),
-            },
+            Ok((spec, arguments)) => {
+                let request_bytes =
+                    arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum();
+                match spec.translate(arguments, self.database) {
+                    Ok(Command::Data(DataCommand::Key(command)))
+                        if self
+                            .access
+                            .as_ref()
+                            .is_ok_and(|access| WriteGroup::can_defer(&command, access)) =>
+                    {
+                        return self.defer(command, request_bytes).await;
+                    }
+                    Ok(command) => {
+                        self.run_deferred().await;
+                        match command {
+                            Command::Exec => Box::pin(self.exec()).await,
+                            command => self.run(command).await,
+                        }
+                    }
+                    Err(error) => Err(error),
+                }
+            }
             // A refused `EXEC` must end the transaction, or the client's next commands would be queued unnoticed.
             Err(error) if is_exec => {
                 self.transaction = None;
@@ -189,7 +211,38 @@ impl<S: Service> Session<S> {
         {
             self.log_refusal(message);
         }
+        // The reply to a refused request must not overtake the earlier ones.
+        self.run_deferred().await;
         self.output.push(&result.into());
+    }
+
+    async fn defer(&mut self, command: KeyCommand, request_bytes: usize) {
+        if !self.write_group.accepts(&command) {
+            self.run_deferred().await;
+        }
+        if !self.write_group.push(command, request_bytes) {
+            self.run_deferred().await;
+        }
+    }
+
+    /// Runs the deferred writes as one update, and appends their replies to the output.
+    pub async fn run_deferred(&mut self) {
+        if self.write_group.is_empty() {
+            return;
+        }
+        match <[KeyCommand; 1]>::try_from(self.write_group.take()) {
+            // Most writes have no neighbor with the same key, and this path allocates less.
+            Ok([command]) => {
+                let result = async { self.keyspace()?.run(DataCommand::Key(command)).await }.await;
+                self.output.push(&result.into());
+            }
+            Err(mut commands) => {
+                let mut replies = Vec::with_capacity(commands.len());
+                Box::pin(self.run_group(&mut commands, &mut replies)).await;
+                self.output.push_all(&replies);
+            }
+        }
+        self.write_group.release_memory();
     }
 
     /// Looks up a command, and checks that it may run in the connection's state.
