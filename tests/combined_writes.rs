@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use crate::support::{Api, Cluster, Node, RedisClient, random_bytes};
 
 const FIELD_COUNT: u64 = 500;
-/// Storing the hash after each field would write more than 100 MB.
-const WRITTEN_BYTES_MAX: u64 = 20_000_000;
+/// Storing the hash after each field would write more than 125 MB. A busy node stores it a few times.
+const WRITTEN_BYTES_MAX: u64 = 40_000_000;
 
 /// Returns 1,000 characters that do not compress well.
 fn field_value(number: u64) -> String {

@@ -237,18 +237,20 @@ impl BatchProgress {
         service: &NodeService,
         write: &mut MultiKeyWrite,
         key: Key,
-        requests: &[UpdateRequest],
+        mut requests: &[UpdateRequest],
     ) {
-        let applied = match self.reserve_for_update(write, &key).await {
-            Ok(()) => service.apply_updates(&write.serving, &key, requests).await,
-            Err(error) => Err(error),
-        };
-        match applied {
-            Ok((responses, updated)) => {
-                let outcomes = responses.into_iter().map(|response| response.map(BatchOutcome::Update));
-                self.record_write(write, key, updated, outcomes);
-            }
-            Err(error) => self.outcomes.extend(std::iter::repeat_n(Err(error), requests.len())),
+        while !requests.is_empty() {
+            let applied = match self.reserve_for_update(write, &key).await {
+                Ok(()) => service.apply_updates(&write.serving, &key, requests).await,
+                Err(error) => Err(error),
+            };
+            let (responses, updated) = match applied {
+                Ok(applied) => applied,
+                Err(error) => return self.outcomes.extend(std::iter::repeat_n(Err(error), requests.len())),
+            };
+            requests = requests.get(responses.len()..).unwrap_or_default();
+            let outcomes = responses.into_iter().map(|response| response.map(BatchOutcome::Update));
+            self.record_write(write, key.clone(), updated, outcomes);
         }
     }
 

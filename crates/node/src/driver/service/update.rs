@@ -1,5 +1,7 @@
 //! Executes a client's operations on a counter, hash, set or TTL.
 
+use std::time::{Duration, Instant};
+
 use futures_util::FutureExt;
 use gossip::requests::coordinator;
 use gossip::requests::operations::{self, EntryEditor, OperationError};
@@ -13,6 +15,8 @@ use super::{NodeService, ServingMember};
 use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
+/// How long consecutive updates may hold the store's write lock. All other writes and the protocol wait for it.
+const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 /// An error names at most this many members.
 const NAMED_MEMBERS_MAX: usize = 10;
 
@@ -77,7 +81,7 @@ impl NodeService {
     }
 
     /// Applies updates of `key` in order, and stores the entry once. Each update has the result that it would have had
-    /// by itself.
+    /// by itself. After `LOCK_TIME_MAX` the remaining updates are skipped, and have no result.
     pub(super) async fn apply_updates(
         &self,
         serving_member: &ServingMember,
@@ -88,13 +92,16 @@ impl NodeService {
         let admissions: Vec<_> =
             requests.iter().map(|request| self.check_space_for_update(request)).collect();
         coordinate(serving_member, key, |coordinator| {
-            let mut responses = Vec::with_capacity(requests.len());
+            let (mut responses, started_at) = (Vec::with_capacity(requests.len()), Instant::now());
             let updated = coordinator.edit(key, &Preconditions::default(), |mut entry, editor| {
                 for (request, admission) in requests.iter().zip(&admissions) {
                     responses.push(match admission {
                         Ok(()) => member.edit_entry(&mut entry, request, editor)?,
                         Err(error) => Err(error.clone()),
                     });
+                    if started_at.elapsed() > LOCK_TIME_MAX {
+                        break;
+                    }
                 }
                 Ok(Some(entry))
             })?;
