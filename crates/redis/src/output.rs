@@ -100,6 +100,8 @@ impl Output {
     /// Appends the replies to commands that ran as one update.
     pub fn push_all(&mut self, replies: &[Reply]) {
         let start = self.buffer.len();
+        // Growing in steps would leave several times the size of a large reply to the allocator.
+        self.buffer.reserve(replies.iter().map(Reply::size).sum());
         for reply in replies {
             self.record_errors(reply);
             reply.encode(self.protocol, &mut self.buffer);

@@ -78,6 +78,8 @@ impl MemoryPool {
         let acquired =
             Box::pin(timeout(WAIT_TIMEOUT, Arc::clone(&self.available).acquire_many_owned(bytes))).await;
         *permit = Some(acquired.ok().and_then(Result::ok).ok_or(ServiceError::Overloaded)?);
+        // Each large read wakes the next one, so a worker could run dozens of them before it polls the sockets again.
+        tokio::task::yield_now().await;
         Ok(())
     }
 

@@ -21,6 +21,9 @@ use super::watchdog::ClientOperations;
 /// The maximum number of concurrent store operations. Each may need one of the 512 threads in Tokio's
 /// blocking pool.
 const CONCURRENCY_MAX: usize = 256;
+/// The number of operations that may use `block_in_place` at a time, unless there are more workers than that. Each
+/// needs a thread, and the allocator retains memory for every thread that has read a large value.
+const EXTRA_THREADS_MAX: usize = 32;
 /// How many times an operation yields while it waits for an inline slot. The number is large enough that the
 /// yields outlast an in-memory write, even on an otherwise idle thread. If no slot is free after that, the
 /// running operations may be blocked on the disk.
@@ -31,6 +34,7 @@ const YIELDS_MAX: usize = 24;
 pub struct BlockingLimiter {
     permits: Semaphore,
     write_permits: Semaphore,
+    thread_permits: Semaphore,
     scan_permits: Arc<Semaphore>,
     operations: Arc<ClientOperations>,
     /// The number of operations that are running inline and therefore occupy a worker thread.
@@ -57,6 +61,7 @@ impl BlockingLimiter {
         Self {
             permits: Semaphore::new(CONCURRENCY_MAX),
             write_permits: Semaphore::new(worker_count.saturating_sub(1).max(1)),
+            thread_permits: Semaphore::new(EXTRA_THREADS_MAX.max(worker_count)),
             scan_permits: Arc::new(Semaphore::new(2 * worker_count)),
             operations: Arc::clone(operations),
             inline_count: AtomicUsize::new(0),
@@ -69,10 +74,11 @@ impl BlockingLimiter {
         let _permit = self.permits.acquire().await;
         for _ in 0..YIELDS_MAX {
             if self.inline_count.load(Ordering::Relaxed) < self.inline_max.max(1) {
-                break;
+                return self.run_without_permit(work);
             }
             yield_to_run_queue().await;
         }
+        let _thread_permit = self.thread_permits.acquire().await;
         self.run_without_permit(work)
     }
 
