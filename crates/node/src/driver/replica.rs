@@ -96,7 +96,14 @@ impl Replica {
                 Err(StoreError::MemoryRefused { bytes }) => {
                     self.read_memory.reserve_read(memory, bytes).await?
                 }
-                result => return result.map_err(|error| to_service_error(&error)),
+                result => {
+                    // While this task yields with its permit, other large reads move to the pool's queue. They
+                    // would otherwise all run in turn, ahead of probes and small requests.
+                    if memory.is_some() {
+                        tokio::task::yield_now().await;
+                    }
+                    return result.map_err(|error| to_service_error(&error));
+                }
             }
         }
     }
