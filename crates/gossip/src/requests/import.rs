@@ -21,7 +21,7 @@ use model::{
 use storage::GcBounds;
 
 use crate::requests::coordinator::{self, visible_count};
-use crate::requests::operations::{EntryEditor, OperationError};
+use crate::requests::operations::{EntryEditor, OperationError, remove_markers_of_absent_value};
 use crate::rules::Rule;
 
 /// What an import does with values that have been replaced or deleted since the export.
@@ -84,6 +84,7 @@ pub fn import_entry(
     if options.restore {
         editor.reset(&mut entry, |_| Ok(()))?;
     }
+    remove_markers_of_absent_value(&mut entry);
     // A value that returns is a new write. Its TTL must win against those that it replaces, and its counter must not
     // continue the contributions that other members may still add to.
     let is_returning = options.restore || selected.iter().all(|(_, status)| *status != ImportStatus::Missing);

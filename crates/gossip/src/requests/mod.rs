@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::{ClientContext, Dot, Entry, Hlc, HowMany, Key, Operation, Outcome, Preconditions, WriterId};
-use storage::{Store, UpdateError, UpdateOutcome};
+use storage::{GcBounds, Store, UpdateError, UpdateOutcome};
 use thiserror::Error;
 
 use self::coordinator::{WriteLimitError, WriteLimits};
@@ -253,7 +253,7 @@ impl WriteCoordinator<'_> {
     /// stored in the order in which they are issued.
     pub fn with_editor<T>(&self, edit: impl FnOnce(&EntryEditor<'_>) -> T) -> T {
         // The horizon is the time up to which expired values are removed.
-        let (now, horizon) = ((self.now)(), self.store.gc_bounds().horizon);
+        let (now, GcBounds { horizon, expiry_rules, .. }) = ((self.now)(), self.store.gc_bounds());
         edit(&EntryEditor {
             limits: self.limits,
             snapshot: self.snapshot,
@@ -262,6 +262,7 @@ impl WriteCoordinator<'_> {
             wall_ms: now.wall_ms,
             now_ms: self.clock.read_expiry_clock(horizon, now, self.limits.rules).now_ms,
             horizon,
+            expiry_rules,
         })
     }
 }

@@ -10,7 +10,7 @@
 
 use api::RecoveryOutcome;
 use model::{
-    Component, Contribution, Counter, Dot, Entry, Expiry, Hlc, Kind, Sibling, TtlAdoption, WriterId,
+    Component, Contribution, Counter, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlAdoption, WriterId,
 };
 
 use crate::requests::coordinator;
@@ -236,7 +236,9 @@ impl Comparison<'_> {
     /// Returns whether the cluster has replaced or deleted a counter later than `dot`.
     fn was_reset_after(&self, dot: Dot) -> bool {
         let is_deleted = !self.remaining.is_live() && self.removed.is_empty();
-        let is_reset = |old: &Sibling| matches!(old.kind(), Kind::Plain | Kind::ResetMarker);
+        let is_reset = |old: &Sibling| {
+            matches!(old.kind(), Kind::Plain | Kind::ResetMarker) && old.ttl_marker().is_none()
+        };
         !self.is_revived
             && (self.later_siblings(dot).any(is_reset)
                 || (is_deleted && self.remaining.context().max_timestamp() > dot.hlc))
@@ -299,6 +301,12 @@ fn add_siblings(
         let ttl = removed.iter().find(is_updated_version).unwrap_or(new).ttl();
         merged.insert(new.rewritten(new.dot(), ttl));
     }
+    // Only the removal of a TTL is copied, because the cluster may have another value by now.
+    let is_missing_marker = |new: &&Sibling| {
+        new.ttl_marker().is_some_and(|marker| marker.ttl.expiry == Expiry::NEVER)
+            && entry.sibling(new.dot()).is_none()
+    };
+    saved.siblings().iter().filter(is_missing_marker).for_each(|marker| merged.insert(marker.clone()));
     let merged = with_adopted_ttls(merged);
     let ttls: Vec<_> =
         entry.siblings().iter().map(|old| merged.sibling(old.dot()).unwrap_or(old).ttl()).collect();
@@ -315,7 +323,13 @@ fn add_siblings(
             Kind::Plain => coordinator::check_value(new.value(), new.content_type(), editor.limits)?,
             _ => drop(entry.remove_siblings(|old| is_same_part(old, new))),
         }
-        entry.insert(new.rewritten(editor.next_dot(entry)?, new.ttl()));
+        // Under its new dot, a value with an updated TTL would take the cluster's later values with it when it expires.
+        let is_later = |old: &Sibling| {
+            old.dot() > new.dot() && old.kind() != Kind::ResetMarker && saved.sibling(old.dot()).is_none()
+        };
+        let hides_later_value = new.kind() == Kind::Plain && merged.siblings().iter().any(is_later);
+        let ttl = if hides_later_value { Ttl::fixed(new.expiry()) } else { new.ttl() };
+        entry.insert(new.rewritten(editor.next_dot(entry)?, ttl));
         added.push(new.clone());
     }
     Ok(added)

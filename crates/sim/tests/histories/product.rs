@@ -65,6 +65,7 @@ impl Cluster {
             wall_ms: event.time,
             now_ms: event.time,
             horizon: self.bounds.horizon,
+            expiry_rules: self.bounds.expiry_rules,
         };
         let (text, name) =
             (Bytes::from(event.amount().to_string()), |name: char| Bytes::from(name.to_string()));

@@ -14,13 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use model::{
-    Action, Component, Contents, Dot, Entry, Expiry, Hlc, Kind, NewTtl, Operation, Outcome, Sibling, Ttl,
-    Value, ValueType, WriterId,
+    Action, Component, Contents, Dot, Entry, Expiry, ExpiryRules, Hlc, Kind, NewTtl, Operation, Outcome,
+    Sibling, Ttl, Value, ValueType, WriterId,
 };
 use thiserror::Error;
 
 pub(crate) use self::counter::BeforeReset;
 pub use self::plain::PlainWriteError;
+pub(crate) use self::ttl::remove_markers_of_absent_value;
 use crate::clock::ReservationRequired;
 use crate::core::TimeSource;
 use crate::requests::ServingSnapshot;
@@ -65,6 +66,8 @@ pub struct EntryEditor<'a> {
     pub now_ms: u64,
     /// The time up to which expired values are removed.
     pub horizon: Hlc,
+    /// The rules that all members are known or assumed to have.
+    pub expiry_rules: ExpiryRules,
 }
 
 /// Evaluates an operation that is not a write.
@@ -272,12 +275,7 @@ impl EntryEditor<'_> {
         if self.is_enabled(Rule::WriteRemovesExpiredSiblings) {
             entry.remove_siblings(|sibling| expired.contains(&sibling.dot()));
         }
-        if !entry.is_live() {
-            // A new value must not adopt the TTL of one that is gone.
-            entry.remove_siblings(|sibling| {
-                sibling.ttl_marker().is_some_and(|marker| marker.ttl.expiry != Expiry::NEVER)
-            });
-        }
+        remove_markers_of_absent_value(entry);
         let has_other_type = |sibling: &Sibling| {
             sibling.kind().value_type() != value_type && sibling.kind() != Kind::ResetMarker
         };
@@ -328,6 +326,7 @@ impl EntryEditor<'_> {
             entry.remove_siblings(|sibling| {
                 name_of(sibling, value_type).is_some_and(|name| names.contains(&name))
             });
+            remove_markers_of_absent_value(entry);
             self.record_removal(entry)?;
         }
         Ok(names.len() as i64)

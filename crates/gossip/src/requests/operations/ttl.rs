@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use model::{Component, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlMarker, Value, parse_integer};
+use model::{
+    Component, Dot, Entry, Expiry, ExpiryRules, Hlc, Kind, Sibling, Ttl, TtlMarker, Value, parse_integer,
+};
 
 use super::{EntryEditor, OperationError};
 use crate::clock::ReservationRequired;
@@ -142,11 +144,24 @@ impl EntryEditor<'_> {
     /// once, and so stays for as long as a tombstone would.
     fn insert_ttl_marker(&self, entry: &mut Entry, marker: TtlMarker) -> Result<(), ReservationRequired> {
         entry.remove_siblings(|sibling| sibling.ttl_marker().is_some());
+        // An older member would keep the marker when it deletes the value, and its next value would adopt the TTL.
+        if self.expiry_rules == ExpiryRules::Legacy {
+            return Ok(());
+        }
         let (dot, expiry) = (self.next_dot(entry)?, marker.ttl.expiry);
         let own_ttl = Ttl::fixed(Expiry::at(expiry.time().unwrap_or(dot.hlc)));
         entry.insert(Sibling::from_component(dot, &Component::ResetMarker(marker.into()), own_ttl));
         entry.record_write(dot, expiry);
         Ok(())
+    }
+}
+
+/// Removes the markers of TTL updates if the entry has no value, so that its next value does not adopt them.
+pub(crate) fn remove_markers_of_absent_value(entry: &mut Entry) {
+    if !entry.is_live() {
+        entry.remove_siblings(|sibling| {
+            sibling.ttl_marker().is_some_and(|marker| marker.ttl.expiry != Expiry::NEVER)
+        });
     }
 }
 
