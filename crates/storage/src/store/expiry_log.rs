@@ -13,7 +13,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use model::{Hlc, Key, Kind, TtlAdoption};
+use model::{Entry, Hlc, Key, Kind, TtlAdoption};
 
 use super::{Seq, record};
 use crate::engine::Space;
@@ -145,7 +145,11 @@ impl Store {
         let logged_up_to = Hlc::from_u64(notifier.logged_up_to.load(Ordering::SeqCst)).min(now);
         let due_keys = notifier.revisits().take_due(now);
         for keys in due_keys.chunks(EXPIRED_KEYS_PER_LOCK) {
-            self.append_expired_keys(keys, logged_up_to, now)?;
+            // Garbage collection may have given a key a new row, which the scan below finds.
+            let has_no_due_row = |entry: &Entry| {
+                entry.next_expiry().time().is_none_or(|time| time <= logged_up_to || time > now)
+            };
+            self.append_expired_keys(keys, logged_up_to, now, has_no_due_row)?;
         }
         let needs_rescan = notifier.revisits().rescan_at.take_if(|time| *time <= now).is_some();
         let start = if needs_rescan { Some(Hlc::ZERO) } else { logged_up_to.next() };
@@ -159,7 +163,7 @@ impl Store {
             )?;
             let decode_key = |row: &[u8]| Some(record::decode_engine_key(decode_index_row(row)?.1).ok()?.1);
             let keys: Vec<Key> = rows.iter().filter_map(|row| decode_key(row)).collect();
-            self.append_expired_keys(&keys, logged_up_to, now)?;
+            self.append_expired_keys(&keys, logged_up_to, now, |_| true)?;
             from = rows.into_iter().next_back().map(Bound::Excluded);
         }
         notifier.logged_up_to.store(now.as_u64(), Ordering::SeqCst);
@@ -179,7 +183,13 @@ impl Store {
     /// Appends those of the keys that have a value which expired after `since` and up to `now`, and schedules their
     /// later expiries. Each key gets its own sequence number, as a write does, because readers of the log track their
     /// position by sequence number.
-    fn append_expired_keys(&self, keys: &[Key], since: Hlc, now: Hlc) -> Result<(), StoreError> {
+    fn append_expired_keys(
+        &self,
+        keys: &[Key],
+        since: Hlc,
+        now: Hlc,
+        should_log: impl Fn(&Entry) -> bool,
+    ) -> Result<(), StoreError> {
         let mut expired = Vec::new();
         for key in keys {
             let entry = self.get(key)?.unwrap_or_default();
@@ -187,7 +197,7 @@ impl Store {
             let values = ttls.filter(|(sibling, _)| sibling.kind() != Kind::ResetMarker);
             let (past, future): (Vec<Hlc>, Vec<Hlc>) =
                 values.filter_map(|(_, ttl)| ttl.expiry.time()).partition(|time| *time <= now);
-            if past.iter().any(|time| *time > since) {
+            if past.iter().any(|time| *time > since) && should_log(&entry) {
                 expired.push(key);
             }
             if let Some(time) = future.into_iter().min() {
