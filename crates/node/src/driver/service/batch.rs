@@ -151,7 +151,9 @@ impl BatchProgress {
                     return Err(ServiceError::Overloaded);
                 }
                 Err(StoreError::MemoryRefused { bytes }) => {
-                    let needed_bytes = RESPONSE_BYTES_MAX + self.held_bytes + bytes;
+                    // Doubling the reservation keeps the number of waits small.
+                    let needed_bytes =
+                        RESPONSE_BYTES_MAX.min(2 * self.response_bytes) + self.held_bytes + bytes;
                     self.is_overloaded = pool.reserve_read(&mut self.memory, needed_bytes).await.is_err();
                 }
                 result => return result.map_err(|error| to_service_error(&error)),
