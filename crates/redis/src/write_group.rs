@@ -7,7 +7,7 @@ use crate::commands::KeyCommand;
 use crate::memory::MemoryCharge;
 
 /// The limits on one group, which holds the store's write lock while it runs.
-const COMMANDS_MAX: usize = 512;
+const COMMANDS_MAX: usize = 128;
 const BYTES_MAX: usize = 1 << 20;
 
 /// Commands that have been accepted but have not run.
