@@ -39,6 +39,14 @@ fn assert_reads(api: Api, expected: &[(&str, &str)]) {
     assert!(wrong.is_empty(), "these reads have (expected, actual) results: {wrong:?}");
 }
 
+fn wait_watermark_passes(api: Api, written_at: Timestamp) {
+    wait_until("the watermark passes the writes", WAIT_TIMEOUT, || {
+        let watermark = api.fetch("/v1/cluster")?.json()["forgetting"]["watermark"].clone();
+        let time = watermark.as_str().and_then(|text| text.parse::<Timestamp>().ok());
+        if time > Some(written_at) { Ok(()) } else { Err(watermark.to_string()) }
+    });
+}
+
 const BEFORE_THE_PARTITION: &[&str] = &[
     "PUT login valid",
     "PUT rewritten old",
@@ -106,18 +114,15 @@ fn import_applies_every_kind_of_write_once_and_keeps_later_writes() {
     let (api1, api3) = (cluster.api(0), cluster.api(2));
     send(api1, &["PATCH hits?incr=100", "PATCH reset?incr=20"]);
     send(api3, BEFORE_THE_PARTITION);
-    cluster.wait_in_sync(Timestamp::now());
+    // The node then knows that the others have these writes.
+    wait_watermark_passes(api3, Timestamp::now());
     api3.isolate("5m");
     send(api3, AT_THE_EVICTED_MEMBER);
     let written_at = Timestamp::now();
     cluster.nodes[2].kill9();
     run_cli(api1, &["evict", "n3", "--force", "--yes"]).expect_code(0);
     // From then on, the contexts of new writes cover those of the evicted member.
-    wait_until("the watermark passes the writes", WAIT_TIMEOUT, || {
-        let watermark = api1.fetch("/v1/cluster")?.json()["forgetting"]["watermark"].clone();
-        let time = watermark.as_str().and_then(|text| text.parse::<Timestamp>().ok());
-        if time > Some(written_at) { Ok(()) } else { Err(watermark.to_string()) }
-    });
+    wait_watermark_passes(api1, written_at);
     send(api1, AFTER_THE_EVICTION);
     cluster.nodes[2].start();
     wait_quarantine_scan(api3);

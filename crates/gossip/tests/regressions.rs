@@ -100,6 +100,9 @@ fn restarted_sole_member_delays_advancing_watermark() {
 fn value_expiring_below_stalled_watermark_is_purged() {
     let config = CoreConfig { purge_grace: Duration::from_secs(30), ..CoreConfig::default() };
     let mut cluster = TestCluster::new(3, 6, config);
+    // Only the legacy rules remove such a value while the watermark stalls.
+    cluster.capabilities = Capabilities::ALL.without(Capabilities::EXPIRY_RULES);
+    cluster.connect(id(1), id(2));
     cluster.run_for(Duration::from_secs(5));
     cluster.put(id(1), &key("k"), "lasting", None);
     cluster.put_with_ttl(id(1), &key("k"), "for a minute", None, Some(Duration::from_secs(60)));

@@ -28,7 +28,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::MarkBehindIfBelowWatermark, 1, "watermark"),
     (Rule::ContextDeleteMakesDot, 1, "knowing"),
     (Rule::ReplacementIsEviction, 9, "roster"),
-    (Rule::EntryKeepsLatestExpiry, 17, "vector"),
+    (Rule::EntryKeepsLatestExpiry, 17, "quiet"),
     (Rule::TtlCountsFromHorizon, 29, "expired"),
     (Rule::TwoMemberHorizon, 25, "expired"),
 ];

@@ -185,7 +185,10 @@ impl World {
             writes.filter(|(dot, _)| is_unknown(*dot)).find_map(|(dot, write)| {
                 // The members also keep no trace of a write that expired before they merged it with a concurrent
                 // one. A follower that merged the two has the same values, but a larger context.
-                let is_forgotten = stored.entry.siblings() == seen.siblings()
+                // It also keeps the expired sibling until the watermark has passed its expiry.
+                let values =
+                    |entry: &model::Entry| entry.values_at(member_bounds.horizon, Default::default());
+                let is_forgotten = values(&stored.entry) == values(&seen)
                     && self.ledger.is_expired(write)
                     && (is_gc_blocked || self.is_ahead_of_members(dot.hlc));
                 self.lost_write_exemption(dot).or(is_forgotten.then_some(Exemption::FollowerHasExpiredWrite))

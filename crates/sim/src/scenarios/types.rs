@@ -349,7 +349,7 @@ fn stale_copy_is_merged(world: &mut World) -> Result<(), Violation> {
     write(world, 1, &[SetField('a'), UpdateTtl(Some(secs(10)))])?;
     world.sync_all_pairs(&ALL)?;
     world.inject(&partition(&[3], secs(75)));
-    // This field expires, but it makes the read merge the copy of host 3.
+    // This field makes the read merge the copy of host 3.
     write(world, 3, &[SetField('b')])?;
     write(world, 1, &[UpdateTtl(HOUR)])?;
     world.run_for(secs(20))?;
@@ -362,7 +362,7 @@ fn stale_copy_is_merged(world: &mut World) -> Result<(), Violation> {
         .wait_until("host 1 can reach all members", |world| world.required_members(h(1), options).is_ok())?;
     world.get_with_options(request, /* all_siblings */ false);
     world.run_for(secs(1))?;
-    expect_survival(world, "a")
+    expect_survival(world, "a,b")
 }
 
 fn member_misses_extension(world: &mut World) -> Result<(), Violation> {
