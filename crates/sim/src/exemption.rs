@@ -40,11 +40,11 @@ macro_rules! exemptions {
 
 exemptions! {
     /// Faults destroyed every copy of a write.
-    LastCopyLost, "last_copy_lost", "The only disk that has the write is lost first";
+    LastCopyLost, "last_copy_lost", "A write is lost if every disk that has it is lost first";
     /// A crash destroyed a write before it was acknowledged.
     NeverAcknowledged, "never_acknowledged", "If it was never acknowledged, it may be lost";
     /// A value is missing because a write replaced it and was then lost or quarantined.
-    ReplacedByLostWrite, "replaced_by_lost_write", "The only disk that has the increment is lost first";
+    ReplacedByLostWrite, "replaced_by_lost_write", "A write that is lost can take with it the value that it replaced";
     /// The only member serves although it has lost data.
     SoleMember, "sole_member", "A single-node cluster continues with the remaining data";
     /// A node claims to have a write whose record is damaged, and has not read that record since.
@@ -54,7 +54,7 @@ exemptions! {
         "more than one member joined or left in between, or a disk with the write was lost, damaged or restored";
     /// A node accepted a second conditional write after it had lost the first.
     ConditionAfterDataLoss, "condition_after_data_loss",
-        "Two nodes that have not received each other's write can both accept";
+        "A node that has lost a conditional write with its disk can accept a second one";
 
     /// A node may have the data of an old backup, and no session has validated it yet.
     UnvalidatedBackup, "unvalidated_backup", "serves the backup's contents until its first contact with another member";
@@ -65,18 +65,20 @@ exemptions! {
     AllMembersBehind, "all_members_behind",
         "If every member lost records or was restored at the same time, deleted values may return";
     /// Every disk with the highest watermark or horizon was lost or restored.
-    GcBoundsLost, "gc_bounds_lost", "deleted values may return, and the log says so";
+    GcBoundsLost, "gc_bounds_lost",
+        "They may also return if every disk that recorded their garbage collection is lost or restored";
 
     /// No remaining member has ever applied a write.
-    OnlyOnRemovedMember, "only_on_removed_member", "Deletes and TTL updates that only that member had are lost";
+    OnlyOnRemovedMember, "only_on_removed_member",
+        "Writes that no remaining member has received are not in the cluster";
     /// A value is in a quarantine file instead of the store.
-    Quarantined, "quarantined", "Data that only a removed member had stays in its quarantine file";
+    Quarantined, "quarantined", "A restored or damaged member also quarantines a value that no other member has";
     /// The members collected garbage without a node of whose admission they did not know.
     UnknownMember, "unknown_member",
         "A member may be removed, and must join again, if the node that admitted it was partitioned";
     /// A write quorum counted a member that had already been removed.
     RemovedMemberCounted, "removed_member_counted",
-        "A member that starts to leave while it is partitioned from this node may be counted";
+        "A member that leaves or is evicted while it is partitioned from this node may be counted";
 
     /// A node that had missed a TTL extension dropped the value at its old expiry.
     MissedExtension, "missed_extension", "A member that has missed an extension hides the value at its old expiry";
@@ -84,7 +86,8 @@ exemptions! {
     WriteAfterMissedExtension, "write_after_missed_extension",
         "The value can then be lost on all members, if that member writes the key";
     /// An extension has a timestamp after the expiry that it replaces.
-    LateExtension, "late_extension", "A TTL update may [arrive too late]";
+    LateExtension, "late_extension",
+        "An extension can be lost if the clocks of other members have already passed the old expiry";
     /// A value is still stored, or is stored again, after it had expired.
     ExpiredValueReturns, "expired_value_returns",
         "A TTL update from another member can make an expired value visible again";
@@ -95,21 +98,21 @@ exemptions! {
     ConcurrentCompaction, "concurrent_compaction", "their total also survives";
 
     /// All remaining members are behind, and wait for a member that will never return.
-    NoRepairSource, "no_repair_source", "A node that may lack data responds with 503";
+    NoRepairSource, "no_repair_source", "If all remaining members may lack data, they respond with 503";
     /// A leaving member has no member to which it could hand its data.
     NoHandoffTarget, "no_handoff_target", "completes only once another member has all of the node's data on disk";
     /// A node cannot join, because no seed can admit it or evict the owner of its name.
-    CannotJoin, "cannot_join", "One of two members is not a majority, so it cannot remove the other";
+    CannotJoin, "cannot_join", "A node cannot join while none of its seeds serves";
     /// No member serves, because the nodes exited when they met another cluster.
     SeedsInAnotherCluster, "seeds_in_another_cluster", "A node whose seeds belong to another cluster exits with code 2";
     /// Garbage collection waits for a member that does not serve.
     GcWaitsForMember, "gc_waits_for_member", "Deleted keys use disk space until every member has received the delete";
     /// Garbage collection waits for a clock that was set back.
-    GcWaitsForClock, "gc_waits_for_clock", "Keep clocks synchronised";
+    GcWaitsForClock, "gc_waits_for_clock", "garbage collection waits until that clock has caught up";
 
     /// A follower has, or had, a write that the members have lost.
     FollowerHasLostWrite, "follower_has_lost_write",
-        "The members lose a write, which then stays on followers until the watermark passes it";
+        "If the members lose a write, it stays on followers until the watermark passes it";
     /// A follower has the members' values, but its context also covers an expired write.
     FollowerHasExpiredWrite, "follower_has_expired_write",
         "If one of two concurrent writes expires, the follower has the same values";
