@@ -14,7 +14,7 @@ use model::{
 };
 
 use crate::requests::coordinator;
-use crate::requests::operations::{BeforeReset, EntryEditor, OperationError};
+use crate::requests::operations::{BeforeReset, EntryEditor, OperationError, remove_markers_of_absent_value};
 
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveryOptions<'a> {
@@ -289,6 +289,9 @@ fn add_siblings(
 ) -> Result<Vec<Sibling>, OperationError> {
     let mut missing: Vec<_> = saved.siblings().iter().zip(outcomes).collect();
     missing.retain(|(_, outcome)| **outcome == RecoveryOutcome::Brought);
+    if !missing.is_empty() {
+        remove_markers_of_absent_value(entry);
+    }
     // The adoption of TTLs depends on the times of the writes, so it is computed with the original dots.
     let mut merged = entry.clone();
     for (new, _) in &missing {

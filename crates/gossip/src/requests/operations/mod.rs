@@ -326,7 +326,6 @@ impl EntryEditor<'_> {
             entry.remove_siblings(|sibling| {
                 name_of(sibling, value_type).is_some_and(|name| names.contains(&name))
             });
-            remove_markers_of_absent_value(entry);
             self.record_removal(entry)?;
         }
         Ok(names.len() as i64)
