@@ -42,9 +42,10 @@ fn search_reports_how_often_each_exemption_applied() {
     let arguments = ["--seeds", "0..10"];
     let text = String::from_utf8_lossy(&simulate(&arguments).stdout).into_owned();
     let report = parse_json(&simulate(&[&arguments[..], &["--json"]].concat()));
-    let counts = report["count"]["exemptions"].as_object().unwrap();
-    assert!(counts.values().any(|count| count != 0), "{report}");
-    for (name, count) in counts {
+    let counts = report["count"]["exemptions"].as_array().unwrap();
+    assert!(counts.iter().any(|row| row["count"] != 0), "{report}");
+    for row in counts {
+        let (name, count) = (row["name"].as_str().unwrap(), &row["count"]);
         assert_eq!(text.contains(&format!(" {count} exempt: {name}\n")), count != 0, "{name}: {text}");
     }
 }

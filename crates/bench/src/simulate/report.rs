@@ -6,7 +6,7 @@
 use std::fmt::{self, Write};
 
 use model::hex::hex;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use sim::RunStats;
 use sim::checks::Violation;
 use sim::plan::Plan;
@@ -102,8 +102,11 @@ fn stats_json(stats: RunStats) -> Value {
         quarantined_writes: quarantined,
         exemptions,
     } = stats;
-    let exemptions: Map<String, Value> =
-        exemptions.iter().map(|(exemption, count)| (exemption.name().to_owned(), count.into())).collect();
+    // The names are values and not fields, so that removing an exemption breaks no program.
+    let exemptions: Vec<Value> = exemptions
+        .iter()
+        .map(|(exemption, count)| json!({ "name": exemption.name(), "count": count }))
+        .collect();
     json!({
         "steps": steps, "faults": faults, "requests": requests, "acknowledged": acknowledged, "frames": frames,
         "checks": checks, "lost": lost, "quarantined": quarantined, "exemptions": exemptions,
