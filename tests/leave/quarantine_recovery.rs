@@ -62,6 +62,9 @@ const BEFORE_THE_PARTITION: &[&str] = &[
     "PUT extended?ttl=1h v",
     "PUT limited v",
     "PUT contested?ttl=1h v",
+    "PATCH prolonged?incr=1",
+    "PUT recreated?field=old 1",
+    "PATCH recreated?ttl=1h",
 ];
 const AT_THE_EVICTED_MEMBER: &[&str] = &[
     "DELETE login",
@@ -79,6 +82,11 @@ const AT_THE_EVICTED_MEMBER: &[&str] = &[
     "PATCH extended?ttl=none",
     "PATCH limited?ttl=2h",
     "PATCH contested?ttl=none",
+    "PATCH prolonged?incr=2",
+    "DELETE recreated",
+    "PUT recreated?field=new 1",
+    "PUT conflict early",
+    "PATCH conflict?ttl=1h",
 ];
 const AFTER_THE_EVICTION: &[&str] = &[
     "PUT rewritten later",
@@ -89,6 +97,9 @@ const AFTER_THE_EVICTION: &[&str] = &[
     "DELETE hash?field=dropped",
     "PUT set?element=later",
     "PATCH contested?ttl=3h",
+    "PATCH prolonged?ttl=3h",
+    "PUT recreated?field=later 1",
+    "PUT conflict later",
 ];
 const RECOVERED: &[(&str, &str)] = &[
     ("login", "-"),
@@ -106,6 +117,10 @@ const RECOVERED: &[(&str, &str)] = &[
     ("set?element=added", "added"),
     ("set?element=kept", "kept"),
     ("set?element=later", "later"),
+    ("prolonged", "3"),
+    ("recreated?field=old", "-"),
+    ("recreated?field=new", "1"),
+    ("recreated?field=later", "1"),
 ];
 
 #[test]
@@ -146,14 +161,24 @@ fn import_applies_every_kind_of_write_once_and_keeps_later_writes() {
         assert_eq!(api.siblings("replaced").values.len(), 1);
         let has_ttl = |key| api.get(key).header("mangrove-expires").is_some();
         assert_eq!(["extended", "limited", "contested"].map(has_ttl), [false, true, true]);
+        assert_eq!(["prolonged", "recreated"].map(has_ttl), [true, false]);
+        let conflict = api.fetch("/v1/kv/conflict?siblings=true").unwrap().json();
+        let permanent =
+            conflict["siblings"].as_array().unwrap().iter().filter(|row| row["expires"].is_null());
+        assert_eq!(permanent.count(), 1, "the recovered TTL must not reach the later value: {conflict}");
     }
 
     // The receipts protect what clients remove after the import.
     send(api1, &["DELETE hash?field=added", "DELETE new"]);
     assert_eq!(import(api1, "--yes")["brought"], 0);
     send(api1, &["PUT hash?field=added 2", "PATCH new?incr=4"]);
+    let receipts = data_dir.join("imported-from-quarantine");
+    std::fs::write(&receipts, std::fs::read_to_string(&receipts).unwrap().replacen('7', "6", 1)).unwrap();
+    let refusal =
+        run_cli(api1, &["quarantine", "import", data_dir.to_str().unwrap(), "--yes"]).expect_code(2);
+    assert!(refusal.stderr.contains("imported-from-quarantine is damaged in line"), "{}", refusal.stderr);
     // Without them, nothing is counted twice either.
-    std::fs::remove_file(data_dir.join("imported-from-quarantine")).unwrap();
+    std::fs::remove_file(receipts).unwrap();
     cluster.wait_equal_roots();
     let repeated = import(cluster.api(1), "--yes");
     assert_eq!(repeated["brought"], 0, "{repeated}");

@@ -5,6 +5,7 @@
 //!
 //! Each value is identified by its *dot*, the ID of the write that created it.
 
+mod receipts;
 mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,23 +1,17 @@
 //! Imports the whole entries that a removed member has saved, through `POST /v1/recover`.
-//!
-//! A node can tell that it already has a write, but not that a client has since removed the recovered copy. The
-//! command therefore keeps *receipts* for the entries that it has imported, in a file beside the quarantine file.
 
-use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use client::{RecoveredKey, RecoveryOptions, RecoveryOutcome};
-use model::{ClusterId, ExportHeader, ExportWriter, Hlc, stored};
+use model::{ClusterId, ExportHeader, ExportWriter, Hlc};
 use storage::QuarantinedEntry;
 
+use super::receipts::Receipts;
 use super::{Change, ImportOutcome, ImportRow, QuarantinedItem, list_items};
 use crate::cli::endpoint::RemoteClient;
 use crate::cli::error::CliError;
 use crate::cli::output;
 
-const RECEIPTS_FILE_NAME: &str = "imported-from-quarantine";
 const REQUEST_ENTRIES_MAX: usize = 512;
 /// A request ends with the entry that reaches this size.
 const REQUEST_BYTES: usize = 1 << 20;
@@ -26,8 +20,7 @@ pub(super) struct Recovery<'a> {
     remote: &'a RemoteClient,
     cluster: ClusterId,
     bring_back: bool,
-    receipts_path: PathBuf,
-    receipts: BTreeSet<String>,
+    receipts: Receipts,
 }
 
 /// The result of a recovery, or of its dry run.
@@ -44,25 +37,15 @@ impl<'a> Recovery<'a> {
         file: &Path,
         bring_back: bool,
     ) -> Result<Self, CliError> {
-        let receipts_path = file.with_file_name(RECEIPTS_FILE_NAME);
-        let text = match fs::read(&receipts_path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(CliError::Refused(format!(
-                    "{} cannot be read: {error}",
-                    receipts_path.display()
-                )));
-            }
-            bytes => String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned(),
-        };
-        let receipts = text.lines().filter(|_| !bring_back).map(str::to_owned).collect();
-        Ok(Self { remote, cluster, bring_back, receipts_path, receipts })
+        let receipts = if bring_back { Receipts::empty(file) } else { Receipts::load(file)? };
+        Ok(Self { remote, cluster, bring_back, receipts })
     }
 
     pub async fn run(&self, entries: &[QuarantinedEntry], dry_run: bool) -> Result<RecoveryResult, CliError> {
         let (mut rows, mut pending) = (Vec::new(), Vec::new());
         for saved in entries {
             let (outcome, reason) = match saved {
-                _ if self.receipts.contains(&receipt(saved)) => (ImportOutcome::AlreadyPresent, None),
+                _ if self.receipts.contains(saved) => (ImportOutcome::AlreadyPresent, None),
                 _ if saved.key.is_reserved() => (
                     ImportOutcome::Refused,
                     Some("it belongs to the cluster itself; check `mangrove token list`, and repeat any change".to_owned()),
@@ -103,19 +86,19 @@ impl<'a> Recovery<'a> {
                     "the node has not reported on every key; run the import again".into(),
                 ));
             }
-            let mut receipts = String::new();
+            let mut imported = Vec::new();
             for (saved, report) in batch.into_iter().zip(keys) {
                 let key_rows = build_rows(saved, &report);
                 if key_rows.iter().all(|row| row.outcome != ImportOutcome::Refused) {
-                    receipts += &format!("{}\n", receipt(saved));
+                    imported.push(saved);
                 }
                 rows.extend(key_rows);
             }
-            if can_save_receipts && let Err(error) = self.save_receipts(&receipts) {
+            if can_save_receipts && let Err(error) = self.receipts.save(&imported) {
                 can_save_receipts = false;
                 output::print_stderr(&format!(
                     "{} cannot be written ({error}), so another import would bring back what clients remove until then",
-                    self.receipts_path.display()
+                    self.receipts.path.display()
                 ));
             }
         }
@@ -135,18 +118,6 @@ impl<'a> Recovery<'a> {
         writer.finish(&[0; 16], &[], &mut body);
         body
     }
-
-    fn save_receipts(&self, lines: &str) -> io::Result<()> {
-        let mut file = OpenOptions::new().append(true).create(true).open(&self.receipts_path)?;
-        // The leading newline ends a line that a crash has cut short.
-        file.write_all(format!("\n{lines}").as_bytes())?;
-        file.sync_data()
-    }
-}
-
-fn receipt(saved: &QuarantinedEntry) -> String {
-    let key_hash = blake3::hash(saved.key.as_bytes());
-    blake3::keyed_hash(key_hash.as_bytes(), &stored::encode(&saved.entry)).to_hex().to_string()
 }
 
 fn build_rows(saved: &QuarantinedEntry, report: &RecoveredKey) -> Vec<ImportRow> {
