@@ -4,7 +4,7 @@ use std::process::Command;
 
 use jiff::Timestamp;
 
-use crate::support::{Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, run, run_cli, wait_until};
+use crate::support::{Api, Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, run, run_cli, wait_until};
 
 /// The environment variable that holds the path of the earlier binary.
 const OLD_PROGRAM_VAR: &str = "MANGROVE_OLD_PROGRAM";
@@ -132,6 +132,41 @@ fn earlier_version_joins_a_cluster_with_typed_values_only_if_it_supports_them() 
     }
     joiner.wait_ready();
     cluster.wait_everywhere("visits", api.get_text("visits").as_deref());
+}
+
+/// The releases disagree on whether these concurrent writes share a TTL, so both members must use the older rules.
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn members_of_both_versions_return_the_same_ttls() {
+    let old_binary = old_binary();
+    if !supports_types(&old_binary) {
+        return;
+    }
+    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    let command = command_with_binary(&old_binary, &cluster.nodes[1]);
+    cluster.nodes[1].start_with(command);
+    cluster.start_all();
+    let (new, old) = (cluster.api(0), cluster.api(1));
+    let increment = |api: Api, key: &str| {
+        wait_until("the increment is accepted", WAIT_TIMEOUT, || {
+            let response = api.send(hyper::Method::PATCH, &format!("/v1/kv/{key}?incr=1"), &[], "").unwrap();
+            if response.is_success() { Ok(()) } else { Err(response.text()) }
+        })
+    };
+    increment(old, "first");
+    new.isolate("3s");
+    new.put("limit?ttl=1h", "10");
+    increment(old, "limit");
+    cluster.wait_everywhere("limit", Some("11"));
+    let expiry = |api: Api| api.get("limit").header("mangrove-expires").map(str::to_owned);
+    assert_eq!(expiry(new), expiry(old));
+
+    cluster.nodes[1].stop();
+    cluster.nodes[1].start_and_wait();
+    wait_until("the counter has the TTL of its PUT", WAIT_TIMEOUT, || match [new, old].map(expiry) {
+        [Some(first), Some(second)] if first == second => Ok(()),
+        expiries => Err(format!("{expiries:?}")),
+    });
 }
 
 fn typed_writes_reach_members_and_followers_of_both_versions(old_binary: &str) {

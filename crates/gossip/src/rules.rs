@@ -31,7 +31,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use model::TtlAdoption;
+use model::{ExpiryRules, TtlAdoption};
 use thiserror::Error;
 
 /// Defines the enum `Rule` from a list of names, hazard IDs and descriptions.
@@ -263,11 +263,11 @@ impl Rules {
     }
 
     /// Returns which components adopt a TTL update that they have missed.
-    pub fn ttl_adoption(self) -> TtlAdoption {
+    pub fn ttl_adoption(self, expiry_rules: ExpiryRules) -> TtlAdoption {
         TtlAdoption {
             without_ttl: self.is_enabled(Rule::ComponentWithoutTtlAdoptsTtl),
             with_ttl: self.is_enabled(Rule::ComponentAdoptsLaterTtl),
-            ..TtlAdoption::default()
+            rules: expiry_rules,
         }
     }
 

@@ -1,16 +1,6 @@
 //! Decides when an expired sibling may be removed.
 
-use crate::{Entry, Expiry, Hlc, Sibling, TtlAdoption};
-
-/// The rules by which a node removes expired data. Members must use the same rules, or their roots would differ.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ExpiryRules {
-    /// The rules of this release.
-    #[default]
-    Current,
-    /// The rules of releases before 0.3. They remove a plain sibling at the horizon, and know fewer TTL updates.
-    Legacy,
-}
+use crate::{Entry, Expiry, ExpiryRules, Hlc, Sibling};
 
 impl Entry {
     /// Returns the time at which garbage collection must next examine the entry, or [`Expiry::NEVER`].
@@ -19,7 +9,7 @@ impl Entry {
     /// stores this time, so every release computes it with the same, legacy rules.
     pub fn next_expiry(&self) -> Expiry {
         let sibling_expiry = match self.has_components() {
-            true => self.ttls(TtlAdoption::LEGACY).iter().map(|ttl| ttl.expiry).min(),
+            true => self.ttls(ExpiryRules::Legacy.adoption()).iter().map(|ttl| ttl.expiry).min(),
             false => self.siblings().iter().map(Sibling::expiry).min(),
         };
         let entry_expiry = Some(self.max_expiry()).filter(|expiry| *expiry != Expiry::UNSET);
@@ -32,12 +22,8 @@ impl Entry {
         if !self.next_expiry().is_expired_at(time) {
             return false;
         }
-        let adoption = match rules {
-            ExpiryRules::Current => TtlAdoption::default(),
-            ExpiryRules::Legacy => TtlAdoption::LEGACY,
-        };
-        let mut ttls = self.ttls(adoption).into_iter();
-        let has_adopted = self.store_adopted_ttls(adoption);
+        let (ttls, has_adopted) = self.store_adopted_ttls(rules.adoption());
+        let mut ttls = ttls.into_iter();
         let removed = self.remove_siblings(|_| ttls.next().is_some_and(|ttl| ttl.expiry.is_expired_at(time)));
         has_adopted || !removed.is_empty()
     }

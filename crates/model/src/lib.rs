@@ -71,7 +71,6 @@ pub use context_token::{ClientContext, ContextTokenError, ContextTokenKey};
 pub use counter::{Counter, parse_integer};
 pub use delta::{Delta, DeltaSibling, EntrySummary, MissingSiblingError, SiblingSummary};
 pub use entry::{Entry, EntryError, MergeOutcome};
-pub use expiry_gc::ExpiryRules;
 pub use export::{
     EXPORT_RANGE_COUNT, ExportEntry, ExportFormatError, ExportHeader, ExportItem, ExportReader,
     ExportTrailer, ExportWriter, ShownHash,
@@ -84,5 +83,5 @@ pub use sibling::{Extension, Kind, Sibling};
 pub use stored::EntryDecodeError;
 pub use time::{Dot, Expiry, Hlc};
 pub use trace::{SpanRef, TraceParent, TraceParentError};
-pub use ttl::{Ttl, TtlAdoption, TtlMarker};
+pub use ttl::{ExpiryRules, Ttl, TtlAdoption, TtlMarker};
 pub use value::{Contents, Value, ValueType};

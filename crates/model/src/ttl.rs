@@ -29,25 +29,44 @@ impl Ttl {
     }
 }
 
-/// The TTLs that siblings adopt. Only the simulator disables the first two.
+/// The rules by which a node hides and removes expired data. Members must use the same rules, or their roots and their
+/// responses would differ.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ExpiryRules {
+    /// The rules of this release. Puts and deletes count as TTL updates, and TTLs apply across values.
+    #[default]
+    Current,
+    /// The rules of releases before 0.3. They do neither, and they remove a plain sibling at the horizon.
+    Legacy,
+}
+
+impl ExpiryRules {
+    /// Returns the TTLs that siblings adopt under these rules.
+    pub const fn adoption(self) -> TtlAdoption {
+        TtlAdoption { without_ttl: true, with_ttl: true, rules: self }
+    }
+}
+
+/// The TTLs that siblings adopt. Only the simulator disables the two flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TtlAdoption {
     /// Whether a component that has never had a TTL adopts one.
     pub without_ttl: bool,
     /// Whether a component that has a TTL adopts a later update.
     pub with_ttl: bool,
-    /// Whether puts and deletes count as TTL updates, and TTLs apply across values. Releases before 0.3 do neither.
-    pub across_writes: bool,
+    /// The rules that decide what counts as a TTL update.
+    pub rules: ExpiryRules,
 }
 
 impl TtlAdoption {
-    /// The rules of releases before 0.3.
-    pub(crate) const LEGACY: Self = Self { without_ttl: true, with_ttl: true, across_writes: false };
+    fn is_current(self) -> bool {
+        self.rules == ExpiryRules::Current
+    }
 }
 
 impl Default for TtlAdoption {
     fn default() -> Self {
-        Self { across_writes: true, ..Self::LEGACY }
+        ExpiryRules::Current.adoption()
     }
 }
 
@@ -115,8 +134,11 @@ impl Entry {
     /// expires no later than a newer value whose TTL was updated after both were written. A reset marker lasts at
     /// least as long as the contributions that it affects.
     pub fn ttls(&self, adoption: TtlAdoption) -> Vec<Ttl> {
-        let mut ttls = self.adopted_ttls(adoption);
-        if adoption.across_writes {
+        self.effective_ttls(self.adopted_ttls(adoption), adoption)
+    }
+
+    fn effective_ttls(&self, mut ttls: Vec<Ttl>, adoption: TtlAdoption) -> Vec<Ttl> {
+        if adoption.is_current() {
             self.cap_older_values(&mut ttls);
         }
         if self.siblings().iter().any(|sibling| sibling.kind() == Kind::ResetMarker) {
@@ -135,7 +157,7 @@ impl Entry {
     }
 
     fn adopted_ttls(&self, adoption: TtlAdoption) -> Vec<Ttl> {
-        let (updates, base) = (self.ttl_updates(adoption), self.base().filter(|_| adoption.across_writes));
+        let (updates, base) = (self.ttl_updates(adoption), self.base().filter(|_| adoption.is_current()));
         let adopt = |sibling: &Sibling| {
             let is_adopter = match sibling.kind() {
                 Kind::Plain => base
@@ -178,12 +200,12 @@ impl Entry {
 
     /// Returns the distinct TTL updates that siblings can adopt, in ascending order.
     fn ttl_updates(&self, adoption: TtlAdoption) -> Vec<TtlUpdate> {
-        let to_update = |sibling: &Sibling| match sibling.ttl_marker().filter(|_| adoption.across_writes) {
+        let to_update = |sibling: &Sibling| match sibling.ttl_marker().filter(|_| adoption.is_current()) {
             Some(TtlMarker { ttl, replaces_up_to, since }) => {
                 TtlUpdate { ttl, source: UpdateSource::Marker(replaces_up_to), since }
             }
             None => {
-                let ttl = if adoption.across_writes { sibling.dated_ttl() } else { sibling.ttl() };
+                let ttl = if adoption.is_current() { sibling.dated_ttl() } else { sibling.ttl() };
                 let source = UpdateSource::Value(sibling.kind().value_type());
                 TtlUpdate { ttl, source, since: ttl.updated.max(sibling.dot().hlc) }
             }
@@ -245,15 +267,18 @@ impl Entry {
         }
     }
 
-    /// Stores the TTLs that siblings have adopted, so that they keep them when other siblings are removed. Returns
-    /// whether the entry has changed.
+    /// Stores the TTLs that siblings have adopted, so that they keep them when other siblings are removed. Returns the
+    /// effective TTLs from before this call, and whether the entry has changed.
     ///
     /// The cap on an older value is not stored, because it must end if the newer value is deleted.
-    pub fn store_adopted_ttls(&mut self, adoption: TtlAdoption) -> bool {
-        let ttls = self.adopted_ttls(adoption);
-        let is_changed = !self.siblings().iter().map(Sibling::ttl).eq(ttls.iter().copied());
-        self.set_ttls(&ttls);
-        is_changed
+    pub fn store_adopted_ttls(&mut self, adoption: TtlAdoption) -> (Vec<Ttl>, bool) {
+        let adopted = self.adopted_ttls(adoption);
+        let is_changed = !self.siblings().iter().map(Sibling::ttl).eq(adopted.iter().copied());
+        let effective = self.effective_ttls(adopted.clone(), adoption);
+        if is_changed {
+            self.set_ttls(&adopted);
+        }
+        (effective, is_changed)
     }
 
     pub(crate) fn has_components(&self) -> bool {

@@ -170,9 +170,9 @@ impl Entry {
     }
 
     /// Returns the number of values that [`Entry::values_at`] returns. For plain siblings, it copies nothing.
-    pub fn value_count_at(&self, time: Hlc) -> usize {
+    pub fn value_count_at(&self, time: Hlc, adoption: TtlAdoption) -> usize {
         match self.has_components() || self.may_adopt_ttls() {
-            true => self.values_at(time, TtlAdoption::default()).len(),
+            true => self.values_at(time, adoption).len(),
             false => self.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(time)).count(),
         }
     }

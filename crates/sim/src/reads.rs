@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::{Event, QuorumRead, ReplyId, TimeSource};
+use gossip::requests::coordinator::Visibility;
 use gossip::requests::reads::{ReadCoordinator, ReadPlan};
 use model::{ClientContext, Contents, Dot, Entry, HowMany, Key, SiblingSelection, context_token};
 
@@ -173,6 +174,16 @@ impl World {
         member.clock.read_expiry_clock(member.store.gc_bounds().horizon, now, self.core_config.rules).now_ms
     }
 
+    /// Returns which values the clients of a host see now.
+    pub(crate) fn visibility(&self, host: HostId) -> Visibility {
+        let member = self.hosts.get(&host).and_then(|host| host.member());
+        let expiry_rules = member.map(|member| member.store.gc_bounds().expiry_rules).unwrap_or_default();
+        Visibility {
+            now_ms: self.expiry_now_ms(host),
+            adoption: self.core_config.rules.ttl_adoption(expiry_rules),
+        }
+    }
+
     fn build_read_result(
         &self,
         host: HostId,
@@ -194,7 +205,7 @@ impl World {
 
     fn read_coordinator(&self, host: HostId, member: &Member) -> ReadCoordinator {
         let horizon = member.store.gc_bounds().horizon;
-        ReadCoordinator { now_ms: self.expiry_now_ms(host), horizon, rules: self.core_config.rules }
+        ReadCoordinator { visibility: self.visibility(host), horizon, rules: self.core_config.rules }
     }
 }
 

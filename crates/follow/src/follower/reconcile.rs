@@ -60,6 +60,9 @@ impl Reconciler {
     /// Returns the siblings that the upstream lacks although they are below the watermark, and whose TTL was updated above
     /// it. The upstream may have missed that update and dropped them as expired, so their absence is not a delete.
     fn extended_siblings_unknown_to(&self, upstream: &Entry, local: &Entry) -> Vec<Sibling> {
+        if !local.has_extended_siblings() {
+            return Vec::new();
+        }
         let is_kept = |(sibling, ttl): &(&Sibling, Ttl)| {
             let dot = sibling.dot();
             dot.hlc <= self.watermark && ttl.updated > self.watermark && !upstream.context().covers(dot)

@@ -152,14 +152,24 @@ pub fn effective_context(
     }
 }
 
-/// Returns the values that have not expired at `now_wall_ms`, in ascending order of their dots.
-pub fn visible_values(entry: &Entry, now_wall_ms: u64) -> Vec<Value> {
-    entry.values_at(Hlc::end_of_millisecond(now_wall_ms), TtlAdoption::default())
+/// Decides which values of an entry clients see at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct Visibility {
+    /// The current time for expiry checks (see [`crate::clock::ExpiryClockReading`]).
+    pub now_ms: u64,
+    pub adoption: TtlAdoption,
 }
 
-/// Returns the number of values that have not expired at `now_wall_ms`.
-pub fn visible_count(entry: &Entry, now_wall_ms: u64) -> usize {
-    entry.value_count_at(Hlc::end_of_millisecond(now_wall_ms))
+impl Visibility {
+    /// Returns the values that have not expired, in ascending order of their dots.
+    pub fn values(self, entry: &Entry) -> Vec<Value> {
+        entry.values_at(Hlc::end_of_millisecond(self.now_ms), self.adoption)
+    }
+
+    /// Returns the number of values that have not expired.
+    pub fn count(self, entry: &Entry) -> usize {
+        entry.value_count_at(Hlc::end_of_millisecond(self.now_ms), self.adoption)
+    }
 }
 
 /// Applies a put to `entry` and returns the updated entry.
@@ -354,6 +364,8 @@ mod tests {
         let limits = WriteLimits::default();
         let expiring = |text| NewValue { ttl: Ttl::fixed(Expiry::at(Hlc::new(100, 3))), ..value(text) };
         let stored = put(Entry::default(), None, dot(60, 1), expiring("v"), Hlc::ZERO, &limits).unwrap();
+        let visible_count =
+            |entry: &Entry, now_ms| Visibility { now_ms, adoption: TtlAdoption::default() }.count(entry);
         assert_eq!((visible_count(&stored, 99), visible_count(&stored, 100)), (1, 0));
         // Deleting an expired value still creates a dot, because other nodes may still consider the value
         // visible.

@@ -15,12 +15,10 @@
 
 use std::borrow::Cow;
 
-use model::{
-    Component, Contents, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlAdoption, Value,
-};
+use model::{Component, Contents, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, Ttl, Value};
 use storage::GcBounds;
 
-use crate::requests::coordinator::{self, visible_count};
+use crate::requests::coordinator::{self, Visibility};
 use crate::requests::operations::{EntryEditor, OperationError, remove_markers_of_absent_value};
 use crate::rules::Rule;
 
@@ -68,8 +66,9 @@ pub fn import_entry(
     editor: &EntryEditor<'_>,
 ) -> Result<ImportedEntry, OperationError> {
     let gc_bounds = GcBounds::new(editor.snapshot.watermark, editor.horizon);
-    let params = ImportParams { is_same_cluster: options.is_same_cluster, gc_bounds, now_ms: editor.now_ms };
-    let values = comparable(exported);
+    let params =
+        ImportParams { is_same_cluster: options.is_same_cluster, gc_bounds, visibility: editor.visibility() };
+    let values = comparable(exported, params);
     let statuses = match options.restore {
         true => classify_for_restore(stored, exported, params),
         false => classify(stored, exported, params),
@@ -124,10 +123,10 @@ pub fn import_entry(
 }
 
 /// Returns the entry without its reset markers, and with the effective TTL in each sibling.
-fn comparable(entry: &Entry) -> Cow<'_, Entry> {
+fn comparable(entry: &Entry, params: ImportParams) -> Cow<'_, Entry> {
     let mut entry = Cow::Borrowed(entry);
     if entry.has_extended_siblings() {
-        let ttls = entry.ttls(TtlAdoption::default());
+        let ttls = entry.ttls(params.visibility.adoption);
         entry.to_mut().set_ttls(&ttls);
         entry.to_mut().remove_siblings(|sibling| sibling.kind() == Kind::ResetMarker);
     }
@@ -136,7 +135,7 @@ fn comparable(entry: &Entry) -> Cow<'_, Entry> {
 
 /// Returns the entry's unexpired counter, if it has one, with its number.
 fn counter_of(entry: &Entry, params: ImportParams) -> Option<(i128, Value)> {
-    let mut values = entry.values_at(params.expiry_cutoff(), TtlAdoption::default()).into_iter();
+    let mut values = entry.values_at(params.expiry_cutoff(), params.visibility.adoption).into_iter();
     values.find_map(
         |value| if let Contents::Counter(number) = value.contents { Some((number, value)) } else { None },
     )
@@ -202,27 +201,26 @@ struct ImportParams {
     is_same_cluster: bool,
     /// The watermark and the *expiry horizon*, which is the time up to which expired values can be removed.
     gc_bounds: GcBounds,
-    /// The current time for checking expiries, in Unix milliseconds.
-    now_ms: u64,
+    visibility: Visibility,
 }
 
 impl ImportParams {
     /// Returns the later of the current time and the expiry horizon.
     fn expiry_cutoff(&self) -> Hlc {
-        Hlc::end_of_millisecond(self.now_ms).max(self.gc_bounds.horizon)
+        Hlc::end_of_millisecond(self.visibility.now_ms).max(self.gc_bounds.horizon)
     }
 }
 
 /// Returns the status of each sibling of `exported` other than reset markers, in order. For an absent key, pass [`Entry::default`] as
 /// `stored`.
 fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
-    let has_visible_values = visible_count(stored, params.now_ms) > 0;
+    let has_visible_values = params.visibility.count(stored) > 0;
     // A restored counter has the exported value, but other siblings.
     let has_counter = exported.has_extended_siblings()
         && counter_of(exported, params)
             .zip(counter_of(stored, params))
             .is_some_and(|((_, exported), (_, stored))| is_same_value(&exported, &stored));
-    let (stored, exported) = (&*comparable(stored), &*comparable(exported));
+    let (stored, exported) = (&*comparable(stored, params), &*comparable(exported, params));
     let expiry_cutoff = params.expiry_cutoff();
     let status = |sibling: &Sibling| {
         if stored
@@ -253,8 +251,8 @@ fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<Impor
 fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
     let expiry_cutoff = params.expiry_cutoff();
     let is_unexpired = |sibling: &&Sibling| !sibling.expiry().is_expired_at(expiry_cutoff);
-    let visible = coordinator::visible_values(stored, params.now_ms);
-    let restored = exported.values_at(expiry_cutoff, TtlAdoption::default());
+    let visible = params.visibility.values(stored);
+    let restored = exported.values_at(expiry_cutoff, params.visibility.adoption);
     let includes = |values: &[Value], others: &[Value]| {
         others.iter().all(|other| values.iter().any(|value| is_same_value(value, other)))
     };
@@ -272,7 +270,7 @@ fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportParams) 
             ImportStatus::Missing
         }
     };
-    comparable(exported).siblings().iter().map(status).collect()
+    comparable(exported, params).siblings().iter().map(status).collect()
 }
 
 /// Returns whether `stored` makes importing `exported` redundant.
@@ -351,7 +349,8 @@ mod tests {
 
     fn import_params(is_same_cluster: bool, watermark_ms: u64) -> ImportParams {
         let gc_bounds = GcBounds::new(Hlc::new(watermark_ms, 0), Hlc::ZERO);
-        ImportParams { is_same_cluster, gc_bounds, now_ms: 1_000 }
+        let visibility = Visibility { now_ms: 1_000, adoption: model::TtlAdoption::default() };
+        ImportParams { is_same_cluster, gc_bounds, visibility }
     }
 
     #[test]

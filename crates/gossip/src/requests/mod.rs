@@ -196,7 +196,7 @@ impl WriteCoordinator<'_> {
     ) -> Result<WriteOutcome, UpdateError<WriteRejection>> {
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
         let updated = self.edit(key, conditions, |stored_entry, editor| {
-            created = coordinator::visible_count(&stored_entry, editor.now_ms) == 0;
+            created = editor.visibility().count(&stored_entry) == 0;
             let (entry, write_dot) = editor.write(stored_entry, operation, client_context)?;
             dot = write_dot;
             Ok(entry)
@@ -242,8 +242,8 @@ impl WriteCoordinator<'_> {
     ) -> Result<UpdateOutcome, UpdateError<WriteRejection>> {
         self.store.update(key, |entry| {
             self.with_editor(|editor| {
-                let is_met = conditions.is_empty()
-                    || conditions.are_met_by(&coordinator::visible_values(&entry, editor.now_ms));
+                let is_met =
+                    conditions.is_empty() || conditions.are_met_by(&editor.visibility().values(&entry));
                 if is_met { edit(entry, editor) } else { Err(WriteRejection::ConditionFailed(entry)) }
             })
         })

@@ -6,6 +6,7 @@
 
 use model::{ClientContext, Entry, Hlc, Kind, SiblingSelection, Value};
 
+use super::coordinator::Visibility;
 use crate::rules::{Rule, Rules};
 
 /// A counter, hash or set with more siblings gets no context token, because each sibling can add 16 bytes to it.
@@ -14,8 +15,7 @@ const TOKEN_SIBLINGS_MAX: usize = 64;
 /// Plans a read and selects its result. All expiry checks use the same point in time.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadCoordinator {
-    /// The current time for expiry checks (see [`crate::clock::ExpiryClockReading`]).
-    pub now_ms: u64,
+    pub visibility: Visibility,
     /// The store's expiry horizon: the time up to which expired values are removed.
     pub horizon: Hlc,
     /// The enabled safety rules. Only the simulator disables any.
@@ -57,8 +57,9 @@ impl ReadCoordinator {
         watermark: Hlc,
         required_members: usize,
     ) -> ReadPlan {
-        let covers_client_context = client_context
-            .is_none_or(|context| context.is_satisfied_by(local_entry, watermark, self.horizon, self.now_ms));
+        let covers_client_context = client_context.is_none_or(|context| {
+            context.is_satisfied_by(local_entry, watermark, self.horizon, self.visibility.now_ms)
+        });
         if !covers_client_context && self.rules.is_enabled(Rule::ReadWaitsForContext) {
             ReadPlan::CatchUp
         } else if required_members > 1 {
@@ -74,7 +75,7 @@ impl ReadCoordinator {
     /// a token only if it receives the values of all siblings. If a sibling is hidden as expired, the client
     /// gets no token either: this node's clock may be fast, and other nodes may still return that sibling.
     pub fn select(&self, entry: &Entry, selection: SiblingSelection) -> ReadOutcome {
-        let mut siblings = entry.values_at(Hlc::end_of_millisecond(self.now_ms), self.rules.ttl_adoption());
+        let mut siblings = self.visibility.values(entry);
         siblings.reverse();
         let sibling_count = siblings.len();
         if selection == SiblingSelection::Winner {
@@ -108,7 +109,8 @@ mod tests {
     use crate::requests::coordinator::{NewValue, WriteLimits, delete, put};
 
     fn coordinator(now_ms: u64) -> ReadCoordinator {
-        ReadCoordinator { now_ms, horizon: Hlc::ZERO, rules: Rules::default() }
+        let visibility = Visibility { now_ms, adoption: model::TtlAdoption::default() };
+        ReadCoordinator { visibility, horizon: Hlc::ZERO, rules: Rules::default() }
     }
 
     fn dot(millis: u64) -> Dot {

@@ -9,9 +9,7 @@
 //! repeated recovery adds nothing.
 
 use api::RecoveryOutcome;
-use model::{
-    Component, Contribution, Counter, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlAdoption, WriterId,
-};
+use model::{Component, Contribution, Counter, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, WriterId};
 
 use crate::requests::coordinator;
 use crate::requests::operations::{BeforeReset, EntryEditor, OperationError, remove_markers_of_absent_value};
@@ -47,7 +45,8 @@ pub fn recover_entry(
     options: RecoveryOptions<'_>,
     editor: &EntryEditor<'_>,
 ) -> Result<RecoveredEntry, OperationError> {
-    let (saved, stored) = (with_adopted_ttls(saved.clone()), with_adopted_ttls(stored.clone()));
+    let (saved, stored) =
+        (with_adopted_ttls(saved.clone(), editor), with_adopted_ttls(stored.clone(), editor));
     let mut entry = stored.clone();
     // An earlier version of a contribution must leave no reset marker, which would be subtracted from the new one.
     let mut removed = entry.remove_siblings(|old| {
@@ -60,7 +59,7 @@ pub fn recover_entry(
     removed.extend(entry.remove_siblings(|old| was_removed(old, &saved, saved_cutoff)));
     let is_ttl_updated = copy_ttl_updates(&mut entry, &saved);
 
-    let is_gone = coordinator::visible_count(&stored, editor.now_ms) == 0 && !is_ttl_updated;
+    let is_gone = editor.visibility().count(&stored) == 0 && !is_ttl_updated;
     let has_new_ttl = |sibling: &Sibling| {
         sibling.ttl().updated > options.replicated_until.max(sibling.dot().hlc)
             && !has_expired(sibling, editor)
@@ -99,8 +98,8 @@ pub fn recover_entry(
     Ok(RecoveredEntry { outcomes, removed_count, ttl_outcome, entry: Some(entry) })
 }
 
-fn with_adopted_ttls(mut entry: Entry) -> Entry {
-    entry.store_adopted_ttls(TtlAdoption::default());
+fn with_adopted_ttls(mut entry: Entry, editor: &EntryEditor<'_>) -> Entry {
+    entry.store_adopted_ttls(editor.visibility().adoption);
     entry
 }
 
@@ -310,7 +309,7 @@ fn add_siblings(
             && entry.sibling(new.dot()).is_none()
     };
     saved.siblings().iter().filter(is_missing_marker).for_each(|marker| merged.insert(marker.clone()));
-    let merged = with_adopted_ttls(merged);
+    let merged = with_adopted_ttls(merged, editor);
     let ttls: Vec<_> =
         entry.siblings().iter().map(|old| merged.sibling(old.dot()).unwrap_or(old).ttl()).collect();
     entry.set_ttls(&ttls);

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use gossip::clock::ExpiryClockReading;
+use gossip::requests::coordinator::Visibility;
 use gossip::requests::reads::{ReadCoordinator, ReadPlan};
 use gossip::rules::Rules;
 use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Entry, Hlc, Key, context_token};
@@ -76,8 +77,24 @@ impl Replica {
         self.expiry_clock.read(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
     }
 
+    /// Returns which values clients see at `time`. Reads use the rules by which the store removes expired data.
+    pub fn visibility_at(&self, time: ExpiryClockReading) -> Visibility {
+        Visibility {
+            now_ms: time.now_ms,
+            adoption: self.rules.ttl_adoption(self.store.gc_bounds().expiry_rules),
+        }
+    }
+
+    pub fn visibility(&self) -> Visibility {
+        self.visibility_at(self.now_for_expiry())
+    }
+
     pub fn read_coordinator(&self, time: ExpiryClockReading) -> ReadCoordinator {
-        ReadCoordinator { now_ms: time.now_ms, horizon: self.store.gc_bounds().horizon, rules: self.rules }
+        ReadCoordinator {
+            visibility: self.visibility_at(time),
+            horizon: self.store.gc_bounds().horizon,
+            rules: self.rules,
+        }
     }
 
     /// Reads an entry that the caller only inspects, and drops before it waits for anything.

@@ -10,7 +10,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gossip::requests::coordinator;
 use model::{ClientContext, Dot, Entry, Hlc, Key, Preconditions};
 
 use super::durability::{MembersAndLosses, durable_entries};
@@ -235,10 +234,8 @@ impl World {
             }
         }
         // Expired siblings may still be stored, but reads do not return them.
-        let now_ms = self.expiry_now_ms(host);
-        for model::Value { dot, .. } in
-            stored_entry.iter().flat_map(|entry| coordinator::visible_values(entry, now_ms))
-        {
+        let visibility = self.visibility(host);
+        for model::Value { dot, .. } in stored_entry.iter().flat_map(|entry| visibility.values(entry)) {
             let Some(visible_write) = self.ledger.writes.get(&dot) else { continue };
             let client_saw_replacement = |replacement: &&Dot| {
                 client_context.context().covers(**replacement)

@@ -13,7 +13,7 @@ mod reference;
 use std::collections::BTreeMap;
 
 use gossip::rules::{Rule, Rules};
-use model::{Entry, Hlc};
+use model::{Entry, ExpiryRules, Hlc};
 use storage::GcBounds;
 
 use crate::product::Cluster;
@@ -85,9 +85,9 @@ struct State {
 
 impl State {
     /// Runs requests that reach all members, and then exports the key.
-    fn start(requests: &[Request], rules: Rules) -> Self {
+    fn start(requests: &[Request], cluster: Cluster) -> Self {
         let mut state = Self {
-            cluster: Cluster { rules, ..Cluster::default() },
+            cluster,
             history: History::default(),
             members: Default::default(),
             messages: Vec::new(),
@@ -103,7 +103,7 @@ impl State {
         state.messages.clear();
         state.export = state.members[0].entry.clone();
         state.history.exported = state.cluster.read(&state.export, state.time).pop();
-        state.cluster.bounds = GcBounds::new(Hlc::new(state.time - 1, 0), Hlc::new(state.time - 1, 0));
+        state.cluster = cluster.with_bounds(Hlc::new(state.time - 1, 0), Hlc::new(state.time - 1, 0));
         state
     }
 
@@ -152,7 +152,7 @@ impl State {
 
     fn after_wait(&self) -> Self {
         let mut next = Self { time: self.time + 2 * SHORT, has_waited: true, ..self.clone() };
-        next.cluster.bounds = GcBounds::new(self.cluster.bounds.watermark, Hlc::new(next.time - 1, 0));
+        next.cluster = self.cluster.with_bounds(self.cluster.bounds.watermark, Hlc::new(next.time - 1, 0));
         next.members = self.members.clone().map(|member| next.deliver(member, &Replica::default()));
         // No message is in flight for so long, but every member can still send its entry.
         next.messages = next.members[..self.active_members].to_vec();
@@ -261,8 +261,7 @@ impl State {
             if !is_as_announced {
                 return Err(format!("{values:?} becomes {remaining:?} at {time}"));
             }
-            let cluster =
-                Cluster { bounds: GcBounds::new(Hlc::new(time, 0), Hlc::new(time, 0)), ..self.cluster };
+            let cluster = self.cluster.with_bounds(Hlc::new(time, 0), Hlc::new(time, 0));
             let collected = self.cluster.read(&cluster.collect_garbage(entry.clone()), time);
             if collected != remaining {
                 return Err(format!("garbage collection turns {remaining:?} into {collected:?} at {time}"));
@@ -317,9 +316,9 @@ impl Report {
     }
 }
 
-fn enumerate(start: &[Request], requests: &[Request], depth: usize, rules: Rules) -> Report {
+fn enumerate(start: &[Request], requests: &[Request], depth: usize, cluster: Cluster) -> Report {
     let mut report = Report::default();
-    report.explore(&State::start(start, rules), requests, depth);
+    report.explore(&State::start(start, cluster), requests, depth);
     report.violations.sort_by_key(|(length, _)| *length);
     report
 }
@@ -338,7 +337,7 @@ fn assert_all_explained(depth: usize) {
     ];
     let mut violation_count = 0;
     for (start, requests) in starts {
-        let Report { explained, violations } = enumerate(start, requests, depth, Rules::default());
+        let Report { explained, violations } = enumerate(start, requests, depth, Cluster::default());
         println!("after {start:?}: {} violations, and {explained:?}", violations.len());
         violations.iter().take(10).for_each(|(_, violation)| println!("  {violation}"));
         violation_count += violations.len();
@@ -366,7 +365,37 @@ fn the_enumeration_notices_a_disabled_rule() {
         (Rule::ResetLeavesMarkers, &[Increment(None)], STRING_REQUESTS),
         (Rule::SiblingPerField, &[SetField('a')], HASH_REQUESTS),
     ] {
-        let report = enumerate(start, requests, 2, Rules::default().without(rule));
+        let cluster = Cluster { rules: Rules::default().without(rule), ..Cluster::default() };
+        let report = enumerate(start, requests, 2, cluster);
         assert!(!report.violations.is_empty(), "nothing fails without {rule}");
+    }
+}
+
+#[test]
+fn the_enumeration_notices_the_faults_of_the_legacy_rules() {
+    let faults: [(&str, &[Request], &[Request], usize); 4] = [
+        (
+            "a deleted TTL expires new data",
+            &[SetField('a'), UpdateTtl(Some(SHORT))],
+            &[Delete, SetField('b')],
+            3,
+        ),
+        (
+            "a returning member deletes an extended value",
+            &[Put(None), Put(Some(SHORT))],
+            &[UpdateTtl(None)],
+            1,
+        ),
+        ("a counter loses the TTL of its PUT", &[], &[Put(Some(SHORT)), Increment(None)], 2),
+        ("an older value returns when the winner expires", &[], &[Put(None), SetEx(SHORT)], 2),
+    ];
+    for (fault, start, requests, depth) in faults {
+        let has_violations = |expiry_rules| {
+            let cluster =
+                Cluster { bounds: GcBounds { expiry_rules, ..GcBounds::default() }, ..Cluster::default() };
+            let violations = enumerate(start, requests, depth, cluster).violations;
+            violations.first().inspect(|(_, shortest)| println!("{fault}: {shortest}")).is_some()
+        };
+        assert_eq!([ExpiryRules::Legacy, ExpiryRules::Current].map(has_violations), [true, false], "{fault}");
     }
 }

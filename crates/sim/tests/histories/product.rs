@@ -51,6 +51,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Returns this cluster with other bounds for garbage collection.
+    pub fn with_bounds(self, watermark: Hlc, horizon: Hlc) -> Self {
+        Self {
+            bounds: GcBounds { expiry_rules: self.bounds.expiry_rules, ..GcBounds::new(watermark, horizon) },
+            ..self
+        }
+    }
+
     /// Returns the entry after a request, or `None` if the coordinator rejects the request.
     pub fn execute(&self, entry: &Entry, event: &Event, export: &Entry) -> Option<Entry> {
         let editor = EntryEditor {
@@ -165,7 +173,7 @@ impl Cluster {
             expiry: value.ttl.expiry.time().map(Hlc::millis),
         };
         entry
-            .values_at(Hlc::end_of_millisecond(time), self.rules.ttl_adoption())
+            .values_at(Hlc::end_of_millisecond(time), self.rules.ttl_adoption(self.bounds.expiry_rules))
             .into_iter()
             .map(to_value)
             .collect()

@@ -13,7 +13,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use model::{Entry, Hlc, Key, Kind, TtlAdoption};
+use model::{Entry, Hlc, Key, Kind};
 
 use super::{Seq, record};
 use crate::engine::Space;
@@ -190,10 +190,10 @@ impl Store {
         now: Hlc,
         should_log: impl Fn(&Entry) -> bool,
     ) -> Result<(), StoreError> {
-        let mut expired = Vec::new();
+        let (mut expired, adoption) = (Vec::new(), self.gc_bounds().expiry_rules.adoption());
         for key in keys {
             let entry = self.get(key)?.unwrap_or_default();
-            let ttls = entry.siblings().iter().zip(entry.ttls(TtlAdoption::default()));
+            let ttls = entry.siblings().iter().zip(entry.ttls(adoption));
             let values = ttls.filter(|(sibling, _)| sibling.kind() != Kind::ResetMarker);
             let (past, future): (Vec<Hlc>, Vec<Hlc>) =
                 values.filter_map(|(_, ttl)| ttl.expiry.time()).partition(|time| *time <= now);

@@ -16,7 +16,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use model::{Hlc, Key, TtlAdoption};
+use model::{Hlc, Key};
 
 use super::{GcBounds, GcCursor, Seq, record, txn};
 use crate::engine::Space;
@@ -194,7 +194,7 @@ impl Store {
             }
             // The change log, which feeds watches, reports an expiry as soon as the local clock reaches the expiry
             // time. If the log has already reported the expiry of all siblings, it must not report their removal too.
-            let ttls = loaded.entry.ttls(TtlAdoption::default());
+            let ttls = loaded.entry.ttls(gc_bounds.expiry_rules.adoption());
             let already_in_change_log = ttls.iter().all(|ttl| ttl.expiry.time() == Some(*time))
                 && self.expiry_notifier.is_in_change_log(*time);
             let previous = if already_in_change_log { previous.without_siblings() } else { *previous };

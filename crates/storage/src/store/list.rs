@@ -193,7 +193,7 @@ impl Store {
             self.remove_stale_index_key(key);
             return Ok(None);
         };
-        Ok((entry.value_count_at(now) > 0).then_some(entry))
+        Ok((entry.value_count_at(now, self.gc_bounds().expiry_rules.adoption()) > 0).then_some(entry))
     }
 
     /// Reads the next `limit` keys in listing order, from both the stored index and the deferred keys.

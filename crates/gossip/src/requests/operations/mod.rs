@@ -25,8 +25,10 @@ pub(crate) use self::ttl::remove_markers_of_absent_value;
 use crate::clock::ReservationRequired;
 use crate::core::TimeSource;
 use crate::requests::ServingSnapshot;
-use crate::requests::coordinator::{self, COMPONENTS_MAX, NewValue, WriteLimitError, WriteLimits};
-use crate::rules::{Rule, Rules};
+use crate::requests::coordinator::{
+    self, COMPONENTS_MAX, NewValue, Visibility, WriteLimitError, WriteLimits,
+};
+use crate::rules::Rule;
 
 /// The reason why an operation failed. A failed operation changes nothing.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -74,24 +76,18 @@ pub struct EntryEditor<'a> {
 ///
 /// # Errors
 /// Returns an error if the key has another type than the operation requires.
-pub fn read(
-    entry: &Entry,
-    operation: &Operation,
-    now_ms: u64,
-    rules: Rules,
-) -> Result<Outcome, OperationError> {
-    let current = current_value(entry, operation, now_ms, rules)?;
-    Ok(to_outcome(current.is_some().into(), current, operation, now_ms))
+pub fn read(entry: &Entry, operation: &Operation, visibility: Visibility) -> Result<Outcome, OperationError> {
+    let current = current_value(entry, operation, visibility)?;
+    Ok(to_outcome(current.is_some().into(), current, operation, visibility.now_ms))
 }
 
 /// Returns the key's winning value, after checking its type.
 fn current_value(
     entry: &Entry,
     operation: &Operation,
-    now_ms: u64,
-    rules: Rules,
+    visibility: Visibility,
 ) -> Result<Option<Value>, OperationError> {
-    let current = entry.values_at(Hlc::end_of_millisecond(now_ms), rules.ttl_adoption()).pop();
+    let current = visibility.values(entry).pop();
     match (current.as_ref().map(|value| value.contents.value_type()), operation.required_type) {
         (Some(found), Some(required)) if found != required => Err(OperationError::WrongType { found }),
         _ => Ok(current),
@@ -104,12 +100,17 @@ fn to_outcome(number: i64, previous: Option<Value>, operation: &Operation, now_m
 }
 
 impl EntryEditor<'_> {
+    /// Returns which values clients see during this update.
+    pub fn visibility(&self) -> Visibility {
+        Visibility { now_ms: self.now_ms, adoption: self.limits.rules.ttl_adoption(self.expiry_rules) }
+    }
+
     /// Applies `operation` to `entry`.
     ///
     /// # Errors
     /// Returns an error, and leaves `entry` unchanged, if the operation fails.
     pub fn apply(&self, entry: &mut Entry, operation: &Operation) -> Result<Outcome, OperationError> {
-        let current = current_value(entry, operation, self.now_ms, self.limits.rules)?;
+        let current = current_value(entry, operation, self.visibility())?;
         if !operation.condition.is_met_by(current.as_ref(), self.now_ms) {
             return Ok(to_outcome(0, current, operation, self.now_ms));
         }

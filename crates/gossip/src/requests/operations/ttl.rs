@@ -87,14 +87,11 @@ impl EntryEditor<'_> {
 
     /// Stores the adopted TTLs, and returns the dots of the expired siblings other than reset markers.
     pub(super) fn store_ttls_and_find_expired(&self, entry: &mut Entry) -> BTreeSet<Dot> {
-        let adoption = self.limits.rules.ttl_adoption();
+        let (ttls, _) = entry.store_adopted_ttls(self.visibility().adoption);
         let has_expired = |(sibling, ttl): &(&Sibling, Ttl)| {
             sibling.kind() != Kind::ResetMarker && self.has_expired(ttl.expiry)
         };
-        let ttls = entry.siblings().iter().zip(entry.ttls(adoption));
-        let expired = ttls.filter(has_expired).map(|(sibling, _)| sibling.dot()).collect();
-        entry.store_adopted_ttls(adoption);
-        expired
+        entry.siblings().iter().zip(ttls).filter(has_expired).map(|(sibling, _)| sibling.dot()).collect()
     }
 
     fn has_expired(&self, expiry: Expiry) -> bool {

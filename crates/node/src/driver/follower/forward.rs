@@ -157,7 +157,10 @@ async fn is_reached(
                 || replica.read_entry(key).await?.is_some_and(|entry| entry.context().covers(*dot))
         }
         ExpectedState::HasValue { key, etag } => replica.read_entry(key).await?.is_some_and(|entry| {
-            gossip::requests::coordinator::visible_values(&entry, 0).iter().any(|value| value.etag() == *etag)
+            entry
+                .values_at(model::Hlc::ZERO, replica.visibility().adoption)
+                .iter()
+                .any(|value| value.etag() == *etag)
         }),
         ExpectedState::EmptyRange(range) => {
             let request = ListRequest {

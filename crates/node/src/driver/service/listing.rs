@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 use api::{KeyRange, RangeDeleted, Show};
 use gossip::clock::ExpiryClockReading;
 use gossip::requests::WriteOp;
-use gossip::requests::coordinator;
-use model::{Entry, Hlc, Key, Preconditions};
+use model::{Hlc, Key, Preconditions, Value};
 use service::{ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError, WriteOptions};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
 
@@ -43,11 +42,12 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
         now,
         ..to_listing_query(range)
     };
+    let visibility = replica.visibility_at(now_for_expiry);
     let to_list_row = move |row| match row {
         ListingRow::CommonPrefix(prefix) => Some(ListRow::CommonPrefix(prefix)),
         ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
         ListingRow::Key(key, Some(entry)) => {
-            Some(ListRow::Key(key, Some(to_list_item(&entry, now_for_expiry, show)?)))
+            Some(ListRow::Key(key, Some(to_list_item(visibility.values(&entry), now_for_expiry, show)?)))
         }
     };
     read_page(replica, query, limit, move |page, memory| ListPage {
@@ -71,7 +71,7 @@ pub(crate) async fn scan(
     let mut memory = None;
     replica.read_memory.reserve_read(&mut memory, SCAN_PAGE_BYTES / 2).await?;
     let page = run_blocking(&replica, move |replica| {
-        let now_ms = replica.now_for_expiry().now_ms;
+        let visibility = replica.visibility();
         let page = replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
         let cursor_of = |key: &Key| key.token().0 >> SCAN_CURSOR_SHIFT;
         // More keys may share the last key's cursor, so the next page starts with it, unless that makes no progress.
@@ -84,7 +84,7 @@ pub(crate) async fn scan(
         };
         let rows = page.rows.into_iter().filter(|(key, _)| is_listed(key));
         let keys = rows.filter_map(|(key, stored)| {
-            Some((key, coordinator::visible_values(&stored.entry, now_ms).pop()?.contents.value_type()))
+            Some((key, visibility.values(&stored.entry).pop()?.contents.value_type()))
         });
         Ok(ScanPage { keys: keys.collect(), next_cursor: next_cursor.unwrap_or(0), memory })
     });
@@ -223,9 +223,8 @@ async fn run_blocking<T: Send + 'static>(
     result.map_err(|error| ServiceError::Internal { reason: error.to_string() })
 }
 
-/// Converts an entry to a listing item. Returns `None` if all of its values have expired.
-fn to_list_item(entry: &Entry, now_for_expiry: ExpiryClockReading, show: Show) -> Option<ListItem> {
-    let mut visible = coordinator::visible_values(entry, now_for_expiry.now_ms);
+/// Converts a key's visible values to a listing item. Returns `None` if there are none.
+fn to_list_item(mut visible: Vec<Value>, now_for_expiry: ExpiryClockReading, show: Show) -> Option<ListItem> {
     // The *winner* is the value that a plain get returns.
     let (sibling_count, winner) = (visible.len(), to_sibling_data(visible.pop()?, now_for_expiry));
     Some(ListItem::from_winner(&winner, sibling_count, show == Show::Values))

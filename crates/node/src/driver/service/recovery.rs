@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use api::{Recovered, RecoveredKey};
-use gossip::requests::coordinator::visible_count;
 use gossip::requests::operations::{EntryEditor, OperationError};
 use gossip::requests::recovery::{RecoveryOptions, recover_entry};
 use model::{Entry, ExportEntry, Key, Sibling, WriterId};
@@ -66,7 +65,7 @@ async fn recover_key(
         member.wait_for_write_capacity().await;
         let update = |stored: Entry| {
             let recover = |editor: &EntryEditor<'_>| {
-                report.siblings = visible_count(&stored, editor.now_ms) as u64;
+                report.siblings = editor.visibility().count(&stored) as u64;
                 recover_entry(&stored, saved, options, editor)
             };
             let recovered = with_coordinator(serving_member, |coordinator| coordinator.with_editor(recover))?;

@@ -7,7 +7,6 @@
 use api::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView};
 use bytes::Bytes;
 use gossip::clock::ExpiryClockReading;
-use gossip::requests::coordinator;
 use gossip::requests::should_issue_context_token;
 use model::{Contents, Entry, Key, Kind, Part, Sibling, SiblingSelection, Value};
 use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, SiblingData};
@@ -17,8 +16,11 @@ use crate::driver::state::ActiveMember;
 
 /// Returns the unexpired siblings of an entry, latest first. The order is that of their dots (write IDs,
 /// which start with a timestamp).
-pub(crate) fn visible_sibling_data(entry: &Entry, time: ExpiryClockReading) -> Vec<SiblingData> {
-    coordinator::visible_values(entry, time.now_ms)
+pub(crate) fn visible_sibling_data(entry: &Entry, replica: &Replica) -> Vec<SiblingData> {
+    let time = replica.now_for_expiry();
+    replica
+        .visibility_at(time)
+        .values(entry)
         .into_iter()
         .rev()
         .map(|value| to_sibling_data(value, time))
@@ -120,7 +122,7 @@ impl ActiveMember {
             .max_by_key(|sibling| sibling.dot());
         PutResponse {
             created,
-            sibling_count: coordinator::visible_count(entry, time.now_ms),
+            sibling_count: self.replica.visibility_at(time).count(entry),
             etag: written_sibling.map(Sibling::etag).unwrap_or_default(),
             dot: written_sibling.map(Sibling::dot),
             expires_ms: written_sibling.and_then(|sibling| time.to_wall_ms(sibling.expiry())),
@@ -130,7 +132,7 @@ impl ActiveMember {
 
     /// Builds the response to a DELETE that resulted in `entry`.
     pub(crate) fn build_delete_response(&self, key: &Key, entry: &Entry) -> DeleteResponse {
-        let visible_count = coordinator::visible_count(entry, self.replica.now_for_expiry().now_ms);
+        let visible_count = self.replica.visibility().count(entry);
         DeleteResponse {
             remaining_sibling_count: visible_count,
             context: self.context_token_if_all_siblings_known(key, entry, 0),
@@ -142,7 +144,7 @@ impl ActiveMember {
     /// The error includes a context token only if the key has no stored values. Otherwise the token would let
     /// the client replace values that it has not seen.
     pub(crate) fn condition_failed_error(&self, key: &Key, stored_entry: &Entry) -> ServiceError {
-        let visible = coordinator::visible_values(stored_entry, self.replica.now_for_expiry().now_ms);
+        let visible = self.replica.visibility().values(stored_entry);
         ServiceError::ConditionFailed {
             etag: visible.last().map(|sibling| sibling.etag()),
             siblings: visible.len(),

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use gossip::requests::coordinator;
 use gossip::requests::operations::{self, EntryEditor, OperationError};
 use gossip::requests::{OperationsOutcome, WriteRejection, should_issue_context_token};
 use model::{Action, Entry, Key, Operation, Preconditions};
@@ -24,10 +23,9 @@ const NAMED_MEMBERS_MAX: usize = 10;
 pub(super) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<PendingUpdate, ServiceError> {
     let mut memory = None;
     let entry = replica.read_entry_reserving(&request.key, &mut memory).await?.unwrap_or_default();
-    let now_ms = replica.now_for_expiry().now_ms;
+    let visibility = replica.visibility();
     let read = |operation| {
-        operations::read(&entry, operation, now_ms, replica.rules)
-            .map_err(|error| to_service_error(error, &[]))
+        operations::read(&entry, operation, visibility).map_err(|error| to_service_error(error, &[]))
     };
     let response = UpdateResponse {
         outcomes: request.operations.iter().map(read).collect(),
@@ -127,9 +125,7 @@ impl ActiveMember {
         editor: &EntryEditor<'_>,
     ) -> Result<Result<UpdateResponse, ServiceError>, WriteRejection> {
         let conditions = &request.options.conditions;
-        if !conditions.is_empty()
-            && !conditions.are_met_by(&coordinator::visible_values(entry, editor.now_ms))
-        {
+        if !conditions.is_empty() && !conditions.are_met_by(&editor.visibility().values(entry)) {
             return Ok(Err(self.condition_failed_error(&request.key, entry)));
         }
         let mut outcomes = Vec::with_capacity(request.operations.len());
@@ -148,7 +144,7 @@ impl ActiveMember {
 
     fn describe_key(&self, request: &UpdateRequest, entry: &Entry) -> KeyState {
         let time = self.replica.now_for_expiry();
-        let values = coordinator::visible_values(entry, time.now_ms);
+        let values = self.replica.visibility_at(time).values(entry);
         let is_increment = |operation: &Operation| matches!(operation.action, Action::Increment { .. });
         let known = values.last().filter(|_| request.operations.last().is_some_and(is_increment));
         KeyState {

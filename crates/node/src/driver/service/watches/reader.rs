@@ -414,7 +414,7 @@ impl ChangedKey {
         reserve: impl FnMut(usize) -> bool,
     ) -> Result<Self, StoreError> {
         let entry = replica.try_read_entry(key, reserve).await?.unwrap_or_default();
-        let siblings = visible_sibling_data(&entry, replica.now_for_expiry());
+        let siblings = visible_sibling_data(&entry, replica);
         let has_expired = siblings.is_empty() && entry.is_live();
         Ok(Self { siblings, has_expired })
     }
