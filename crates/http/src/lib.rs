@@ -33,6 +33,7 @@ mod middleware;
 mod openapi;
 mod options;
 mod problem;
+mod read_limit;
 mod routes;
 mod server;
 mod target;

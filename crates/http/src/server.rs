@@ -22,9 +22,10 @@ use tokio::net::TcpListener;
 use tower::Service;
 
 use crate::problem::{Problem, ProblemKind};
+use crate::read_limit::ReadLimit;
 
 /// The size limit of a connection's read buffer. If the request line and headers do not fit, the response is
-/// 431. No budget covers this buffer, and a connection keeps it after an upload.
+/// 431.
 const READ_BUFFER_BYTES_MAX: usize = 72 * 1024;
 
 /// The problem document for a client that sends plain HTTP to an HTTPS port.
@@ -64,7 +65,8 @@ impl ClientInfo {
 
 /// Returns a port that serves `router`.
 pub fn port(listener: TcpListener, router: Router) -> Port {
-    Port::new(listener, move |connection| serve_connection(connection, router.clone()))
+    let read_limit = ReadLimit::default();
+    Port::new(listener, move |connection| serve_connection(connection, router.clone(), read_limit.clone()))
 }
 
 /// Serves `router` on a single port; see [`listener::serve`].
@@ -79,13 +81,17 @@ pub async fn serve(
 
 /// Serves one connection until it closes or is upgraded. An upgraded connection belongs to the service, so it
 /// no longer counts towards the connection limits and does not delay the shutdown.
-async fn serve_connection(mut connection: Connection, router: Router) -> io::Result<()> {
+async fn serve_connection(
+    mut connection: Connection,
+    router: Router,
+    read_limit: ReadLimit,
+) -> io::Result<()> {
     // A connection over the limit is served as usual, and `check_connection_limit` rejects its request.
     let client = ClientInfo { address: connection.address, over_connection_limit: connection.is_over_limit };
     let context = ConnectionContext { client, router, activity: connection.activity };
     let (options, shutdown) = (connection.options, &mut connection.close_signal);
     let Some(tls) = options.tls.clone() else {
-        return serve_http(connection.socket, context, &options, shutdown.wait())
+        return serve_http(read_limit.apply_to(connection.socket), context, &options, shutdown.wait())
             .await
             .map_err(io::Error::other);
     };
@@ -97,7 +103,9 @@ async fn serve_connection(mut connection: Connection, router: Router) -> io::Res
     let Some(stream) = connection.socket.accept_tls(tls, refusal.as_bytes(), shutdown).await? else {
         return Ok(());
     };
-    serve_http(stream, context, &options, shutdown.wait()).await.map_err(io::Error::other)
+    serve_http(read_limit.apply_to(stream), context, &options, shutdown.wait())
+        .await
+        .map_err(io::Error::other)
 }
 
 /// The state shared by all requests on one connection.
