@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use listener::{BudgetExhausted, BudgetReservation, MemoryBudget};
 
 /// A buffer up to this size is not charged, because the limit on connections bounds the total.
-pub(crate) const UNCHARGED_BYTES_MAX: usize = 64 * 1024;
+const UNCHARGED_BYTES_MAX: usize = 64 * 1024;
 
 /// The share of a budget that one buffer holds.
 pub(crate) struct MemoryCharge {

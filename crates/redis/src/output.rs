@@ -3,13 +3,14 @@
 //! A command does not wait for the disk. Its reply is buffered together with the acknowledgements of its writes, and
 //! [`Output::acknowledge`] waits for all of them before anything is sent. A pipeline therefore needs one flush.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
 use service::Acknowledgement;
 
 use crate::error::CommandError;
-use crate::memory::{MemoryCharge, UNCHARGED_BYTES_MAX};
+use crate::memory::MemoryCharge;
 use crate::metrics::Metrics;
 use crate::reply::{Protocol, Reply};
 
@@ -23,6 +24,8 @@ const SMALL_REPLY_BYTES_MAX: usize = 64;
 /// Once this much output waits for acknowledgements, it is sent before more commands run.
 const HELD_BYTES_MAX: usize = 256 * 1024;
 const HELD_WRITES_MAX: usize = 4_096;
+/// Small replies that wait for the client share blocks of up to this size.
+const SHARED_BLOCK_BYTES_MAX: usize = 16 * 1024;
 
 /// A write on which one or more adjacent replies depend.
 struct HeldWrite {
@@ -34,9 +37,14 @@ struct HeldWrite {
 
 pub(crate) struct Output {
     pub protocol: Protocol,
+    /// The replies that may not be sent yet.
     buffer: Vec<u8>,
-    /// The part of `buffer` that may be sent. The bytes before it were sent already.
-    sendable: Range<usize>,
+    /// The replies that may be sent. One growing buffer would leave several times their size to the allocator.
+    blocks: VecDeque<Vec<u8>>,
+    /// The total size of `blocks`.
+    block_bytes: usize,
+    /// How much of the first block has been sent.
+    sent_bytes: usize,
     held_writes: Vec<HeldWrite>,
     current_writes: Vec<Acknowledgement>,
     /// The size of the parts that the current command has collected for its reply.
@@ -51,7 +59,9 @@ impl Output {
         Self {
             protocol: Protocol::Resp2,
             buffer: Vec::new(),
-            sendable: 0..0,
+            blocks: VecDeque::new(),
+            block_bytes: 0,
+            sent_bytes: 0,
             held_writes: Vec::new(),
             current_writes: Vec::new(),
             current_bytes: 0,
@@ -73,7 +83,7 @@ impl Output {
                 "the reply would exceed {REPLY_BYTES_MAX} bytes; request fewer keys at a time"
             )));
         }
-        self.memory.set(self.buffer.len() + self.current_bytes + size).map_err(|_| CommandError::overloaded())
+        self.memory.set(self.len() + self.current_bytes + size).map_err(|_| CommandError::overloaded())
     }
 
     /// Accepts a part of the current command's reply, unless it exceeds a limit.
@@ -110,7 +120,7 @@ impl Output {
         let hold = |acknowledgement| HeldWrite { position: position.clone(), reply_count, acknowledgement };
         self.held_writes.extend(self.current_writes.drain(..).map(hold));
         self.current_bytes = 0;
-        self.is_over_budget = self.memory.set(self.buffer.len()).is_err();
+        self.is_over_budget = self.memory.set(self.len()).is_err();
     }
 
     fn record_errors(&self, reply: &Reply) {
@@ -124,7 +134,7 @@ impl Output {
     /// Appends notifications, which wait for nothing.
     pub fn push_messages(&mut self, messages: &Reply) {
         self.push(messages);
-        self.sendable.end = self.buffer.len();
+        self.release();
     }
 
     /// Waits for the writes of all commands so far, and releases their replies. If a write fails, an error replaces
@@ -144,33 +154,45 @@ impl Output {
                 self.buffer.splice(position, encoded);
             }
         }
-        self.sendable.end = self.buffer.len();
+        self.release();
+    }
+
+    fn release(&mut self) {
+        let replies = std::mem::take(&mut self.buffer);
+        self.block_bytes += replies.len();
+        match self.blocks.back_mut() {
+            Some(last) if last.len() + replies.len() <= SHARED_BLOCK_BYTES_MAX => last.extend(replies),
+            _ if replies.is_empty() => {}
+            _ => self.blocks.push_back(replies),
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.block_bytes + self.buffer.len()
     }
 
     /// Returns whether [`Self::acknowledge`] should be called before the next command.
     pub fn should_acknowledge(&self) -> bool {
-        self.buffer.len() - self.sendable.end >= HELD_BYTES_MAX
-            || self.held_writes.len() >= HELD_WRITES_MAX
-            || self.is_full()
+        self.buffer.len() >= HELD_BYTES_MAX || self.held_writes.len() >= HELD_WRITES_MAX || self.is_full()
     }
 
     /// Returns whether the client must read some replies before more commands run.
     pub fn is_full(&self) -> bool {
-        self.is_over_budget || self.buffer.len() >= UNSENT_BYTES_MAX
+        self.is_over_budget || self.len() >= UNSENT_BYTES_MAX
     }
 
+    /// Returns the next bytes to send.
     pub fn sendable(&self) -> &[u8] {
-        self.buffer.get(self.sendable.clone()).unwrap_or_default()
+        self.blocks.front().and_then(|block| block.get(self.sent_bytes..)).unwrap_or_default()
     }
 
-    /// Removes bytes that were sent. All replies must have been released.
+    /// Removes bytes that were sent.
     pub fn advance(&mut self, sent_bytes: usize) {
-        self.sendable.start += sent_bytes;
-        if self.sendable.start >= self.sendable.len() {
-            self.buffer.drain(..self.sendable.start);
-            self.buffer.shrink_to(UNCHARGED_BYTES_MAX.max(2 * self.buffer.len()));
-            self.sendable = 0..self.buffer.len();
-            self.is_over_budget = self.memory.set(self.buffer.len()).is_err();
+        self.sent_bytes += sent_bytes;
+        if self.sendable().is_empty() {
+            self.blocks.pop_front();
+            self.block_bytes -= std::mem::take(&mut self.sent_bytes);
+            self.is_over_budget = self.memory.set(self.len()).is_err();
         }
     }
 }
