@@ -15,15 +15,10 @@ use hyper::Method;
 use crate::support::{Api, Cluster, Node, RedisClient, WAIT_TIMEOUT, random_bytes, wait_until};
 
 const LIMIT_MIB: u64 = 256;
-/// The kinds of request that come close to the limit or exceed it, and the limit that applies to them instead. No budget
-/// covers the read buffers of uploads, or the memory that the allocator keeps after a reply buffer has grown.
-const KINDS_OVER_LIMIT: [&str; 5] =
-    ["upload", "MGET of large values", "MGET of many keys", "pipeline", "MULTI"];
-const RAISED_LIMIT_MIB: u64 = 384;
 /// The defaults of a node in a control group of that size.
+const FOLLOWER_FLAGS: &[&str] = &["--body-memory-max=72MiB", "--response-memory-max=32MiB"];
 const MEMBER_FLAGS: &[&str] =
-    &["--cache-memory", "32MiB", "--body-memory-max", "72MiB", "--followers-max", "1"];
-const FOLLOWER_FLAGS: &[&str] = &["--body-memory-max", "72MiB"];
+    &[FOLLOWER_FLAGS[0], FOLLOWER_FLAGS[1], "--cache-memory=32MiB", "--followers-max=1"];
 const CLIENT_COUNT: usize = 1_000;
 /// How long the clients of one kind stay connected.
 const FLOOD_DURATION: Duration = Duration::from_secs(6);
@@ -77,7 +72,6 @@ fn store_data(api: Api) -> String {
 fn http_reads(event_id: &str) -> Vec<(&'static str, Vec<u8>)> {
     let large_gets = lines(VALUE_COUNT, |number| format!(r#"{{"op":"get","key":"large/{number}"}}"#));
     vec![
-        // A restart ends the validity of the event ID.
         ("watch", get(&format!("/v1/watch?prefix=large/&values=true&last_event_id={event_id}"), "*/*")),
         ("value", get("/v1/kv/large/0", "*/*")),
         ("siblings", get("/v1/kv/siblings?siblings=true", "*/*")),
@@ -119,24 +113,22 @@ fn classify(start: &[u8]) -> String {
     }
 }
 
-/// Sends `request` on many connections, and checks the node's memory and its probes. Then restarts the node, so that
-/// the next kind does not start with memory that the allocator has yet to release.
-fn flood(node: &mut Node, address: SocketAddr, kind: &str, request: &[u8]) {
+/// Sends `request` on many connections, and checks the node's memory and its probes.
+fn flood(node: &Node, address: SocketAddr, kind: &str, request: &[u8]) {
     rlimit::increase_nofile_limit(1 << 16).unwrap();
-    let limit_mib = if KINDS_OVER_LIMIT.contains(&kind) { RAISED_LIMIT_MIB } else { LIMIT_MIB };
     // This resets the peak, so that a failure names the kind that caused it.
     let _ = fs::write(format!("/proc/{}/clear_refs", node.pid()), "5");
     let mut clients: Vec<_> =
         (0..CLIENT_COUNT).map(|_| (TcpStream::connect(address).unwrap(), request)).collect();
     clients.iter().for_each(|(socket, _)| socket.set_nonblocking(true).unwrap());
     let started_at = Instant::now();
-    while started_at.elapsed() < FLOOD_DURATION && peak_mib(node) <= limit_mib {
+    while started_at.elapsed() < FLOOD_DURATION && peak_mib(node) <= LIMIT_MIB {
         for (socket, unsent) in clients.iter_mut().filter(|(_, unsent)| !unsent.is_empty()) {
             *unsent = &unsent[socket.write(unsent).unwrap_or(0)..];
         }
         thread::sleep(Duration::from_millis(20));
     }
-    assert!(peak_mib(node) <= limit_mib, "{kind}: {} MiB", peak_mib(node));
+    assert!(peak_mib(node) <= LIMIT_MIB, "{kind}: {} MiB", peak_mib(node));
     let health = wait_until(format!("the node responds during {kind}"), 3 * WAIT_TIMEOUT, || {
         node.api().fetch("/healthz")
     });
@@ -161,16 +153,14 @@ fn flood(node: &mut Node, address: SocketAddr, kind: &str, request: &[u8]) {
     });
     let report = format!("{}, {kind}: {} MiB, {outcomes:?}", node.name, peak_mib(node));
     println!("{report}");
-    assert!(peak_mib(node) <= limit_mib && !report.contains("unexpected"), "{report}");
-    node.stop();
-    node.start_and_wait();
+    assert!(peak_mib(node) <= LIMIT_MIB && !report.contains("unexpected"), "{report}");
 }
 
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn member_survives_large_http_requests() {
     let _turn = take_turn();
-    let mut cluster = Cluster::start(2, MEMBER_FLAGS);
+    let cluster = Cluster::start(2, MEMBER_FLAGS);
     let (address, value) = (cluster.nodes[0].http, "v".repeat(VALUE_BYTES));
     let mut requests = http_reads(&store_data(cluster.api(0)));
     cluster.wait_equal_roots();
@@ -184,7 +174,7 @@ fn member_survives_large_http_requests() {
         ("quorum write of a field", with_body("PUT /v1/kv/hash?field=a&w=all", "v")),
         ("upload", with_body("PUT /v1/kv/upload", &value)),
     ]);
-    requests.iter().for_each(|(kind, request)| flood(&mut cluster.nodes[0], address, kind, request));
+    requests.iter().for_each(|(kind, request)| flood(&cluster.nodes[0], address, kind, request));
 }
 
 #[test]
@@ -199,7 +189,7 @@ fn follower_survives_large_http_requests() {
     let mut requests = http_reads(&store_data(cluster.api(1)));
     cluster.wait_equal_roots();
     requests.push(("forwarded read", get("/v1/kv/large/0?r=all", "*/*")));
-    requests.iter().for_each(|(kind, request)| flood(&mut cluster.nodes[1], address, kind, request));
+    requests.iter().for_each(|(kind, request)| flood(&cluster.nodes[1], address, kind, request));
 }
 
 #[test]
@@ -228,6 +218,6 @@ fn member_survives_large_redis_commands() {
         ("pipeline", gets.repeat(4)),
         ("MULTI", format!("MULTI\n{gets}EXEC\n")),
     ] {
-        flood(&mut cluster.nodes[0], address, kind, request.as_bytes());
+        flood(&cluster.nodes[0], address, kind, request.as_bytes());
     }
 }

@@ -40,6 +40,12 @@ impl RequestLimits {
         }
     }
 
+    /// Gives responses a budget of another size.
+    #[must_use]
+    pub fn with_response_memory(self, bytes: usize) -> Self {
+        Self { response_memory: MemoryBudget::new(bytes), ..self }
+    }
+
     /// Returns the number of permits in use, and the total number of permits.
     pub fn permit_usage(&self) -> (usize, usize) {
         (self.requests_max - self.permits.available_permits(), self.requests_max)

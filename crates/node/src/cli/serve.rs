@@ -1,14 +1,15 @@
 //! `mangrove serve`: runs one node.
 
-mod freed_memory;
 #[cfg(target_os = "linux")]
-mod huge_pages;
+mod allocator;
+mod freed_memory;
 mod restart;
 
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use clap::{Args, ValueHint};
 use serde::Serialize;
@@ -67,6 +68,9 @@ impl ServeArgs {
     }
 }
 
+/// The allocator cannot reuse the freed memory of a thread that sleeps, so a spare thread exits soon.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(250);
+
 /// Runs the node on a Tokio runtime that suits its role.
 ///
 /// A member gets one worker per core, plus one because a worker may be blocked on disk I/O at any time. A
@@ -78,19 +82,19 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
     }
     restart::record_program_path();
     #[cfg(target_os = "linux")]
-    huge_pages::disable(arguments.can_load_settings_again());
+    allocator::configure(&loaded.settings, arguments.can_load_settings_again());
     let cores = match loaded.settings.is_follower() {
         true => 1,
         false => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
     };
     let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(cores + 1);
+    builder.worker_threads(cores + 1).thread_keep_alive(IDLE_THREAD_LIFETIME);
     super::block_on(builder, serve(loaded, arguments))
 }
 
 async fn serve(loaded: LoadedSettings, arguments: &ServeArgs) -> Result<(), CliError> {
     let LoadedSettings { settings, warnings, .. } = loaded;
-    // A failed `exec` in `huge_pages` makes SIGPIPE fatal. Tokio's handler stays installed, and undoes that.
+    // A failed `exec` in `allocator` makes SIGPIPE fatal. Tokio's handler stays installed, and undoes that.
     drop(signal(SignalKind::pipe()));
     logging::init(&settings)?;
     for warning in warnings {

@@ -37,7 +37,7 @@ impl MemoryPool {
     }
 
     pub fn for_reads(settings: &Settings) -> Self {
-        Self::new(settings.body_memory_max / 2, UNRESERVED_READ_BYTES_MAX)
+        Self::new(settings.response_memory_max / 2, UNRESERVED_READ_BYTES_MAX)
     }
 
     /// Grows `permit` so that it covers a read of `stored_bytes` in total. Returns false if that would need a wait.

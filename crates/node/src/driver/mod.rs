@@ -334,7 +334,11 @@ impl Node {
             read_memory: memory_pool::MemoryPool::for_reads(&self.settings),
             flusher,
             acknowledges_before_flush: self.settings.durability == Durability::Interval,
-            watches: service::watches::Watches::new(incarnation, watches_max, self.settings.body_memory_max),
+            watches: service::watches::Watches::new(
+                incarnation,
+                watches_max,
+                self.settings.response_memory_max,
+            ),
             serving: serving_rx,
             expiry_clock: Arc::clone(&clock.expiry),
             is_durable_elsewhere: false,

@@ -109,6 +109,9 @@ pub fn load(
     if settings.is_follower() && !raw_values.contains_key("cache_memory") {
         settings.cache_memory = super::memory::CACHE_BYTES_MIN;
     }
+    if raw_values.contains_key("body_memory_max") && !raw_values.contains_key("response_memory_max") {
+        settings.response_memory_max = settings.body_memory_max;
+    }
     // An empty flag usually comes from an unset shell variable. The node would create a cluster of its own.
     if !settings.is_follower()
         && raw_values.get("follow").is_some_and(|raw| matches!(raw.source, SettingSource::Flag(_)))

@@ -1,16 +1,17 @@
-//! Computes the defaults of `cache_memory` and `body_memory_max` from the process's *memory limit*: the
+//! Computes the defaults of the memory settings from the process's *memory limit*: the
 //! machine's total memory, or a cgroup limit if that is lower.
 
 use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// The upper limits of the defaults for the cache and for request bodies.
+/// The upper limits of the defaults for the cache and for the bodies of requests and responses.
 const DEFAULT_CACHE_BYTES_MAX: u64 = 256 << 20;
 const DEFAULT_BODY_MEMORY_BYTES_MAX: u64 = 256 << 20;
 /// The smallest accepted sizes. The minimum for request bodies is enough for one import request.
 pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
 pub(super) const BODY_MEMORY_BYTES_MIN: u64 = 72 << 20;
+pub(super) const RESPONSE_MEMORY_BYTES_MIN: u64 = 32 << 20;
 
 /// Returns the default cache size, an eighth of the memory limit.
 pub(super) fn default_cache_memory() -> u64 {
@@ -20,6 +21,12 @@ pub(super) fn default_cache_memory() -> u64 {
 /// Returns the default memory for request bodies, a quarter of the memory limit.
 pub(super) fn default_body_memory() -> u64 {
     memory_share(memory_limit(), 4, BODY_MEMORY_BYTES_MIN, DEFAULT_BODY_MEMORY_BYTES_MAX)
+}
+
+/// Returns the default memory for responses, an eighth of the memory limit. They need a smaller share than requests,
+/// because the allocator keeps the memory of the reads that have produced them.
+pub(super) fn default_response_memory() -> u64 {
+    memory_share(memory_limit(), 8, RESPONSE_MEMORY_BYTES_MIN, DEFAULT_BODY_MEMORY_BYTES_MAX)
 }
 
 /// Returns this process's memory limit. The result is cached, because every load of the settings starts from

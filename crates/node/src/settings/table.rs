@@ -26,7 +26,10 @@ use gossip::rumor::FANOUT;
 use gossip::session::MethodPreference;
 use storage::EngineKind;
 
-use super::memory::{BODY_MEMORY_BYTES_MIN, CACHE_BYTES_MIN, default_body_memory, default_cache_memory};
+use super::memory::{
+    BODY_MEMORY_BYTES_MIN, CACHE_BYTES_MIN, RESPONSE_MEMORY_BYTES_MIN, default_body_memory,
+    default_cache_memory, default_response_memory,
+};
 use super::setting::{ImplicitDefault, Setting, SettingGroup};
 use super::syntax::{
     ACCESS_TOKEN, ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, EVICTION_DELAY,
@@ -532,13 +535,23 @@ define_settings! {
 
         body_memory_max: u64 {
             summary: "Memory for all request bodies together; when it is full, requests get 503",
-            details: "Large responses that clients read slowly have a separate budget of the same size, \
-                      and large reads in progress have one of half that size.",
+            details: "If you set this, it is also the default of `response_memory_max`.",
             syntax: SIZE,
             range: BODY_MEMORY_BYTES_MIN..=1 << 40,
             expected: "a size from 72MiB (enough for one import) to 1024GiB",
             default: default_body_memory(),
             default_help: "a quarter of the memory available to the process, 72MiB to 256MiB",
+            example: "256MiB",
+        }
+
+        response_memory_max: u64 {
+            summary: "Memory for large responses that clients have not read yet; when it is full, requests get 503",
+            details: "Large reads in progress have a separate budget of half this size, and so do watches.",
+            syntax: SIZE,
+            range: RESPONSE_MEMORY_BYTES_MIN..=1 << 40,
+            expected: "a size from 32MiB to 1024GiB",
+            default: default_response_memory(),
+            default_help: "an eighth of the memory available to the process, 32MiB to 256MiB",
             example: "256MiB",
         }
     }

@@ -78,6 +78,7 @@ fn enforces_documented_ranges() {
         ("connections_idle_max", ["20s", "1h"], ["19s", "61m"]),
         ("requests_max", ["1", "65536"], ["0", "65537"]),
         ("body_memory_max", ["72MiB", "1024GiB"], ["71MiB", "1025GiB"]),
+        ("response_memory_max", ["32MiB", "1024GiB"], ["31MiB", "1025GiB"]),
         ("cache_memory", ["8MiB", "1024GiB"], ["7MiB", "1025GiB"]),
         ("start_wait", ["0s", "1y"], ["1y 1s", "1"]),
         ("fanout", ["1", "64"], ["0", "65"]),
@@ -136,6 +137,7 @@ fn sample_file_lists_every_setting_at_its_default() {
     let default = Settings::default();
     (settings.name, settings.join) = (NodeName::from_local_hostname(), Vec::new());
     (settings.cache_memory, settings.body_memory_max) = (default.cache_memory, default.body_memory_max);
+    settings.response_memory_max = default.response_memory_max;
     assert_eq!(settings, default);
     assert!(file.lines().all(|line| line.chars().count() <= 110), "{file}");
 }

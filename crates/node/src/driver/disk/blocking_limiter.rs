@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{JoinError, block_in_place, spawn_blocking};
 
 use super::watchdog::ClientOperations;
@@ -69,17 +69,36 @@ impl BlockingLimiter {
         }
     }
 
-    /// Runs `work`, which may block on the disk, once a permit is available.
+    /// Runs a read, which may block on the disk, once a permit is available.
     pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+        let (result, thread_permit) = self.run_on_any_thread(work).await;
+        // Another thread may have taken over the worker. This one must return to the pool before the next operation
+        // needs a thread, so it leaves the rest of the request to a worker.
+        if thread_permit.is_some() {
+            yield_to_run_queue().await;
+        }
+        result
+    }
+
+    /// Returns the result, and the permit for an extra thread if the operation has needed one.
+    async fn run_on_any_thread<T>(&self, work: impl FnOnce() -> T) -> (T, Option<SemaphorePermit<'_>>) {
         let _permit = self.permits.acquire().await;
         for _ in 0..YIELDS_MAX {
-            if self.inline_count.load(Ordering::Relaxed) < self.inline_max.max(1) {
-                return self.run_without_permit(work);
+            if let Some(_slot) = self.try_take_inline_slot() {
+                return (self.operations.track(work), None);
             }
             yield_to_run_queue().await;
         }
-        let _thread_permit = self.thread_permits.acquire().await;
-        self.run_without_permit(work)
+        let thread_permit = self.thread_permits.acquire().await.ok();
+        (self.run_without_permit(work), thread_permit)
+    }
+
+    fn try_take_inline_slot(&self) -> Option<InlineGuard<'_>> {
+        let take = |count| (count < self.inline_max).then_some(count + 1);
+        self.inline_count
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .ok()
+            .map(|_| InlineGuard(self))
     }
 
     /// Runs a write. Concurrent writes are limited to the number of inline slots, because additional writers
@@ -87,7 +106,8 @@ impl BlockingLimiter {
     /// allocator retains megabytes for every thread that has performed a write.
     pub async fn run_write<T>(&self, work: impl FnOnce() -> T) -> T {
         let _write_permit = self.write_permits.acquire().await;
-        self.run(work).await
+        // A write does not yield afterwards, because its caller could be cancelled before it has announced the write.
+        self.run_on_any_thread(work).await.0
     }
 
     /// Runs a read of many keys on a blocking thread. Few of them run at a time, because the allocator retains
@@ -113,11 +133,9 @@ impl BlockingLimiter {
     /// wait.
     pub fn run_without_permit<T>(&self, work: impl FnOnce() -> T) -> T {
         let work = || self.operations.track(work);
-        let guard = InlineGuard(self);
-        if self.inline_count.fetch_add(1, Ordering::Relaxed) < self.inline_max {
+        if let Some(_slot) = self.try_take_inline_slot() {
             return work();
         }
-        drop(guard);
         match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
             Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
             _ => work(),

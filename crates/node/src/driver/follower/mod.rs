@@ -76,7 +76,8 @@ pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Resu
         settings.requests_max,
         MemoryPool::for_reads(&settings),
     );
-    let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
+    let service =
+        FollowerNodeService::new(Arc::clone(&state), &settings, admission, forwarder, draining.clone());
     let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
     let client_drain = ClientDrain::new(settings.drain_time);
     let server = spawn_server(handle, &settings, listener, None, tls, &client_drain, &draining);

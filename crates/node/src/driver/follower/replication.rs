@@ -155,7 +155,7 @@ impl Replicator {
             watches: Watches::new(
                 progress.run_id,
                 connection_limits::from_settings(&self.settings).watches,
-                self.settings.body_memory_max,
+                self.settings.response_memory_max,
             ),
             serving,
             expiry_clock: Arc::default(),

@@ -28,6 +28,7 @@ use crate::driver::replica::Replica;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::service::{access_tokens, batch, export_import, listing, tree, watches};
 use crate::driver::upstream::admission::Admission;
+use crate::settings::Settings;
 
 pub(super) struct FollowerNodeService {
     pub state: Arc<FollowerState>,
@@ -37,11 +38,13 @@ pub(super) struct FollowerNodeService {
     forwarder: Arc<SeedForwarder>,
     tree_read_permits: Arc<Semaphore>,
     export_permits: Arc<Semaphore>,
+    batch_permits: Semaphore,
 }
 
 impl FollowerNodeService {
     pub fn new(
         state: Arc<FollowerState>,
+        settings: &Settings,
         admission: Option<Admission>,
         forwarder: SeedForwarder,
         draining: CancellationToken,
@@ -53,6 +56,7 @@ impl FollowerNodeService {
             forwarder: Arc::new(forwarder),
             tree_read_permits: Arc::new(Semaphore::new(tree::TREE_READS_MAX)),
             export_permits: Arc::new(Semaphore::new(export_import::CONCURRENT_EXPORTS_MAX)),
+            batch_permits: batch::permits(settings),
         }
     }
 
@@ -117,6 +121,7 @@ impl DataService for FollowerNodeService {
 
     async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
         let Some(keys) = batch::keys_if_read_only(&request.operations) else { return self.member_required() };
+        let _permit = self.batch_permits.acquire().await;
         let Serving { replica, progress } = self.state.serving_for_read()?;
         Ok(batch::read_keys(&replica, progress.membership_hash, keys).await)
     }

@@ -14,12 +14,14 @@ use service::{
     ServiceError, UpdateRequest, WriteOptions,
 };
 use storage::{StoreError, UpdateOutcome};
+use tokio::sync::Semaphore;
 
 use super::admission::MultiKeyWrite;
 use super::listing::WRITES_PER_YIELD;
 use super::write::{apply_write, to_put_op};
 use super::{NodeService, to_service_error};
 use crate::driver::replica::Replica;
+use crate::settings::Settings;
 
 /// The maximum total size of the values that one batch reads. It equals the size of the largest possible
 /// value.
@@ -33,7 +35,7 @@ const COMBINED_UPDATES_MAX: usize = 512;
 
 /// The maximum number of running batches, including those whose clients have disconnected. Further batches
 /// wait.
-pub(crate) const CONCURRENT_BATCHES_MAX: usize = 8;
+const CONCURRENT_BATCHES_MAX: usize = 8;
 
 /// The maximum number of keys that are replicated concurrently, across all batches.
 pub(crate) const REPLICATIONS_MAX: usize = 512;
@@ -52,6 +54,13 @@ struct BatchProgress {
     memory: MemoryPermit,
     /// Whether a wait for memory has timed out. The batch then does not wait again.
     is_overloaded: bool,
+}
+
+/// Returns a permit for each batch that may run at a time. The values that they can hold together fit into the
+/// memory for responses.
+pub(crate) fn permits(settings: &Settings) -> Semaphore {
+    let count = usize::try_from(settings.response_memory_max).unwrap_or(usize::MAX) / RESPONSE_BYTES_MAX;
+    Semaphore::new(count.clamp(1, CONCURRENT_BATCHES_MAX))
 }
 
 pub(crate) async fn run_batch(

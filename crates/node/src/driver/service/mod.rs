@@ -33,11 +33,12 @@ use storage::StoreError;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use self::batch::{CONCURRENT_BATCHES_MAX, REPLICATIONS_MAX};
+use self::batch::REPLICATIONS_MAX;
 use self::export_import::CONCURRENT_EXPORTS_MAX;
 use self::tree::TREE_READS_MAX;
 use crate::driver::replica::Replica;
 use crate::driver::state::{ActiveMember, NodeState};
+use crate::settings::Settings;
 
 /// The node's implementation of `Service`.
 #[derive(Clone)]
@@ -65,6 +66,7 @@ impl NodeService {
     /// a front end cannot bypass those checks.
     pub fn new_handle(
         node_state: Arc<NodeState>,
+        settings: &Settings,
         policy: AccessPolicy,
         client_drain: ClientDrain,
         draining: CancellationToken,
@@ -78,7 +80,7 @@ impl NodeService {
             draining,
             tree_read_permits,
             export_permits,
-            batch_permits: semaphore(CONCURRENT_BATCHES_MAX),
+            batch_permits: Arc::new(batch::permits(settings)),
             replication_permits: semaphore(REPLICATIONS_MAX),
         };
         ServiceHandle::new(Arc::new(service), policy)

@@ -38,6 +38,7 @@ impl Node {
         systemd::spawn_notifier(move || systemd::member_status(&node_state), draining.clone());
         let service = NodeService::new_handle(
             Arc::clone(&self.node_state),
+            settings,
             access_policy(settings),
             self.client_drain.clone(),
             draining.clone(),
@@ -70,7 +71,8 @@ pub(crate) fn spawn_server<S: Service>(
         limits: RequestLimits::new(
             settings.requests_max,
             usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
-        ),
+        )
+        .with_response_memory(usize::try_from(settings.response_memory_max).unwrap_or(usize::MAX)),
         ..RouterOptions::default()
     };
     let redis_port = redis.map(|(listener, metrics)| {

@@ -146,14 +146,14 @@ pub struct WatchStats {
 
 impl Watches {
     /// Creates an empty registry that allows `watches_max` concurrent watches.
-    pub fn new(incarnation: WriterId, watches_max: usize, body_memory_max: u64) -> Arc<Self> {
+    pub fn new(incarnation: WriterId, watches_max: usize, response_memory_max: u64) -> Arc<Self> {
         Arc::new(Self {
             incarnation,
             watches_max,
             permits: Arc::new(Semaphore::new(watches_max)),
             registry: Mutex::default(),
             dispatcher_wakeup: Arc::default(),
-            memory: Arc::new(WatchMemory::new(body_memory_max)),
+            memory: Arc::new(WatchMemory::new(response_memory_max)),
         })
     }
 

@@ -33,11 +33,11 @@ pub struct WatchMemory {
 }
 
 impl WatchMemory {
-    pub fn new(body_memory_max: u64) -> Self {
+    pub fn new(response_memory_max: u64) -> Self {
         Self {
             queued_bytes: AtomicUsize::new(0),
-            queued_bytes_max: usize::try_from(body_memory_max).unwrap_or(usize::MAX),
-            pool: MemoryPool::new(body_memory_max / 2, UNRESERVED_BYTES_MAX),
+            queued_bytes_max: usize::try_from(response_memory_max).unwrap_or(usize::MAX),
+            pool: MemoryPool::new(response_memory_max / 2, UNRESERVED_BYTES_MAX),
         }
     }
 
