@@ -651,12 +651,11 @@ impl RepairScheduler {
         self.peers.restart_progress_tracking(now);
     }
 
-    /// Returns when this node last exchanged data with any peer. Progress in a running session counts too,
-    /// unless the last two sessions with its peer failed: a series of failing sessions must not look like
-    /// progress.
+    /// Returns when this node last exchanged data with any peer. Progress in a running session counts too.
+    /// If the last two sessions with its peer failed, the start of a session does not count: a series of failing
+    /// sessions must not look like progress.
     pub fn last_exchange(&self) -> Duration {
-        let is_progressing =
-            |slot: &&SessionSlot| !slot.session.is_opening() && !self.peers.is_failing(slot.session.peer());
+        const START_DURATION: Duration = Duration::from_secs(5);
         // During an upload, keepalives count too. They are the only sign that a large frame is arriving.
         let last_exchange_of_session = |slot: &SessionSlot| {
             if slot.throughput.is_upload() {
@@ -664,6 +663,11 @@ impl RepairScheduler {
             } else {
                 slot.session.last_progress()
             }
+        };
+        let is_progressing = |slot: &&SessionSlot| {
+            let has_lasted =
+                last_exchange_of_session(slot) >= slot.session.started_at().mono + START_DURATION;
+            !slot.session.is_opening() && (has_lasted || !self.peers.is_failing(slot.session.peer()))
         };
         self.slots
             .values()
