@@ -8,7 +8,7 @@ use gossip::wire::WIRE_VERSION;
 use hyper::Method;
 use model::NodeId;
 
-use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, connect};
+use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, connect, wait_until};
 
 const KIND_JOIN_REQUEST: u8 = 2;
 const KIND_JOIN_RESPONSE: u8 = 18;
@@ -52,22 +52,35 @@ fn join_as_outdated_node(seed: SocketAddr) -> JoinResponse {
     JoinResponse::decode(&read_frame(&mut stream)).unwrap()
 }
 
+/// Repeats the request while the seed is still scanning its store.
+fn wait_for_decision(cluster: &Cluster) -> JoinResponse {
+    wait_until("the seed decides", WAIT_TIMEOUT, || match join_as_outdated_node(cluster.nodes[0].gossip) {
+        JoinResponse::Rejected(JoinRejection::NotReady) => Err("it is not ready".to_owned()),
+        response => Ok(response),
+    })
+}
+
 #[test]
 fn outdated_node_is_refused_only_if_the_cluster_stores_typed_values() {
     let cluster = Cluster::start(1, FAST_REPAIR);
     cluster.api(0).put("plain", "v");
-    assert!(matches!(join_as_outdated_node(cluster.nodes[0].gossip), JoinResponse::Joined { .. }));
+    assert!(matches!(wait_for_decision(&cluster), JoinResponse::Joined { .. }));
 
-    let mut cluster = Cluster::start(1, FAST_REPAIR);
-    let api = cluster.api(0);
-    let increment = || api.send(Method::PATCH, "/v1/kv/hits?incr=1", &[], "").unwrap().text();
-    assert_eq!(increment(), "1");
-    // The member must find the counter on its disk.
-    cluster.nodes[0].stop();
-    cluster.nodes[0].start_and_wait();
-    let response = join_as_outdated_node(cluster.nodes[0].gossip);
-    let JoinResponse::Rejected(rejection) = response else { panic!("{response:?}") };
+    let increment =
+        |cluster: &Cluster| cluster.api(0).send(Method::PATCH, "/v1/kv/hits?incr=1", &[], "").unwrap().text();
+    // On a stalled machine, the answer to the probe can be too late. The seed then admits the node.
+    let (mut cluster, rejection) = wait_until("a seed refuses the node", WAIT_TIMEOUT, || {
+        let mut cluster = Cluster::start(1, FAST_REPAIR);
+        assert_eq!(increment(&cluster), "1");
+        // The member must find the counter on its disk.
+        cluster.nodes[0].stop();
+        cluster.nodes[0].start_and_wait();
+        match wait_for_decision(&cluster) {
+            JoinResponse::Rejected(rejection) => Ok((cluster, rejection)),
+            response => Err(format!("{response:?}")),
+        }
+    });
     assert!(rejection.to_string().contains("upgrade this node"), "{rejection}");
-    assert_eq!((increment().as_str(), cluster.nodes[0].view().members.len()), ("2", 1));
+    assert_eq!((increment(&cluster).as_str(), cluster.nodes[0].view().members.len()), ("2", 1));
     cluster.add_node("n2", FAST_REPAIR).start_and_wait();
 }

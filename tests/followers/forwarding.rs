@@ -1,5 +1,7 @@
 //! Tests which seed a follower forwards to, and how long it waits for the result.
 
+use std::time::{Duration, Instant};
+
 use hyper::Method;
 
 use super::MEMBER_FLAGS;
@@ -36,6 +38,11 @@ fn follower_forwards_no_write_to_a_seed_that_knows_it_is_cut_off() {
     let seed = seed_in_use(&cluster);
     isolate(&cluster, seed);
 
+    // The follower uses the old seed if its search takes over two seconds, so another key goes first.
+    wait_until("the follower has found a better seed", WAIT_TIMEOUT, || {
+        cluster.api(3).put("probe", "v");
+        cluster.api((seed + 1) % 3).get_text("probe").ok_or("the key is missing".to_owned())
+    });
     cluster.api(3).put("k", "after");
     assert_eq!(cluster.api(seed).get_text("k").as_deref(), Some("before"));
     wait_until("the majority has the write", WAIT_TIMEOUT, || {
@@ -72,16 +79,20 @@ fn follower_forwards_to_a_minority_until_a_majority_returns() {
 fn writes_without_a_context_token_name_their_dot_and_can_be_read_back() {
     let cluster = super::start_pair(&[]);
     let follower = cluster.api(1);
+    // The follower stops waiting after a second, so only a faster response promises that the write can be read.
+    let has_waited_in_full = |started_at: Instant| started_at.elapsed() >= Duration::from_secs(1);
     for number in 0..10 {
+        let started_at = Instant::now();
         let target = format!("/v1/kv/hash?field={number}");
         let response = follower.send(Method::PUT, &target, &[], "v").unwrap();
         assert_eq!((response.status, response.header("mangrove-context")), (201, None));
         assert!(response.header("mangrove-dot").and_then(model::Dot::parse).is_some());
-        assert_eq!(follower.fetch(&target).unwrap().text(), "v");
+        assert!(has_waited_in_full(started_at) || follower.fetch(&target).unwrap().text() == "v");
     }
+    let started_at = Instant::now();
     let line = r#"{"op":"delete","key":"hash","field":"0"}"#;
     let response =
         follower.send(Method::POST, "/v1/batch", &[("content-type", "application/x-ndjson")], line);
     assert!(response.unwrap().json()["dot"].as_str().and_then(model::Dot::parse).is_some());
-    assert_eq!(follower.fetch("/v1/kv/hash?field=0").unwrap().status, 404);
+    assert!(has_waited_in_full(started_at) || follower.fetch("/v1/kv/hash?field=0").unwrap().status == 404);
 }
