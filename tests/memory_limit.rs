@@ -10,6 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use http_api::EXPORT_MEDIA_TYPE;
 use hyper::Method;
 
 use crate::support::{Api, Cluster, Node, RedisClient, WAIT_TIMEOUT, random_bytes, wait_until};
@@ -21,7 +22,7 @@ const MEMBER_FLAGS: &[&str] =
     &[FOLLOWER_FLAGS[0], FOLLOWER_FLAGS[1], "--cache-memory=32MiB", "--followers-max=1"];
 const CLIENT_COUNT: usize = 1_000;
 /// How long the clients of one kind stay connected.
-const FLOOD_DURATION: Duration = Duration::from_secs(6);
+const FLOOD_DURATION: Duration = Duration::from_secs(5);
 const VALUE_BYTES: usize = 1_000_000;
 const VALUE_COUNT: usize = 12;
 const NDJSON: &str = "application/x-ndjson";
@@ -179,6 +180,32 @@ fn member_survives_large_http_requests() {
 
 #[test]
 #[ignore = "large: .ci/run large runs it"]
+fn member_survives_imports_and_reads_of_a_value_that_it_lacks() {
+    let _turn = take_turn();
+    let mut cluster = Cluster::start(2, &[MEMBER_FLAGS, &["--allow-drills"]].concat());
+    let (api, address) = (cluster.api(0), cluster.nodes[0].http);
+    // The reads wait for the partition to end, and then complete together.
+    api.isolate("3s");
+    let written = cluster.api(1).put("late", random_bytes(0, VALUE_BYTES));
+    let accept_and_context =
+        format!("*/*\r\nMangrove-Context: {}", written.header("mangrove-context").unwrap());
+    flood(
+        &cluster.nodes[0],
+        address,
+        "read with a context",
+        &get("/v1/kv/late?timeout=30s", &accept_and_context),
+    );
+
+    let export = api.fetch("/v1/export").unwrap().body;
+    let head =
+        format!("Host: localhost\r\nContent-Type: {EXPORT_MEDIA_TYPE}\r\nContent-Length: {}", export.len());
+    let import = [format!("POST /v1/import HTTP/1.1\r\n{head}\r\n\r\n").as_bytes(), &export].concat();
+    cluster.nodes[1].stop();
+    flood(&cluster.nodes[0], address, "import", &import);
+}
+
+#[test]
+#[ignore = "large: .ci/run large runs it"]
 fn follower_survives_large_http_requests() {
     let _turn = take_turn();
     let mut cluster = Cluster::start(1, MEMBER_FLAGS);
@@ -189,6 +216,7 @@ fn follower_survives_large_http_requests() {
     let mut requests = http_reads(&store_data(cluster.api(1)));
     cluster.wait_equal_roots();
     requests.push(("forwarded read", get("/v1/kv/large/0?r=all", "*/*")));
+    requests.push(("forwarded upload", with_body("PUT /v1/kv/upload", &"v".repeat(VALUE_BYTES))));
     requests.iter().for_each(|(kind, request)| flood(&cluster.nodes[1], address, kind, request));
 }
 
@@ -216,6 +244,7 @@ fn member_survives_large_redis_commands() {
         ("KEYS", "KEYS *\n".to_owned()),
         ("SCAN", "SCAN 0\n".to_owned()),
         ("pipeline", gets.repeat(4)),
+        ("SET", format!("*3\r\n$3\r\nSET\r\n$1\r\nu\r\n${VALUE_BYTES}\r\n{}\r\n", "v".repeat(VALUE_BYTES))),
         ("MULTI", format!("MULTI\n{gets}EXEC\n")),
     ] {
         flood(&cluster.nodes[0], address, kind, request.as_bytes());

@@ -232,7 +232,8 @@ fn oversized_entry_is_written_and_read_through_session() {
     cluster.put(id(2), &other_key, &(large_value.clone() + "w"), None);
     start_quorum_read(&mut cluster, id(1), &other_key, 2, None);
     cluster.run_for(SECOND);
-    assert_eq!(returned_values(take_response(&mut cluster, id(1))), [large_value + "w"]);
+    assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::ReadLargeEntry));
+    assert!(cluster.values(id(1), &other_key) == [large_value + "w"]);
 }
 
 #[test]

@@ -118,6 +118,12 @@ impl World {
             (Some(PendingOp::Read(pending)), CoreResponse::Read(Ok(stored_entry))) => {
                 self.complete_quorum_read(host, *pending, stored_entry.as_ref());
             }
+            (Some(PendingOp::Read(pending)), CoreResponse::ReadLargeEntry) => {
+                let member = self.hosts.get(&host).and_then(|host| host.member());
+                if let Some(Ok(stored_entry)) = member.map(|member| member.store.get(&pending.key)) {
+                    self.complete_quorum_read(host, *pending, stored_entry.as_ref());
+                }
+            }
             _ => {}
         }
     }

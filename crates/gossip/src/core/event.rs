@@ -371,6 +371,9 @@ pub enum CoreResponse {
     Write(Result<(), QuorumError>),
     /// The result of a quorum read: the local entry after the responses were merged into it.
     Read(Result<Option<Entry>, QuorumError>),
+    /// A quorum read has succeeded, and the caller must read the local entry itself. Many reads can complete in one step,
+    /// so the responses do not carry large entries.
+    ReadLargeEntry,
     /// The other member's summary of the range, or `None` if it is unavailable.
     Range(Option<Box<RangeSummary>>),
 }

@@ -296,6 +296,14 @@ fn path_settings_strip_quotes_expand_tilde_and_reject_shell_variables() {
 }
 
 #[test]
+fn memory_for_bodies_is_the_default_for_responses_only_if_it_is_set() {
+    let response_memory = |text| load_toml(text).unwrap().response_memory_max;
+    assert_eq!(response_memory("body_memory_max = '1GiB'"), 1 << 30);
+    assert_eq!(response_memory("body_memory_max = '1GiB'\nresponse_memory_max = '32MiB'"), 32 << 20);
+    assert_eq!(response_memory(""), Settings::default().response_memory_max);
+}
+
+#[test]
 fn loads_http_settings_without_validating_other_settings() {
     let dir = tempfile::tempdir().unwrap();
     let path = write_config(dir.path(), "http = '0.0.0.0:1'\nhttp_cert = '/c'\n");

@@ -22,6 +22,9 @@ use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, QuorumError, entry_di
 use crate::rules::Rule;
 use crate::wire::Frame;
 
+/// The size of the largest entry that the response to a read carries.
+const RESPONSE_ENTRY_BYTES_MAX: usize = 16 << 10;
+
 /// How long a write waits before its first retry. A retry goes to all members that have not responded. The
 /// delay doubles with each retry.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -488,7 +491,10 @@ impl QuorumCoordinator {
             return;
         }
         let Some(request) = self.remove(request_id) else { return };
-        let response = CoreResponse::Read(Ok(stored_entry));
+        let response = match stored_entry {
+            Some(entry) if entry.estimated_size() > RESPONSE_ENTRY_BYTES_MAX => CoreResponse::ReadLargeEntry,
+            entry => CoreResponse::Read(Ok(entry)),
+        };
         cx.node.emit(Action::Respond { reply: request.reply, response });
         if request.responses.len() < request.contacted_count {
             self.track_late_responses(request_id, request.key.clone());

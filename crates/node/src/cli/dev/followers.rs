@@ -18,7 +18,7 @@ const FOLLOWERS_PER_RELAY: u16 = 8;
 const FOLLOWER_FLAGS: [&str; 4] = ["--follow-heartbeat", "--memory", "--staleness-max", "--zone"];
 
 /// The flags that both members and followers get. All flags that are in neither list go to the members.
-const SHARED_FLAGS: [&str; 15] = [
+const SHARED_FLAGS: [&str; 16] = [
     "--body-memory-max",
     "--cache-memory",
     "--connections-each-max",
@@ -31,6 +31,7 @@ const SHARED_FLAGS: [&str; 15] = [
     "--log-level",
     "--otlp-endpoint",
     "--requests-max",
+    "--response-memory-max",
     "--trace-ratio",
     "--value-bytes-max",
     "--watches-max",

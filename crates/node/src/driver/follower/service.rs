@@ -121,7 +121,12 @@ impl DataService for FollowerNodeService {
 
     async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
         let Some(keys) = batch::keys_if_read_only(&request.operations) else { return self.member_required() };
-        let _permit = self.batch_permits.acquire().await;
+        // The batches that have the permits may wait for a hung disk.
+        let _permit = tokio::select! {
+            biased;
+            permit = self.batch_permits.acquire() => permit,
+            reason = self.state.watchdog.wait_until_hung() => return Err(ServiceError::NotReady { reason }),
+        };
         let Serving { replica, progress } = self.state.serving_for_read()?;
         Ok(batch::read_keys(&replica, progress.membership_hash, keys).await)
     }

@@ -1,6 +1,7 @@
 //! Implements `DataService`: reads, writes and watches of keys.
 
 use api::{KeyRange, RangeDeleted};
+use gossip::quorum::entry_digest;
 use gossip::requests::reads::ReadPlan;
 use gossip::requests::{AccessKind, ServingSnapshot, WriteOp};
 use model::{Entry, Key};
@@ -10,6 +11,7 @@ use service::{
     ReadOptions, ScanPage, ServiceError, UpdateRequest, WatchRequest,
 };
 
+use super::quorum::ReadResult;
 use super::write::to_put_op;
 use super::{NodeService, ServingMember, batch, listing, update, watches};
 use crate::driver::replica::LocalRead;
@@ -32,7 +34,7 @@ impl DataService for NodeService {
             self.member_for_access(AccessKind::Read)?;
         let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
-        let LocalRead { entry: local_entry, client_context, plan, memory } =
+        let LocalRead { mut entry, client_context, plan, mut memory } =
             member.replica.read_local(&key, options.context.as_deref(), watermark, quorum.required).await?;
         drop(timer);
         // A read that involves other members may go through the thread that runs the gossip protocol. That
@@ -42,18 +44,28 @@ impl DataService for NodeService {
         {
             return Err(ServiceError::NotReady { reason });
         }
-        // The rare paths are boxed, because every GET would otherwise copy their large futures.
-        let entry = match plan {
-            ReadPlan::Local => local_entry,
-            ReadPlan::Quorum => {
-                Box::pin(member.quorum_read(quorum, key.clone(), local_entry, client_context)).await?
+        if plan != ReadPlan::Local {
+            let digest = entry_digest(&key, entry.as_ref(), &member.replica.digest_key);
+            // A slow peer must not keep the memory from other reads, so a large entry is read again after the wait.
+            let is_released = memory.take().is_some();
+            entry = entry.filter(|_| !is_released);
+            // The rare paths are boxed, because every GET would otherwise copy their large futures.
+            let result = match plan {
+                // The client's causal context includes writes that the local entry lacks. The protocol's quorum
+                // read fetches those writes from peers, even if `r` is 1.
+                ReadPlan::CatchUp => {
+                    Box::pin(member.quorum_read_via_protocol(quorum, key.clone(), client_context)).await?
+                }
+                _ => Box::pin(member.quorum_read(quorum, key.clone(), digest, client_context)).await?,
+            };
+            match result {
+                ReadResult::Unchanged if !is_released => {}
+                ReadResult::Merged(merged) => entry = merged,
+                ReadResult::Unchanged | ReadResult::Stored => {
+                    entry = Box::pin(member.replica.read_entry_reserving(&key, &mut memory)).await?;
+                }
             }
-            // The client's causal context includes writes that the local entry lacks. The protocol's quorum
-            // read fetches those writes from peers, even if `r` is 1.
-            ReadPlan::CatchUp => {
-                Box::pin(member.quorum_read_via_protocol(quorum, key.clone(), client_context)).await?
-            }
-        };
+        }
         let membership_hash = member.membership_hash();
         let build = |entry| {
             member.replica.build_get_response(

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use gossip::core::{CoreResponse, Event, QuorumRead, QuorumWrite, ReplyId};
 use gossip::membership::MembershipVersion;
 use gossip::policy::digest_reads::{DigestRead, DigestReadProgress, DigestResponder};
-use gossip::quorum::{DigestCheck, QuorumError, entry_digest};
+use gossip::quorum::{DigestCheck, QuorumError};
 use gossip::requests::{TooFewMembers, required_members};
 use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
 use service::ServiceError;
@@ -44,6 +44,15 @@ pub struct Quorum {
     started_at: Instant,
     timeout: Duration,
     trace: Option<SpanRef>,
+}
+
+/// Where the result of a read that involves other members is.
+pub enum ReadResult {
+    /// The members agree with the local entry that the caller has read.
+    Unchanged,
+    Merged(Option<Entry>),
+    /// The merged entry is large, so the caller must reserve memory and read it from the store.
+    Stored,
 }
 
 impl Quorum {
@@ -176,7 +185,7 @@ impl ActiveMember {
         Err(ServiceError::TooFewCopies { stored: stored_copies, required: quorum.required })
     }
 
-    /// Reads a key from a quorum, given this node's `local_entry`.
+    /// Reads a key from a quorum, given the `digest` of this node's entry.
     ///
     /// Replicas usually agree, so this first compares digests by direct RPC. It starts a full read through
     /// the protocol only if a digest differs or a response is slow.
@@ -187,10 +196,9 @@ impl ActiveMember {
         &self,
         quorum: Quorum,
         key: Key,
-        local_entry: Option<Entry>,
+        digest: u128,
         client_context: Option<ClientContext>,
-    ) -> Result<Option<Entry>, ServiceError> {
-        let digest = entry_digest(&key, local_entry.as_ref(), &self.replica.digest_key);
+    ) -> Result<ReadResult, ServiceError> {
         let digest_request = DigestCheck { key: key.clone(), digest, trace: quorum.trace };
         let start_full_read = Notify::new();
         let digest_read = async {
@@ -207,7 +215,7 @@ impl ActiveMember {
         tokio::select! {
             biased;
             // On a slow link, the digests may match after the full read has started.
-            true = digest_read => Ok(local_entry),
+            true = digest_read => Ok(ReadResult::Unchanged),
             result = full_read => result,
         }
     }
@@ -264,7 +272,7 @@ impl ActiveMember {
         quorum: Quorum,
         key: Key,
         client_context: Option<ClientContext>,
-    ) -> Result<Option<Entry>, ServiceError> {
+    ) -> Result<ReadResult, ServiceError> {
         let (consistency_level, timeout, trace) =
             (quorum.consistency_level, quorum.remaining_time(), quorum.trace);
         let request = |reply| {
@@ -278,7 +286,8 @@ impl ActiveMember {
             }))
         };
         match self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await {
-            Ok(CoreResponse::Read(Ok(entry))) => Ok(entry),
+            Ok(CoreResponse::Read(Ok(entry))) => Ok(ReadResult::Merged(entry)),
+            Ok(CoreResponse::ReadLargeEntry) => Ok(ReadResult::Stored),
             Ok(CoreResponse::Read(Err(QuorumError::TooFewResponses(response_count)))) => {
                 Err(ServiceError::TooFewResponses { responded: response_count, required: quorum.required })
             }
