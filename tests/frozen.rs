@@ -116,7 +116,7 @@ fn start_and_verify_release(release: &Release) -> Cluster {
 
 /// Asserts that the `member` file has a version that makes the releases before 0.1.0 refuse the directory.
 fn assert_member_file_is_upgraded(data_dir: &Path) {
-    assert_eq!(storage::small_file::load(&data_dir.join("member")).unwrap().unwrap().bytes[0], 8);
+    assert!(storage::small_file::load(&data_dir.join("member")).unwrap().unwrap().bytes[0] >= 8);
 }
 
 #[test]

@@ -142,7 +142,7 @@ fn members_of_both_versions_return_the_same_ttls() {
     if !supports_types(&old_binary) {
         return;
     }
-    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    let mut cluster = Cluster::new(2, &[FAST_REPAIR, &["--allow-drills"]].concat());
     let command = command_with_binary(&old_binary, &cluster.nodes[1]);
     cluster.nodes[1].start_with(command);
     cluster.start_all();
@@ -154,9 +154,10 @@ fn members_of_both_versions_return_the_same_ttls() {
         })
     };
     increment(old, "first");
-    new.isolate("3s");
+    new.isolate("10m");
     new.put("limit?ttl=1h", "10");
     increment(old, "limit");
+    cluster.heal(0);
     cluster.wait_everywhere("limit", Some("11"));
     let expiry = |api: Api| api.get("limit").header("mangrove-expires").map(str::to_owned);
     assert_eq!(expiry(new), expiry(old));

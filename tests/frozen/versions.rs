@@ -38,7 +38,7 @@ fn describe_formats() -> String {
         gossip::wire::WIRE_VERSION,
         transport::Limits::default().transport_version_max,
         Capabilities::ALL.to_bits(),
-        (0..=u8::MAX).find(|version| Meta::has_current_version(&[*version])).unwrap(),
+        (0..=u8::MAX).rfind(|version| Meta::has_current_version(&[*version])).unwrap(),
         follow::FollowerMeta::VERSION,
         service::FOLLOW_PROTOCOL,
         hash_golden_files(),

@@ -24,7 +24,7 @@ impl Capabilities {
     /// The node can store extended siblings: counters, hashes, sets and TTL updates. It can also decode
     /// [`crate::wire::Frame::TypeSupportRequest`] and its response.
     pub const TYPES: Self = Self(32);
-    /// The node can remove expired data by [`model::ExpiryRules::Current`].
+    /// The node can apply [`model::ExpiryRules::Current`], and decode [`crate::wire::Frame::ExpiryRulesEnabled`].
     pub const EXPIRY_RULES: Self = Self(64);
     /// Every capability of this version.
     pub const ALL: Self = Self(

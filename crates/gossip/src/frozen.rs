@@ -298,6 +298,7 @@ fn frame_encoding_is_stable() {
         TypeSupportRequest "Frame::TypeSupportRequest" = Frame::TypeSupportRequest(vec![NodeId(1)]),
         TypeSupportResponse "Frame::TypeSupportResponse" =
             Frame::TypeSupportResponse { members: vec![NodeId(1)], are_types_enabled: true },
+        ExpiryRulesEnabled "Frame::ExpiryRulesEnabled" = Frame::ExpiryRulesEnabled,
         // `request_frames` and `session_frames` add more examples of the following variants.
         Session "Frame::Session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
         PromiseResponse "Frame::PromiseResponse" = Frame::PromiseResponse(PromiseResponse {
@@ -387,6 +388,7 @@ fn meta_encoding_is_stable() {
         converged_ms: START_MS,
         quarantine_pending: false,
         are_types_enabled: false,
+        has_current_expiry_rules: false,
     };
     let stability_state = |behind_reason| StabilityState {
         just_founded: false,
@@ -416,6 +418,12 @@ fn meta_encoding_is_stable() {
         // Version 8 appends one byte, and versions 5 to 7 differ only in their first byte.
         let mut bytes = meta.encode();
         assert_eq!((bytes[0], Meta::decode(&bytes).as_ref()), (8, Ok(&meta)));
+        let with_current_rules = Meta { has_current_expiry_rules: true, ..meta.clone() };
+        let version_9 = [&[9], &bytes[1..]].concat();
+        assert_eq!(
+            (Meta::decode(&version_9), with_current_rules.encode()),
+            (Ok(with_current_rules), version_9)
+        );
         assert_eq!(bytes.pop(), Some(0));
         bytes[0] = 7;
         for version in [7, 6] {

@@ -82,6 +82,8 @@ pub enum Frame {
         /// The responder's [`crate::meta::Meta::are_types_enabled`].
         are_types_enabled: bool,
     },
+    /// The sender has set [`crate::meta::Meta::has_current_expiry_rules`].
+    ExpiryRulesEnabled,
 }
 
 impl Frame {
@@ -108,6 +110,7 @@ impl Frame {
             | Self::KeyResponse { .. }
             | Self::RangeRequest(_)
             | Self::RangeResponse { .. } => Capabilities::NONE,
+            Self::ExpiryRulesEnabled => Capabilities::EXPIRY_RULES,
             Self::FleetSummary(_) => Capabilities::FLEET_SUMMARY,
         }
     }
@@ -139,6 +142,7 @@ impl Frame {
                 | Self::RangeRequest(_)
                 | Self::RangeResponse { .. }
                 | Self::FleetSummary(_)
+                | Self::ExpiryRulesEnabled
                 | Self::TypeSupportRequest(_)
                 | Self::TypeSupportResponse { .. }
         )

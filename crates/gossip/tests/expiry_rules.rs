@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gossip::capabilities::Capabilities;
 use gossip::core::TimeSource;
-use model::{Dot, Entry, Expiry, Hlc, Ttl, WriterId};
+use model::{Dot, Entry, Expiry, ExpiryRules, Hlc, Ttl, WriterId};
 
 use crate::support::{TestClock, TestCluster, id, key, sessions_only};
 
@@ -59,5 +59,29 @@ fn value_waits_for_the_watermark_unless_a_member_is_older() {
         cluster.run_for(2 * MINUTE);
         cluster.assert_converged();
         assert!(cluster.get(id(1), &key("k")).unwrap_or_default().siblings().is_empty());
+    }
+}
+
+#[test]
+fn restart_changes_no_rules_while_a_member_is_down() {
+    let older = Capabilities::ALL.without(Capabilities::EXPIRY_RULES);
+    for (capabilities, rules) in [(Capabilities::ALL, ExpiryRules::Current), (older, ExpiryRules::Legacy)] {
+        let mut cluster = cluster_with_expiring_value(capabilities);
+        let rules_of = |cluster: &TestCluster, node| cluster.nodes[&id(node)].store.gc_bounds().expiry_rules;
+        cluster.kill(id(3));
+        cluster.capabilities = Capabilities::ALL;
+        for node in [1, 2] {
+            cluster.kill(id(node));
+            cluster.restart(id(node));
+            cluster.connect(id(1), id(2));
+            cluster.run_for(MINUTE);
+        }
+        assert_eq!([1, 2].map(|node| rules_of(&cluster, node)), [rules; 2]);
+
+        // The first member learns from the second that all are upgraded.
+        cluster.restart(id(3));
+        cluster.connect(id(2), id(3));
+        cluster.run_for(MINUTE);
+        assert_eq!([1, 2, 3].map(|node| rules_of(&cluster, node)), [ExpiryRules::Current; 3]);
     }
 }

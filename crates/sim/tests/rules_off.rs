@@ -9,12 +9,12 @@ use sim::{Rule, Rules};
 /// the protocol or to plan generation invalidates a row, the test prints a replacement seed.
 const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::DeleteMakesDot, 1, "purged"),
-    (Rule::NoDotReuse, 6, "vector"),
+    (Rule::NoDotReuse, 8, "vector"),
     (Rule::ExactContexts, 0, "covered"),
     (Rule::ContextCoversOnlyReturnedSiblings, 0, "covered"),
     (Rule::MergeAcceptsAnySize, 34, "vector"),
     (Rule::PublishOnlyDurable, 0, "vector"),
-    (Rule::ClockStartsAboveWatermark, 6, "watermark"),
+    (Rule::ClockStartsAboveWatermark, 6, "dots"),
     (Rule::MembershipVersionIsHash, 0, "roster"),
     (Rule::HandOverBeforeLeaving, 17, "acknowledged"),
     (Rule::EvictionNeedsMajority, 2, "roster"),
@@ -28,7 +28,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::MarkBehindIfBelowWatermark, 1, "watermark"),
     (Rule::ContextDeleteMakesDot, 1, "knowing"),
     (Rule::ReplacementIsEviction, 9, "roster"),
-    (Rule::EntryKeepsLatestExpiry, 17, "quiet"),
+    (Rule::EntryKeepsLatestExpiry, 17, "vector"),
     (Rule::TtlCountsFromHorizon, 29, "expired"),
     (Rule::TwoMemberHorizon, 25, "expired"),
 ];
@@ -36,7 +36,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
 /// Like `DETECTING_SEEDS`, but for runs in which clients use quorum options.
 const QUORUM_DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::AckWriteOnlyDurable, 0, "copies"),
-    (Rule::MergeBeforeReadQuorum, 0, "shown"),
+    (Rule::MergeBeforeReadQuorum, 13, "shown"),
     (Rule::ReadWaitsForContext, 17, "seen"),
 ];
 

@@ -121,6 +121,7 @@ fn status_of_founder() -> Status {
     membership.set_contact(node, contact.clone()).unwrap();
     let meta = Meta {
         are_types_enabled: false,
+        has_current_expiry_rules: true,
         node,
         name,
         cluster: CLUSTER,

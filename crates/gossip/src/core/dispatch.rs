@@ -24,6 +24,9 @@ impl Core {
             tracing::debug!(%from, "rejected a frame from a previous incarnation");
             return;
         }
+        if frame == Frame::ExpiryRulesEnabled {
+            return self.expiry_support.handle_enabled(&mut self.node);
+        }
         // A restarted node may have been removed or restored from a backup, so it delays serving clients
         // until a peer responds (the startup wait). If anti-entropy sessions are enabled, a session ends that
         // wait. Otherwise any frame ends the wait, except for a `NotMember` abort.
@@ -61,7 +64,10 @@ impl Core {
             self.handle_peer_incarnation(from, incarnation, env);
         }
         match frame {
-            Frame::Membership(_) | Frame::MembershipVersions { .. } | Frame::FleetSummary(_) => {}
+            Frame::Membership(_)
+            | Frame::MembershipVersions { .. }
+            | Frame::ExpiryRulesEnabled
+            | Frame::FleetSummary(_) => {}
             Frame::MembershipUpdate(update) => {
                 if self.peers.handle_membership_update(&update, &mut self.node, env) {
                     self.poll_membership_updates(env);

@@ -5,25 +5,20 @@
 //!
 //! A `Rule` is a safety rule of the protocol. Real nodes enforce all rules; only the simulator disables them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use model::{ExpiryRules, NodeId};
+use model::NodeId;
 use rand::rngs::StdRng;
-use storage::GcBounds;
 use storage::Seq;
 
 use super::status::ServingState;
 use super::timers::{Timer, TimerTable};
 use super::{Action, CoreConfig, Env, PendingOp};
-use crate::capabilities::Capabilities;
 use crate::membership::{Membership, MembershipVersion};
 use crate::meta::Meta;
 use crate::rules::Rule;
 use crate::wire::Frame;
-
-/// The number of former and future members whose expiry rules are remembered.
-const LEGACY_NON_MEMBERS_MAX: usize = 1_024;
 
 /// The shared state of this node, and the queue of actions for the driver.
 pub(super) struct LocalNode {
@@ -37,8 +32,6 @@ pub(super) struct LocalNode {
     pub(super) counters: SiblingCounters,
     pub(super) store_error: Option<String>,
     pub(super) stopping: bool,
-    /// The peers whose last handshake lacked [`Capabilities::EXPIRY_RULES`]. They need not be members.
-    legacy_peers: BTreeSet<NodeId>,
     /// Whether the node's `Status` has changed since the core last reported it.
     pub(super) status_dirty: bool,
     /// Whether `meta` has unpersisted changes. A change is left unpersisted only if it is safe to lose in a
@@ -60,7 +53,6 @@ impl LocalNode {
             counters: SiblingCounters::default(),
             store_error: None,
             stopping: false,
-            legacy_peers: BTreeSet::new(),
             status_dirty: true,
             has_unsaved_meta: false,
             pending_ops: BTreeMap::new(),
@@ -69,29 +61,6 @@ impl LocalNode {
         };
         node.membership_version = node.version_of(&node.meta.membership);
         node
-    }
-
-    /// Records from a handshake by which rules a peer removes expired data.
-    pub(super) fn record_expiry_rules(&mut self, peer: NodeId, capabilities: Capabilities) {
-        // A peer may connect before this node knows that it is a member.
-        if self.legacy_peers.len() > self.meta.membership.len() + LEGACY_NON_MEMBERS_MAX {
-            self.legacy_peers.retain(|id| self.meta.membership.contains(*id));
-        }
-        match capabilities.contains(Capabilities::EXPIRY_RULES) {
-            true => self.legacy_peers.remove(&peer),
-            false => self.legacy_peers.insert(peer),
-        };
-    }
-
-    /// Returns the bounds and the rules by which the store collects garbage.
-    ///
-    /// The legacy rules apply while a member is known to need them. They are not the default, because a node that returns
-    /// after a long time must not remove a value by them before it has heard from every member. Roots are compared only
-    /// after a handshake, and once the store has applied these bounds.
-    pub(super) fn store_gc_bounds(&self) -> GcBounds {
-        let has_legacy_member = self.legacy_peers.iter().any(|peer| self.meta.membership.contains(*peer));
-        let expiry_rules = if has_legacy_member { ExpiryRules::Legacy } else { ExpiryRules::Current };
-        GcBounds { expiry_rules, ..self.meta.store_gc_bounds(self.config.rules) }
     }
 
     /// Queues an action for the driver.

@@ -52,6 +52,7 @@ mod auto_eviction;
 mod dispatch;
 mod event;
 mod eviction;
+mod expiry_support;
 mod gc;
 mod ingest;
 mod joining;
@@ -87,6 +88,7 @@ use storage::{Seq, Store};
 use self::anti_entropy::TransferPolicy;
 use self::auto_eviction::AutoEviction;
 use self::eviction::Evictions;
+use self::expiry_support::ExpirySupport;
 use self::gc::GarbageCollector;
 use self::joining::Joins;
 use self::leaving::LeaveState;
@@ -240,6 +242,7 @@ pub struct Core {
     repair: RepairScheduler,
     transfer_policy: TransferPolicy,
     type_support: TypeSupport,
+    expiry_support: ExpirySupport,
     /// The first timestamp of this incarnation.
     started_at: Hlc,
     rumors: Rumors,
@@ -288,6 +291,7 @@ impl Core {
             repair,
             transfer_policy: TransferPolicy::default(),
             type_support: TypeSupport::default(),
+            expiry_support: ExpirySupport::default(),
             started_at: contact.stamp,
             rumors: Rumors::new(node.meta.node, node.config.fanout),
             quorums: QuorumCoordinator::new(contact.stamp),
@@ -325,7 +329,7 @@ impl Core {
             Event::Frame { from, incarnation, frame } => self.handle_frame(from, incarnation, frame, env),
             Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
             Event::Connected { peer, incarnation, address, capabilities } => {
-                self.node.record_expiry_rules(peer, capabilities);
+                self.expiry_support.handle_connected(peer, capabilities, &mut self.node);
                 self.handle_connected(peer, incarnation, address, env);
                 self.peers.record_capabilities(peer, incarnation, capabilities);
                 self.type_support.handle_connected(peer, capabilities, &mut self.node);

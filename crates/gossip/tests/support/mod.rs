@@ -158,6 +158,7 @@ impl TestCluster {
         for i in 1..=member_count {
             let meta = Meta {
                 are_types_enabled: false,
+                has_current_expiry_rules: true,
                 node: id(i),
                 name: format!("n{i}"),
                 cluster: ClusterId([9; 16]),

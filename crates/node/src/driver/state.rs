@@ -287,6 +287,7 @@ pub fn initial_status(meta: &Meta) -> Status {
 pub(crate) fn test_status() -> Status {
     initial_status(&Meta {
         are_types_enabled: false,
+        has_current_expiry_rules: false,
         node: NodeId(1),
         name: "a".into(),
         cluster: model::ClusterId([9; 16]),

@@ -36,14 +36,14 @@ impl GarbageCollector {
     /// Returns whether the store has applied the current GC bounds. Until then, the Merkle tree still
     /// contains entries that the peers may have collected, so the roots cannot be compared.
     pub(in crate::core) fn has_store_applied_gc_bounds(&self, node: &LocalNode) -> bool {
-        self.applied_bounds == node.store_gc_bounds()
+        self.applied_bounds == node.meta.store_gc_bounds(node.config.rules)
     }
 
     fn poll_gc_advance(&mut self, node: &mut LocalNode, env: Env<'_>) {
         if self.has_store_applied_gc_bounds(node) || self.advance_in_flight.is_some() {
             return;
         }
-        let bounds = node.store_gc_bounds();
+        let bounds = node.meta.store_gc_bounds(node.config.rules);
         self.root_before_advance = Some(env.store.root());
         let op = node.register_op(PendingOp::AdvanceGc);
         self.advance_in_flight = Some((op, bounds));
