@@ -14,6 +14,7 @@ use std::task::Poll;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::coop::consume_budget;
 use tokio::task::{JoinError, block_in_place, spawn_blocking};
 
 use super::watchdog::ClientOperations;
@@ -71,6 +72,11 @@ impl BlockingLimiter {
 
     /// Runs a read, which may block on the disk, once a permit is available.
     pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+        // The inline slots limit these operations by themselves, so the common case takes no permit.
+        consume_budget().await;
+        if let Some(_slot) = self.try_take_inline_slot() {
+            return self.operations.track(work);
+        }
         let (result, thread_permit) = self.run_on_any_thread(work).await;
         // Another thread may have taken over the worker. This one must return to the pool before the next operation
         // needs a thread, so it leaves the rest of the request to a worker.
