@@ -9,7 +9,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
 use std::path::Path;
 
-use fjall::config::CompressionPolicy;
+use fjall::config::{CompressionPolicy, PartitioningPolicy};
 use fjall::{CompressionType, Database, DatabaseBuilder, KeyspaceCreateOptions};
 
 use super::check::{self, JournalScan};
@@ -264,6 +264,10 @@ fn open_trees(db: &Database) -> fjall::Result<Trees> {
             .max_memtable_size(u64::MAX)
             // All levels are compressed, because the tables of a refill move to the last level without a rewrite.
             .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
+            // The cache rejects a block that nearly fills one of its shards, so a whole filter or index could be read
+            // again for each key.
+            .filter_block_partitioning_policy(PartitioningPolicy::all(true))
+            .index_block_partitioning_policy(PartitioningPolicy::all(true))
     };
     let [entries, indexes, large_values] = TREE_NAMES.map(|name| db.keyspace(name, options));
     Ok(Trees { entries: entries?, indexes: indexes?, large_values: large_values? })
