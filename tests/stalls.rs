@@ -2,48 +2,16 @@
 //! link.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::net::TcpStream;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fs, thread};
 
-use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, listen, random_bytes, run_cli, wait_until};
-
-/// An `LD_PRELOAD` library that blocks `fsync` and `fdatasync` while the file named by `$HANG` exists. It also
-/// blocks one large `pread` for each time that the file named by `$HANG_READ` is created. It renames that file to
-/// `$HELD_READ`, and returns once the renamed file is gone.
-const HANG_SHIM_SOURCE: &str = r#"
-#define _GNU_SOURCE
-#include <stdio.h>
-#include <stdlib.h>
-#include <sys/syscall.h>
-#include <unistd.h>
-static void hold(const char *name) { while (getenv(name) && access(getenv(name), F_OK) == 0) usleep(20000); }
-int fsync(int fd) { hold("HANG"); return syscall(SYS_fsync, fd); }
-int fdatasync(int fd) { hold("HANG"); return syscall(SYS_fdatasync, fd); }
-ssize_t pread64(int fd, void *buffer, size_t count, off64_t offset) {
-    if (count > 10000 && getenv("HANG_READ") && rename(getenv("HANG_READ"), getenv("HELD_READ")) == 0) hold("HELD_READ");
-    return syscall(SYS_pread64, fd, buffer, count, offset);
-}
-"#;
-
-fn build_hang_shim(temp_dir: &Path) -> PathBuf {
-    let (source, library) = (temp_dir.join("hang.c"), temp_dir.join("hang.so"));
-    fs::write(&source, HANG_SHIM_SOURCE).unwrap();
-    assert!(
-        Command::new("cc")
-            .args(["-shared", "-fPIC", "-o"])
-            .arg(&library)
-            .arg(source)
-            .status()
-            .unwrap()
-            .success()
-    );
-    library
-}
+use crate::support::{
+    Api, Cluster, FAST_REPAIR, LinkLimits, WAIT_TIMEOUT, build_fault_shim, random_bytes, run_cli,
+    start_proxy, wait_until,
+};
 
 fn wait_for_text(api: Api, target: &str, expected: &str, present: bool) -> String {
     wait_until(format!("{expected:?} in {target} (present: {present})"), 3 * WAIT_TIMEOUT, || {
@@ -55,7 +23,7 @@ fn wait_for_text(api: Api, target: &str, expected: &str, present: bool) -> Strin
 fn assert_hung_disk_is_reported(engine: &str) {
     let mut cluster = Cluster::new(1, &["--engine", engine]);
     let (hang_file, mut command) = (cluster.temp_dir().join("hang"), cluster.nodes[0].command());
-    command.env("LD_PRELOAD", build_hang_shim(cluster.temp_dir())).env("HANG", &hang_file);
+    command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir())).env("HANG", &hang_file);
     cluster.nodes[0].start_with(command);
     cluster.nodes[0].wait_ready();
     let (api, hang_message) =
@@ -98,7 +66,7 @@ fn hung_disk_is_reported_until_it_recovers_with_fjall() {
 fn startup_and_shutdown_log_hung_disk() {
     let mut cluster = Cluster::new(1, &[]);
     let (hang_file, mut command) = (cluster.temp_dir().join("hang"), cluster.nodes[0].command());
-    command.env("LD_PRELOAD", build_hang_shim(cluster.temp_dir())).env("HANG", &hang_file);
+    command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir())).env("HANG", &hang_file);
     fs::write(&hang_file, "").unwrap();
     cluster.nodes[0].start_with(command);
     cluster.nodes[0].wait_log("hangs: the opening of the data directory", 1);
@@ -118,7 +86,7 @@ fn assert_hung_read_leaves_node_responsive(mut cluster: Cluster) {
     });
     cluster.wait_equal_roots();
     let [hang_file, held_file] = ["hang", "held"].map(|name| cluster.temp_dir().join(name));
-    let shim = build_hang_shim(cluster.temp_dir());
+    let shim = build_fault_shim(cluster.temp_dir());
     let node = cluster.nodes.last_mut().unwrap();
     node.stop();
     let mut command = node.command();
@@ -175,45 +143,11 @@ fn follower_responds_and_reports_a_hung_read() {
     assert_hung_read_leaves_node_responsive(cluster);
 }
 
-/// The limits that the proxy applies to traffic towards a node. Zero means no limit.
-#[derive(Default)]
-struct LinkLimits {
-    bytes_per_second: AtomicUsize,
-    /// The number of bytes after which the proxy closes a connection.
-    break_after_bytes: AtomicUsize,
-}
-
 /// Makes the other members reach a node through a TCP proxy. The proxy does not forward datagrams.
 fn put_behind_proxy(cluster: &mut Cluster, node: usize) -> Arc<LinkLimits> {
-    let (listener, upstream, link) =
-        (listen(cluster.ports.next_address()), cluster.nodes[node].gossip, Arc::<LinkLimits>::default());
-    cluster.nodes[node].flags.extend(["--advertise".to_owned(), listener.local_addr().unwrap().to_string()]);
-    let shared = Arc::clone(&link);
-    thread::spawn(move || {
-        for client in listener.incoming().map_while(Result::ok) {
-            let Ok(node) = TcpStream::connect(upstream) else { continue };
-            forward(client.try_clone().unwrap(), node.try_clone().unwrap(), Arc::clone(&shared));
-            forward(node, client, Arc::default());
-        }
-    });
-    link
-}
-
-fn forward(mut from: TcpStream, mut to: TcpStream, link: Arc<LinkLimits>) {
-    thread::spawn(move || {
-        let (mut buffer, mut forwarded_bytes) = ([0; 1_400], 0);
-        while let Ok(length @ 1..) = from.read(&mut buffer) {
-            forwarded_bytes += length;
-            if (1..forwarded_bytes).contains(&link.break_after_bytes.load(Ordering::SeqCst))
-                || to.write_all(&buffer[..length]).is_err()
-            {
-                break;
-            }
-            let micros = (length * 1_000_000).checked_div(link.bytes_per_second.load(Ordering::SeqCst));
-            thread::sleep(Duration::from_micros(micros.unwrap_or(0) as u64));
-        }
-        let _ = (to.shutdown(Shutdown::Both), from.shutdown(Shutdown::Both));
-    });
+    let address = cluster.ports.next_address();
+    cluster.nodes[node].flags.extend(["--advertise".to_owned(), address.to_string()]);
+    start_proxy(address, cluster.nodes[node].gossip, /* limits_responses */ false)
 }
 
 /// The value is sent as a single frame, which takes longer to arrive than the session's idle timeout.

@@ -1,0 +1,56 @@
+//! A TCP proxy that makes a link slow, flaky or silent.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use super::listen;
+
+/// The limits that the proxy applies in one direction. Zero means no limit.
+#[derive(Default)]
+pub struct LinkLimits {
+    pub bytes_per_second: AtomicUsize,
+    /// The number of bytes after which the proxy closes a connection.
+    pub break_after_bytes: AtomicUsize,
+    /// While this is set, the proxy holds all data back.
+    pub is_silent: AtomicBool,
+}
+
+/// Forwards connections from `address` to `server`. The limits apply to the traffic towards the server, or to that from
+/// it if `limits_responses` is set.
+pub fn start_proxy(address: SocketAddr, server: SocketAddr, limits_responses: bool) -> Arc<LinkLimits> {
+    let (listener, link) = (listen(address), Arc::<LinkLimits>::default());
+    let mut limits = [Arc::clone(&link), Arc::default()];
+    limits.rotate_left(limits_responses.into());
+    thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let Ok(node) = TcpStream::connect(server) else { continue };
+            forward(client.try_clone().unwrap(), node.try_clone().unwrap(), Arc::clone(&limits[0]));
+            forward(node, client, Arc::clone(&limits[1]));
+        }
+    });
+    link
+}
+
+fn forward(mut from: TcpStream, mut to: TcpStream, link: Arc<LinkLimits>) {
+    thread::spawn(move || {
+        let (mut buffer, mut forwarded_bytes) = ([0; 1_400], 0);
+        while let Ok(length @ 1..) = from.read(&mut buffer) {
+            while link.is_silent.load(Ordering::SeqCst) {
+                thread::sleep(Duration::from_millis(20));
+            }
+            forwarded_bytes += length;
+            if (1..forwarded_bytes).contains(&link.break_after_bytes.load(Ordering::SeqCst))
+                || to.write_all(&buffer[..length]).is_err()
+            {
+                break;
+            }
+            let micros = (length * 1_000_000).checked_div(link.bytes_per_second.load(Ordering::SeqCst));
+            thread::sleep(Duration::from_micros(micros.unwrap_or(0) as u64));
+        }
+        let _ = (to.shutdown(Shutdown::Both), from.shutdown(Shutdown::Both));
+    });
+}
