@@ -4,6 +4,7 @@
 //! A request has either a fixed deadline or an idle timeout that is extended as data arrives. Redirects are
 //! returned to the caller, not followed.
 
+mod proxy;
 mod stream;
 
 use std::error::Error as _;
@@ -16,7 +17,6 @@ use hyper::http::uri::InvalidUri;
 use hyper::{HeaderMap, Request, StatusCode, Uri};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -28,6 +28,7 @@ use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service, ServiceExt};
 
+use self::proxy::{ProxyConnector, tunnel};
 pub(crate) use self::stream::ConnectionHistory;
 use self::stream::RecordingStream;
 use super::endpoint;
@@ -112,7 +113,8 @@ impl Http {
     }
 
     /// Creates a client for nodes. It trusts the CA certificates in `ca_pem`. Without them, it trusts those of
-    /// the system if `uses_https` is set, and otherwise none.
+    /// the system if `uses_https` is set, and otherwise none. For HTTPS, it honours `HTTPS_PROXY` and `NO_PROXY`, but
+    /// always connects directly to the local machine.
     ///
     /// # Errors
     /// Returns [`Error::BadRequest`] if there are no usable CA certificates.
@@ -121,10 +123,16 @@ impl Http {
         uses_https: bool,
         connect_timeout: Duration,
     ) -> Result<Self, Error> {
-        Ok(Self::new(endpoint::tls_config(ca_pem, uses_https)?, connect_timeout))
+        Ok(Self::with_proxy(endpoint::tls_config(ca_pem, uses_https)?, connect_timeout))
     }
 
-    /// Creates a client that trusts a server only if `is_pinned` accepts the DER encoding of its certificate.
+    fn with_proxy(tls: ClientConfig, connect_timeout: Duration) -> Self {
+        let connector = ProxyConnector::new(Matcher::from_env(), tcp_connector(connect_timeout));
+        Self::with_transport(connector, tls, connect_timeout)
+    }
+
+    /// Creates a client that trusts a server only if `is_pinned` accepts the DER encoding of its certificate. It uses
+    /// a proxy as [`Http::for_nodes`] does.
     ///
     /// # Errors
     /// Returns [`Error::BadRequest`] if TLS cannot be configured.
@@ -134,7 +142,7 @@ impl Http {
     ) -> Result<Self, Error> {
         let tls = endpoint::tls_config_trusting(Box::new(is_pinned))
             .map_err(|error| Error::BadRequest { reason: format!("cannot use HTTPS: {error}") })?;
-        Ok(Self::new(tls, connect_timeout))
+        Ok(Self::with_proxy(tls, connect_timeout))
     }
 
     /// Sends a request that asks to switch protocols. Returns the connection if the server agrees, and
@@ -171,13 +179,7 @@ impl Http {
         let Some(proxy) = Matcher::from_env().intercept(server).filter(|_| is_https) else {
             return Ok(Self::new(tls, connect_timeout));
         };
-        check_proxy_scheme(proxy.uri())?;
-        let tunnel = Tunnel::new(proxy.uri().clone(), tcp_connector(connect_timeout));
-        let tunnel = match proxy.basic_auth() {
-            Some(credentials) => tunnel.with_auth(credentials.clone()),
-            None => tunnel,
-        };
-        Ok(Self::with_transport(tunnel, tls, connect_timeout))
+        Ok(Self::with_transport(tunnel(&proxy, tcp_connector(connect_timeout))?, tls, connect_timeout))
     }
 
     fn with_transport<C>(transport: C, tls: ClientConfig, connect_timeout: Duration) -> Self
@@ -263,20 +265,6 @@ impl Response {
 /// Returns how long it takes to transfer `bytes` at the minimum transfer rate.
 fn max_transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN
-}
-
-/// Rejects any proxy that is not `http://`. The tunnel always uses plain HTTP, so the password of an
-/// `https://` proxy would be sent unencrypted.
-fn check_proxy_scheme(proxy: &Uri) -> Result<(), Error> {
-    match proxy.scheme_str() {
-        None | Some("http") => Ok(()),
-        Some(scheme) => Err(Error::BadRequest {
-            reason: format!(
-                "HTTPS_PROXY or ALL_PROXY specifies a {scheme}:// proxy, but only http:// proxies are supported; \
-                 use an http:// proxy, or add the server to NO_PROXY"
-            ),
-        }),
-    }
 }
 
 /// Validates a server's base URL, and returns it without a trailing slash.
