@@ -114,10 +114,8 @@ fn full_disk_stops_one_node_without_data_loss() {
     for number in 0..20 {
         others[number % 2].put(&format!("later/{number}"), "x");
     }
-    cluster.nodes[2].terminate();
-    cluster.nodes[2].wait_exit();
     disk.grow(400);
-    cluster.nodes[2].start_and_wait();
+    cluster.nodes[2].wait_ready();
     cluster.wait_in_sync(Timestamp::now());
     for api in cluster.apis() {
         for number in 0..acknowledged {

@@ -95,9 +95,9 @@ enum IncarnationExit {
     /// The node was the only member of a cluster without data. It abandoned that cluster in order to join the
     /// cluster of its seeds.
     ClusterDissolved,
-    /// The store found a damaged record and closed, leaving this storage engine open. The next incarnation
-    /// opens a new store on the same engine.
-    StoreDamaged(Arc<dyn Engine>),
+    /// The store has stopped, and the next incarnation opens it again. After a damaged record, the storage engine stays
+    /// open, and is reused.
+    StoreStopped(Option<Arc<dyn Engine>>),
 }
 
 /// The cancellation tokens for the two stages of stopping a node.
@@ -118,6 +118,7 @@ pub(crate) struct Node {
     node_state: Arc<NodeState>,
     join_request: JoinRequest,
     client_drain: ClientDrain,
+    reopen_backoff: disk::damage::ReopenBackoff,
 }
 
 /// Runs a node until `shutdown` is cancelled. The node then stops accepting requests, notifies its peers and
@@ -194,7 +195,16 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<Node
         cluster: None,
     };
     let client_drain = ClientDrain::new(settings.drain_time);
-    let node = Node { settings, files, clock, transport, node_state, join_request, client_drain };
+    let node = Node {
+        settings,
+        files,
+        clock,
+        transport,
+        node_state,
+        join_request,
+        client_drain,
+        reopen_backoff: Default::default(),
+    };
     let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
     tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), redis = bound_redis_address.map(tracing::field::display), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     // The guard lives until this function returns, so the watchdog also covers the final flush.
@@ -263,8 +273,11 @@ impl Node {
                 }
                 IncarnationExit::Evicted => return self.prepare_rejoin(),
                 IncarnationExit::ClusterDissolved => self.files.remove_cluster_data()?,
-                IncarnationExit::StoreDamaged(released_engine) => {
-                    (meta, reusable_engine) = (self.files.load_meta()?, Some(released_engine))
+                IncarnationExit::StoreStopped(released_engine) => {
+                    if released_engine.is_none() {
+                        self.reopen_backoff.record_reopening();
+                    }
+                    (meta, reusable_engine) = (self.files.load_meta()?, released_engine)
                 }
             }
             // The restart checks apply only to the first incarnation of the process. They look for a second
@@ -390,7 +403,7 @@ impl Node {
     /// Runs the protocol on a dedicated thread until the incarnation ends for one of these reasons:
     ///
     /// - The node shuts down.
-    /// - The store is damaged.
+    /// - The store has stopped, and can be opened again.
     /// - The node must switch to its seeds' cluster, or rejoin after an eviction.
     /// - Another process has this node's identity.
     /// - The thread exits.
@@ -433,7 +446,7 @@ impl Node {
             .map_err(|error| FatalError::Failed(format!("cannot start the protocol thread: {error}")))?;
         let exit = tokio::select! {
             () = shutdown.cancelled() => Ok(IncarnationExit::Stopped),
-            engine = disk::damage::wait_until_damaged(&member) => Ok(IncarnationExit::StoreDamaged(engine)),
+            engine = disk::damage::wait_until_must_reopen(&member, self.reopen_backoff.delay()) => Ok(IncarnationExit::StoreStopped(engine)),
             dissolved = startup::bootstrap::wait_until_must_dissolve(self, &member, is_process_restart) => dissolved.map(|()| IncarnationExit::ClusterDissolved),
             () = self.wait_until_must_rejoin(&member) => Ok(IncarnationExit::Evicted),
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),

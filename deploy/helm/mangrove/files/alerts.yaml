@@ -246,7 +246,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free."
-          description: Below its free space threshold, the node refuses values from clients. Once the disk is full, it refuses all writes until it is restarted.
+          description: Below its free space threshold, the node refuses values from clients. Once the disk is full, it refuses all writes until there is room again.
           runbook: docs/runbook.md#mangrovediskfull
 
       - alert: MangroveDiskFills

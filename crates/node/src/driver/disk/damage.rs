@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::ScrubView;
 use gossip::core::{Event, ServingState};
@@ -18,10 +18,16 @@ use service::{DamageView, UnixMillis};
 use storage::{DamagedDir, DamagedRecord, Engine, ScrubAction, ScrubScheduler, StoreError};
 use tokio_util::sync::CancellationToken;
 
+use super::disk_space::has_room;
 use super::files::{DamagedFileError, NodeFiles};
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
 use crate::exit::FatalError;
+
+const REOPEN_DELAY_MIN: Duration = Duration::from_secs(10);
+const REOPEN_DELAY_MAX: Duration = Duration::from_secs(40);
+/// How often a node with a stopped store checks whether its disk accepts writes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Tracks the data that this node has lost.
 #[derive(Debug, Default)]
@@ -208,9 +214,11 @@ impl NodeState {
     }
 }
 
-/// Waits until the store stops. If damaged records were the only cause, returns the engine so that the next
-/// incarnation can reuse it. Otherwise, notifies the thread that runs the gossip protocol and never returns.
-pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
+/// Waits until the store has stopped and can be opened again.
+///
+/// If damaged records were the only cause, this returns the engine at once, so that the next incarnation can reuse it.
+/// After any other failure, the node keeps serving reads for `delay`, and then until the disk accepts writes.
+pub async fn wait_until_must_reopen(member: &Arc<ActiveMember>, delay: Duration) -> Option<Arc<dyn Engine>> {
     let stopped = CancellationToken::new();
     let on_stop = stopped.clone();
     member.replica.store.on_stop(Box::new(move || on_stop.cancel()));
@@ -224,17 +232,48 @@ pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
         flushed.is_ok().then_some(engine)
     };
     if let Ok(Some(engine)) = tokio::task::spawn_blocking(take_reusable_engine).await {
-        return engine;
+        return Some(engine);
     }
     let reason = member.replica.store.stop_reason().unwrap_or_default();
     let _ = member.events.send(Event::StoreStopped { reason }).await;
-    std::future::pending().await
+    // A store that was already unusable when it opened would open in the same state.
+    if !member.replica.store.open_report().is_healthy() {
+        return std::future::pending().await;
+    }
+    tokio::time::sleep(delay).await;
+    loop {
+        let files = Arc::clone(&member.files);
+        if let Ok(true) = tokio::task::spawn_blocking(move || has_room(&files, &files.engine_dir())).await {
+            tracing::warn!("the disk accepts writes; opening the stopped store again");
+            return None;
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// The pause before a store is reopened after a failure. It grows while the attempts do not last.
+#[derive(Default)]
+pub struct ReopenBackoff(Mutex<Option<(Duration, Instant)>>);
+
+impl ReopenBackoff {
+    /// Returns the pause for the next failure.
+    pub fn delay(&self) -> Duration {
+        let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.map_or(REOPEN_DELAY_MIN, |(delay, _)| delay)
+    }
+
+    pub fn record_reopening(&self) {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = last.filter(|(_, reopened_at)| reopened_at.elapsed() < 4 * REOPEN_DELAY_MAX);
+        let delay = recent.map_or(REOPEN_DELAY_MIN, |(delay, _)| REOPEN_DELAY_MAX.min(2 * delay));
+        *last = Some((delay, Instant::now()));
+    }
 }
 
 /// The maximum duration of one sleep. The scrub thread notices the end of its incarnation only when it wakes.
 const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// The progress of a member's scrub, shared by the scrub thread and status reports.
+/// The progress of a store's scrub, shared by the scrub thread and status reports.
 #[derive(Debug)]
 pub struct Scrubber {
     bytes_per_second: u64,
@@ -264,6 +303,25 @@ impl Scrubber {
         Ok(())
     }
 
+    /// Verifies one batch of records if one is due, and returns the delay before the next step. Returns `None` if the
+    /// scrub is disabled.
+    pub fn step(&self, store: &storage::Store) -> Result<Option<Duration>, StoreError> {
+        let Some(scheduler) = &self.scheduler else { return Ok(None) };
+        let lock = || scheduler.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = lock().next_action(wall_ms());
+        let (resume_after, bytes_max) = match next {
+            ScrubAction::Sleep(delay) => return Ok(Some(delay)),
+            ScrubAction::Read { after: resume_after, bytes_max } => (resume_after, bytes_max),
+        };
+        let (batch, now) = (store.scrub(resume_after.as_ref(), bytes_max)?, wall_ms());
+        let mut scheduler = lock();
+        scheduler.record_batch(now, batch);
+        let progress_to_save = scheduler.progress_to_save(now).cloned();
+        drop(scheduler);
+        progress_to_save.map_or(Ok(()), |progress| store.save_scrub_progress(&progress))?;
+        Ok(Some(Duration::ZERO))
+    }
+
     /// Returns the scrub's progress for the status API.
     pub fn view(&self, now_ms: u64) -> ScrubView {
         let scheduler = self
@@ -287,36 +345,10 @@ impl Scrubber {
 
 fn run_scrub_loop(member: &Weak<ActiveMember>) {
     while let Some(member) = member.upgrade() {
-        let Some(delay) = scrub_step(&member) else { return };
+        let step = member.scrubber.step(&member.replica.store);
+        let Ok(Some(delay)) = step.inspect_err(|error| report_scrub_error(&member, error)) else { return };
         drop(member);
         thread::sleep(delay.min(SLEEP_MAX));
-    }
-}
-
-/// Verifies one batch of records if one is due, and returns the delay before the next step. Returns `None` if
-/// the scrub is over for this incarnation.
-fn scrub_step(member: &ActiveMember) -> Option<Duration> {
-    let scheduler = member.scrubber.scheduler.as_ref()?;
-    let lock = || scheduler.lock().unwrap_or_else(PoisonError::into_inner);
-    let next = lock().next_action(wall_ms());
-    let (resume_after, bytes_max) = match next {
-        ScrubAction::Sleep(delay) => return Some(delay),
-        ScrubAction::Read { after: resume_after, bytes_max } => (resume_after, bytes_max),
-    };
-    let result = member.replica.store.scrub(resume_after.as_ref(), bytes_max).and_then(|result| {
-        let now = wall_ms();
-        let mut scheduler = lock();
-        scheduler.record_batch(now, result);
-        let progress_to_save = scheduler.progress_to_save(now).cloned();
-        drop(scheduler);
-        progress_to_save.map_or(Ok(()), |progress| member.replica.store.save_scrub_progress(&progress))
-    });
-    match result {
-        Ok(()) => Some(Duration::ZERO),
-        Err(error) => {
-            report_scrub_error(member, &error);
-            None
-        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Monitors free disk space and limits writes when it runs low.
 //!
-//! A store whose disk is completely full stops until the node restarts. The node therefore rejects values
+//! A store whose disk is completely full stops until there is room again. The node therefore rejects values
 //! from clients when free space falls below a threshold, so that deletes, repair and compaction still have
 //! space.
 //!
@@ -49,6 +49,9 @@ const RECORD_OVERHEAD_BYTES: u64 = 128;
 
 /// Writes from other members must leave this many bytes free, in addition to half of the engine's headroom.
 const PEER_MIN_FREE_BYTES: u64 = 4 << 20;
+
+/// A disk *has room* if a store on it would accept this many bytes from peers.
+pub const ROOM_BYTES_MIN: u64 = 256 << 10;
 
 /// Admits or rejects client writes based on the last measurement of the disk.
 #[derive(Debug)]
@@ -120,6 +123,25 @@ pub fn init_peer_budget(store: &Store, engine_dir: &Path, configured_min_free: O
     if let Some(measurement) = DiskMeasurement::measure(engine_dir, Some(store)) {
         store.set_peer_budget(measurement.peer_budget(configured_min_free));
     }
+}
+
+/// Returns the limit that [`init_peer_budget`] would set if the disk had `freed_bytes` more free space.
+pub fn peer_budget_after_freeing(
+    store: Option<&Store>,
+    engine_dir: &Path,
+    configured_min_free: Option<u64>,
+    freed_bytes: u64,
+) -> u64 {
+    DiskMeasurement::measure(engine_dir, store).map_or(u64::MAX, |measured| {
+        DiskMeasurement { free: measured.free.saturating_add(freed_bytes), ..measured }
+            .peer_budget(configured_min_free)
+    })
+}
+
+/// Returns whether a store in `engine_dir` could be opened again after a failed write. This may block on the disk.
+pub fn has_room(files: &NodeFiles, engine_dir: &Path) -> bool {
+    peer_budget_after_freeing(None, engine_dir, None, 0) >= ROOM_BYTES_MIN
+        && files.dir().check_writable().is_ok()
 }
 
 impl DiskSpace {

@@ -49,7 +49,7 @@ struct StoreOpener {
 
 impl Node {
     /// Opens the store and reports progress in the startup status. Transient errors are retried for as long
-    /// as the `start_wait` setting allows.
+    /// as the `start_wait` setting allows, or without a limit if the node has served before.
     ///
     /// When a running store finds damaged records, the node reopens it. In that case, `reusable_engine` is
     /// the previous store's storage engine (sled or fjall), which is still open.
@@ -69,7 +69,8 @@ impl Node {
         let (files, node_state) = (Arc::clone(&self.files), Arc::clone(&self.node_state));
         let (cache_bytes, requested_engine) = (self.settings.cache_memory, self.settings.engine);
         let mut opener = StoreOpener { files, node_state, meta, cache_bytes, requested_engine };
-        let mut retry = Retry::new(self.settings.start_wait);
+        let is_reopening = self.node_state.member().is_some();
+        let mut retry = Retry::new(if is_reopening { Duration::MAX } else { self.settings.start_wait });
         let task = tokio::task::spawn_blocking(move || {
             let open_started_ms = wall_ms();
             opener.node_state.set_starting("opening the store".into());
