@@ -3,6 +3,7 @@
 mod bad_input;
 mod fleet;
 mod forwarding;
+mod networks;
 mod security;
 
 use std::io::{Read, Write};

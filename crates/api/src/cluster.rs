@@ -268,11 +268,17 @@ pub enum WarningType {
     NoUpstream,
     /// The follower has an upstream, but its data has differed from the upstream's for a long time.
     ReplicaDiffers,
+    /// The follower has an upstream, but may lack the writes of the last half minute or more.
+    Stale,
+    /// The follower's copy is damaged. It serves the intact keys until it has a new copy.
+    ReplicaDamaged,
+    /// The follower's clock differs from its member's by ten seconds or more.
+    ClockDiffers,
 }
 
 impl WarningType {
     /// All warning types.
-    pub const ALL: [WarningType; 7] = [
+    pub const ALL: [WarningType; 10] = [
         WarningType::Isolated,
         WarningType::NoDatagrams,
         WarningType::StoreMovedAside,
@@ -280,6 +286,9 @@ impl WarningType {
         WarningType::ForeignSeed,
         WarningType::NoUpstream,
         WarningType::ReplicaDiffers,
+        WarningType::Stale,
+        WarningType::ReplicaDamaged,
+        WarningType::ClockDiffers,
     ];
 
     /// Returns the name used in JSON and in metric labels.
@@ -292,6 +301,9 @@ impl WarningType {
             WarningType::ForeignSeed => "foreign-seed",
             WarningType::NoUpstream => "no-upstream",
             WarningType::ReplicaDiffers => "replica-differs",
+            WarningType::Stale => "stale",
+            WarningType::ReplicaDamaged => "replica-damaged",
+            WarningType::ClockDiffers => "clock-differs",
         }
     }
 }

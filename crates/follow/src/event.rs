@@ -19,10 +19,14 @@ pub struct LinkFeatures {
     pub compression: bool,
     /// Whether the child can store extended siblings: counters, hashes, sets and TTL updates.
     pub types: bool,
+    /// Whether the child acknowledges even small amounts of data at once, so that the upstream can measure the link.
+    pub prompt_acks: bool,
+    /// Whether the child can decode [`crate::frames::Control::Time`].
+    pub time: bool,
 }
 
 impl LinkFeatures {
-    pub const ALL: Self = Self { compression: true, types: true };
+    pub const ALL: Self = Self { compression: true, types: true, prompt_acks: true, time: true };
 }
 
 #[derive(Clone, Debug)]

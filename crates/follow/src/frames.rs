@@ -36,6 +36,8 @@ pub const HEARTBEAT_INTERVALS: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(60);
 /// Either side closes a link after this many heartbeat intervals without a byte from the other.
 pub(crate) const SILENT_INTERVALS_MAX: u32 = 3;
+/// A follower acknowledges data once it has processed this many bytes, counted after decompression.
+pub(crate) const ACK_BYTES: u64 = 8 << 10;
 pub const URL_BYTES_MAX: usize = 256;
 /// The maximum length of a name, a zone or a version.
 const LABEL_BYTES_MAX: usize = 63;
@@ -221,6 +223,12 @@ pub enum Control {
     },
     /// The upstream has answered the oldest open request.
     RequestDone,
+    /// The member's wall clock read `wall_ms` at about the time `at_ms` of the follower's monotonic clock. Only a
+    /// follower with the feature `time` receives this.
+    Time {
+        wall_ms: u64,
+        at_ms: u64,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

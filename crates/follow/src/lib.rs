@@ -38,7 +38,7 @@ mod upstream;
 pub use event::{Action, Connection, DialError, Event, LinkFeatures};
 pub use follower::{
     BLOCKED_AFTER, Disk, Failure, FailureKind, Follower, FollowerConfig, FollowerEnv, FollowerMeta,
-    FollowerStatus, LinkStatus, Reconciler, RecoveredReplica, ServedReplica, TrafficCounters,
+    FollowerStatus, LinkStatus, MemberClock, Reconciler, RecoveredReplica, ServedReplica, TrafficCounters,
 };
 pub use frames::{Address, Refusal};
 pub use lineage::Lineage;

@@ -22,7 +22,7 @@ fn frame_of(body: &[u8]) -> Bytes {
 #[test]
 fn child_that_never_acknowledges_gets_one_window_and_delays_nobody() {
     let mut fleet = Fleet::new(2);
-    fleet.features.compression = false;
+    (fleet.features.compression, fleet.features.prompt_acks) = (false, false);
     fill(fleet.store(MEMBER), keys(0..100), 1, vec![7; 64 << 10]);
     let child = fleet.connect(None, hello());
     fleet.open_session_as_empty(child);

@@ -118,6 +118,7 @@ fn controls() -> Vec<(&'static str, Control)> {
         Diff "Control::Diff" = Control::Diff(diff_message()),
         DiffDone "Control::DiffDone" = Control::DiffDone { remainder: ROOT },
         RequestDone "Control::RequestDone" = Control::RequestDone,
+        Time "Control::Time" = Control::Time { wall_ms: 1_700_000_000_000, at_ms: 70_000 },
     });
     let widths = each!(DigestWidth {
         Truncated "Control::RoundStart of a session" = DigestWidth::Truncated,

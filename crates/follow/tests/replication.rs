@@ -201,3 +201,36 @@ fn session_compresses_entries_only_if_negotiated() {
         assert_eq!(fleet.member.upstream.status().bytes_sent < 100_000, use_compression);
     }
 }
+
+#[test]
+fn follower_without_room_does_not_download_the_same_values_again() {
+    let mut fleet = Fleet::new(1);
+    let leaf = fleet.start_leaf();
+    fleet.store(leaf).set_peer_budget(0);
+    fill(fleet.store(MEMBER), keys(0..100), 1, vec![7; 64 << 10]);
+    fleet.run_for(secs(300));
+    assert_eq!(fleet.status(leaf).traffic.entries_received, 100);
+    fleet.store(leaf).set_peer_budget(u64::MAX);
+    fleet.run_for(secs(10));
+    fleet.assert_replicated(leaf);
+}
+
+#[test]
+fn damaged_follower_serves_its_old_copy_until_it_has_a_new_one() {
+    let mut fleet = Fleet::new(1);
+    fill(fleet.store(MEMBER), keys(0..10), 1, "v");
+    let leaf = fleet.start_leaf();
+    let served = |fleet: &Fleet| fleet.followers[&leaf].follower.served().unwrap().store;
+    let old = served(&fleet);
+    fleet.followers[&leaf].disk.damage_first_record();
+    assert!(old.scrub(None, u64::MAX).is_err());
+    fleet.member.status.serving = gossip::core::ServingState::Starting;
+    fleet.run_for(secs(100));
+    assert!(fleet.status(leaf).damage.is_some() && std::sync::Arc::ptr_eq(&served(&fleet), &old));
+    assert_eq!(keys(0..10).filter(|key| old.get(key).is_ok_and(|entry| entry.is_some())).count(), 9);
+
+    fleet.member.status.serving = gossip::core::ServingState::Ready;
+    fleet.run_for(secs(15));
+    fleet.assert_replicated(leaf);
+    assert!(fleet.status(leaf).damage.is_none() && served(&fleet).scrub(None, u64::MAX).is_ok());
+}

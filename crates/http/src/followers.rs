@@ -10,7 +10,8 @@ use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use service::{
-    FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FOLLOW_TYPES, FollowFeatures, Service,
+    FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROMPT_ACKS, FOLLOW_PROTOCOL, FOLLOW_TIME,
+    FOLLOW_TYPES, FollowFeatures, Service,
 };
 
 use crate::access::bearer_token;
@@ -21,6 +22,7 @@ use crate::middleware::AdmittedRequest;
 use crate::options::list_header_items;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::NoQuery;
+use crate::websocket::{self, WebSocket};
 
 /// The headers that name the protocol, in a 101 and in a 426 (RFC 9110, 7.8).
 const UPGRADE_HEADERS: [(HeaderName, HeaderValue); 2] = [
@@ -38,28 +40,54 @@ pub(crate) async fn follow<S: Service>(
     let on_upgrade = take_upgrade(&mut parts)
         .ok_or_else(|| with_majority_header(upgrade_required(), app.service.reaches_majority()))?;
     let has_feature = |name| lists(&parts, HeaderName::from_static(FOLLOW_FEATURES_HEADER), name);
-    let features =
-        FollowFeatures { compression: has_feature(FOLLOW_COMPRESSION), types: has_feature(FOLLOW_TYPES) };
+    let features = FollowFeatures {
+        compression: has_feature(FOLLOW_COMPRESSION),
+        types: has_feature(FOLLOW_TYPES),
+        prompt_acks: has_feature(FOLLOW_PROMPT_ACKS),
+        time: has_feature(FOLLOW_TIME),
+    };
     // The cookie is ignored, because a browser is never a follower.
     let accept = app.service.admit_follower(bearer_token(&parts.headers)?, features).await?;
+    let websocket_accept = websocket_accept_value(&parts);
+    let is_websocket = websocket_accept.is_some();
     // The upgrade completes once the response has been written, so the write timeout bounds this task.
     tokio::spawn(async move {
         match on_upgrade.await {
+            Ok(connection) if is_websocket => accept(Box::new(WebSocket::server(TokioIo::new(connection)))),
             Ok(connection) => accept(Box::new(TokioIo::new(connection))),
             Err(error) => tracing::debug!(%error, "failed to upgrade the connection of a follower"),
         }
     });
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    response.headers_mut().extend(UPGRADE_HEADERS);
+    let headers = response.headers_mut();
+    headers.extend(UPGRADE_HEADERS);
+    if let Some(value) = websocket_accept {
+        headers.insert(header::UPGRADE, HeaderValue::from_static(websocket::PROTOCOL));
+        headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(websocket::SUBPROTOCOL));
+        headers.insert(header::SEC_WEBSOCKET_ACCEPT, value);
+    }
     Ok(response)
+}
+
+/// Returns the `Sec-WebSocket-Accept` if the request asks for the protocol of followers inside a WebSocket.
+///
+/// Any web page can open a WebSocket, and would then read all data. A browser always sends `Origin`, so a request with
+/// that header does not qualify.
+fn websocket_accept_value(parts: &Parts) -> Option<HeaderValue> {
+    let is_requested = lists(parts, header::UPGRADE, websocket::PROTOCOL)
+        && lists(parts, header::SEC_WEBSOCKET_VERSION, websocket::VERSION)
+        && lists(parts, header::SEC_WEBSOCKET_PROTOCOL, websocket::SUBPROTOCOL)
+        && !parts.headers.contains_key(header::ORIGIN);
+    let key = parts.headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| is_requested)?;
+    websocket::accept_value(key.as_bytes()).try_into().ok()
 }
 
 /// Returns the pending upgrade if the request asks for the protocol of followers.
 fn take_upgrade(parts: &mut Parts) -> Option<OnUpgrade> {
     let is_requested = parts.method == Method::GET
         && lists(parts, header::CONNECTION, "upgrade")
-        && lists(parts, header::UPGRADE, FOLLOW_PROTOCOL);
+        && (lists(parts, header::UPGRADE, FOLLOW_PROTOCOL) || websocket_accept_value(parts).is_some());
     parts.extensions.remove().filter(|_| is_requested)
 }
 

@@ -41,6 +41,7 @@ mod transfer;
 mod tree;
 mod update;
 mod watch;
+pub mod websocket;
 
 pub use api::operations::BATCH_OPERATIONS_MAX;
 

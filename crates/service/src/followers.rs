@@ -18,6 +18,10 @@ pub const FOLLOW_FEATURES_HEADER: &str = "mangrove-follow-features";
 pub const FOLLOW_COMPRESSION: &str = "compression";
 /// The feature of counters, hashes, sets and TTL updates.
 pub const FOLLOW_TYPES: &str = "types";
+/// The feature of acknowledging even small amounts of data at once.
+pub const FOLLOW_PROMPT_ACKS: &str = "prompt-acks";
+/// The feature of receiving the member's time.
+pub const FOLLOW_TIME: &str = "time";
 
 /// A connection that carries the replication protocol of followers.
 pub trait FollowerConnection: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -29,6 +33,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> FollowerConnection for T {}
 pub struct FollowFeatures {
     pub compression: bool,
     pub types: bool,
+    pub prompt_acks: bool,
+    pub time: bool,
 }
 
 /// Hands the connection of an admitted follower over to the node.

@@ -16,6 +16,8 @@ use crate::disk_engine::EngineKind;
 use crate::small_file::{create_dir_durably, explain_inode_exhaustion, ignore_not_found, sync_dir};
 
 const ENGINE_DIR: &str = "engine";
+/// The directory with the stores of a follower.
+pub const REPLICAS_DIR: &str = "replicas";
 /// The files that determine which user owns the data. The first one that exists decides.
 const OWNERSHIP_FILES: [&str; 2] = ["member", "node"];
 const ROOT_UID: u32 = 0;
@@ -132,8 +134,9 @@ impl DataDir {
             });
         }
         let mut lock = take_lock(/* create */ true)?;
+        let has_store = || EngineKind::has_data(&dir.join(ENGINE_DIR)) || dir.join(REPLICAS_DIR).is_dir();
         match write_pid(&mut lock).and_then(|()| check_writable(dir)) {
-            Err(error) if is_disk_full(&error) && EngineKind::has_data(&dir.join(ENGINE_DIR)) => {}
+            Err(error) if is_disk_full(&error) && has_store() => {}
             result => result.map_err(not_writable)?,
         }
         Ok(DataDir { path: path.into(), pinned, watched_engine_dir: Mutex::new(None), lock })

@@ -66,7 +66,7 @@ mod sync_thread;
 
 pub use change_log::ChangedKeys;
 pub use convert::{ConversionProgress, convert};
-pub use data_dir::{DataDir, DataDirError};
+pub use data_dir::{DataDir, DataDirError, REPLICAS_DIR};
 pub use data_dir::{find_missing_data_marker, write_location_markers};
 pub use disk_engine::EngineKind;
 pub use disk_engine::{EngineOptions, EngineProfile, OpenedEngine};

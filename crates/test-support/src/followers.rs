@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use gossip::membership::{Addition, ContactRecord, Membership};
 use gossip::meta::Meta;
 use gossip::stability::StabilityState;
 use model::{ClusterId, DigestKey, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, WriterId};
-use storage::{GcBounds, MemoryEngine, Store};
+use storage::{Engine, GcBounds, MemoryEngine, Space, Store, ValuePart};
 
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 pub const DIGEST_KEY: DigestKey = DigestKey([7; 32]);
@@ -198,6 +199,21 @@ impl MemoryDisk {
         disk
     }
 
+    /// Flips a bit in the first record of the newest store.
+    pub fn damage_first_record(&self) {
+        let (engine, mut first) = (&self.stores.last().unwrap().0, None);
+        let mut visit = |key: &[u8], record: &[u8]| {
+            first = Some((key.to_vec(), record.to_vec()));
+            ControlFlow::Break(())
+        };
+        engine
+            .range(Space::Entries, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut visit)
+            .unwrap();
+        let (key, mut record) = first.unwrap();
+        record[0] ^= 1;
+        engine.corrupt(Space::Entries, &key, Some(record.into()));
+    }
+
     /// Returns the newest store.
     pub fn store(&self) -> &Arc<Store> {
         &self.stores.last().unwrap().1
@@ -217,6 +233,13 @@ impl Disk for MemoryDisk {
         Ok(())
     }
 
+    fn reopen(&mut self) -> io::Result<Option<RecoveredReplica>> {
+        let Some(meta) = self.meta.clone() else { return Ok(None) };
+        let (engine, store) = &mut self.stores[meta.store_number as usize];
+        *store = open_store(Arc::clone(engine), &meta.digest_key);
+        Ok(Some(RecoveredReplica { meta, store: Arc::clone(store), has_lost_records: false }))
+    }
+
     fn remove_meta(&mut self) -> io::Result<()> {
         self.meta = None;
         Ok(())
@@ -233,6 +256,7 @@ pub fn leaf_config() -> FollowerConfig {
         slots: 0,
         zone: None,
         heartbeat_interval: HEARTBEAT_INTERVAL,
+        stale_after: follow::frames::STALE_AFTER,
         rules: Rules::default(),
     }
 }

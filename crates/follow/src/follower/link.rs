@@ -9,16 +9,23 @@ use model::{Entry, Key};
 use super::failure::FailureKind;
 use super::replica::{Disk, Replica};
 use super::session::SessionReceiver;
+use super::status::MemberClock;
 use crate::codec::{self, ENTRIES_BYTES_MAX, FrameReader};
 use crate::frames::{
-    Address, Bounds, ChildFrame, Control, FollowerId, Path, Refusal, RoundStart, UpstreamFrame, to_millis,
+    ACK_BYTES, Address, Bounds, ChildFrame, Control, FollowerId, Path, Refusal, RoundStart, STALE_AFTER,
+    UpstreamFrame, to_millis,
 };
 use crate::rules::{Rule, Rules};
 
-/// The follower acknowledges data each time it has processed this many bytes, counted after decompression.
-const ACK_BYTES: u64 = 256 << 10;
-/// The pause before another session, after values were left out because the disk is nearly full.
-const DISK_FULL_PAUSE: Duration = Duration::from_secs(30);
+/// The bounds on the pause before another session, after values were left out and the disk still has no room.
+const DISK_FULL_PAUSE_MIN: Duration = Duration::from_secs(30);
+const DISK_FULL_PAUSE_MAX: Duration = Duration::from_secs(3_600);
+/// That session sends the values again, so the pause is long enough to keep the wasted traffic below this rate.
+const DISK_FULL_BYTES_PER_SECOND: u64 = 10_000;
+/// The disk has room again if the store accepts all values that were left out, or this many bytes.
+const ROOM_BYTES: u64 = 4 << 20;
+/// The pause before another session if the disk has room.
+const ROOM_PAUSE: Duration = Duration::from_secs(5);
 
 /// The data that a follower has received since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,6 +58,7 @@ pub(super) struct LinkContext<'a> {
     pub replica: &'a mut Replica,
     pub disk: &'a mut dyn Disk,
     pub counters: &'a mut TrafficCounters,
+    pub member_clock: &'a mut Option<MemberClock>,
 }
 
 struct Round {
@@ -74,6 +82,10 @@ pub(super) struct Link {
     pub inexact_since: Option<Duration>,
     /// Whether values were left out because the disk is nearly full, and have not been received since.
     pub has_omissions: bool,
+    /// The size of the values that were left out since the last session started.
+    omitted_bytes: u64,
+    /// The time between the start and the arrival of the last round.
+    round_delay: Duration,
     pub outbox: Vec<Bytes>,
     pub received_bytes: u64,
     /// The number of bytes, counted after decompression, at the last acknowledgement.
@@ -108,6 +120,8 @@ impl Link {
             has_completed_round: false,
             inexact_since: Some(now),
             has_omissions: false,
+            omitted_bytes: 0,
+            round_delay: Duration::ZERO,
             outbox: Vec::new(),
             received_bytes,
             acked_bytes: 0,
@@ -124,6 +138,10 @@ impl Link {
         self.outbox.push(codec::encode_child_frame(frame));
     }
 
+    pub fn is_receiving(&self) -> bool {
+        self.round.is_some() || self.round_delay >= STALE_AFTER / 3
+    }
+
     pub fn is_in_session(&self) -> bool {
         self.round.as_ref().is_some_and(|round| round.session.is_some())
     }
@@ -138,11 +156,6 @@ impl Link {
                 UpstreamFrame::Control(control) => self.handle_control(control, cx)?,
             }
         }
-        let processed_bytes = self.received_bytes + self.reader.saved_bytes();
-        if processed_bytes >= self.acked_bytes + ACK_BYTES {
-            self.acked_bytes = processed_bytes;
-            self.send(&ChildFrame::Ack { bytes: self.received_bytes });
-        }
         Ok(())
     }
 
@@ -156,6 +169,7 @@ impl Link {
             }
             Control::Path(path) => self.path = path,
             Control::Keepalive => {}
+            Control::Time { wall_ms, at_ms } => *cx.member_clock = Some(MemberClock { wall_ms, at_ms }),
             Control::RoundStart(start) => self.start_round(start, cx)?,
             Control::RoundEnd { root } => self.end_round(root, cx)?,
             // The upstream follows up with a session.
@@ -184,11 +198,12 @@ impl Link {
             true => start.started_after_ms.min(to_millis(cx.now)),
             false => to_millis(cx.now),
         };
+        self.round_delay = cx.now.saturating_sub(Duration::from_millis(start.started_after_ms));
         let mut session = None;
         if let Some(session_start) = &start.session {
             let (receiver, frame) = SessionReceiver::open(session_start, &cx.replica.store)?;
             self.send(&ChildFrame::Session { number: receiver.number, frame });
-            session = Some(receiver);
+            (session, self.omitted_bytes) = (Some(receiver), 0);
         }
         self.round = Some(Round { start, session, is_exact: true, has_omissions: false });
         Ok(())
@@ -204,12 +219,14 @@ impl Link {
         cx.counters.entries_received += entries.len() as u64;
         cx.replica.raise_bounds(bounds);
         let applied = cx.replica.apply(entries, round.start.bounds.watermark, cx.disk)?;
+        let has_omissions = applied.omitted_bytes > 0;
+        self.omitted_bytes += applied.omitted_bytes;
         round.is_exact &= applied.is_exact;
-        round.has_omissions |= applied.has_omissions;
-        if applied.has_omissions && !self.has_omissions {
+        round.has_omissions |= has_omissions;
+        if has_omissions && !self.has_omissions {
             tracing::warn!("the disk is nearly full; this follower leaves out new values");
         }
-        self.has_omissions |= applied.has_omissions;
+        self.has_omissions |= has_omissions;
         if !applied.is_exact {
             self.inexact_since.get_or_insert(cx.now);
         }
@@ -257,15 +274,22 @@ impl Link {
     /// Returns the time at which the follower asks for a session, unless it has already done so.
     fn session_due_at(&self, replica: &Replica) -> Option<Duration> {
         let pause = match (self.has_omissions, self.inexact_since.is_some() && replica.meta.is_behind()) {
-            (true, _) => DISK_FULL_PAUSE,
+            (true, _) if replica.store.peer_budget() >= self.omitted_bytes.min(ROOM_BYTES) => ROOM_PAUSE,
+            (true, _) => Duration::from_secs(self.omitted_bytes / DISK_FULL_BYTES_PER_SECOND)
+                .clamp(DISK_FULL_PAUSE_MIN, DISK_FULL_PAUSE_MAX),
             (false, true) => Duration::ZERO,
             (false, false) => self.verify_interval,
         };
         (!self.awaits_session && !self.is_in_session()).then(|| self.verified_at + pause)
     }
 
-    /// Continues the session, or asks for one if it is due.
+    /// Acknowledges the data so far. Continues the session, or asks for one if it is due.
     pub fn poll(&mut self, replica: &Replica, now: Duration) -> Result<(), FailureKind> {
+        let processed_bytes = self.received_bytes + self.reader.saved_bytes();
+        if processed_bytes >= self.acked_bytes + ACK_BYTES {
+            self.acked_bytes = processed_bytes;
+            self.send(&ChildFrame::Ack { bytes: self.received_bytes });
+        }
         if self.session_due_at(replica).is_some_and(|due_at| due_at <= now) {
             self.awaits_session = true;
             self.send(&ChildFrame::WantSession);

@@ -6,6 +6,7 @@
 //! | `link` | the connection to the upstream, and its rounds |
 //! | `session` | the follower's side of a session |
 //! | `replica` | the store and its metadata |
+//! | `stores` | recovering from the faults of the disk |
 //! | `reconcile` | the rule for one key |
 //! | `failure`, `status` | reports for operators |
 
@@ -16,6 +17,7 @@ mod replica;
 mod search;
 mod session;
 mod status;
+mod stores;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +34,8 @@ pub use self::reconcile::Reconciler;
 use self::replica::Replica;
 pub use self::replica::{Disk, FollowerMeta, RecoveredReplica, ServedReplica};
 use self::search::{Accepted, Search};
-pub use self::status::{BLOCKED_AFTER, FollowerStatus, LinkStatus};
+pub use self::status::{BLOCKED_AFTER, FollowerStatus, LinkStatus, MemberClock};
+use self::stores::{Halt, ReopenBackoff};
 use crate::codec;
 use crate::event::{Action, Connection, Event};
 use crate::frames::{
@@ -63,6 +66,8 @@ pub struct FollowerConfig {
     pub zone: Option<String>,
     /// One of [`crate::frames::HEARTBEAT_INTERVALS`].
     pub heartbeat_interval: Duration,
+    /// The staleness at which the follower looks for another upstream, normally [`STALE_AFTER`].
+    pub stale_after: Duration,
     pub rules: Rules,
 }
 
@@ -81,7 +86,7 @@ pub struct Follower {
     id: FollowerId,
     rng: StdRng,
     replica: Option<Replica>,
-    /// The replica of a newer lineage, which replaces `replica` once it is filled.
+    /// The replica that replaces `replica` once it is filled, after a reset or after damage.
     staged: Option<Replica>,
     search: Search,
     link: Option<Link>,
@@ -90,7 +95,11 @@ pub struct Follower {
     disconnected_since: Option<Duration>,
     /// The time at which the last link ended, or at which the follower started.
     link_ended_at: Duration,
-    store_error: Option<String>,
+    halt: Option<Halt>,
+    reopen_backoff: ReopenBackoff,
+    /// The reason why `replica` is damaged, if it is.
+    damage: Option<String>,
+    member_clock: Option<MemberClock>,
     traffic: TrafficCounters,
     relay: Option<Upstream>,
     deadline: Option<Duration>,
@@ -106,21 +115,23 @@ impl Follower {
         env: &mut FollowerEnv<'_>,
     ) -> Self {
         let (mut rng, rules) = (StdRng::seed_from_u64(rng_seed), config.rules);
-        let has_lost_records = recovered.as_ref().is_some_and(|recovered| recovered.has_lost_records);
         let relay = config
             .relay_address
             .as_ref()
             .map(|_| Upstream::new(config.slots, config.zone.clone(), rules, rng.random()));
         let mut follower = Self {
             id: FollowerId(rng.random()),
-            replica: recovered.map(|recovered| Replica::recover(recovered, WriterId(rng.random()), rules)),
+            replica: None,
             staged: None,
             search: Search::new(config.seeds.clone(), rules),
             link: None,
             last_heartbeat: (env.now.mono, Vacancy::default()),
             disconnected_since: Some(env.now.mono),
             link_ended_at: env.now.mono,
-            store_error: None,
+            halt: None,
+            reopen_backoff: ReopenBackoff::default(),
+            damage: None,
+            member_clock: None,
             traffic: TrafficCounters::default(),
             relay,
             deadline: None,
@@ -128,9 +139,7 @@ impl Follower {
             rng,
             config,
         };
-        if has_lost_records && rules.is_enabled(Rule::RestartEmptyAfterLoss) {
-            follower.discard_replica("records were lost", env);
-        }
+        follower.adopt(recovered, env);
         follower
     }
 
@@ -175,13 +184,11 @@ impl Follower {
     /// durable, because the members already have that data on disk.
     pub fn poll(&mut self, env: &mut FollowerEnv<'_>) -> Vec<Action> {
         let now = env.now.mono;
-        self.check_stores(env);
-        self.abandon_blocked_sync(env);
-        let has_garbage = self.collect_garbage(env);
+        let stores_due_at = self.poll_stores(env);
         if let Err(failure) = self.poll_link(now) {
             self.end_link(failure.into(), now);
         }
-        if self.store_error.is_none() {
+        if self.halt.is_none() {
             self.poll_search(now);
         }
         let source = self.source(now);
@@ -194,7 +201,7 @@ impl Follower {
         }
         let heartbeat_at = self.poll_heartbeat(now);
         let deadlines = [
-            has_garbage.then_some(now),
+            stores_due_at,
             heartbeat_at,
             self.link.as_ref().map(|link| self.link_timeout_at(link)),
             self.link.as_ref().zip(self.target()).and_then(|(link, replica)| link.next_deadline(replica)),
@@ -226,7 +233,7 @@ impl Follower {
         FollowerStatus {
             replica: self.replica.as_ref().map(|replica| (replica.meta.lineage, replica.meta.bounds)),
             is_behind: self.replica.as_ref().is_none_or(|replica| replica.meta.is_behind()),
-            is_resetting: self.staged.is_some(),
+            is_resetting: self.staged.is_some() && self.damage.is_none(),
             link: self.link.as_ref().map(|link| LinkStatus {
                 url: link.address.url.clone(),
                 member_url: link.path.member_url.clone(),
@@ -234,10 +241,13 @@ impl Follower {
                 opened_at: link.opened_at,
                 inexact_since: link.inexact_since,
                 is_disk_full: link.has_omissions,
+                is_receiving: link.is_receiving(),
             }),
             disconnected_since: self.disconnected_since,
             failures: if reports_failures { self.search.failures.clone() } else { Vec::new() },
-            store_error: self.store_error.clone(),
+            store_error: self.halt.as_ref().map(|halt| halt.reason.clone()),
+            damage: self.damage.clone(),
+            member_clock: self.member_clock,
             traffic: self.traffic,
             relay: self.relay.as_ref().map(Upstream::status),
         }
@@ -258,8 +268,10 @@ impl Follower {
     /// Returns the state that a relay passes on to its children.
     fn source(&self, now: Duration) -> Option<Source> {
         self.relay.as_ref()?;
-        let replica =
-            self.replica.as_ref().filter(|replica| replica.is_filled() && self.store_error.is_none())?;
+        let replica = self
+            .replica
+            .as_ref()
+            .filter(|replica| replica.is_filled() && replica.store.stop_reason().is_none())?;
         let mut path = self.link.as_ref().map_or_else(Path::default, |link| Path {
             fallback: Some(link.address.clone()),
             ..link.path.clone()
@@ -273,6 +285,7 @@ impl Follower {
             is_complete: !replica.meta.is_behind(),
             membership_hash: replica.meta.membership_hash,
             staleness: replica.staleness(now),
+            wall_ms: self.member_clock.map(|clock| clock.wall_ms(now)),
             path,
             requires_token: replica.meta.requires_token,
             session_bytes_per_second: None,
@@ -294,7 +307,7 @@ impl Follower {
             zone: self.config.zone.clone(),
             is_relay: self.relay.is_some(),
             replica: self.target().map(|replica| (replica.meta.lineage, replica.meta.bounds)),
-            is_filled: self.target().is_some_and(Replica::is_filled),
+            is_filled: self.damage.is_none() && self.target().is_some_and(Replica::is_filled),
             excluded: self.search.excluded.clone(),
             current_position: self.position(now),
             heartbeat: Heartbeat { acked_bytes: 0, ..self.heartbeat(now) },
@@ -324,19 +337,23 @@ impl Follower {
         self.handle_link_bytes(&[], env);
     }
 
-    /// Checks that the follower can use an upstream, and creates a store if the upstream has a new lineage.
+    /// Checks that the follower can use an upstream, and creates a store if the upstream has a new lineage or the
+    /// replica is damaged.
     fn prepare_replica(&mut self, welcome: &Welcome, disk: &mut dyn Disk) -> Result<(), FailureKind> {
         let rules = self.config.rules;
-        if let Some(target) = self.target().filter(|target| target.meta.lineage == welcome.lineage) {
-            return target.check_upstream(welcome);
+        let has_lineage = |replica: &&Replica| replica.meta.lineage == welcome.lineage;
+        if let Some(staged) = self.staged.as_ref().filter(has_lineage) {
+            return staged.check_upstream(welcome);
         }
         // The cluster may have lost the reset for which the staged replica is being filled.
-        if let Some(replica) = self.replica.as_ref().filter(|replica| replica.meta.lineage == welcome.lineage)
-            && self.search.confirmed_lineage == Some(welcome.lineage)
+        if let Some(replica) = self.replica.as_ref().filter(has_lineage)
+            && (self.staged.is_none() || self.search.confirmed_lineage == Some(welcome.lineage))
         {
             replica.check_upstream(welcome)?;
             self.staged = None;
-            return Ok(());
+            // The new copy keeps the bounds, so that no stale upstream can undo the deletes that clients have seen.
+            let bounds = replica.meta.bounds;
+            return if self.damage.is_some() { self.create_replica(welcome, bounds, disk) } else { Ok(()) };
         }
         let served_lineage = self.served().map(|served| served.lineage);
         if rules.is_enabled(Rule::ResetNeedsSeed) {
@@ -352,21 +369,33 @@ impl Follower {
                 }));
             }
         }
+        if served_lineage.is_some() {
+            tracing::warn!(cluster = %welcome.lineage.cluster, "the followers were reset; filling a new store");
+        }
+        self.create_replica(welcome, Bounds::default(), disk)
+    }
+
+    /// Creates an empty replica. It is staged if the follower serves another one.
+    fn create_replica(
+        &mut self,
+        welcome: &Welcome,
+        bounds: Bounds,
+        disk: &mut dyn Disk,
+    ) -> Result<(), FailureKind> {
         let (store_number, store) =
             disk.create_store(&welcome.digest_key).map_err(|error| FailureKind::Disk(error.to_string()))?;
         let meta = FollowerMeta {
             store_number,
             lineage: welcome.lineage,
             digest_key: welcome.digest_key.clone(),
-            bounds: Bounds::default(),
+            bounds,
             complete: None,
             membership_hash: 0,
             requires_token: welcome.requires_token,
         };
-        let mut replica = Replica::new(store, meta, WriterId(self.rng.random()), rules);
-        replica.is_staged = served_lineage.is_some();
+        let mut replica = Replica::new(store, meta, WriterId(self.rng.random()), self.config.rules);
+        replica.is_staged = self.served().is_some();
         if replica.is_staged {
-            tracing::warn!(cluster = %welcome.lineage.cluster, "the followers were reset; filling a new store");
             self.staged = Some(replica);
         } else {
             (self.replica, self.staged) = (Some(replica), None);
@@ -380,8 +409,14 @@ impl Follower {
             return;
         };
         let (now, was_filled) = (env.now.mono, replica.is_filled());
-        let mut cx =
-            LinkContext { now, own_id: self.id, replica, disk: env.disk, counters: &mut self.traffic };
+        let mut cx = LinkContext {
+            now,
+            own_id: self.id,
+            replica,
+            disk: env.disk,
+            counters: &mut self.traffic,
+            member_clock: &mut self.member_clock,
+        };
         let result = link.handle_bytes(bytes, &mut cx);
         if !was_filled && cx.replica.is_filled() {
             tracing::info!(keys = cx.replica.store.counts().keys, "the initial sync is complete");
@@ -391,7 +426,7 @@ impl Follower {
         }
         if let Some(mut replica) = self.staged.take_if(|staged| staged.is_saved()) {
             replica.is_staged = false;
-            self.replica = Some(replica);
+            (self.replica, self.damage) = (Some(replica), None);
         }
         result.unwrap_or_else(|end| self.end_link(end, now));
     }
@@ -443,12 +478,13 @@ impl Follower {
     /// Returns the follower's place in the tree, if it has an upstream.
     fn position(&self, now: Duration) -> Option<Position> {
         let link = self.link.as_ref()?;
-        let is_stale = now >= link.last_sync_progress_at + STALE_AFTER
+        let stale_after = self.config.stale_after;
+        let is_stale = now >= link.last_sync_progress_at + stale_after
             && !link.has_omissions
             && self
                 .target()
                 .and_then(|replica| replica.staleness(now))
-                .is_none_or(|staleness| staleness >= STALE_AFTER);
+                .is_none_or(|staleness| staleness >= stale_after);
         Some(Position { depth: link.path.depth(), is_stale })
     }
 
@@ -469,6 +505,7 @@ impl Follower {
     fn vacancy(&self) -> Vacancy {
         // A relay with a full disk falls behind, and then cannot start the session that a caller needs.
         let is_ready = self.staged.is_none()
+            && self.damage.is_none()
             && self.replica.as_ref().is_some_and(Replica::is_filled)
             && !self.link.as_ref().is_some_and(|link| link.has_omissions);
         self.relay.as_ref().filter(|_| is_ready).map(Upstream::vacancy).unwrap_or_default()
@@ -519,73 +556,5 @@ impl Follower {
             self.actions.push(Action::Send { connection: Connection::Upstream(link.connection), chunks });
         }
         Some(due_at(self.last_heartbeat))
-    }
-}
-
-// The care of the stores.
-impl Follower {
-    /// Does one step of garbage collection, and returns whether more work remains.
-    fn collect_garbage(&mut self, env: &mut FollowerEnv<'_>) -> bool {
-        // A session assumes that nothing else changes the store.
-        if self.store_error.is_some() || self.link.as_ref().is_some_and(Link::is_in_session) {
-            return false;
-        }
-        let Some(replica) = self.staged.as_mut().or(self.replica.as_mut()) else { return false };
-        replica.collect_garbage(env.now.wall_ms, env.disk).unwrap_or_else(|failure| {
-            self.end_link(failure.into(), env.now.mono);
-            false
-        })
-    }
-
-    /// Handles a store that has stopped. After damage, the follower starts again with an empty store. After
-    /// any other failure, it keeps serving reads until it is restarted.
-    fn check_stores(&mut self, env: &mut FollowerEnv<'_>) {
-        if let Some(reason) = self.staged.as_ref().and_then(|staged| staged.store.stop_reason()) {
-            self.staged = None;
-            self.end_link(FailureKind::Disk(reason).into(), env.now.mono);
-        }
-        let Some(replica) = self.replica.as_ref().filter(|_| self.store_error.is_none()) else { return };
-        let Some(reason) = replica.store.stop_reason() else { return };
-        if replica.store.engine_for_recovery().is_some() {
-            self.discard_replica(&reason, env);
-        } else {
-            self.halt(reason, env.now.mono);
-        }
-    }
-
-    /// Discards an unfinished initial sync that no upstream can continue, because the cluster has gone back to
-    /// lower GC bounds. No client has read its data, so this needs no reset.
-    fn abandon_blocked_sync(&mut self, env: &mut FollowerEnv<'_>) {
-        let is_too_old = |failure: &Failure| failure.kind == FailureKind::Refused(Refusal::Watermark);
-        let is_blocked = self.link.is_none()
-            && env.now.mono >= self.link_ended_at + BLOCKED_AFTER
-            && self.search.failures.iter().any(is_too_old);
-        if !is_blocked || self.target().is_none_or(Replica::is_filled) {
-            return;
-        }
-        tracing::warn!("no upstream can continue the initial sync; starting it again");
-        if self.staged.take().is_none() {
-            self.replica = None;
-            if let Err(error) = env.disk.remove_meta() {
-                self.halt(error.to_string(), env.now.mono);
-            }
-        }
-    }
-
-    fn discard_replica(&mut self, reason: &str, env: &mut FollowerEnv<'_>) {
-        tracing::error!(%reason, "the store is damaged; this follower starts again with an empty one");
-        self.end_link(FailureKind::Disk(reason.to_owned()).into(), env.now.mono);
-        (self.replica, self.staged) = (None, None);
-        if let Err(error) = env.disk.remove_meta() {
-            self.halt(error.to_string(), env.now.mono);
-        }
-    }
-
-    fn halt(&mut self, reason: String, now: Duration) {
-        tracing::error!(%reason, "the store stopped; this follower no longer replicates");
-        self.close_link();
-        self.search.stop(&mut self.actions);
-        self.disconnected_since.get_or_insert(now);
-        self.store_error = Some(reason);
     }
 }

@@ -31,6 +31,20 @@ pub trait Disk {
 
     /// Measures the free space, and limits how much each store accepts until the next call.
     fn refresh_budgets(&self) {}
+
+    /// Opens the saved replica as at a start. It fails while the previous store is still in use.
+    fn reopen(&mut self) -> io::Result<Option<RecoveredReplica>>;
+
+    /// Returns whether the disk accepts writes, and has room for them.
+    fn has_room(&self) -> bool {
+        true
+    }
+
+    /// Returns whether the disk would have room to spare without the newest store. That store can then grow to the size of
+    /// the one that it replaces.
+    fn has_room_for_one_copy(&self) -> bool {
+        false
+    }
 }
 
 /// The persistent state of a follower, apart from its entries.
@@ -76,7 +90,7 @@ impl FollowerMeta {
 pub struct RecoveredReplica {
     pub meta: FollowerMeta,
     pub store: Arc<Store>,
-    /// Whether the store has lost or damaged records.
+    /// Whether records are missing from the store, or may be outdated, without reads being able to notice it.
     pub has_lost_records: bool,
 }
 
@@ -128,8 +142,8 @@ pub(super) struct Replica {
 pub(super) struct Applied {
     /// Whether every resulting entry equals the upstream's.
     pub is_exact: bool,
-    /// Whether values were left out because the disk is nearly full.
-    pub has_omissions: bool,
+    /// The size of the values that were left out because the disk is nearly full.
+    pub omitted_bytes: u64,
 }
 
 impl Replica {
@@ -238,20 +252,21 @@ impl Replica {
         disk: &mut dyn Disk,
     ) -> Result<Applied, FailureKind> {
         self.save(disk)?;
-        let received_count = entries.len();
         // A burst can use up the store's budget although the disk has space, so it is measured again once.
-        let mut has_measured = false;
+        let (mut has_measured, mut omitted_bytes) = (false, 0);
         entries.retain(|(key, entry)| {
-            let is_admitted = self.store.admit_from_peer(key, entry);
-            if is_admitted || std::mem::replace(&mut has_measured, true) {
-                return is_admitted;
+            let mut is_admitted = self.store.admit_from_peer(key, entry);
+            if !is_admitted && !std::mem::replace(&mut has_measured, true) {
+                disk.refresh_budgets();
+                is_admitted = self.store.admit_from_peer(key, entry);
             }
-            disk.refresh_budgets();
-            self.store.admit_from_peer(key, entry)
+            if !is_admitted {
+                omitted_bytes += (key.as_bytes().len() + entry.estimated_size()) as u64;
+            }
+            is_admitted
         });
-        let has_omissions = entries.len() < received_count;
         let reconciler = Reconciler { watermark, gc_bounds: self.meta.gc_bounds(), rules: self.rules };
-        let mut is_exact = !has_omissions;
+        let mut is_exact = omitted_bytes == 0;
         let mut resolve = |local, upstream: &Entry| {
             let (entry, is_equal) = reconciler.reconcile(local, upstream);
             is_exact &= is_equal;
@@ -265,7 +280,7 @@ impl Replica {
         if entries.iter().any(|(_, entry)| entry.is_tombstone()) {
             self.cleaned_up_to = None;
         }
-        Ok(Applied { is_exact, has_omissions })
+        Ok(Applied { is_exact, omitted_bytes })
     }
 
     fn gc_bounds(&self, wall_ms: u64) -> GcBounds {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::failure::Failure;
 use super::link::TrafficCounters;
-use crate::frames::Bounds;
+use crate::frames::{Bounds, to_millis};
 use crate::lineage::Lineage;
 use crate::upstream::UpstreamStatus;
 
@@ -25,8 +25,13 @@ pub struct FollowerStatus {
     pub disconnected_since: Option<Duration>,
     /// The recent failures while the follower is disconnected, oldest first.
     pub failures: Vec<Failure>,
-    /// The reason why the store has stopped writing. The follower then serves reads, but no longer replicates.
+    /// The reason why the store has stopped writing. The follower then serves reads, but does not replicate until
+    /// it has opened the store again.
     pub store_error: Option<String>,
+    /// The reason why the replica is damaged. The follower then serves only the intact keys, until it has a new copy.
+    pub damage: Option<String>,
+    /// The last time that an upstream has reported.
+    pub member_clock: Option<MemberClock>,
     pub traffic: TrafficCounters,
     /// The child slots of a relay.
     pub relay: Option<UpstreamStatus>,
@@ -44,6 +49,23 @@ pub struct LinkStatus {
     pub inexact_since: Option<Duration>,
     /// Whether values are left out because the disk is nearly full.
     pub is_disk_full: bool,
+    /// Whether a round is in progress, or has arrived long after it started.
+    pub is_receiving: bool,
+}
+
+/// A reading of the wall clock of the member at the top of the follower's branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemberClock {
+    pub(super) wall_ms: u64,
+    /// The follower's monotonic time at the reading.
+    pub(super) at_ms: u64,
+}
+
+impl MemberClock {
+    /// Estimates what the clock reads at the follower's monotonic time `now`, in Unix milliseconds.
+    pub fn wall_ms(self, now: Duration) -> u64 {
+        self.wall_ms.saturating_add(to_millis(now).saturating_sub(self.at_ms))
+    }
 }
 
 impl FollowerStatus {

@@ -1,6 +1,6 @@
 //! Reads entries from the store and encodes them as frames.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use gossip::compression::FrameCompressor;
@@ -16,6 +16,10 @@ use crate::rules::{Rule, Rules};
 /// A frame ends with the entry that takes it past this size.
 const FRAME_BYTES: usize = 128 << 10;
 const FRAME_KEYS_MAX: usize = 1_024;
+/// The size of a frame on a slow link. A follower can apply only whole frames.
+const SLOW_FRAME_BYTES: usize = 16 << 10;
+/// The number of changes in which the feed of a slow link looks for later writes of a key.
+const SLOW_FEED_CHANGES_MAX: usize = 16_384;
 
 /// An encoded frame of entries.
 #[derive(Clone)]
@@ -31,8 +35,15 @@ pub(super) struct Batch {
 }
 
 /// Encodes the current entries of the first keys, as many as fit in one frame.
-fn read_batch(source: &Source, keys: &[Key], hashes: ValueHashes, rules: Rules) -> Result<Batch, StoreError> {
-    let stored = source.store.get_many(keys.get(..FRAME_KEYS_MAX).unwrap_or(keys), FRAME_BYTES)?;
+fn read_batch(
+    source: &Source,
+    keys: &[Key],
+    hashes: ValueHashes,
+    is_slow: bool,
+    rules: Rules,
+) -> Result<Batch, StoreError> {
+    let frame_bytes = if is_slow { SLOW_FRAME_BYTES } else { FRAME_BYTES };
+    let stored = source.store.get_many(keys.get(..FRAME_KEYS_MAX).unwrap_or(keys), frame_bytes)?;
     // A key may be absent because a member removed its tombstone after the round started.
     let bounds = match rules.is_enabled(Rule::FramesCarryBounds) {
         true => source.bounds.union(source.store.gc_bounds().into()),
@@ -51,15 +62,32 @@ pub(super) fn take_batch(
     source: &Source,
     keys: &mut VecDeque<Key>,
     compressor: Option<&mut FrameCompressor>,
+    is_slow: bool,
     rules: Rules,
 ) -> Result<Batch, StoreError> {
     let hashes = if compressor.is_some() { ValueHashes::PerFrame } else { ValueHashes::PerValue };
-    let mut batch = read_batch(source, keys.make_contiguous(), hashes, rules)?;
+    let mut batch = read_batch(source, keys.make_contiguous(), hashes, is_slow, rules)?;
     keys.drain(..batch.entry_count);
     if let Some(frame) = compressor.and_then(|compressor| codec::compress_entries(&batch.frame, compressor)) {
         (batch.saved_bytes, batch.frame) = (batch.frame.len() - frame.len(), frame);
     }
     Ok(batch)
+}
+
+/// Returns whether the key's entry takes more than a whole frame.
+pub(super) fn is_large(source: &Source, key: &Key) -> bool {
+    let result = source.store.get_reserving(key, &mut |_| false);
+    matches!(result, Err(StoreError::MemoryRefused { bytes }) if bytes > FRAME_BYTES)
+}
+
+/// What a child needs from the feed next.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FeedRequest {
+    /// The child has all changes up to this position.
+    pub position: Seq,
+    /// The position at which the child's round ends.
+    pub end: Seq,
+    pub is_slow: bool,
 }
 
 /// The part of the feed that follows a position in the log.
@@ -79,7 +107,7 @@ pub(super) struct FeedReader<'a> {
     rules: Rules,
     /// The end of the log at the start of the poll.
     pub end: Seq,
-    steps: BTreeMap<Seq, Option<FeedStep>>,
+    steps: BTreeMap<FeedRequest, Option<FeedStep>>,
 }
 
 impl<'a> FeedReader<'a> {
@@ -87,34 +115,41 @@ impl<'a> FeedReader<'a> {
         Self { source, rules, end: source.store.replication_log().last_seq(), steps: BTreeMap::new() }
     }
 
-    /// Returns the step after `position`, or `None` if the log no longer reaches back that far.
-    pub fn step_after(&mut self, position: Seq) -> Result<Option<FeedStep>, StoreError> {
-        if let Some(step) = self.steps.get(&position) {
+    /// Returns the next step, or `None` if the log no longer reaches back that far.
+    pub fn step(&mut self, request: FeedRequest) -> Result<Option<FeedStep>, StoreError> {
+        if let Some(step) = self.steps.get(&request) {
             return Ok(step.clone());
         }
-        let step = self.read_step(position)?;
-        self.steps.insert(position, step.clone());
+        let step = self.read_step(request)?;
+        self.steps.insert(request, step.clone());
         Ok(step)
     }
 
-    fn read_step(&self, position: Seq) -> Result<Option<FeedStep>, StoreError> {
-        let store = &self.source.store;
+    fn read_step(
+        &self,
+        FeedRequest { position, end, is_slow }: FeedRequest,
+    ) -> Result<Option<FeedStep>, StoreError> {
+        let (store, changes_max) =
+            (&self.source.store, if is_slow { SLOW_FEED_CHANGES_MAX } else { FRAME_KEYS_MAX });
         let changes = match self.rules.is_enabled(Rule::FeedHasEveryChange) {
-            true => store.replication_log().changes_after(position, FRAME_KEYS_MAX),
-            false => store.changes_after(position, FRAME_KEYS_MAX, false),
+            true => store.replication_log().changes_after(position, changes_max),
+            false => store.changes_after(position, changes_max, false),
         };
         let Some(changes) = changes else { return Ok(None) };
-        // Stopping at `end` keeps all children at the same position.
-        let changes: Vec<(Seq, &[u8])> = changes.iter().take_while(|(seq, _)| *seq <= self.end).collect();
-        let mut seen = BTreeSet::new();
-        let first_changes = changes.iter().filter(|(_, key)| seen.insert(*key));
-        let (seqs, keys): (Vec<Seq>, Vec<Key>) =
-            first_changes.filter_map(|(seq, key)| Some((*seq, Key::new(key.to_vec()).ok()?))).unzip();
+        let changes: Vec<(Seq, &[u8])> = changes.iter().take_while(|(seq, _)| *seq <= end).collect();
         let Some((last_seq, _)) = changes.last() else {
-            return Ok(Some(FeedStep { batch: None, next: self.end }));
+            return Ok(Some(FeedStep { batch: None, next: end }));
         };
+        // A key is sent in the place of its last change, so the round sends it once and other keys pass it.
+        let last_changes: BTreeMap<&[u8], Seq> = changes.iter().map(|(seq, key)| (*key, *seq)).collect();
+        let (seqs, keys): (Vec<Seq>, Vec<Key>) = changes
+            .iter()
+            .filter(|(seq, key)| last_changes.get(key) == Some(seq))
+            .filter_map(|(seq, key)| Some((*seq, Key::new(key.to_vec()).ok()?)))
+            .take(FRAME_KEYS_MAX + 1)
+            .unzip();
         // Children of any version share this frame.
-        let batch = read_batch(self.source, &keys, ValueHashes::PerValue, self.rules)?;
+        let batch = read_batch(self.source, &keys, ValueHashes::PerValue, is_slow, self.rules)?;
         let next = seqs.get(batch.entry_count).map_or(*last_seq, |first_omitted| Seq(first_omitted.0 - 1));
         Ok(Some(FeedStep { batch: Some(batch), next }))
     }

@@ -5,12 +5,14 @@ use std::time::Duration;
 use merkle::DigestWidth;
 use storage::Seq;
 
-use super::batch::FeedReader;
+use super::batch::{FeedReader, FeedRequest};
 use super::outbox::{Outbox, WINDOW_BYTES};
+use super::reachability::FailedReferrals;
 use super::session::{SessionEnd, SessionSender};
 use super::{Authorizer, Caller, Grant, Source};
 use crate::codec::{FrameReader, MESSAGE_BYTES_MAX};
 use crate::diff::Snapshot;
+use crate::event::LinkFeatures;
 use crate::frames::{
     Address, Bounds, ChildFrame, Control, FollowerId, Heartbeat, Hello, Refusal, RoundStart,
     SILENT_INTERVALS_MAX, SessionStart, to_millis,
@@ -29,6 +31,9 @@ const IDLE_FRAMES_PER_SECOND_MAX: u32 = 200;
 /// The number of feed frames that one poll sends to a child, so that a backlog does not delay other children.
 const FEED_FRAMES_PER_POLL: usize = 8;
 
+/// How often a child is told the member's time.
+const TIME_INTERVAL: Duration = Duration::from_secs(30);
+
 enum Round {
     None,
     /// A feed round that ends at this position of the log.
@@ -46,6 +51,7 @@ pub(super) struct Child {
     pub is_filled: bool,
     pub heartbeat: Heartbeat,
     pub outbox: Outbox,
+    pub failed_referrals: FailedReferrals,
     rules: Rules,
     access_token: Option<String>,
     use_compression: bool,
@@ -63,6 +69,8 @@ pub(super) struct Child {
     /// The time from which the child waits for a session, if it needs one.
     session_due_at: Option<Duration>,
     next_session_at: Duration,
+    /// When the child is next told the member's time, or `None` if it cannot decode that.
+    time_due_at: Option<Duration>,
     session_count: u32,
     width: DigestWidth,
     /// The last time at which a round started or a keepalive was sent.
@@ -80,7 +88,10 @@ impl Child {
         rules: Rules,
         now: Duration,
     ) -> Self {
-        let window_bytes = if rules.is_enabled(Rule::BoundChildResources) { WINDOW_BYTES } else { u64::MAX };
+        let (window_bytes, features) = match rules.is_enabled(Rule::BoundChildResources) {
+            true => (WINDOW_BYTES, caller.features),
+            false => (u64::MAX, LinkFeatures { prompt_acks: false, ..caller.features }),
+        };
         Self {
             id: hello.id,
             zone: hello.zone,
@@ -88,7 +99,8 @@ impl Child {
             grant,
             is_filled: hello.is_filled,
             heartbeat: hello.heartbeat,
-            outbox: Outbox::new(window_bytes, bounds, caller.features.types, now),
+            outbox: Outbox::new(window_bytes, bounds, features, now),
+            failed_referrals: FailedReferrals::default(),
             rules,
             access_token: caller.access_token,
             use_compression: caller.features.compression,
@@ -102,6 +114,7 @@ impl Child {
             position: None,
             session_due_at: Some(now),
             next_session_at: now,
+            time_due_at: features.time.then_some(now),
             session_count: 0,
             width: DigestWidth::Truncated,
             last_sent_at: now,
@@ -221,10 +234,16 @@ impl Child {
 
     fn send_round_start(&mut self, source: &Source, session: Option<SessionStart>, now: Duration) {
         let since_heartbeat = to_millis(now.saturating_sub(self.heartbeat_received_at));
+        let started_after_ms = self.heartbeat.sent_at_ms.saturating_add(since_heartbeat);
+        if let Some(wall_ms) = source.wall_ms.filter(|_| self.time_due_at.is_some_and(|due_at| now >= due_at))
+        {
+            self.outbox.send(&Control::Time { wall_ms, at_ms: started_after_ms });
+            self.time_due_at = Some(now + TIME_INTERVAL);
+        }
         self.outbox.send(&Control::RoundStart(RoundStart {
             bounds: source.bounds,
             membership_hash: source.membership_hash,
-            started_after_ms: self.heartbeat.sent_at_ms.saturating_add(since_heartbeat),
+            started_after_ms,
             staleness_ms: source.staleness.map(|staleness| to_millis(staleness).saturating_add(1)),
             session,
         }));
@@ -285,7 +304,8 @@ impl Child {
             else {
                 break;
             };
-            let Some(step) = feed.step_after(position).map_err(|_| Refusal::NotReady)? else {
+            let request = FeedRequest { position, end: *end, is_slow: self.outbox.is_slow() };
+            let Some(step) = feed.step(request).map_err(|_| Refusal::NotReady)? else {
                 self.position = None;
                 self.abort_round(now);
                 break;

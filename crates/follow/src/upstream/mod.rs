@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `source` | the state of the local replica |
 //! | `placement` | accepting, redirecting and refusing callers |
+//! | `reachability` | finding the relays that callers cannot reach |
 //! | `child` | one child's link and rounds |
 //! | `session` | the upstream's side of a session |
 //! | `batch`, `outbox` | reading entries, and flow control |
@@ -15,6 +16,7 @@ mod batch;
 mod child;
 mod outbox;
 mod placement;
+mod reachability;
 mod session;
 mod source;
 
@@ -29,10 +31,11 @@ use self::batch::FeedReader;
 use self::child::Child;
 pub use self::outbox::WINDOW_BYTES;
 use self::placement::{Placement, Slots};
+use self::reachability::Demotions;
 pub use self::source::Source;
 use crate::codec::{self, FrameReader, HANDSHAKE_BYTES_MAX};
 use crate::event::{Action, Connection, Event, LinkFeatures};
-use crate::frames::{Bounds, ChildFrame, Control, Hello, Path, Refusal, Vacancy, Welcome};
+use crate::frames::{Bounds, ChildFrame, Control, Heartbeat, Hello, Path, Refusal, Vacancy, Welcome};
 use crate::lineage::Lineage;
 use crate::rules::{Rule, Rules};
 use crate::summary::FleetSummary;
@@ -114,6 +117,7 @@ pub struct Upstream {
     /// The keys are connection numbers, so the oldest caller comes first.
     callers: BTreeMap<u64, Caller>,
     children: BTreeMap<u64, Child>,
+    demotions: Demotions,
     /// The lineage and the path that the children know.
     announced: Option<(Lineage, Path)>,
     /// The end of the replication log when feed rounds last started.
@@ -136,6 +140,7 @@ impl Upstream {
             rng: StdRng::seed_from_u64(rng_seed),
             callers: BTreeMap::new(),
             children: BTreeMap::new(),
+            demotions: Demotions::default(),
             announced: None,
             fed_up_to: Seq(0),
             fed_at: Duration::ZERO,
@@ -277,6 +282,9 @@ impl Upstream {
         let source = env.source.ok_or(Refusal::NotReady)?;
         let mut grant = env.authorizer.authorize(caller.access_token.as_deref()).ok_or(Refusal::Token)?;
         grant.may_relay |= !self.rules.is_enabled(Rule::RelayNeedsRight);
+        let relay_address = hello.heartbeat.relay_address.as_ref();
+        grant.may_relay &=
+            !relay_address.is_some_and(|address| self.demotions.is_demoted(&address.url, env.now));
         let child_bounds = self.check_lineage(&hello, source)?;
         // A follower that reconnects may still hold a slot through its old connection.
         let is_old_link = |child: &Child| child.id == hello.id && child.grant.token_name == grant.token_name;
@@ -290,6 +298,7 @@ impl Upstream {
         let displaced = match slots.place(&hello, &grant, source, &mut self.rng) {
             Placement::Accept => None,
             Placement::Displace(leaf) => Some(leaf),
+            Placement::Refuse(Refusal::Full) if self.free_slot_of_unreachable_relay(&hello, env.now) => None,
             Placement::Refuse(refusal) => return Err(refusal),
             Placement::Redirect(address) => {
                 self.status.redirects += 1;
@@ -313,6 +322,23 @@ impl Upstream {
         self.children.insert(id, child);
         displaced.into_iter().for_each(|leaf| self.displace(leaf, source));
         Ok(())
+    }
+
+    /// Records that the caller could not use the relays that it excludes. Returns whether one of them has lost its slot.
+    fn free_slot_of_unreachable_relay(&mut self, hello: &Hello, now: Duration) -> bool {
+        let unreachable = self.children.iter_mut().find_map(|(id, child)| {
+            let url =
+                child.relay_address().filter(|address| hello.excluded.contains(&address.url))?.url.clone();
+            let Heartbeat { vacancy, subtree, .. } = &child.heartbeat;
+            let is_unused = vacancy.for_leaf == Some(0) && subtree.follower_count() == 1;
+            (is_unused && (child.failed_referrals.record(now) || self.demotions.was_demoted(&url, now)))
+                .then_some((*id, url))
+        });
+        let Some((id, url)) = unreachable else { return false };
+        tracing::warn!(relay = %url, "followers cannot reach a relay at its --relay URL, so it loses its slot");
+        self.demotions.demote(&url, now);
+        self.refuse(id, Refusal::Full);
+        true
     }
 
     /// Checks that the caller can use this node's data, and returns the GC bounds that it has in this lineage.

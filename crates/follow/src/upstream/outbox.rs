@@ -7,11 +7,19 @@ use bytes::Bytes;
 
 use super::batch::Batch;
 use crate::codec;
-use crate::frames::{Bounds, Control};
+use crate::event::LinkFeatures;
+use crate::frames::{ACK_BYTES, Bounds, Control};
 
 /// An upstream produces no further data for a child that has not acknowledged this many bytes. Compressed frames
 /// count with their original size, which determines how long the child needs to store them.
 pub const WINDOW_BYTES: u64 = 4 << 20;
+/// On a slow link, the data in flight is also limited to what the link carries in about this time. Further changes wait
+/// in the log, where the writes of one key coalesce.
+const WINDOW_TIME: Duration = Duration::from_millis(750);
+/// The data in flight beyond that limit. It is enough to cause an acknowledgement.
+const WINDOW_BYTES_MIN: u64 = 2 * ACK_BYTES;
+/// A link is *slow* while it carries less than this in `WINDOW_TIME`. Every link starts that way.
+const SLOW_LINK_BYTES: u64 = 256 << 10;
 
 pub(super) struct Outbox {
     chunks: Vec<Bytes>,
@@ -23,6 +31,9 @@ pub(super) struct Outbox {
     acked_saved_bytes: u64,
     /// The values of `sent_bytes` and `saved_bytes` after each unacknowledged compressed frame.
     compressed_frames: VecDeque<(u64, u64)>,
+    /// A decaying sum of the acknowledged bytes, which estimates what the link carries in `WINDOW_TIME`, and the time of
+    /// its last update. It is `None` if the child acknowledges too rarely for an estimate.
+    recent_bytes: Option<(u64, Duration)>,
     /// The value of `sent_bytes` after the last frame of entries.
     entries_end: u64,
     /// The last time at which the child acknowledged more bytes, or had none to acknowledge.
@@ -38,7 +49,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub fn new(window_bytes: u64, child_bounds: Bounds, accepts_types: bool, now: Duration) -> Self {
+    pub fn new(window_bytes: u64, child_bounds: Bounds, features: LinkFeatures, now: Duration) -> Self {
         Self {
             chunks: Vec::new(),
             window_bytes,
@@ -47,11 +58,12 @@ impl Outbox {
             saved_bytes: 0,
             acked_saved_bytes: 0,
             compressed_frames: VecDeque::new(),
+            recent_bytes: features.prompt_acks.then_some((0, now)),
             entries_end: 0,
             last_progress_at: now,
             child_bounds,
             entry_count: 0,
-            accepts_types,
+            accepts_types: features.types,
             needs_upgrade: false,
         }
     }
@@ -95,6 +107,11 @@ impl Outbox {
             self.acked_saved_bytes = saved_bytes;
             self.compressed_frames.pop_front();
         }
+        if let Some((bytes, updated_at)) = &mut self.recent_bytes {
+            let elapsed = now.saturating_sub(std::mem::replace(updated_at, now));
+            let kept = u128::from(*bytes) * WINDOW_TIME.as_micros() / (WINDOW_TIME + elapsed).as_micros();
+            *bytes = u64::try_from(kept).unwrap_or(*bytes) + self.acked_bytes - previous;
+        }
         if self.acked_bytes > previous || self.acked_bytes == self.sent_bytes {
             self.last_progress_at = now;
         }
@@ -112,5 +129,12 @@ impl Outbox {
 
     pub fn has_capacity(&self) -> bool {
         self.uncompressed_bytes() - self.acked_bytes - self.acked_saved_bytes < self.window_bytes
+            && self
+                .recent_bytes
+                .is_none_or(|(bytes, _)| self.sent_bytes - self.acked_bytes < bytes + WINDOW_BYTES_MIN)
+    }
+
+    pub fn is_slow(&self) -> bool {
+        self.recent_bytes.is_some_and(|(bytes, _)| bytes < SLOW_LINK_BYTES)
     }
 }

@@ -9,11 +9,14 @@ use model::Key;
 use storage::{Seq, StoreError};
 
 use super::Source;
-use super::batch::take_batch;
+use super::batch::{is_large, take_batch};
 use super::outbox::Outbox;
 use crate::diff::{Diff, Snapshot};
 use crate::frames::{Control, OPEN_REQUESTS_MAX, SessionFrame, SessionStart};
 use crate::rules::Rules;
+
+/// The number of large entries that a session on a slow link postpones.
+const POSTPONED_KEYS_MAX: usize = 1_024;
 
 pub(super) struct SessionSender {
     pub start: SessionStart,
@@ -28,6 +31,9 @@ pub(super) struct SessionSender {
     diff: Option<Diff>,
     /// The differing keys from the last step of the diff. The diff continues only after they are sent.
     differing: VecDeque<Key>,
+    /// The differing keys with large entries. They go last, so that all others pass on a link that breaks before such an
+    /// entry is through.
+    postponed: VecDeque<Key>,
     has_sent_remainder: bool,
     requests: VecDeque<VecDeque<Key>>,
     /// The number of keys that the child may still request. It asks only for keys that it has.
@@ -63,6 +69,7 @@ impl SessionSender {
             snapshot: Some(snapshot),
             diff: None,
             differing: VecDeque::new(),
+            postponed: VecDeque::new(),
             has_sent_remainder: false,
             requests: VecDeque::new(),
             requestable_keys: 0,
@@ -116,6 +123,7 @@ impl SessionSender {
     ) -> Result<Option<SessionEnd>, StoreError> {
         let Some(diff) = &mut self.diff else { return Ok(None) };
         self.last_progress_at = now;
+        let is_slow = outbox.is_slow();
         if self.differing.is_empty() && diff.is_runnable() {
             let output = match diff.step() {
                 Ok(output) => output,
@@ -125,21 +133,36 @@ impl SessionSender {
             if let Some(message) = output.message {
                 outbox.send(&Control::Diff(message));
             }
-            self.differing.extend(output.differing.into_iter().map(|(key, _)| key));
+            for (key, _) in output.differing {
+                match is_slow && self.postponed.len() < POSTPONED_KEYS_MAX && is_large(source, &key) {
+                    true => self.postponed.push_back(key),
+                    false => self.differing.push_back(key),
+                }
+            }
         }
         if !self.differing.is_empty() {
-            outbox.send_batch(take_batch(source, &mut self.differing, self.compressor.as_mut(), rules)?);
+            outbox.send_batch(take_batch(
+                source,
+                &mut self.differing,
+                self.compressor.as_mut(),
+                is_slow,
+                rules,
+            )?);
             self.has_sent_entries = true;
         }
         if let Some(keys) = self.requests.front_mut() {
-            outbox.send_batch(take_batch(source, keys, self.compressor.as_mut(), rules)?);
+            outbox.send_batch(take_batch(source, keys, self.compressor.as_mut(), is_slow, rules)?);
             self.has_sent_entries = true;
             if keys.is_empty() {
                 self.requests.pop_front();
                 outbox.send(&Control::RequestDone);
             }
         }
-        let Some(remainder) = diff.remainder().filter(|_| self.differing.is_empty()) else { return Ok(None) };
+        let Some(remainder) = diff.remainder() else { return Ok(None) };
+        self.differing.append(&mut self.postponed);
+        if !self.differing.is_empty() {
+            return Ok(None);
+        }
         if !std::mem::replace(&mut self.has_sent_remainder, true) {
             outbox.send(&Control::DiffDone { remainder });
         }

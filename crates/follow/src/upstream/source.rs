@@ -24,6 +24,8 @@ pub struct Source {
     pub(crate) membership_hash: u64,
     /// The store has every write that a majority of the members had this long ago.
     pub(crate) staleness: Option<Duration>,
+    /// The wall-clock time of the member at the top, in Unix milliseconds, if it is known.
+    pub(crate) wall_ms: Option<u64>,
     /// The path of this node's children.
     pub(crate) path: Path,
     pub(crate) requires_token: bool,
@@ -66,6 +68,7 @@ impl Source {
             membership_hash: status.membership_version.short_hash(),
             staleness: status.majority_data_as_of(now).map(|as_of| now.mono.saturating_sub(as_of.mono)),
             path: Path { member_url: own_status.and_then(|member| member.http.clone()), ..Path::default() },
+            wall_ms: Some(now.wall_ms),
             requires_token: false,
             session_bytes_per_second: status.governor.limit_bytes_per_second,
         })

@@ -72,7 +72,9 @@ table! {
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \
              cluster), no-upstream (a follower has no upstream), replica-differs (a follower's data has \
-             long differed from its upstream's). /readyz and mangrove status give details.";
+             long differed from its upstream's), stale (a follower has an upstream but lacks recent writes), \
+             replica-damaged (a follower serves only the intact part of its copy), clock-differs (a \
+             follower's clock differs from its member's). /readyz and mangrove status give details.";
         BEHIND Gauge "mangrove_behind" []
             "1 while a member may lack data and waits for a repair session before it serves clients.";
         WRITES_STOPPED Gauge "mangrove_writes_stopped" []

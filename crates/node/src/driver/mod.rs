@@ -355,6 +355,7 @@ impl Node {
             serving: serving_rx,
             expiry_clock: Arc::clone(&clock.expiry),
             is_durable_elsewhere: false,
+            clock_lead_ms: Default::default(),
             monotonic_clock,
             rules: limits.rules,
         });

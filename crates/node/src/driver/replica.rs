@@ -4,6 +4,7 @@
 //! membership nor the gossip protocol, so it can also exist on a node that is not a member.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use gossip::clock::ExpiryClockReading;
 use gossip::requests::coordinator::Visibility;
@@ -46,6 +47,8 @@ pub struct Replica {
     pub serving: watch::Receiver<bool>,
     /// Supplies the time that decides which values have expired. See `now_for_expiry`.
     pub expiry_clock: Arc<SharedExpiryClock>,
+    /// How far a follower's wall clock is ahead of its member's, if that is too far. It would hide values early.
+    pub clock_lead_ms: AtomicU64,
     /// Supplies the monotonic time that `expiry_clock` needs.
     pub monotonic_clock: MonotonicClock,
     /// The protocol's safety rules, which tests can disable individually.
@@ -74,7 +77,9 @@ impl Replica {
     /// wall clock is far behind the horizon, the wall clock must be wrong, and this method returns a
     /// corrected time.
     pub fn now_for_expiry(&self) -> ExpiryClockReading {
-        self.expiry_clock.read(self.store.gc_bounds().horizon, self.monotonic_clock.now(), self.rules)
+        let mut now = self.monotonic_clock.now();
+        now.wall_ms = now.wall_ms.saturating_sub(self.clock_lead_ms.load(Ordering::Relaxed));
+        self.expiry_clock.read(self.store.gc_bounds().horizon, now, self.rules)
     }
 
     /// Returns which values clients see at `time`. Reads use the rules by which the store removes expired data.
@@ -143,7 +148,13 @@ impl Replica {
         key: &Key,
         mut reserve: impl FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
-        self.blocking_limiter.run(|| self.store.get_reserving(key, &mut reserve)).await
+        match self.blocking_limiter.run(|| self.store.get_reserving(key, &mut reserve)).await {
+            // The damage may have changed the key of a record.
+            Ok(None) if self.store.has_found_damage() => {
+                Err(StoreError::Stopped(self.store.stop_reason().unwrap_or_default().into()))
+            }
+            result => result,
+        }
     }
 
     /// Reads the local entry for a GET, and decides whether it suffices (see [`ReadCoordinator::plan`]).
@@ -209,6 +220,7 @@ mod tests {
             watches: Watches::new(WriterId(1), 1, 1 << 20),
             serving: watch::channel(true).1,
             expiry_clock: Arc::default(),
+            clock_lead_ms: Default::default(),
             is_durable_elsewhere: false,
             monotonic_clock: MonotonicClock::start(),
             rules: Rules::default(),

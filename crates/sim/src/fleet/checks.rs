@@ -59,7 +59,10 @@ impl World {
         let Some(host) = self.fleet.followers.get_mut(&id) else { return };
         let Some(process) = &host.process else { return };
         let previous = host.observed.take();
-        let Some(served) = process.follower.served() else { return };
+        // These checks read all records, which a damaged store refuses.
+        let Some(served) = process.follower.served().filter(|served| !served.store.has_found_damage()) else {
+            return;
+        };
         let staleness = served.staleness(self.now - process.started_at);
         let fresh_as_of = staleness.and_then(|staleness| self.now.checked_sub(staleness));
         match self.observe(previous, served, fresh_as_of) {

@@ -91,6 +91,10 @@ impl follow::Disk for FollowerDisk {
         Ok(())
     }
 
+    fn reopen(&mut self) -> io::Result<Option<RecoveredReplica>> {
+        self.recover().map_err(io::Error::other)
+    }
+
     fn remove_meta(&mut self) -> io::Result<()> {
         self.meta = None;
         Ok(())

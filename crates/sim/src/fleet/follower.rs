@@ -53,6 +53,7 @@ impl FollowerHost {
             slots: *slots,
             zone: None,
             heartbeat_interval: *heartbeat_interval,
+            stale_after: follow::frames::STALE_AFTER,
             rules,
         }
     }

@@ -301,7 +301,12 @@ impl World {
                 self.fleet.net.open_ends.insert((node, connection), id);
                 self.send_segment(id.peer(), Segment::Response(Ok(())), Duration::ZERO);
                 // Links with and without compression occur in the same run.
-                let features = follow::LinkFeatures { compression: number.is_multiple_of(2), types: true };
+                let features = follow::LinkFeatures {
+                    compression: number.is_multiple_of(2),
+                    types: true,
+                    prompt_acks: !number.is_multiple_of(3),
+                    time: true,
+                };
                 Event::Accepted { id: number, access_token: Some(follower.0.to_string()), features }
             }
             Segment::Request(_) => {

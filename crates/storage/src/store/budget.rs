@@ -22,6 +22,12 @@ impl Store {
         self.peer_data_budget.0.store(bytes, Ordering::Relaxed);
     }
 
+    /// Returns the remaining budget.
+    #[must_use]
+    pub fn peer_budget(&self) -> u64 {
+        self.peer_data_budget.0.load(Ordering::Relaxed)
+    }
+
     /// Charges an entry from another member to the budget, and returns whether it fits. An entry without a
     /// value, such as a tombstone, is always admitted.
     #[must_use]

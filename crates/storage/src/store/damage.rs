@@ -74,6 +74,8 @@ pub(super) struct StopState {
     reason: OnceLock<Arc<str>>,
     /// Set if any failure other than a damaged record has occurred, even after the store stopped.
     engine_failed: AtomicBool,
+    /// Set if the engine has reported damage to its own structures.
+    engine_damaged: AtomicBool,
     callbacks: Mutex<Vec<StopCallback>>,
 }
 
@@ -82,6 +84,16 @@ impl Store {
     #[must_use]
     pub fn stop_reason(&self) -> Option<String> {
         self.stop_state.reason.get().map(|reason| reason.to_string())
+    }
+
+    /// Returns whether the store has stopped and contains damage, which reopening it would not remove.
+    #[must_use]
+    pub fn has_found_damage(&self) -> bool {
+        let StopState { reason, engine_failed, engine_damaged, .. } = &self.stop_state;
+        reason.get().is_some()
+            && (!engine_failed.load(Ordering::SeqCst)
+                || engine_damaged.load(Ordering::SeqCst)
+                || !self.open_report.is_healthy())
     }
 
     /// Calls `callback` when the store stops, or immediately if it has already stopped. The callback may run
@@ -131,6 +143,7 @@ impl Store {
     /// failure of the engine.
     pub(super) fn stop_for_read_error(&self, context: &str, error: &EngineError) -> StoreError {
         let reason = format!("{context}: {error}");
+        self.stop_state.engine_damaged.fetch_or(error.is_damage(), Ordering::SeqCst);
         match error {
             EngineError::DamagedPage => self.stop_for_damage(&reason),
             _ => self.stop_for_failure(&reason),

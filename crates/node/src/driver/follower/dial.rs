@@ -1,32 +1,36 @@
 //! Opens connections to upstreams.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::Problem;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use client::http::{Http, Response};
 use follow::{Address, DialError};
+use http_api::websocket::{self, WebSocket};
+use hyper::http::request::Builder;
 use hyper::{Request, StatusCode, header};
 use service::{
-    FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FOLLOW_TYPES, FollowerConnection,
+    FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROMPT_ACKS, FOLLOW_PROTOCOL, FOLLOW_TIME,
+    FOLLOW_TYPES, FollowerConnection,
 };
 
+use super::seed_client::{CONNECT_TIMEOUT, SeedClient};
 use crate::access_token::AccessToken;
 use crate::driver::security::credentials::{read_setting_file, warn_if_world_accessible};
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limits on an error response, and on the part of it that is shown.
 const PROBLEM_BYTES_MAX: usize = 16 << 10;
 const DETAIL_CHARS_MAX: usize = 300;
 
 pub(super) struct Dialer {
-    /// The client that verifies nodes against the certificate authorities.
-    client: Http,
-    trusts_authorities: bool,
+    seed_client: Arc<SeedClient>,
     token_file: Option<PathBuf>,
     access_token: Option<AccessToken>,
     accepts_compression: bool,
@@ -34,14 +38,8 @@ pub(super) struct Dialer {
 
 impl Dialer {
     pub fn new(settings: &Settings) -> Result<Self, FatalError> {
-        let ca_pem = settings.follow_ca.as_ref().map(|path| read_setting_file("follow_ca", path)).transpose();
-        let ca_pem = ca_pem.map_err(FatalError::InvalidSettings)?;
-        let uses_https = settings.follow.iter().any(|seed| Address::new(seed).is_https());
-        let client = Http::for_nodes(ca_pem.as_deref(), uses_https, CONNECT_TIMEOUT)
-            .map_err(|error| FatalError::InvalidSettings(format!("{error}; check the setting follow_ca")))?;
         let mut dialer = Self {
-            client,
-            trusts_authorities: uses_https || ca_pem.is_some(),
+            seed_client: SeedClient::new(settings)?,
             token_file: settings.follow_token_file.clone(),
             access_token: settings.follow_token.clone(),
             accepts_compression: settings.repair_compression,
@@ -51,8 +49,8 @@ impl Dialer {
         Ok(dialer)
     }
 
-    pub fn seed_client(&self) -> Http {
-        self.client.clone()
+    pub fn seed_client(&self) -> Arc<SeedClient> {
+        Arc::clone(&self.seed_client)
     }
 
     fn reload_token(&mut self) -> Result<(), String> {
@@ -71,36 +69,64 @@ impl Dialer {
     pub fn dial(
         &mut self,
         address: Address,
-    ) -> impl Future<Output = Result<impl FollowerConnection + use<>, DialError>> + Send + use<> {
+    ) -> impl Future<Output = Result<Box<dyn FollowerConnection>, DialError>> + Send + use<> {
         if let Err(reason) = self.reload_token() {
             tracing::warn!("{reason}; using the previous token");
         }
         let client = match address.certificate_hash {
             Some(hash) => Http::pinned(move |certificate| blake3::hash(certificate) == hash, CONNECT_TIMEOUT),
-            None if address.is_https() && !self.trusts_authorities => {
+            None if address.is_https() && !self.seed_client.trusts_authorities => {
                 Http::for_nodes(None, true, CONNECT_TIMEOUT)
             }
-            None => Ok(self.client.clone()),
+            None => Ok(self.seed_client.get()),
         };
-        let mut request = Request::get(format!("{}/v1/follow", address.url))
-            .header(header::CONNECTION, "upgrade")
-            .header(header::UPGRADE, FOLLOW_PROTOCOL);
-        request = request.header(FOLLOW_FEATURES_HEADER, FOLLOW_TYPES);
-        if self.accepts_compression {
-            request = request.header(FOLLOW_FEATURES_HEADER, FOLLOW_COMPRESSION);
-        }
-        if let Some(access_token) = &self.access_token {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {}", access_token.encode()));
-        }
+        let compression = self.accepts_compression.then_some(FOLLOW_COMPRESSION);
+        let features = [FOLLOW_TYPES, FOLLOW_PROMPT_ACKS, FOLLOW_TIME]
+            .into_iter()
+            .chain(compression)
+            .collect::<Vec<_>>()
+            .join(", ");
+        let authorization = self.access_token.as_ref().map(|token| format!("Bearer {}", token.encode()));
+        let request = move |protocol: &str| {
+            let request = Request::get(format!("{}/v1/follow", address.url))
+                .header(header::CONNECTION, "upgrade")
+                .header(header::UPGRADE, protocol)
+                .header(FOLLOW_FEATURES_HEADER, &features);
+            authorization.iter().fold(request, |request, value| request.header(header::AUTHORIZATION, value))
+        };
+        let seed_client = self.seed_client();
         async move {
             let client = client.map_err(|error| unreachable_error(&error))?;
-            let request = request.body(Bytes::new()).map_err(|error| unreachable_error(&error))?;
-            match client.upgrade(request, UPGRADE_TIMEOUT).await.map_err(|error| unreachable_error(&error))? {
-                Ok(stream) => Ok(stream),
-                Err(response) => Err(to_dial_error(response).await),
+            let result = upgrade(&client, request(FOLLOW_PROTOCOL)).await;
+            let mut refusal = match result.inspect_err(|_| seed_client.handle_failure())? {
+                Ok(stream) => return Ok(Box::new(stream) as Box<dyn FollowerConnection>),
+                Err(refusal) => refusal,
+            };
+            if refusal.may_be_due_to_proxy() {
+                let request = request(websocket::PROTOCOL)
+                    .header(header::SEC_WEBSOCKET_VERSION, websocket::VERSION)
+                    .header(header::SEC_WEBSOCKET_PROTOCOL, websocket::SUBPROTOCOL)
+                    .header(header::SEC_WEBSOCKET_KEY, STANDARD.encode(rand::random::<[u8; 16]>()));
+                match upgrade(&client, request).await {
+                    Ok(Ok(stream)) => return Ok(Box::new(WebSocket::client(stream))),
+                    Ok(Err(second)) if second.problem.is_some() => refusal = second,
+                    _ => {}
+                }
             }
+            Err(to_dial_error(refusal))
         }
     }
+}
+
+async fn upgrade(
+    client: &Http,
+    request: Builder,
+) -> Result<Result<impl FollowerConnection + use<>, Refusal>, DialError> {
+    let request = request.body(Bytes::new()).map_err(|error| unreachable_error(&error))?;
+    Ok(match client.upgrade(request, UPGRADE_TIMEOUT).await.map_err(|error| unreachable_error(&error))? {
+        Ok(stream) => Ok(stream),
+        Err(response) => Err(Refusal::read(response).await),
+    })
 }
 
 /// Describes an error by its root cause, such as "Connection refused".
@@ -114,14 +140,32 @@ fn unreachable_error(error: &dyn std::error::Error) -> DialError {
     DialError::Unreachable(cause + advice)
 }
 
-async fn to_dial_error(mut response: Response) -> DialError {
-    let mut body = Vec::new();
-    while body.len() < PROBLEM_BYTES_MAX
-        && let Ok(Some(chunk)) = response.chunk().await
-    {
-        body.extend_from_slice(&chunk);
+/// A response to an upgrade other than 101.
+struct Refusal {
+    status: StatusCode,
+    /// `None` if the response does not come from a node.
+    problem: Option<Problem>,
+}
+
+impl Refusal {
+    async fn read(mut response: Response) -> Self {
+        let mut body = Vec::new();
+        while body.len() < PROBLEM_BYTES_MAX
+            && let Ok(Some(chunk)) = response.chunk().await
+        {
+            body.extend_from_slice(&chunk);
+        }
+        Self { status: response.status, problem: serde_json::from_slice(&body).ok() }
     }
-    let (status, problem) = (response.status, serde_json::from_slice::<Problem>(&body).ok());
+
+    /// A proxy either rejects an upgrade that it does not know, or removes the header before the node sees it.
+    fn may_be_due_to_proxy(&self) -> bool {
+        self.problem.is_none() || self.status == StatusCode::UPGRADE_REQUIRED
+    }
+}
+
+fn to_dial_error(Refusal { status, problem }: Refusal) -> DialError {
+    let is_from_node = problem.is_some();
     let detail = problem.as_ref().map_or_else(
         || format!("it answered {status}"),
         |problem| {
@@ -137,6 +181,9 @@ async fn to_dial_error(mut response: Response) -> DialError {
     let is_disabled = problem.is_some_and(|problem| problem.slug() == "followers-disabled");
     match status {
         _ if is_disabled => DialError::Disabled,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if !is_from_node => {
+            DialError::Unreachable(format!("a proxy in front of it refused the upgrade with {status}"))
+        }
         // The rest of a 401 is advice for clients, which does not apply to a follower.
         StatusCode::UNAUTHORIZED => DialError::Unauthorized(format!(
             "{}. Create a token with `mangrove token new NAME --follow`, and put it in --follow-token-file",

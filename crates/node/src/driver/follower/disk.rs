@@ -4,17 +4,21 @@
 //! |---|---|
 //! | `node` | the node ID, which only status reports show |
 //! | `follower` | the metadata (`FollowerMeta`), which names the store in use |
-//! | `replicas/N/` | a store. There are two only during a reset |
+//! | `replicas/N/` | a store. There are two only during a reset, or after damage |
+//! | `reserve` | no data, only disk space that is released when the disk is full |
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use follow::{Disk, FollowerMeta, RecoveredReplica};
 use model::{DigestKey, NodeId};
 use storage::small_file::{self, SmallFileError};
-use storage::{EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, Store};
+use storage::{
+    EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, REPLICAS_DIR, Reserve, Store,
+};
 
 use crate::driver::disk::disk_space;
 use crate::driver::disk::files::{NODE_FILE, NodeFiles};
@@ -22,7 +26,8 @@ use crate::exit::FatalError;
 use crate::settings::Settings;
 
 const META_FILE: &str = "follower";
-pub(in crate::driver) const REPLICAS_DIR: &str = "replicas";
+/// How long reopening waits for the requests and threads that use the stopped store.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fails if a member is about to use a follower's data directory.
 pub(in crate::driver) fn refuse_follower_directory(path: &Path) -> Result<(), FatalError> {
@@ -48,6 +53,7 @@ fn is_member_directory(path: &Path) -> bool {
 pub(super) struct FollowerDisk {
     /// `None` if the follower keeps its data in memory.
     files: Option<NodeFiles>,
+    reserve: Option<Arc<Reserve>>,
     /// The engine that the settings request, or else the engine of the saved replica.
     engine: Option<EngineKind>,
     options: EngineOptions,
@@ -79,6 +85,10 @@ impl FollowerDisk {
                 .map_err(|error| files.unusable_dir_error(error))?;
         }
         Ok(Self {
+            reserve: files
+                .as_ref()
+                .filter(|_| settings.disk_kept_free != Some(0))
+                .map(NodeFiles::open_reserve),
             files,
             engine: settings.engine,
             options: EngineOptions {
@@ -129,6 +139,8 @@ impl FollowerDisk {
             io::Result::Ok(())
         };
         remove_others().map_err(|error| files.unusable_dir_error(error))?;
+        self.stores.clear();
+        self.saved_number = None;
         if let Some(RecoveredReplica { meta, store, .. }) = &recovered {
             (self.saved_number, self.last_number) = (Some(meta.store_number), meta.store_number);
             self.stores.push((meta.store_number, Arc::downgrade(store)));
@@ -165,11 +177,10 @@ impl FollowerDisk {
         })?;
         let store = Store::open(opened.engine, meta.digest_key.clone(), meta.gc_bounds(), &mut |_| {})
             .map_err(|error| fatal(&error))?;
-        if let Some(failure) = store.open_report().read_failure.as_ref().filter(|failure| !failure.is_damage)
-        {
-            return Err(fatal(&failure.reason));
-        }
-        let has_lost_records = opened.loss_description.is_some() || !store.open_report().is_healthy();
+        // A read fails by itself if its record is damaged or unreadable, so the other records can still be served.
+        let report = store.open_report();
+        let has_lost_records =
+            opened.loss_description.is_some() || report.gap.is_some() || report.wrong_digest_key;
         Ok(Some(RecoveredReplica { meta, store: Arc::new(store), has_lost_records }))
     }
 
@@ -195,9 +206,35 @@ impl FollowerDisk {
 
 impl Disk for FollowerDisk {
     fn refresh_budgets(&self) {
-        self.open_stores()
-            .iter()
-            .for_each(|(dir, store)| disk_space::init_peer_budget(store, dir, self.kept_free));
+        self.reserve.iter().for_each(|reserve| reserve.release_or_refill());
+        for (dir, store) in self.open_stores() {
+            self.reserve.iter().for_each(|reserve| store.set_reserve(Arc::clone(reserve)));
+            disk_space::init_peer_budget(&store, &dir, self.kept_free);
+        }
+    }
+
+    fn reopen(&mut self) -> io::Result<Option<RecoveredReplica>> {
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        while !self.open_stores().is_empty() {
+            if Instant::now() >= deadline {
+                return Err(io::Error::other("a request still uses the stopped store"));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        self.recover().map_err(|error| io::Error::other(error.to_string()))
+    }
+
+    fn has_room(&self) -> bool {
+        self.files
+            .as_ref()
+            .is_none_or(|files| disk_space::has_room(files, &files.dir().file_path(REPLICAS_DIR)))
+    }
+
+    fn has_room_for_one_copy(&self) -> bool {
+        let stores = self.open_stores();
+        let [(dir, served), .., (_, staged)] = &stores[..] else { return false };
+        disk_space::peer_budget_after_freeing(Some(served), dir, self.kept_free, staged.disk_usage().stored)
+            >= disk_space::ROOM_BYTES_MIN
     }
 
     fn create_store(&mut self, digest_key: &DigestKey) -> io::Result<(u64, Arc<Store>)> {

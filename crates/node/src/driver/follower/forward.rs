@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{Problem, Show};
-use client::http::Http;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use gossip::requests::reads::ReadPlan;
@@ -17,6 +16,7 @@ use service::{
 };
 use tokio::sync::Semaphore;
 
+use super::seed_client::SeedClient;
 use super::seeds::{Seeds, SendError, reports_cut_off};
 use super::state::{FollowerState, Serving};
 use crate::driver::memory_pool::MemoryPool;
@@ -34,7 +34,12 @@ pub(super) struct SeedForwarder {
 }
 
 impl SeedForwarder {
-    pub fn new(client: Http, state: Arc<FollowerState>, requests_max: usize, memory: MemoryPool) -> Self {
+    pub fn new(
+        client: Arc<SeedClient>,
+        state: Arc<FollowerState>,
+        requests_max: usize,
+        memory: MemoryPool,
+    ) -> Self {
         let permits = Semaphore::new((requests_max / 2).max(1));
         Self { seeds: Seeds::new(client, state.seeds.clone(), memory), state, permits }
     }

@@ -4,7 +4,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `replication` | the thread that runs the `follow` protocol |
-//! | `dial` | opening connections to upstreams |
+//! | `dial`, `seed_client` | opening connections to upstreams and seeds |
 //! | `disk`, `compaction` | the follower's files, and reclaiming their space |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
@@ -15,6 +15,7 @@ mod dial;
 mod disk;
 mod forward;
 mod replication;
+mod seed_client;
 mod seeds;
 mod service;
 mod state;
@@ -31,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use self::dial::Dialer;
 use self::disk::FollowerDisk;
 pub(crate) use self::disk::is_follower_directory;
-pub(super) use self::disk::{REPLICAS_DIR, refuse_follower_directory};
+pub(super) use self::disk::refuse_follower_directory;
 use self::forward::SeedForwarder;
 use self::replication::Replicator;
 use self::service::FollowerNodeService;

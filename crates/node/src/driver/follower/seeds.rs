@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::{Problem, Ready, WarningType};
 use bytes::Bytes;
-use client::http::{Http, HttpError};
+use client::http::HttpError;
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt, StreamExt, stream};
 use hyper::Request;
@@ -18,6 +18,7 @@ use service::{ForwardedRequest, ForwardedResponse, MAJORITY_HEADER, MAJORITY_UNR
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::dial::root_cause;
+use super::seed_client::SeedClient;
 use crate::driver::memory_pool::{MemoryPool, attach_permit};
 
 /// A member may wait this long for a quorum before it responds.
@@ -37,7 +38,7 @@ const SEARCH_LIFETIME: Duration = Duration::from_secs(15);
 const CONCURRENT_PROBES_MAX: usize = 32;
 
 pub(super) struct Seeds {
-    client: Http,
+    client: Arc<SeedClient>,
     pub urls: Vec<String>,
     choice: Mutex<SeedChoice>,
     /// Covers each large response until its client has received it.
@@ -110,7 +111,7 @@ impl SeedChoice {
 }
 
 impl Seeds {
-    pub fn new(client: Http, urls: Vec<String>, memory: MemoryPool) -> Arc<Self> {
+    pub fn new(client: Arc<SeedClient>, urls: Vec<String>, memory: MemoryPool) -> Arc<Self> {
         let seed_count = urls.len().max(1);
         let choice =
             SeedChoice { index: rand::random_range(0..seed_count), seed_count, ..SeedChoice::default() };
@@ -247,7 +248,8 @@ impl Seeds {
             request.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, &value[..]));
         let outgoing =
             builder.body(request.body.clone()).map_err(|error| SendError::Unsent(error.to_string()))?;
-        let mut response = self.client.send_with_idle_timeout(outgoing, RESPONSE_TIMEOUT).await?;
+        let response = self.client.get().send_with_idle_timeout(outgoing, RESPONSE_TIMEOUT).await;
+        let mut response = response.inspect_err(|_| self.client.handle_failure())?;
         // A node declares the length of every response that a follower forwards.
         let length = response.headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
         let length = length.filter(|_| request.method != "HEAD").unwrap_or(0).min(RESPONSE_BYTES_MAX);

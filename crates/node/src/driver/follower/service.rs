@@ -60,8 +60,14 @@ impl FollowerNodeService {
         }
     }
 
+    /// Returns the replica for a read of many keys. Any of them could be missing from a damaged replica.
     fn replica_for_read(&self) -> Result<Arc<Replica>, ServiceError> {
-        Ok(self.state.serving_for_read()?.replica)
+        let replica = self.state.serving_for_read()?.replica;
+        if replica.store.has_found_damage() {
+            let reason = "this follower's copy is damaged, so it serves only reads of single keys until it has a new one";
+            return Err(ServiceError::NotReady { reason: reason.into() });
+        }
+        Ok(replica)
     }
 
     fn member_required<T>(&self) -> Result<T, ServiceError> {

@@ -11,10 +11,20 @@ use tokio::sync::watch;
 
 use crate::driver::disk::watchdog::Watchdog;
 use crate::driver::replica::Replica;
-use crate::driver::runtime::clock::time_since_boot;
+use crate::driver::runtime::clock::{time_since_boot, wall_ms};
 use crate::driver::telemetry::metrics::MetricsCollector;
 use crate::driver::telemetry::traces::Tracer;
 use crate::settings::Settings;
+
+/// The member's time is only an estimate, so a smaller difference is ignored.
+const CLOCK_ERROR_MS_MIN: u64 = 10_000;
+
+/// Returns how far this machine's clock is ahead of the member's, if they clearly differ.
+pub(super) fn clock_error_ms(status: &FollowerStatus) -> Option<i64> {
+    let error_ms =
+        wall_ms().cast_signed().checked_sub_unsigned(status.member_clock?.wall_ms(time_since_boot()))?;
+    (error_ms.unsigned_abs() >= CLOCK_ERROR_MS_MIN).then_some(error_ms)
+}
 
 /// The replica that a follower serves, and how far it has got.
 #[derive(Clone)]
@@ -37,6 +47,7 @@ pub(super) struct FollowerState {
     pub http: String,
     pub seeds: Vec<String>,
     pub staleness_max: Option<Duration>,
+    pub heartbeat_interval: Duration,
     pub value_bytes_max: usize,
     pub started_at: Instant,
     pub metrics: MetricsCollector,
@@ -63,6 +74,7 @@ impl FollowerState {
                 .unwrap_or_else(|| settings.advertised_http_address(bound_address, bound_address)),
             seeds: settings.follow.clone(),
             staleness_max: settings.staleness_max,
+            heartbeat_interval: settings.follow_heartbeat,
             value_bytes_max: usize::try_from(settings.value_bytes_max).unwrap_or(usize::MAX),
             started_at: Instant::now(),
             metrics,

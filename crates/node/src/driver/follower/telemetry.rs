@@ -14,7 +14,7 @@ use service::{
 };
 
 use super::service::FollowerNodeService;
-use super::state::FollowerState;
+use super::state::{FollowerState, clock_error_ms};
 use crate::driver::runtime::clock::{time_since_boot, wall_ms};
 use crate::driver::upstream::admission::Admission;
 use crate::driver::upstream::views;
@@ -31,6 +31,9 @@ impl FollowerState {
         let cause = match (self.serving(), self.staleness()) {
             (None, _) if self.published.borrow().status.is_none() => {
                 return Some("opening the store.".into());
+            }
+            (None, _) if self.status().store_error.is_some() => {
+                "this follower's store is not open".to_owned()
             }
             (None, _) if self.status().link.is_some_and(|link| link.is_disk_full) => {
                 "this follower cannot complete its initial sync, because its disk is nearly full".to_owned()
@@ -54,7 +57,7 @@ impl FollowerState {
         problem.unwrap_or_else(|| "serves reads as a follower".to_owned())
     }
 
-    fn warnings(&self) -> Vec<Warning> {
+    pub fn warnings(&self) -> Vec<Warning> {
         let (status, now) = (self.status(), time_since_boot());
         let warning = |kind: WarningType, since: Option<Duration>, detail: &str| Warning {
             kind: kind.name().to_owned(),
@@ -87,7 +90,43 @@ impl FollowerState {
             };
             Some(warning(WarningType::ReplicaDiffers, link.inexact_since, detail))
         });
-        disconnection.into_iter().chain(difference).collect()
+        let damage = status.damage.as_ref().map(|reason| {
+            let detail =
+                format!("this follower serves only intact keys until it has fetched a new copy: {reason}");
+            warning(WarningType::ReplicaDamaged, None, &detail)
+        });
+        let mut warnings: Vec<Warning> = [disconnection, difference, damage].into_iter().flatten().collect();
+        // The other warnings name more specific causes.
+        let staleness = self.describe_staleness(&status).filter(|_| warnings.is_empty());
+        warnings.extend(staleness.map(|detail| warning(WarningType::Stale, None, &detail)));
+        warnings.extend(clock_error_ms(&status).map(|error_ms| {
+            let (seconds, direction) = (error_ms.unsigned_abs() / 1_000, if error_ms > 0 { "ahead of" } else { "behind" });
+            let detail = format!(
+                "this follower's clock is {seconds} s {direction} its member's, and values expire by the earlier of the \
+                 two; check both clocks"
+            );
+            warning(WarningType::ClockDiffers, None, &detail)
+        }));
+        warnings
+    }
+
+    /// Explains why the follower's data is stale, or returns `None` if it is not.
+    fn describe_staleness(&self, status: &FollowerStatus) -> Option<String> {
+        let limit = STALE_AFTER.max(3 * self.heartbeat_interval);
+        if self.staleness().unwrap_or_else(|| self.started_at.elapsed()) < limit {
+            return None;
+        }
+        let cause = match &status.link {
+            None => "it has not found an upstream yet",
+            Some(link) if link.is_receiving => {
+                "its link or its disk is too slow for the data that it receives"
+            }
+            Some(link) if link.depth > 1 => {
+                "its relay is stale too, and that relay's /readyz gives the cause"
+            }
+            Some(_) => "its member has not completed a repair with a majority of the members",
+        };
+        Some(format!("this follower may lack the writes of the last {} s or more: {cause}", limit.as_secs()))
     }
 
     pub fn followers_view(&self, admission: Option<&Admission>) -> FollowersView {
@@ -169,7 +208,9 @@ impl FollowerState {
 /// Explains why the follower receives no updates. Returns `None` if it has an upstream, or has not tried one yet.
 fn describe_disconnection(status: &FollowerStatus) -> Option<String> {
     if let Some(reason) = &status.store_error {
-        return Some(format!("its store has stopped, and it must be restarted: {reason}"));
+        return Some(format!(
+            "its store has stopped, and is opened again once the disk accepts writes: {reason}"
+        ));
     }
     let failures: Vec<String> = status.failures.iter().map(ToString::to_string).collect();
     (status.link.is_none() && !failures.is_empty()).then(|| failures.join("; "))

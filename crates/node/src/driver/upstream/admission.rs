@@ -113,6 +113,8 @@ impl Admission {
         let features = LinkFeatures {
             compression: self.allows_compression && features.compression,
             types: features.types,
+            prompt_acks: features.prompt_acks,
+            time: features.time,
         };
         Ok(Box::new(move |stream| {
             let _ = inputs.send(Input::Accepted { stream, access_token, features, permit });

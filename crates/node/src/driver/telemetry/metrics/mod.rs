@@ -18,7 +18,6 @@ use self::process::ProcessStats;
 use super::repair_stall::NO_ERROR_LABEL;
 use super::traces::Tracer;
 use crate::driver::disk::watchdog::OperationTracker;
-use crate::driver::follower::REPLICAS_DIR;
 use crate::driver::replica::Replica;
 use crate::driver::security::https::CertificateResolver;
 use crate::driver::state::NodeState;
@@ -246,7 +245,10 @@ fn read_disk_stats(data_dir: &Path) -> Option<DiskStats> {
     Some(DiskStats {
         free,
         size,
-        engine: ["engine", REPLICAS_DIR].iter().map(|name| total_file_bytes(&data_dir.join(name))).sum(),
+        engine: ["engine", storage::REPLICAS_DIR]
+            .iter()
+            .map(|name| total_file_bytes(&data_dir.join(name)))
+            .sum(),
         moved_aside: moved_aside.take(SCANNED_FILES_MAX).map(|entry| total_file_bytes(&entry.path())).sum(),
     })
 }
