@@ -5,7 +5,7 @@ source .ci/builds.sh
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts clippy test)
 default_steps=(large api redis metrics chart browser doc deny advisories fuzz package containers simulate)
-release_steps=(upgrade chaos fjall msrv kubernetes source)
+release_steps=(upgrade chaos recovery fjall msrv kubernetes source)
 # This step needs only CPU time. It starts first, at the lowest priority, and runs whenever the other steps wait.
 background_step=simulate
 
@@ -206,6 +206,11 @@ step_fjall() {
 }
 
 step_chaos() { run_ignored_system_tests chaos::; }
+
+step_recovery() {
+    require_fault_injection
+    run_ignored_system_tests recovery_table::
+}
 
 step_msrv() {
     require_rust "$(workspace_property rust-version)"

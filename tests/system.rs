@@ -57,6 +57,7 @@ mod operations;
 mod outdated_joiner;
 mod quorum;
 mod record_recovery;
+mod recovery_table;
 mod redis;
 mod rejoin;
 mod repairs;

@@ -21,7 +21,7 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/actions/run
         with:
-          command: .ci/run upgrade chaos fjall
+          command: .ci/run upgrade chaos recovery fjall
 
   build:
     strategy:
