@@ -20,6 +20,8 @@ pub const VERSION: &str = "13";
 pub const SUBPROTOCOL: &str = "mangrove-follow.1";
 /// A message arrives only as a whole, and a slow link must not seem silent in the meantime.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
+/// The library queues a reply to every ping, even if the peer reads none of them.
+const UNFLUSHED_PINGS_MAX: usize = 1_024;
 
 /// Returns the `Sec-WebSocket-Accept` for a `Sec-WebSocket-Key` (RFC 6455, 4.2.2).
 pub fn accept_value(key: &[u8]) -> String {
@@ -31,17 +33,23 @@ pub fn accept_value(key: &[u8]) -> String {
 pub struct WebSocket<S> {
     messages: WebSocketStream<S>,
     unread: Bytes,
+    /// The number of pings since the last complete flush.
+    unflushed_pings: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> WebSocket<S> {
     /// Creates the end of the side that has requested the upgrade.
     pub fn client(connection: S) -> Self {
-        Self { messages: ClientBuilder::new().limits(limits()).take_over(connection), unread: Bytes::new() }
+        Self::new(ClientBuilder::new().limits(limits()).take_over(connection))
     }
 
     /// Creates the end of the side that has accepted the upgrade.
     pub fn server(connection: S) -> Self {
-        Self { messages: ServerBuilder::new().limits(limits()).serve(connection), unread: Bytes::new() }
+        Self::new(ServerBuilder::new().limits(limits()).serve(connection))
+    }
+
+    fn new(messages: WebSocketStream<S>) -> Self {
+        Self { messages, unread: Bytes::new(), unflushed_pings: 0 }
     }
 }
 
@@ -61,6 +69,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<S> {
             };
             // The library answers pings and the closing handshake itself.
             let message = message.map_err(io::Error::other)?;
+            self.unflushed_pings += usize::from(message.is_ping());
+            if self.unflushed_pings > UNFLUSHED_PINGS_MAX {
+                return Poll::Ready(Err(io::Error::other("the peer sends too many WebSocket pings")));
+            }
             if message.is_binary() {
                 self.unread = message.into_payload().into();
             }
@@ -84,7 +96,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WebSocket<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.messages.poll_flush_unpin(context).map_err(io::Error::other)
+        ready!(self.messages.poll_flush_unpin(context)).map_err(io::Error::other)?;
+        self.unflushed_pings = 0;
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -103,6 +117,15 @@ mod tests {
     #[test]
     fn accept_value_is_that_of_the_specification() {
         assert_eq!(accept_value(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    }
+
+    #[tokio::test]
+    async fn peer_that_sends_pings_and_reads_nothing_is_disconnected() {
+        let (mut near, far) = duplex(100);
+        let ping = [0x89, 0x80, 1, 2, 3, 4];
+        tokio::spawn(async move { near.write_all(&ping.repeat(2 * UNFLUSHED_PINGS_MAX)).await });
+        let error = WebSocket::server(far).read(&mut [0]).await.unwrap_err();
+        assert!(error.to_string().contains("too many"), "{error}");
     }
 
     #[tokio::test]
