@@ -130,3 +130,22 @@ fn relay_is_not_offered_while_its_disk_is_full() {
     fleet.run_for(secs(45));
     fleet.assert_replicated(leaf);
 }
+
+#[test]
+fn unreachable_relay_loses_its_slot_and_is_offered_again_later() {
+    let mut fleet = Fleet::new(1);
+    let relay = fleet.start_relay(1, None);
+    let refusals = [0; 3].map(|_| {
+        fleet.run_for(secs(5));
+        let caller = fleet.connect(None, Hello { excluded: vec![address(relay).url], ..hello() });
+        fleet.transcripts[&caller].refusal()
+    });
+    assert_eq!(refusals, [Some(Refusal::Full), Some(Refusal::Full), None]);
+
+    // The caller falls silent, and the relay takes the slot back as a leaf.
+    fleet.run_for(secs(25));
+    assert!(fleet.upstream_url(relay).is_some());
+    fleet.run_for(secs(10));
+    let leaf = fleet.start_leaf();
+    assert_eq!(fleet.upstream_url(leaf), Some(address(relay).url));
+}

@@ -48,6 +48,8 @@ pub(super) struct Child {
     pub zone: Option<String>,
     pub grant: Grant,
     pub is_relay: bool,
+    /// The time until which a relay counts as a leaf, because callers could not reach it.
+    pub demoted_until: Option<Duration>,
     pub is_filled: bool,
     pub heartbeat: Heartbeat,
     pub outbox: Outbox,
@@ -96,6 +98,7 @@ impl Child {
             id: hello.id,
             zone: hello.zone,
             is_relay: hello.is_relay && grant.may_relay,
+            demoted_until: None,
             grant,
             is_filled: hello.is_filled,
             heartbeat: hello.heartbeat,
@@ -161,6 +164,7 @@ impl Child {
             ChildFrame::Ack { bytes } => return Ok(self.acknowledge(bytes, now)),
             ChildFrame::Heartbeat(heartbeat) => {
                 self.recheck_token(authorizer, now)?;
+                self.is_relay |= self.demoted_until.take_if(|end| now >= *end).is_some();
                 self.acknowledge(heartbeat.acked_bytes, now);
                 (self.heartbeat, self.heartbeat_received_at) = (*heartbeat, now);
             }

@@ -282,9 +282,11 @@ impl Upstream {
         let source = env.source.ok_or(Refusal::NotReady)?;
         let mut grant = env.authorizer.authorize(caller.access_token.as_deref()).ok_or(Refusal::Token)?;
         grant.may_relay |= !self.rules.is_enabled(Rule::RelayNeedsRight);
-        let relay_address = hello.heartbeat.relay_address.as_ref();
-        grant.may_relay &=
-            !relay_address.is_some_and(|address| self.demotions.is_demoted(&address.url, env.now));
+        let relay_address =
+            hello.heartbeat.relay_address.as_ref().filter(|_| hello.is_relay && grant.may_relay);
+        let demoted_until =
+            relay_address.and_then(|address| self.demotions.demoted_until(&address.url, env.now));
+        grant.may_relay &= demoted_until.is_none();
         let child_bounds = self.check_lineage(&hello, source)?;
         // A follower that reconnects may still hold a slot through its old connection.
         let is_old_link = |child: &Child| child.id == hello.id && child.grant.token_name == grant.token_name;
@@ -312,6 +314,7 @@ impl Upstream {
         // The log must be running before the child's first snapshot is taken.
         source.store.replication_log();
         let mut child = Child::new(caller, hello, grant, child_bounds, self.rules, env.now);
+        child.demoted_until = demoted_until;
         child.outbox.send(&Control::Welcome(Welcome {
             lineage: source.lineage,
             digest_key: source.digest_key.clone(),

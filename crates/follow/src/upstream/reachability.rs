@@ -48,8 +48,9 @@ impl Demotions {
         }
     }
 
-    pub fn is_demoted(&self, url: &str, now: Duration) -> bool {
-        self.0.get(url).is_some_and(|(end, _)| now < *end)
+    /// Returns the end of the relay's demotion, if it is demoted.
+    pub fn demoted_until(&self, url: &str, now: Duration) -> Option<Duration> {
+        self.0.get(url).map(|(end, _)| *end).filter(|end| now < *end)
     }
 
     /// Returns whether the relay was unreachable recently, in which case one more failure suffices.
