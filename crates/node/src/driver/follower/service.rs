@@ -3,6 +3,7 @@
 //! writes of keys.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use api::{
@@ -146,7 +147,8 @@ impl DataService for FollowerNodeService {
     }
 
     fn majority_sync_time_ms(&self) -> Option<u64> {
-        wall_ms().checked_sub(to_millis(self.state.staleness()?))
+        let lead_ms = self.state.serving()?.replica.clock_lead_ms.load(Ordering::Relaxed);
+        wall_ms().checked_sub(lead_ms.saturating_add(to_millis(self.state.staleness()?)))
     }
 
     fn limits(&self) -> Limits {
