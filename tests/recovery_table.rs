@@ -32,6 +32,8 @@ enum Fault {
     DiskHung,
     /// Every sync fails with an I/O error.
     DiskFailing,
+    /// Every large read fails with an I/O error.
+    DiskUnreadable,
     FlippedBit,
     LinkThin,
     LinkFlaky,
@@ -100,7 +102,8 @@ impl Setup {
 
     /// Starts the node with the fault, unless it is running.
     fn start_subject(&mut self) {
-        let switches = ["HANG", "FAIL", "CLOCK_AHEAD"].map(|name| (name, self.cluster.temp_dir().join(name)));
+        let switches = ["HANG", "FAIL", "FAIL_READ", "CLOCK_AHEAD"]
+            .map(|name| (name, self.cluster.temp_dir().join(name)));
         let subject = &mut self.cluster.nodes[1];
         if subject.is_alive() {
             return;
@@ -126,6 +129,7 @@ impl Setup {
             Fault::DiskNearlyFull => fill_disk(&filler, 3_500_000),
             Fault::DiskHung => switch("HANG"),
             Fault::DiskFailing => switch("FAIL"),
+            Fault::DiskUnreadable => switch("FAIL_READ"),
             Fault::ClockAhead => switch("CLOCK_AHEAD"),
             Fault::FlippedBit if is_active => {
                 flip_bit(&self.cluster.nodes[1].data_dir, &value(KEY_COUNT / 2)[9_000..9_016]);
@@ -206,6 +210,7 @@ fn check(case @ Case(fault, role, _, moment): Case) {
     // A node can open its store only on a disk that completes writes, and a member refuses reads while it is behind.
     let can_serve = match fault {
         Fault::DiskHung | Fault::DiskFailing => moment == Moment::WhileRunning,
+        Fault::DiskUnreadable => false,
         _ => true,
     };
     (0..8).for_each(|number| drop(member.put(&format!("new/{number}"), value(number))));
@@ -235,7 +240,11 @@ fn check(case @ Case(fault, role, _, moment): Case) {
             setup.start_subject();
             let (served, readiness) = (count_served(api), api.fetch("/readyz")?.text());
             let is_identical = api.view()?.root == member.view()?.root;
-            let has_recovered = served == KEY_COUNT && is_identical && readiness == r#"{"ready":true}"#;
+            // A member that has moved a damaged store aside keeps reminding its operator of that directory.
+            let has_warnings =
+                readiness.matches(r#""type""#).count() > readiness.matches("store-moved-aside").count();
+            let is_ready = readiness.starts_with(r#"{"ready":true"#) && !has_warnings;
+            let has_recovered = served == KEY_COUNT && is_identical && is_ready;
             if has_recovered {
                 Ok(())
             } else {
@@ -280,7 +289,7 @@ fn nodes_recover_from_a_sample_of_the_faults() {
 #[ignore = "takes several minutes: .ci/run recovery runs it"]
 fn nodes_recover_from_every_fault() {
     use Fault::*;
-    let disk_faults = [DiskFull, DiskNearlyFull, DiskHung, DiskFailing, FlippedBit];
+    let disk_faults = [DiskFull, DiskNearlyFull, DiskHung, DiskFailing, DiskUnreadable, FlippedBit];
     // `stalls` and `clocks` test the links and the clocks of members.
     let follower_faults = [&disk_faults[..], &[LinkThin, LinkFlaky, LinkSilent, ClockAhead]].concat();
     let mut cases = Vec::new();

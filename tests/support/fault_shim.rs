@@ -8,7 +8,8 @@ use std::process::Command;
 /// blocks one large `pread` for each time that the file named by `$HANG_READ` is created. It renames that file to
 /// `$HELD_READ`, and returns once the renamed file is gone.
 ///
-/// While the file named by `$FAIL` exists, syncs fail. While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead.
+/// While the file named by `$FAIL` exists, syncs fail, and likewise large reads for `$FAIL_READ`.
+/// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead.
 const SHIM_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <errno.h>
@@ -29,6 +30,7 @@ int clock_gettime(clockid_t id, struct timespec *time) {
 }
 ssize_t pread64(int fd, void *buffer, size_t count, off64_t offset) {
     if (count > 10000 && getenv("HANG_READ") && rename(getenv("HANG_READ"), getenv("HELD_READ")) == 0) hold("HELD_READ");
+    if (count > 10000 && is_on("FAIL_READ")) return errno = EIO, -1;
     return syscall(SYS_pread64, fd, buffer, count, offset);
 }
 "#;

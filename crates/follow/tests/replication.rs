@@ -234,3 +234,22 @@ fn damaged_follower_serves_its_old_copy_until_it_has_a_new_one() {
     fleet.assert_replicated(leaf);
     assert!(fleet.status(leaf).damage.is_none() && served(&fleet).scrub(None, u64::MAX).is_ok());
 }
+
+#[test]
+fn only_a_lasting_lack_of_room_for_two_copies_costs_the_served_one() {
+    let mut fleet = Fleet::new(1);
+    fill(fleet.store(MEMBER), keys(0..10), 1, "v");
+    let leaf = fleet.start_leaf();
+    let disk = &mut fleet.followers.get_mut(&leaf).unwrap().disk;
+    disk.damage_first_record();
+    disk.fits_only_one_copy = true;
+    assert!(disk.store().scrub(None, u64::MAX).is_err());
+    fleet.run_for(secs(25));
+    assert!(fleet.followers[&leaf].follower.served().is_some());
+    fleet.run_for(secs(15));
+    assert!(fleet.followers[&leaf].follower.served().is_none());
+
+    fleet.store(leaf).set_peer_budget(u64::MAX);
+    fleet.run_for(secs(10));
+    fleet.assert_replicated(leaf);
+}

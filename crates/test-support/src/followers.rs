@@ -181,6 +181,8 @@ pub struct MemoryDisk {
     pub stores: Vec<(Arc<MemoryEngine>, Arc<Store>)>,
     pub meta: Option<FollowerMeta>,
     pub meta_write_count: u64,
+    /// Whether a new store lacks room for values, until the test raises its budget.
+    pub fits_only_one_copy: bool,
 }
 
 impl MemoryDisk {
@@ -224,7 +226,14 @@ impl Disk for MemoryDisk {
     fn create_store(&mut self, digest_key: &DigestKey) -> io::Result<(u64, Arc<Store>)> {
         let engine = Arc::new(MemoryEngine::new());
         self.stores.push((Arc::clone(&engine), open_store(engine, digest_key)));
+        if self.fits_only_one_copy {
+            self.store().set_peer_budget(0);
+        }
         Ok((self.stores.len() as u64 - 1, Arc::clone(self.store())))
+    }
+
+    fn has_room_for_one_copy(&self) -> bool {
+        self.fits_only_one_copy
     }
 
     fn save_meta(&mut self, meta: &FollowerMeta) -> io::Result<()> {

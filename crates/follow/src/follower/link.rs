@@ -271,10 +271,14 @@ impl Link {
         Ok(())
     }
 
+    pub fn has_room_for_omissions(&self, replica: &Replica) -> bool {
+        replica.store.peer_budget() >= self.omitted_bytes.min(ROOM_BYTES)
+    }
+
     /// Returns the time at which the follower asks for a session, unless it has already done so.
     fn session_due_at(&self, replica: &Replica) -> Option<Duration> {
         let pause = match (self.has_omissions, self.inexact_since.is_some() && replica.meta.is_behind()) {
-            (true, _) if replica.store.peer_budget() >= self.omitted_bytes.min(ROOM_BYTES) => ROOM_PAUSE,
+            (true, _) if self.has_room_for_omissions(replica) => ROOM_PAUSE,
             (true, _) => Duration::from_secs(self.omitted_bytes / DISK_FULL_BYTES_PER_SECOND)
                 .clamp(DISK_FULL_PAUSE_MIN, DISK_FULL_PAUSE_MAX),
             (false, true) => Duration::ZERO,

@@ -99,6 +99,8 @@ pub struct Follower {
     reopen_backoff: ReopenBackoff,
     /// The reason why `replica` is damaged, if it is.
     damage: Option<String>,
+    /// The time since which `staged` leaves out values.
+    short_of_room_since: Option<Duration>,
     member_clock: Option<MemberClock>,
     traffic: TrafficCounters,
     relay: Option<Upstream>,
@@ -131,6 +133,7 @@ impl Follower {
             halt: None,
             reopen_backoff: ReopenBackoff::default(),
             damage: None,
+            short_of_room_since: None,
             member_clock: None,
             traffic: TrafficCounters::default(),
             relay,

@@ -2,8 +2,8 @@
 //!
 //! | fault | the follower serves | it recovers by |
 //! |---|---|---|
-//! | a failed write, for example on a full disk | all data | reopening the store, once the disk accepts writes |
-//! | damaged records | the intact keys | filling a second store, as for a reset |
+//! | a failed read or write, for example on a full disk | all readable data | reopening the store, once the disk accepts writes |
+//! | damaged records, or reads that keep failing | the intact keys | filling a second store, as for a reset |
 //! | lost records, whose keys are unknown | nothing | starting again with an empty store |
 
 use std::time::Duration;
@@ -23,6 +23,8 @@ const REOPEN_BACKOFF_MAX: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The time that the driver gets to release a store, before the follower opens it again.
 const RELEASE_DELAY: Duration = Duration::from_millis(50);
+/// A shorter lack of room for a second copy may be due to another process, so it does not cost the served copy.
+const SHORTAGE_MIN: Duration = Duration::from_secs(30);
 
 /// The state of a follower whose disk has failed. It neither replicates nor serves children.
 pub(super) struct Halt {
@@ -94,7 +96,9 @@ impl Follower {
             return;
         };
         let Some(reason) = replica.store.stop_reason() else { return };
-        match (replica.store.has_found_damage(), replica.is_filled()) {
+        let stays_unreadable =
+            replica.store.open_report().has_io_error() && self.reopen_backoff.delay == REOPEN_BACKOFF_MAX;
+        match (replica.store.has_found_damage() || stays_unreadable, replica.is_filled()) {
             (false, _) => self.halt(reason, now),
             (true, false) => self.discard_replica(&reason, env),
             (true, true) => {
@@ -143,11 +147,14 @@ impl Follower {
 
     /// Gives up the served replica if the disk has room for only one copy. The staged one continues as an initial sync.
     fn make_room_for_staged(&mut self, env: &mut FollowerEnv<'_>) {
-        let has_omissions = self.link.as_ref().is_some_and(|link| link.has_omissions);
-        let Some(mut staged) = self.staged.take_if(|_| has_omissions && env.disk.has_room_for_one_copy())
-        else {
-            return;
+        let link = self.link.as_ref().filter(|link| link.has_omissions);
+        let Some((link, staged)) = link.zip(self.staged.as_ref()) else {
+            return self.short_of_room_since = None;
         };
+        let has_lasted = env.now.mono >= *self.short_of_room_since.get_or_insert(env.now.mono) + SHORTAGE_MIN;
+        let must_choose =
+            has_lasted && !link.has_room_for_omissions(staged) && env.disk.has_room_for_one_copy();
+        let Some(mut staged) = self.staged.take_if(|_| must_choose) else { return };
         tracing::warn!(
             "the disk has no room for a second copy; this follower serves nothing until the new one is complete"
         );

@@ -74,8 +74,8 @@ pub(super) struct StopState {
     reason: OnceLock<Arc<str>>,
     /// Set if any failure other than a damaged record has occurred, even after the store stopped.
     engine_failed: AtomicBool,
-    /// Set if the engine has reported damage to its own structures.
-    engine_damaged: AtomicBool,
+    /// Set if a record or one of the engine's own structures is damaged.
+    pub(super) has_damage: AtomicBool,
     callbacks: Mutex<Vec<StopCallback>>,
 }
 
@@ -86,14 +86,10 @@ impl Store {
         self.stop_state.reason.get().map(|reason| reason.to_string())
     }
 
-    /// Returns whether the store has stopped and contains damage, which reopening it would not remove.
+    /// Returns whether the store has found damage, which reopening it would not remove.
     #[must_use]
     pub fn has_found_damage(&self) -> bool {
-        let StopState { reason, engine_failed, engine_damaged, .. } = &self.stop_state;
-        reason.get().is_some()
-            && (!engine_failed.load(Ordering::SeqCst)
-                || engine_damaged.load(Ordering::SeqCst)
-                || !self.open_report.is_healthy())
+        self.stop_state.has_damage.load(Ordering::SeqCst)
     }
 
     /// Calls `callback` when the store stops, or immediately if it has already stopped. The callback may run
@@ -124,12 +120,17 @@ impl Store {
     /// store has already stopped, the first reason is kept.
     pub(super) fn stop_for_failure(&self, reason: &str) -> StoreError {
         self.stop_state.engine_failed.store(true, Ordering::SeqCst);
-        self.stop_for_damage(reason)
+        self.stop(reason)
     }
 
     /// Like `stop_for_failure`, but for a damaged record or index row. The engine is not marked as failed, so
     /// recovery remains possible.
     pub(super) fn stop_for_damage(&self, reason: &str) -> StoreError {
+        self.stop_state.has_damage.store(true, Ordering::SeqCst);
+        self.stop(reason)
+    }
+
+    fn stop(&self, reason: &str) -> StoreError {
         let first_reason = self.stop_state.reason.get_or_init(|| {
             // The runbook quotes this message, which means that the store now rejects all writes.
             tracing::error!(reason, "the store stops writing");
@@ -143,7 +144,7 @@ impl Store {
     /// failure of the engine.
     pub(super) fn stop_for_read_error(&self, context: &str, error: &EngineError) -> StoreError {
         let reason = format!("{context}: {error}");
-        self.stop_state.engine_damaged.fetch_or(error.is_damage(), Ordering::SeqCst);
+        self.stop_state.has_damage.fetch_or(error.is_damage(), Ordering::SeqCst);
         match error {
             EngineError::DamagedPage => self.stop_for_damage(&reason),
             _ => self.stop_for_failure(&reason),

@@ -153,7 +153,12 @@ impl Store {
             open_report: report,
         };
         match damage_reason {
-            Some(reason) if store.open_report.read_failure.is_some() => drop(store.stop_for_failure(&reason)),
+            Some(reason) if store.open_report.read_failure.is_some() => {
+                // The read failure itself counts as one damaged record.
+                let has_damage = !store.open_report.has_io_error() || store.open_report.damaged_count > 1;
+                store.stop_state.has_damage.store(has_damage, Ordering::SeqCst);
+                store.stop_for_failure(&reason);
+            }
             Some(reason) => drop(store.stop_for_damage(&reason)),
             None => store.finish_open(gc_bounds)?,
         }

@@ -89,6 +89,12 @@ impl OpenReport {
         self.removed_damaged_count == self.damaged_count && self.gap != Some(GapStatus::Detected)
     }
 
+    /// Returns whether the scan ended with an error that a later attempt may not have.
+    #[must_use]
+    pub fn has_io_error(&self) -> bool {
+        self.read_failure.as_ref().is_some_and(|failure| !failure.is_damage)
+    }
+
     /// Returns a description of the damage that prevents writes, if there is any.
     pub(super) fn damage_reason(&self) -> Option<String> {
         if self.gap == Some(GapStatus::Detected) {

@@ -236,8 +236,9 @@ pub async fn wait_until_must_reopen(member: &Arc<ActiveMember>, delay: Duration)
     }
     let reason = member.replica.store.stop_reason().unwrap_or_default();
     let _ = member.events.send(Event::StoreStopped { reason }).await;
-    // A store that was already unusable when it opened would open in the same state.
-    if !member.replica.store.open_report().is_healthy() {
+    // A store that was already damaged when it opened would open in the same state.
+    let report = member.replica.store.open_report();
+    if !report.is_healthy() && !report.has_io_error() {
         return std::future::pending().await;
     }
     tokio::time::sleep(delay).await;

@@ -72,8 +72,11 @@ impl Retry {
         }) {
             return;
         }
-        let remaining =
-            humantime::format_duration(Duration::from_secs(remaining.as_secs_f64().ceil() as u64));
+        let remaining = match self.timeout {
+            Duration::MAX => "as long as it takes".to_owned(),
+            _ => humantime::format_duration(Duration::from_secs(remaining.as_secs_f64().ceil() as u64))
+                .to_string(),
+        };
         // Operators search the log for this wording. "That may pass" means that the error may be temporary.
         tracing::warn!("{reason}; that may pass: trying again for {remaining}");
         systemd::notify_status(&reason);
