@@ -407,13 +407,12 @@ async fn compare_with_cluster(
         uncomparable_entries: dry_run_report.refused_entries,
         ..VerifyReport::default()
     };
-    if report.difference_count() == 0 {
-        // A key may still have all exported writes, but also another TTL, field or element. A restore would undo that.
-        let mode = ImportMode::Restore { dry_run: true };
-        let restore_report =
-            job.send_entries(mode, |exported| is_in_changed_range(exported.key.token().0)).await?;
-        report.replaced = restore_report.outcomes.restored;
-    }
+    // A key may still have all exported writes, but also another TTL, field or element. A restore would undo that.
+    let mode = ImportMode::Restore { dry_run: true };
+    let restore_report =
+        job.send_entries(mode, |exported| is_in_changed_range(exported.key.token().0)).await?;
+    let changed = restore_report.outcomes.restored.saturating_sub(report.deleted + report.missing);
+    report.replaced = report.replaced.max(changed);
     // The dry run sees only the exported keys, so added keys show up only as a higher key count.
     report.equal =
         report.difference_count() == 0 && current_keys.is_none_or(|current| current <= report.exported_keys);
@@ -490,7 +489,7 @@ impl VerifyReport {
                 lines.push(format!("  {} {label}", pluralize(count, "value", "values")));
             }
         };
-        add_line(self.replaced, "replaced by newer ones");
+        add_line(self.replaced, "replaced or changed");
         add_line(self.deleted, "deleted");
         add_line(self.missing, "missing: `mangrove import` would write them");
         add_line(self.expired, "expired");
