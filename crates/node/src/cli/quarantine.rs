@@ -357,6 +357,9 @@ fn show(arguments: &ShowArgs) -> Result<(), CliError> {
     let of_key = items.iter().filter(|item| item.key == key);
     let matching: Vec<&Sibling> = of_key.filter_map(QuarantinedItem::sibling).filter(is_match).collect();
     match matching.as_slice() {
+        [] if arguments.dot.is_none() && items.iter().any(|item| item.key == key) => Err(CliError::Failed(
+            "the file has no value for this key, only a delete, a removal or a TTL update".into(),
+        )),
         [] => Err(CliError::Failed(
             "the file has no such value; list its values with `mangrove quarantine list`".into(),
         )),
@@ -674,17 +677,21 @@ async fn import_value(remote: &RemoteClient, key: &Key, value: &Sibling) -> Resu
 fn render_table(screen: Screen, rows: &[ImportRow]) -> String {
     let cells = |row: &ImportRow| {
         let action = match (row.outcome, row.existing_sibling_count) {
-            (ImportOutcome::AlreadyPresent, _) => "already present".to_owned(),
+            (ImportOutcome::AlreadyPresent, _) => {
+                "already present, or handled by an earlier import".to_owned()
+            }
             (ImportOutcome::Expired, _) => "expired".to_owned(),
             (ImportOutcome::Refused, _) => "refused".to_owned(),
-            (ImportOutcome::Superseded, _) => "skipped: replaced or gone (see --bring-back)".to_owned(),
+            (ImportOutcome::Superseded, _) => {
+                "skipped: replaced since, or gone (--bring-back restores what is gone)".to_owned()
+            }
             (ImportOutcome::Added, _) if row.change == "delete" => {
                 "deleted, except for concurrent writes".to_owned()
             }
             (ImportOutcome::Added, _) if row.change == "update" => "removal or TTL update applied".to_owned(),
             (ImportOutcome::Added, 0) => "added: the key has no other value".to_owned(),
             (ImportOutcome::Added, existing_sibling_count) => {
-                format!("added ({existing_sibling_count} existing)")
+                format!("merged with {existing_sibling_count} existing, as a concurrent write")
             }
         };
         let written_at = row.written_at.clone().unwrap_or_else(|| "?".to_owned());

@@ -92,7 +92,9 @@ impl StatusReport {
         };
         let (colour, summary) = self.summarize();
         push_line(Some(colour), &summary);
-        if let Some(at) = self.converged_at.as_deref().filter(|_| self.current_members().count() > 1) {
+        let queried_is_removed = self.members.iter().any(|row| row.liveness == LIVENESS_REMOVED);
+        let has_peers = self.current_members().count() > 1 && !queried_is_removed;
+        if let Some(at) = self.converged_at.as_deref().filter(|_| has_peers) {
             push_line(
                 None,
                 &format!("all writes up to {} are on every member", format_time_and_age(at, now)),
@@ -130,7 +132,6 @@ impl StatusReport {
         }
         // A removed node does not know the state of garbage collection in the cluster. Only the queried
         // node's row can have `LIVENESS_REMOVED`.
-        let queried_is_removed = self.members.iter().any(|row| row.liveness == LIVENESS_REMOVED);
         let lines = [self.down_members_advice(), gc_warning(&self.members, now)];
         for line in lines.iter().flatten().filter(|_| !queried_is_removed) {
             push_line(Some(Colour::Yellow), line);
@@ -296,7 +297,7 @@ impl MemberRow {
         (self.quarantine_bytes > 0).then(|| {
             format!(
                 "{} has {} in quarantine, with writes that the cluster may lack: run `mangrove quarantine import DATA-DIR` on \
-                 its machine, and then move the file `quarantine` out of that directory",
+                 its machine, and then move the files `quarantine` and `imported-from-quarantine` out of that directory",
                 sanitize(&self.name),
                 format_bytes(self.quarantine_bytes)
             )
