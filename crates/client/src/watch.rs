@@ -10,7 +10,7 @@ use futures_util::stream::{self, Stream};
 use hyper::Method;
 use model::Key;
 use serde::Deserialize;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::Listed;
 use crate::endpoint::url_encode;
@@ -25,6 +25,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The bounds of the exponential backoff between reconnection attempts.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// Only a connection that has lasted this long resets the backoff, because a node may close each watch at once.
+const LASTING_CONNECTION: Duration = Duration::from_secs(1);
 
 /// Options for a watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -90,6 +92,8 @@ struct Watcher {
     /// The events that were received but not yet returned to the caller.
     pending_events: VecDeque<WatchEvent>,
     backoff: Duration,
+    /// The start of the last connection, until the next attempt.
+    connected_at: Option<Instant>,
     /// Whether the watch has ended with an error that reconnecting cannot fix.
     is_terminated: bool,
 }
@@ -140,6 +144,7 @@ impl Client {
             connection: None,
             pending_events: VecDeque::new(),
             backoff: RECONNECT_BACKOFF_MIN,
+            connected_at: None,
             is_terminated: false,
         };
         watcher.connect().await?;
@@ -160,6 +165,9 @@ impl Watcher {
                 return None;
             }
             if self.connection.is_none() {
+                if self.connected_at.take().is_some_and(|time| time.elapsed() >= LASTING_CONNECTION) {
+                    self.backoff = RECONNECT_BACKOFF_MIN;
+                }
                 sleep(self.backoff).await;
                 self.backoff = (self.backoff * 2).min(RECONNECT_BACKOFF_MAX);
                 match self.connect().await {
@@ -191,6 +199,7 @@ impl Watcher {
         let (endpoint, response) = self.client.open_stream(&request, IDLE_TIMEOUT, REQUEST_TIMEOUT).await?;
         let parser = SseParser::new(self.client.response_bytes_max);
         self.connection = Some(Connection { endpoint, response, parser });
+        self.connected_at = Some(Instant::now());
         Ok(())
     }
 
@@ -216,7 +225,6 @@ impl Watcher {
     fn handle_event(&mut self, event: SseEvent) -> Result<(), String> {
         if let Some(id) = &event.id {
             self.last_event_id = Some(id.clone());
-            self.backoff = RECONNECT_BACKOFF_MIN;
         }
         let Some(data) = event.data else { return Ok(()) };
         let change = match event.name.as_str() {

@@ -96,3 +96,13 @@ async fn watch_fails_immediately_if_it_cannot_start() {
     let error = Client::new([&address]).unwrap().watch(b"", invalid_options).await.err().unwrap();
     assert!(matches!(error, Error::BadRequest { .. }), "{error:?}");
 }
+
+#[tokio::test]
+async fn backs_off_from_a_node_that_closes_each_watch_at_once() {
+    let (address, _requests) =
+        start_scripted_server(vec![format!("{SSE_RESPONSE_HEAD}id: l-1\n\n"); 5]).await;
+    let started_at = std::time::Instant::now();
+    let events = Client::new([&address]).unwrap().watch(b"", WatchOptions::default()).await.unwrap();
+    assert_eq!(events.take(5).count().await, 5);
+    assert!(started_at.elapsed().as_millis() >= 50 + 100 + 200 + 400);
+}
