@@ -295,7 +295,11 @@ impl ActiveMember {
                 Err(ServiceError::ContextNotReplicated)
             }
             Ok(_) | Err(NoResponseError::NotSubmitted | NoResponseError::TimedOut) => {
-                Err(ServiceError::NotReady { reason: QuorumError::Unavailable.to_string() })
+                let stopped =
+                    self.replica.store.stop_reason().map(|reason| format!("its store has stopped: {reason}"));
+                Err(ServiceError::NotReady {
+                    reason: stopped.unwrap_or_else(|| QuorumError::Unavailable.to_string()),
+                })
             }
         }
     }
