@@ -1,5 +1,7 @@
 //! Tests that one command recovers every kind of write that only an evicted member had.
 
+use std::time::Duration;
+
 use hyper::Method;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -183,4 +185,36 @@ fn import_applies_every_kind_of_write_once_and_keeps_later_writes() {
     let repeated = import(cluster.api(1), "--yes");
     assert_eq!(repeated["brought"], 0, "{repeated}");
     assert_reads(cluster.api(1), RECOVERED);
+}
+
+#[test]
+fn bring_back_completes_values_that_expired_despite_an_extension() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    let (api1, api3) = (cluster.api(0), cluster.api(2));
+    send(api1, &["PUT hash?field=old 1", "PATCH hits?incr=10"]);
+    wait_watermark_passes(api3, Timestamp::now());
+    send(api1, &["PATCH hash?ttl=10s&w=all", "PATCH hits?ttl=10s&w=all"]);
+    api3.isolate("5m");
+    send(api3, &["PATCH hash?ttl=1h", "PATCH hits?ttl=1h", "PUT hash?field=new 2", "PATCH hits?incr=5"]);
+    cluster.nodes[2].kill9();
+    run_cli(api1, &["evict", "n3", "--force", "--yes"]).expect_code(0);
+    cluster.wait_everywhere("hits", None);
+    wait_watermark_passes(api1, Timestamp::now() + Duration::from_secs(2));
+    cluster.nodes[2].start();
+    wait_quarantine_scan(api3);
+    cluster.nodes[2].stop();
+
+    let import = |flags: &[&str]| {
+        let arguments =
+            ["quarantine", "import", cluster.nodes[2].data_dir.to_str().unwrap(), "--json", "--yes"];
+        parse_json(&run_cli(api1, &[&arguments, flags].concat()).expect_code(0))
+    };
+    let report = import(&[]);
+    assert_eq!(report["superseded"], 2, "{report}");
+    assert_reads(api1, &[("hash?field=old", "-"), ("hash?field=new", "2"), ("hits", "5")]);
+    import(&["--bring-back"]);
+    assert_reads(api1, &[("hash?field=old", "1"), ("hash?field=new", "2"), ("hits", "15")]);
+    assert!(["hash", "hits"].iter().all(|key| api1.get(key).header("mangrove-expires").is_some()));
+    let report = import(&["--bring-back"]);
+    assert_eq!((&report["brought"], &report["superseded"]), (&0.into(), &0.into()), "{report}");
 }

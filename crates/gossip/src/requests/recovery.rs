@@ -59,12 +59,7 @@ pub fn recover_entry(
     removed.extend(entry.remove_siblings(|old| was_removed(old, &saved, saved_cutoff)));
     let is_ttl_updated = copy_ttl_updates(&mut entry, &saved);
 
-    let is_gone = editor.visibility().count(&stored) == 0 && !is_ttl_updated;
-    let has_new_ttl = |sibling: &Sibling| {
-        sibling.ttl().updated > options.replicated_until.max(sibling.dot().hlc)
-            && !has_expired(sibling, editor)
-    };
-    let has_lost_ttl = is_gone && saved.siblings().iter().any(has_new_ttl);
+    let has_lost_ttl = !is_ttl_updated && lacks_extended_value(&stored, &saved, options, editor);
     let is_revived = has_lost_ttl && options.undelete;
     let comparison = Comparison {
         counter: Counter::from_siblings(entry.siblings()),
@@ -82,7 +77,7 @@ pub fn recover_entry(
 
     let is_replaced = |old: &&Sibling| added.iter().any(|new| is_same_part(old, new));
     let removed_count = removed.len() - removed.iter().filter(is_replaced).count() + marker_count;
-    let ttl_outcome = match has_lost_ttl && added.is_empty() {
+    let ttl_outcome = match has_lost_ttl && (added.is_empty() || !is_revived) {
         true => Some(RecoveryOutcome::Superseded),
         false => (is_ttl_updated || is_revived).then_some(RecoveryOutcome::Brought),
     };
@@ -105,6 +100,29 @@ fn with_adopted_ttls(mut entry: Entry, editor: &EntryEditor<'_>) -> Entry {
 
 fn has_expired(sibling: &Sibling, editor: &EntryEditor<'_>) -> bool {
     sibling.expiry().is_expired_at(Hlc::end_of_millisecond(editor.now_ms).max(editor.horizon))
+}
+
+/// Returns whether the cluster has lost the value, although the removed member had updated its TTL. The cluster may
+/// still have copies of some saved siblings, because an earlier recovery has added the removed member's own writes.
+fn lacks_extended_value(
+    stored: &Entry,
+    saved: &Entry,
+    options: RecoveryOptions<'_>,
+    editor: &EntryEditor<'_>,
+) -> bool {
+    let is_visible =
+        |sibling: &&Sibling| sibling.kind() != Kind::ResetMarker && !has_expired(sibling, editor);
+    let visible: Vec<&Sibling> = stored.siblings().iter().filter(is_visible).collect();
+    let is_copy = |old: &Sibling, new: &Sibling| old.has_same_contents(new);
+    let is_lost = |new: &Sibling| {
+        new.ttl().updated > options.replicated_until.max(new.dot().hlc)
+            && !has_expired(new, editor)
+            && (visible.is_empty() || (is_visible(&new) && !visible.iter().any(|old| is_copy(old, new))))
+    };
+    visible
+        .iter()
+        .all(|old| saved.sibling(old.dot()).is_none() && saved.siblings().iter().any(|new| is_copy(old, new)))
+        && saved.siblings().iter().any(is_lost)
 }
 
 /// Returns whether the removed member had deleted or replaced a stored sibling. What it has merely compacted stays.
