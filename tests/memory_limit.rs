@@ -193,7 +193,7 @@ fn member_survives_imports_and_reads_of_a_value_that_it_lacks() {
         &cluster.nodes[0],
         address,
         "read with a context",
-        &get("/v1/kv/late?timeout=30s", &accept_and_context),
+        &get("/v1/kv/late?timeout=20s", &accept_and_context),
     );
 
     let export = api.fetch("/v1/export").unwrap().body;
