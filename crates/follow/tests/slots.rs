@@ -1,6 +1,6 @@
 //! Tests how an upstream shares its slots and its sessions.
 
-use follow::frames::{Control, Hello, SessionFrame};
+use follow::frames::{Control, FollowerId, Hello, SessionFrame};
 use follow::{FollowerConfig, Refusal};
 
 use crate::support::*;
@@ -148,4 +148,19 @@ fn unreachable_relay_loses_its_slot_and_is_offered_again_later() {
     fleet.run_for(secs(10));
     let leaf = fleet.start_leaf();
     assert_eq!(fleet.upstream_url(leaf), Some(address(relay).url));
+}
+
+#[test]
+fn demoted_relay_does_not_take_the_slot_of_another_unreachable_relay() {
+    let mut fleet = Fleet::new(2);
+    let urls = [0; 2].map(|_| address(fleet.start_relay(1, None)).url).to_vec();
+    let leaf = Hello { excluded: urls.clone(), ..hello() };
+    for _ in 0..3 {
+        fleet.run_for(secs(5));
+        fleet.connect(None, leaf.clone());
+    }
+    let mut relay = Hello { id: FollowerId(1), is_relay: true, ..leaf.clone() };
+    relay.heartbeat.relay_address = Some(address(1));
+    let callers = [relay, Hello { id: FollowerId(2), ..leaf }].map(|hello| fleet.connect(None, hello));
+    assert_eq!(callers.map(|caller| fleet.transcripts[&caller].refusal()), [Some(Refusal::Full), None]);
 }

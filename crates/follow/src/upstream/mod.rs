@@ -300,7 +300,12 @@ impl Upstream {
         let displaced = match slots.place(&hello, &grant, source, &mut self.rng) {
             Placement::Accept => None,
             Placement::Displace(leaf) => Some(leaf),
-            Placement::Refuse(Refusal::Full) if self.free_slot_of_unreachable_relay(&hello, env.now) => None,
+            // A relay that is unreachable itself must not get the slot for which a leaf is waiting.
+            Placement::Refuse(Refusal::Full)
+                if demoted_until.is_none() && self.free_slot_of_unreachable_relay(&hello, env.now) =>
+            {
+                None
+            }
             Placement::Refuse(refusal) => return Err(refusal),
             Placement::Redirect(address) => {
                 self.status.redirects += 1;
