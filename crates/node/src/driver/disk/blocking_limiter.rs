@@ -29,6 +29,9 @@ const EXTRA_THREADS_MAX: usize = 32;
 /// yields outlast an in-memory write, even on an otherwise idle thread. If no slot is free after that, the
 /// running operations may be blocked on the disk.
 const YIELDS_MAX: usize = 24;
+/// How many times a read tries to take an inline slot before it yields. Another read usually frees its slot within a
+/// microsecond or two, and a yield costs more than that because it may wake a worker.
+const SPINS_MAX: usize = 100;
 
 /// Limits the concurrency of operations that may block on the disk.
 #[derive(Debug)]
@@ -74,8 +77,11 @@ impl BlockingLimiter {
     pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         // The inline slots limit these operations by themselves, so the common case takes no permit.
         consume_budget().await;
-        if let Some(_slot) = self.try_take_inline_slot() {
-            return self.operations.track(work);
+        for _ in 0..SPINS_MAX {
+            if let Some(_slot) = self.try_take_inline_slot() {
+                return self.operations.track(work);
+            }
+            std::hint::spin_loop();
         }
         let (result, thread_permit) = self.run_on_any_thread(work).await;
         // Another thread may have taken over the worker. This one must return to the pool before the next operation
