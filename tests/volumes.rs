@@ -95,6 +95,17 @@ fn idle_node_stops_when_engine_directory_is_moved() {
 }
 
 #[test]
+fn idle_follower_stops_when_data_directory_is_moved() {
+    let mut cluster = Cluster::start(1, &["--followers-max=1"]);
+    let index = cluster.add_follower("f1", &[0], &[]);
+    let follower = &mut cluster.nodes[index];
+    follower.start_and_wait();
+    fs::rename(&follower.data_dir, follower.data_dir.with_extension("moved")).unwrap();
+    assert_eq!(follower.wait_exit().code(), Some(1));
+    assert!(follower.log().contains("the path of the data directory"), "{}", follower.log());
+}
+
+#[test]
 fn store_is_untouched_when_member_file_is_foreign_or_missing() {
     let other = stopped_node("sled", 0);
     let foreign = fs::read(other.nodes[0].data_dir.join("member")).unwrap();

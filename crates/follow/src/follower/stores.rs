@@ -8,6 +8,8 @@
 
 use std::time::Duration;
 
+use gossip::policy::reopen::PROBE_INTERVAL;
+pub(super) use gossip::policy::reopen::ReopenBackoff;
 use model::WriterId;
 use rand::RngExt;
 
@@ -17,10 +19,6 @@ use super::{BLOCKED_AFTER, Failure, FailureKind, Follower, FollowerEnv};
 use crate::frames::Refusal;
 use crate::rules::Rule;
 
-const REOPEN_BACKOFF_MIN: Duration = Duration::from_secs(1);
-const REOPEN_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// How often the follower checks whether its disk accepts writes again.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The time that the driver gets to release a store, before the follower opens it again.
 const RELEASE_DELAY: Duration = Duration::from_millis(50);
 /// A shorter lack of room for a second copy may be due to another process, so it does not cost the served copy.
@@ -30,22 +28,6 @@ const SHORTAGE_MIN: Duration = Duration::from_secs(30);
 pub(super) struct Halt {
     pub reason: String,
     pub retry_at: Duration,
-}
-
-/// The pause before a store is reopened. It grows while the attempts do not last.
-#[derive(Default)]
-pub(super) struct ReopenBackoff {
-    delay: Duration,
-    last_used_at: Duration,
-}
-
-impl ReopenBackoff {
-    fn next_attempt_at(&mut self, now: Duration) -> Duration {
-        let has_lasted = now >= self.last_used_at + 4 * REOPEN_BACKOFF_MAX;
-        let doubled = if has_lasted { Duration::ZERO } else { 2 * self.delay };
-        (self.delay, self.last_used_at) = (doubled.clamp(REOPEN_BACKOFF_MIN, REOPEN_BACKOFF_MAX), now);
-        now + self.delay
-    }
 }
 
 impl Follower {
@@ -97,7 +79,7 @@ impl Follower {
         };
         let Some(reason) = replica.store.stop_reason() else { return };
         let stays_unreadable =
-            replica.store.open_report().has_io_error() && self.reopen_backoff.delay == REOPEN_BACKOFF_MAX;
+            replica.store.open_report().has_io_error() && self.reopen_backoff.is_at_maximum();
         match (replica.store.has_found_damage() || stays_unreadable, replica.is_filled()) {
             (false, _) => self.halt(reason, now),
             (true, false) => self.discard_replica(&reason, env),
@@ -184,6 +166,6 @@ impl Follower {
         self.search.stop(&mut self.actions);
         self.disconnected_since.get_or_insert(now);
         self.staged = None;
-        self.halt = Some(Halt { reason, retry_at: self.reopen_backoff.next_attempt_at(now) });
+        self.halt = Some(Halt { reason, retry_at: now + self.reopen_backoff.record_failure(now) });
     }
 }

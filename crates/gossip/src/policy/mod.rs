@@ -11,6 +11,7 @@
 //! | [`written_keys`] | batching notifications of client writes for the core |
 //! | [`startup`] | opening the store and initializing the clock |
 //! | [`outgoing`] | the per-peer send queue and the reconnect backoff |
+//! | [`reopen`] | the backoff before a stopped store is opened again |
 //! | [`runtime`] | executing the core's actions through a trait that each driver implements |
 //! | [`seeds`] | deciding when a member polls its seeds and how it reacts to their responses |
 //! | [`store`] | executing the core's store actions |
@@ -20,6 +21,7 @@ pub mod digest_reads;
 pub mod identity;
 pub mod merges;
 pub mod outgoing;
+pub mod reopen;
 pub mod runtime;
 pub mod seeds;
 pub mod startup;

@@ -11,7 +11,7 @@
 //! | `telemetry` | status, readiness, metrics and traces |
 //! | `upstream` | serving followers |
 //! | `follower` | running as a follower instead of a member |
-//! | `replica` | the open store, and the state that local reads need |
+//! | `replica` | the open store, the state that local reads need, and the supervision of the disk in both roles |
 //! | `memory_pool` | the limit on the memory of large reads |
 //! | `state` | the state that these modules share |
 //!
@@ -31,7 +31,7 @@ mod telemetry;
 mod upstream;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disk::files::NodeFiles;
@@ -43,26 +43,27 @@ use gossip::core::{Core, CoreConfig, Env};
 use gossip::governor::GovernorConfig;
 use gossip::meta::Meta;
 use gossip::policy::identity::{self, PreviousWriters};
+use gossip::policy::reopen::ReopenBackoff;
 use gossip::policy::startup::first_timestamp;
 use gossip::requests::coordinator::WriteLimits;
 use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
 use http_api::ClientDrain;
-use model::{ContextTokenKey, WriterId};
-use replica::Replica;
-use runtime::clock::{IncarnationClock, MonotonicClock, SharedClock, wall_ms};
+use model::WriterId;
+use replica::{Replica, ReplicaParts, Supervisor};
+use runtime::clock::{IncarnationClock, SharedClock, wall_ms};
 use runtime::protocol::{ProtocolDriver, ProtocolOutput};
 pub(crate) use service::responses::render;
 pub(crate) use startup::systemd::is_under_service_manager;
 use state::{ActiveMember, NodeIdentity, NodeState, WriteGate, initial_status};
-use storage::{Engine, Flusher};
+use storage::Engine;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use transport::{Inbox, Transport};
 
 use crate::driver::startup::resources::NodeResources;
 use crate::exit::FatalError;
-use crate::settings::{Durability, Settings};
+use crate::settings::Settings;
 
 /// The capacity of the protocol thread's event channel. Request handlers and the task that polls the seeds
 /// send to it.
@@ -118,7 +119,7 @@ pub(crate) struct Node {
     node_state: Arc<NodeState>,
     join_request: JoinRequest,
     client_drain: ClientDrain,
-    reopen_backoff: disk::damage::ReopenBackoff,
+    reopen_backoff: Mutex<ReopenBackoff>,
 }
 
 /// Runs a node until `shutdown` is cancelled. The node then stops accepting requests, notifies its peers and
@@ -127,9 +128,21 @@ pub(crate) struct Node {
 /// # Errors
 /// Returns an error if the node cannot start or fails while running.
 pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<NodeExit, FatalError> {
-    if settings.is_follower() {
-        return follower::run(settings, shutdown).await.map(|()| NodeExit::Stopped);
-    }
+    let supervisor = Supervisor::new(&settings);
+    // The guard lives until this function returns, so the watchdog also covers the final flush.
+    let _watchdog_guard = supervisor.watchdog.start(&settings.data_dir)?;
+    let result = match settings.is_follower() {
+        true => follower::run(settings, &supervisor, shutdown).await.map(|()| NodeExit::Stopped),
+        false => run_member(settings, &supervisor, shutdown).await,
+    };
+    supervisor.ensure_not_moved().and(result)
+}
+
+async fn run_member(
+    settings: Settings,
+    supervisor: &Arc<Supervisor>,
+    shutdown: CancellationToken,
+) -> Result<NodeExit, FatalError> {
     follower::refuse_follower_directory(&settings.data_dir)?;
     if !startup::open_store::wait_for_data_dir(&settings, &shutdown).await {
         return Ok(NodeExit::Stopped);
@@ -138,8 +151,8 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<Node
     // gate reaches the store through `NodeState`, which in turn needs the transport's bound address.
     // `node_state_cell` is filled in later, which breaks this cycle.
     let node_state_cell: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
-    let acquire =
-        NodeResources::acquire(&settings, startup::resources::durability_gate(Arc::clone(&node_state_cell)));
+    let gate = startup::resources::durability_gate(Arc::clone(&node_state_cell));
+    let acquire = NodeResources::acquire(&settings, supervisor, gate);
     let Some(resources) = shutdown.run_until_cancelled(acquire).await.transpose()? else {
         return Ok(NodeExit::Stopped);
     };
@@ -147,8 +160,6 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<Node
         resources;
     let bound_http_address = listeners.http.local_addr().unwrap_or(settings.http);
     let bound_redis_address = listeners.redis.as_ref().and_then(|listener| listener.local_addr().ok());
-    // The marker lets a later start detect that the data volume is not mounted.
-    files.write_volume_marker(/* is_needed */ !settings.require_data && !settings.rejoin);
     let name = meta.as_ref().map_or_else(|| settings.name.to_string(), |meta| meta.name.clone());
     if name != settings.name.to_string() {
         tracing::warn!(%name, "the data directory stores a different node name; using the stored name");
@@ -181,7 +192,15 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<Node
         certificate_resolver,
     );
     let (tracer, exporter) = telemetry::traces::start_exporter(&settings, &name)?.unzip();
-    let node_state = NodeState::new(node_identity, limits, drills, metrics, transport.clone(), tracer);
+    let node_state = NodeState::new(
+        node_identity,
+        limits,
+        drills,
+        metrics,
+        Arc::clone(supervisor),
+        transport.clone(),
+        tracer,
+    );
     let node_state = Arc::clone(node_state_cell.get_or_init(|| Arc::new(node_state)));
     transport.set_rpc_handler(service::quorum::digest_request_handler(&node_state));
     let join_request = JoinRequest {
@@ -207,18 +226,18 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<Node
     };
     let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
     tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), redis = bound_redis_address.map(tracing::field::display), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
-    // The guard lives until this function returns, so the watchdog also covers the final flush.
-    let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir)?;
     upstream::member::spawn(&node.node_state, &node.settings, draining.clone())?;
     let server = node.spawn_client_server(listeners, tls, &draining);
     telemetry::readiness::log_if_removed(meta.as_ref().filter(|_| !node.settings.rejoin));
-    let run_node =
-        async |stop: &CancellationToken| node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
+    // The marker lets a later start detect that the data volume is not mounted.
+    let is_marker_needed = !node.settings.require_data && !node.settings.rejoin;
+    supervisor.track_opening(|| node.files.write_volume_marker(is_marker_needed));
     let node_state = Arc::clone(&node.node_state);
     let is_ready = move || node_state.not_ready_reason().is_none();
-    let stop = startup::client_server::stop_after_drain(shutdown, node.client_drain.clone(), is_ready);
-    // The check stops the node if its data directory is moved.
-    let result = startup::resources::run_with_data_dir_check(&node.files, &stop, run_node).await;
+    let stop = &supervisor.stop;
+    startup::client_server::stop_after_drain(shutdown, stop.clone(), node.client_drain.clone(), is_ready);
+    let result = node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
+    stop.cancel();
     draining.cancel();
     let _ = server.await;
     tokio::join!(node.transport.shutdown(DRAIN_TIMEOUT), telemetry::traces::shutdown_exporter(exporter));
@@ -274,9 +293,6 @@ impl Node {
                 IncarnationExit::Evicted => return self.prepare_rejoin(),
                 IncarnationExit::ClusterDissolved => self.files.remove_cluster_data()?,
                 IncarnationExit::StoreStopped(released_engine) => {
-                    if released_engine.is_none() {
-                        self.reopen_backoff.record_reopening();
-                    }
                     (meta, reusable_engine) = (self.files.load_meta()?, released_engine)
                 }
             }
@@ -314,8 +330,6 @@ impl Node {
             return Ok(IncarnationExit::Stopped);
         };
         let startup::open_store::OpenedStore { store, meta, open_started_ms } = opened;
-        // Limit how much data the store accepts from peers, so that replication cannot fill the disk.
-        disk::disk_space::init_peer_budget(&store, &self.files.engine_dir(), self.settings.disk_kept_free);
         let clock = IncarnationClock::new(&self.clock);
         // Issuing the first timestamp can fail, because the clock must persist an upper bound (its
         // *reservation*) before it issues timestamps.
@@ -327,38 +341,21 @@ impl Node {
         self.set_identity(&meta, incarnation, &contact, is_process_restart).await?;
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (status_tx, status_rx) = watch::channel(initial_status(&meta));
-        let flusher = Flusher::spawn(Arc::clone(&store))
-            .map_err(|error| FatalError::Failed(format!("cannot start the flusher thread: {error}")))?;
-        // The scrubber verifies the stored records in the background.
-        let scrubber =
-            disk::damage::Scrubber::new(self.settings.scrub_bytes_per_second, &store, open_started_ms);
-        let (clock, monotonic_clock, limits) =
-            (Arc::new(clock), MonotonicClock::start(), self.node_state.limits);
-        let (serving_tx, serving_rx) = watch::channel(false);
-        let watches_max = startup::connection_limits::from_settings(&self.settings).watches;
-        let replica = Arc::new(Replica {
+        let (serving_tx, serving) = watch::channel(false);
+        let parts = ReplicaParts {
             cluster: meta.cluster,
             digest_key: meta.digest_key.clone(),
-            context_token_key: ContextTokenKey::derive(&meta.digest_key),
             store,
-            blocking_limiter: disk::blocking_limiter::BlockingLimiter::for_current_runtime(
-                &self.node_state.watchdog.client_operations,
-            ),
-            read_memory: memory_pool::MemoryPool::for_reads(&self.settings),
-            flusher,
-            acknowledges_before_flush: self.settings.durability == Durability::Interval,
-            watches: service::watches::Watches::new(
-                incarnation,
-                watches_max,
-                self.settings.response_memory_max,
-            ),
-            serving: serving_rx,
+            run_id: incarnation,
+            open_started_ms,
+            serving,
             expiry_clock: Arc::clone(&clock.expiry),
-            is_durable_elsewhere: false,
-            clock_lead_ms: Default::default(),
-            monotonic_clock,
-            rules: limits.rules,
-        });
+        };
+        let NodeState { supervisor, metrics, .. } = &*self.node_state;
+        let replica = Replica::start(parts, supervisor, metrics, stop_signals.draining)?;
+        replica.spawn_scrub_thread()?;
+        let (clock, monotonic_clock, limits) =
+            (Arc::new(clock), replica.monotonic_clock, self.node_state.limits);
         let member = Arc::new(ActiveMember {
             replica,
             incarnation,
@@ -371,17 +368,11 @@ impl Node {
             status: status_rx,
             write_gate: WriteGate::default(),
             pending_requests: Default::default(),
-            scrubber,
             peer_refusals: Default::default(),
             foreign_seeds: Default::default(),
             clock_save_tracker: self.node_state.watchdog.tracker(DiskOperation::ClockSave),
             files: Arc::clone(&self.files),
         });
-        disk::damage::Scrubber::spawn(&member)?;
-        self.node_state
-            .metrics
-            .observe_flushes(&member.replica.store, self.node_state.watchdog.tracker(DiskOperation::Flush));
-        service::watches::spawn_dispatcher(&member.replica, stop_signals.draining.clone());
         let env =
             Env { now: member.monotonic_clock.now(), store: &member.replica.store, clock: &*member.clock };
         let (core, initial_actions) = Core::start(self.core_config(), meta, contact, rand::random(), env);
@@ -447,7 +438,7 @@ impl Node {
             .map_err(|error| FatalError::Failed(format!("cannot start the protocol thread: {error}")))?;
         let exit = tokio::select! {
             () = shutdown.cancelled() => Ok(IncarnationExit::Stopped),
-            engine = disk::damage::wait_until_must_reopen(&member, self.reopen_backoff.delay()) => Ok(IncarnationExit::StoreStopped(engine)),
+            engine = disk::damage::wait_until_must_reopen(&member, &self.reopen_backoff) => Ok(IncarnationExit::StoreStopped(engine)),
             dissolved = startup::bootstrap::wait_until_must_dissolve(self, &member, is_process_restart) => dissolved.map(|()| IncarnationExit::ClusterDissolved),
             () = self.wait_until_must_rejoin(&member) => Ok(IncarnationExit::Evicted),
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),

@@ -17,11 +17,10 @@ use model::{Hlc, NodeId, WriterId};
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
-use super::disk::damage::{DamageTracker, Scrubber};
-use super::disk::disk_space::DiskSpace;
+use super::disk::damage::DamageTracker;
 use super::disk::files::NodeFiles;
 use super::disk::watchdog::{OperationTracker, Watchdog};
-use super::replica::Replica;
+use super::replica::{Replica, Supervisor};
 use super::runtime::clock::{IncarnationClock, MonotonicClock};
 use super::runtime::pending_requests::PendingRequests;
 use super::runtime::written_keys::WrittenKeyQueue;
@@ -58,8 +57,6 @@ pub struct ActiveMember {
     pub write_gate: WriteGate,
     /// The requests that are waiting for a response from the protocol thread.
     pub pending_requests: PendingRequests,
-    /// Verifies all stored records in the background.
-    pub scrubber: Scrubber,
     /// The peers that refuse connections from this node.
     pub peer_refusals: PeerRefusals,
     /// The seeds (the addresses in `--join`) that belong to another cluster.
@@ -153,8 +150,8 @@ pub struct NodeState {
     /// The storage damage found since the process started.
     pub damage: DamageTracker,
     pub metrics: MetricsCollector,
-    pub disk_space: DiskSpace,
-    /// Detects a disk that hangs.
+    pub supervisor: Arc<Supervisor>,
+    /// The supervisor's watchdog, which detects a disk that hangs.
     pub watchdog: Arc<Watchdog>,
     /// Records spans. `None` if tracing is disabled.
     pub tracer: Option<Arc<Tracer>>,
@@ -186,13 +183,14 @@ impl NodeState {
         limits: WriteLimits,
         drills: DrillController,
         metrics: MetricsCollector,
+        supervisor: Arc<Supervisor>,
         transport: Transport,
         tracer: Option<Arc<Tracer>>,
     ) -> Self {
         let NodeIdentity { node, name, http, gossip } = identity;
         let phase = RwLock::new(Phase::Starting("starting".into()));
         let (latency, damage) = (LatencyTracker::default(), DamageTracker::default());
-        let (started_at, history, disk_space) = (Instant::now(), History::default(), DiskSpace::default());
+        let (started_at, history) = (Instant::now(), History::default());
         Self {
             node,
             name,
@@ -204,8 +202,8 @@ impl NodeState {
             history,
             damage,
             metrics,
-            disk_space,
-            watchdog: Arc::default(),
+            watchdog: Arc::clone(&supervisor.watchdog),
+            supervisor,
             fleet: Fleet::default(),
             tracer,
             transport,

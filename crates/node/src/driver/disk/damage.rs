@@ -1,33 +1,22 @@
-//! Tracks this node's damaged and lost records, and their recovery. Also runs the *scrub*, which reads the
-//! store in the background to find damage before a client needs the data.
+//! Tracks this node's damaged and lost records, and their recovery.
 //!
 //! A damaged record stops the store and ends the current *incarnation* (one run of the node as a member). The
 //! process then starts a new incarnation, which fetches the lost data from other members.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use api::ScrubView;
 use gossip::core::{Event, ServingState};
+use gossip::policy::reopen::{PROBE_INTERVAL, ReopenBackoff};
 use jiff::Timestamp;
 use model::Key;
 use service::{DamageView, UnixMillis};
-use storage::{DamagedDir, DamagedRecord, Engine, ScrubAction, ScrubScheduler, StoreError};
+use storage::{DamagedDir, DamagedRecord, Engine};
 use tokio_util::sync::CancellationToken;
 
-use super::disk_space::has_room;
 use super::files::{DamagedFileError, NodeFiles};
-use crate::driver::runtime::clock::wall_ms;
+use crate::driver::runtime::clock::{time_since_boot, wall_ms};
 use crate::driver::state::{ActiveMember, NodeState};
-use crate::exit::FatalError;
-
-const REOPEN_DELAY_MIN: Duration = Duration::from_secs(10);
-const REOPEN_DELAY_MAX: Duration = Duration::from_secs(40);
-/// How often a node with a stopped store checks whether its disk accepts writes.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Tracks the data that this node has lost.
 #[derive(Debug, Default)]
@@ -217,8 +206,11 @@ impl NodeState {
 /// Waits until the store has stopped and can be opened again.
 ///
 /// If damaged records were the only cause, this returns the engine at once, so that the next incarnation can reuse it.
-/// After any other failure, the node keeps serving reads for `delay`, and then until the disk accepts writes.
-pub async fn wait_until_must_reopen(member: &Arc<ActiveMember>, delay: Duration) -> Option<Arc<dyn Engine>> {
+/// After any other failure, the node keeps serving reads during the backoff, and then until the disk accepts writes.
+pub async fn wait_until_must_reopen(
+    member: &Arc<ActiveMember>,
+    backoff: &Mutex<ReopenBackoff>,
+) -> Option<Arc<dyn Engine>> {
     let stopped = CancellationToken::new();
     let on_stop = stopped.clone();
     member.replica.store.on_stop(Box::new(move || on_stop.cancel()));
@@ -241,123 +233,14 @@ pub async fn wait_until_must_reopen(member: &Arc<ActiveMember>, delay: Duration)
     if !report.is_healthy() && !report.has_io_error() {
         return std::future::pending().await;
     }
+    let delay = backoff.lock().unwrap_or_else(PoisonError::into_inner).record_failure(time_since_boot());
     tokio::time::sleep(delay).await;
     loop {
-        let files = Arc::clone(&member.files);
-        if let Ok(true) = tokio::task::spawn_blocking(move || has_room(&files, &files.engine_dir())).await {
+        let (supervisor, dir) = (Arc::clone(&member.replica.supervisor), member.files.engine_dir());
+        if let Ok(true) = tokio::task::spawn_blocking(move || supervisor.can_reopen(&dir)).await {
             tracing::warn!("the disk accepts writes; opening the stopped store again");
             return None;
         }
         tokio::time::sleep(PROBE_INTERVAL).await;
-    }
-}
-
-/// The pause before a store is reopened after a failure. It grows while the attempts do not last.
-#[derive(Default)]
-pub struct ReopenBackoff(Mutex<Option<(Duration, Instant)>>);
-
-impl ReopenBackoff {
-    /// Returns the pause for the next failure.
-    pub fn delay(&self) -> Duration {
-        let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        last.map_or(REOPEN_DELAY_MIN, |(delay, _)| delay)
-    }
-
-    pub fn record_reopening(&self) {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let recent = last.filter(|(_, reopened_at)| reopened_at.elapsed() < 4 * REOPEN_DELAY_MAX);
-        let delay = recent.map_or(REOPEN_DELAY_MIN, |(delay, _)| REOPEN_DELAY_MAX.min(2 * delay));
-        *last = Some((delay, Instant::now()));
-    }
-}
-
-/// The maximum duration of one sleep. The scrub thread notices the end of its incarnation only when it wakes.
-const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
-
-/// The progress of a store's scrub, shared by the scrub thread and status reports.
-#[derive(Debug)]
-pub struct Scrubber {
-    bytes_per_second: u64,
-    /// `None` if the scrub is disabled.
-    scheduler: Option<Mutex<ScrubScheduler>>,
-}
-
-impl Scrubber {
-    /// Creates the scrubber. A rate of 0 disables it. `open_started_ms` is the time at which the store
-    /// started opening.
-    pub fn new(bytes_per_second: u64, store: &storage::Store, open_started_ms: u64) -> Scrubber {
-        // If opening the store verified every record, that counts as a complete scrub.
-        let fully_verified_at_ms = store.open_report().fully_verified.then_some(open_started_ms);
-        let scheduler = NonZeroU64::new(bytes_per_second).map(|rate| {
-            Mutex::new(ScrubScheduler::new(rate, store.load_scrub_progress(), fully_verified_at_ms))
-        });
-        Scrubber { bytes_per_second, scheduler }
-    }
-
-    /// Spawns the scrub thread, which exits when the incarnation ends or the store stops.
-    pub fn spawn(member: &Arc<ActiveMember>) -> Result<(), FatalError> {
-        if member.scrubber.scheduler.is_some() {
-            let weak = Arc::downgrade(member);
-            let spawned = thread::Builder::new().name("scrub".into()).spawn(move || run_scrub_loop(&weak));
-            spawned.map_err(|error| FatalError::Failed(format!("cannot start the scrub thread: {error}")))?;
-        }
-        Ok(())
-    }
-
-    /// Verifies one batch of records if one is due, and returns the delay before the next step. Returns `None` if the
-    /// scrub is disabled.
-    pub fn step(&self, store: &storage::Store) -> Result<Option<Duration>, StoreError> {
-        let Some(scheduler) = &self.scheduler else { return Ok(None) };
-        let lock = || scheduler.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = lock().next_action(wall_ms());
-        let (resume_after, bytes_max) = match next {
-            ScrubAction::Sleep(delay) => return Ok(Some(delay)),
-            ScrubAction::Read { after: resume_after, bytes_max } => (resume_after, bytes_max),
-        };
-        let (batch, now) = (store.scrub(resume_after.as_ref(), bytes_max)?, wall_ms());
-        let mut scheduler = lock();
-        scheduler.record_batch(now, batch);
-        let progress_to_save = scheduler.progress_to_save(now).cloned();
-        drop(scheduler);
-        progress_to_save.map_or(Ok(()), |progress| store.save_scrub_progress(&progress))?;
-        Ok(Some(Duration::ZERO))
-    }
-
-    /// Returns the scrub's progress for the status API.
-    pub fn view(&self, now_ms: u64) -> ScrubView {
-        let scheduler = self
-            .scheduler
-            .as_ref()
-            .map(|scheduler| scheduler.lock().unwrap_or_else(PoisonError::into_inner).clone());
-        let counts = scheduler.as_ref().map(ScrubScheduler::counts).unwrap_or_default();
-        ScrubView {
-            bytes_per_second: self.bytes_per_second,
-            running: scheduler.as_ref().is_some_and(ScrubScheduler::is_running),
-            entries: counts.entries,
-            bytes: counts.bytes,
-            passes: counts.passes,
-            // Every record has been verified at least once within this many milliseconds.
-            oldest_unverified_age_ms: scheduler
-                .and_then(|scheduler| scheduler.verified_since_ms())
-                .map(|since| now_ms.saturating_sub(since)),
-        }
-    }
-}
-
-fn run_scrub_loop(member: &Weak<ActiveMember>) {
-    while let Some(member) = member.upgrade() {
-        let step = member.scrubber.step(&member.replica.store);
-        let Ok(Some(delay)) = step.inspect_err(|error| report_scrub_error(&member, error)) else { return };
-        drop(member);
-        thread::sleep(delay.min(SLEEP_MAX));
-    }
-}
-
-/// Logs a scrub error. If the scrub found damage, the store has stopped, so this also notifies the thread
-/// that runs the gossip protocol.
-fn report_scrub_error(member: &ActiveMember, error: &StoreError) {
-    tracing::error!(%error, "the scrub has stopped");
-    if let Some(reason) = member.replica.store.stop_reason() {
-        let _ = member.events.blocking_send(Event::StoreStopped { reason });
     }
 }

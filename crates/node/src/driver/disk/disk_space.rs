@@ -12,25 +12,23 @@
 //! A lower threshold applies to values from other members, because a node that rejects them diverges from its
 //! peers. That threshold is half of the headroom plus a few megabytes. Deletes are always accepted.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use service::ServiceError;
-use storage::{CompactionScheduler, DiskState, DiskUsage, Reserve, Store};
+use storage::{DiskUsage, Store};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::files::NodeFiles;
 use crate::driver::state::NodeState;
 use crate::driver::telemetry::metrics;
 use crate::settings::Settings;
 
 /// How often the disk is measured. The next measurement comes early if clients spend half of
 /// `DiskSpace::client_budget`.
-const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
+pub const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// By default, `min_free` is the disk size divided by this number, but at most `DEFAULT_MIN_FREE_CAP_BYTES`.
 const MIN_FREE_DIVISOR: u64 = 20;
@@ -69,7 +67,7 @@ pub struct DiskSpace {
     spent: AtomicU64,
     /// Whether a write exceeded the budget. Compaction then runs as if free space were low.
     was_over_budget: AtomicBool,
-    measurement_request: Notify,
+    pub measurement_request: Notify,
 }
 
 impl Default for DiskSpace {
@@ -88,14 +86,14 @@ impl Default for DiskSpace {
 
 /// One measurement, in bytes: the disk's free space, its size, and how much of it the engine uses.
 #[derive(Debug, Clone, Copy)]
-struct DiskMeasurement {
+pub struct DiskMeasurement {
     free: u64,
     size: u64,
     engine: DiskUsage,
 }
 
 impl DiskMeasurement {
-    fn measure(engine_dir: &Path, store: Option<&Store>) -> Option<Self> {
+    pub fn measure(engine_dir: &Path, store: Option<&Store>) -> Option<Self> {
         let engine = store.map(Store::disk_usage).unwrap_or_default();
         // The engine directory may be on a separate disk, so measure it directly. If it does not exist yet,
         // measure its parent.
@@ -105,7 +103,7 @@ impl DiskMeasurement {
 
     /// Returns the bytes that other members may write before the next measurement. `configured_min_free` is
     /// the `disk_kept_free` setting.
-    fn peer_budget(self, configured_min_free: Option<u64>) -> u64 {
+    pub fn peer_budget(self, configured_min_free: Option<u64>) -> u64 {
         if configured_min_free == Some(0) {
             return u64::MAX;
         }
@@ -115,36 +113,29 @@ impl DiskMeasurement {
         let required_free = PEER_MIN_FREE_BYTES + self.engine.headroom.min(HEADROOM_BYTES_MAX) / 2;
         self.free.saturating_add(reusable).saturating_sub(required_free).min(self.free) / WRITE_AMPLIFICATION
     }
-}
 
-/// Sets the initial limit on writes from other members for a newly opened store. [`spawn_monitor`] then keeps
-/// it up to date.
-pub fn init_peer_budget(store: &Store, engine_dir: &Path, configured_min_free: Option<u64>) {
-    if let Some(measurement) = DiskMeasurement::measure(engine_dir, Some(store)) {
-        store.set_peer_budget(measurement.peer_budget(configured_min_free));
+    /// Returns what the measurement would be with `bytes` more free space.
+    pub fn after_freeing(self, bytes: u64) -> Self {
+        Self { free: self.free.saturating_add(bytes), ..self }
     }
 }
 
-/// Returns the limit that [`init_peer_budget`] would set if the disk had `freed_bytes` more free space.
-pub fn peer_budget_after_freeing(
-    store: Option<&Store>,
-    engine_dir: &Path,
-    configured_min_free: Option<u64>,
-    freed_bytes: u64,
-) -> u64 {
-    DiskMeasurement::measure(engine_dir, store).map_or(u64::MAX, |measured| {
-        DiskMeasurement { free: measured.free.saturating_add(freed_bytes), ..measured }
-            .peer_budget(configured_min_free)
-    })
-}
-
-/// Returns whether a store in `engine_dir` could be opened again after a failed write. This may block on the disk.
-pub fn has_room(files: &NodeFiles, engine_dir: &Path) -> bool {
-    peer_budget_after_freeing(None, engine_dir, None, 0) >= ROOM_BYTES_MIN
-        && files.dir().check_writable().is_ok()
-}
-
 impl DiskSpace {
+    /// Returns whether the node refuses new values.
+    pub fn is_low(&self) -> bool {
+        self.is_low.load(Ordering::Relaxed)
+    }
+
+    /// A follower has no client writes to measure for. Its space is low while it leaves out values of its upstream.
+    pub fn set_low(&self, is_low: bool) {
+        self.is_low.store(is_low, Ordering::Relaxed);
+    }
+
+    /// Returns whether space is low, or a write has exceeded the budget since the last call.
+    pub fn take_shortage(&self) -> bool {
+        self.was_over_budget.swap(false, Ordering::Relaxed) || self.is_low()
+    }
+
     /// Returns an error if the disk is too full for clients to write values.
     pub fn check_free_space(&self) -> Result<(), ServiceError> {
         if self.is_low.load(Ordering::Relaxed) { Err(self.disk_full_error()) } else { Ok(()) }
@@ -205,114 +196,28 @@ impl DiskSpace {
     }
 }
 
-/// Spawns a task that measures the disk until `stop` is cancelled, and a thread that runs compaction.
-///
-/// Call this before opening the store. If the disk is full, this function frees space by releasing the
-/// *reserve*, a file that is preallocated for emergencies.
-pub fn spawn_monitor(
-    node_state: &Arc<NodeState>,
-    settings: &Settings,
-    files: &NodeFiles,
-    stop: CancellationToken,
-) {
-    let configured_min_free = settings.disk_kept_free;
-    let reserve = (configured_min_free != Some(0)).then(|| files.open_reserve());
-    let display_engine_dir = settings.data_dir.join("engine");
-    let monitor = Arc::new(DiskMonitor {
-        node_state: Arc::clone(node_state),
-        engine_dir: files.engine_dir(),
-        display_engine_dir,
-        reserve,
-        configured_min_free,
-    });
-    let (measured_tx, measured_rx) = sync_channel(1);
-    let weak_node_state = Arc::downgrade(node_state);
-    if let Err(error) = std::thread::Builder::new()
-        .name("reclaim".into())
-        .spawn(move || run_compaction_loop(&weak_node_state, &measured_rx))
-    {
-        tracing::error!(%error, "cannot start the compaction thread: the space of deleted values will not be reclaimed");
-    }
-    tokio::spawn(async move {
-        let space = &monitor.node_state.disk_space;
+/// Spawns a task that checks and measures a member's disk until `stop` is cancelled.
+pub fn spawn_monitor(node_state: &Arc<NodeState>, settings: &Settings, stop: CancellationToken) {
+    let (node_state, supervisor) = (Arc::clone(node_state), Arc::clone(&node_state.supervisor));
+    let (engine_dir, configured_min_free) = (settings.data_dir.join("engine"), settings.disk_kept_free);
+    let check = move || {
+        let (supervisor, space) = (&node_state.supervisor, &node_state.supervisor.disk_space);
+        supervisor.check_disk();
+        node_state.set_damaged_engine_dirs(storage::list_damaged_dirs(&engine_dir));
+        let measured = supervisor.refresh_budgets().or_else(|| DiskMeasurement::measure(&engine_dir, None));
+        if measured.is_some_and(|measured| space.apply_measurement(measured, configured_min_free)) {
+            log_low_space_transition(space);
+        }
+    };
+    tokio::spawn(stop.run_until_cancelled_owned(async move {
         loop {
-            // Each measurement is awaited, so a hung disk ties up only one blocking thread.
-            let task_monitor = Arc::clone(&monitor);
-            if let Ok(Some(measurement)) = tokio::task::spawn_blocking(move || task_monitor.measure()).await {
-                if space.apply_measurement(measurement, configured_min_free) {
-                    log_low_space_transition(space);
-                }
-                // A full channel means that the compaction thread is busy. It will read the latest state when
-                // it finishes.
-                let _ = measured_tx.try_send(());
-            }
-            let next_measurement =
-                tokio::time::timeout(MEASURE_INTERVAL, space.measurement_request.notified());
-            if stop.run_until_cancelled(next_measurement).await.is_none() {
-                return;
-            }
+            // Each check is awaited, so a hung disk ties up only one blocking thread.
+            let _ = tokio::task::spawn_blocking(check.clone()).await;
+            let _ =
+                tokio::time::timeout(MEASURE_INTERVAL, supervisor.disk_space.measurement_request.notified())
+                    .await;
         }
-    });
-}
-
-/// The part of disk monitoring that may block on the disk.
-struct DiskMonitor {
-    node_state: Arc<NodeState>,
-    engine_dir: PathBuf,
-    /// The path of the engine directory as the user configured it, for use in messages.
-    display_engine_dir: PathBuf,
-    reserve: Option<Arc<Reserve>>,
-    configured_min_free: Option<u64>,
-}
-
-impl DiskMonitor {
-    fn measure(&self) -> Option<DiskMeasurement> {
-        // Also refresh the list of damaged engine directories that were moved aside, since that needs the
-        // disk too.
-        self.node_state.set_damaged_engine_dirs(storage::list_damaged_dirs(&self.display_engine_dir));
-        let store = self.node_state.member().map(|member| Arc::clone(&member.replica.store));
-        if let (Some(store), Some(reserve)) = (&store, &self.reserve) {
-            store.set_reserve(Arc::clone(reserve));
-            reserve.release_or_refill();
-        }
-        let measurement = DiskMeasurement::measure(&self.engine_dir, store.as_deref())?;
-        if let Some(store) = store {
-            store.set_peer_budget(measurement.peer_budget(self.configured_min_free));
-        }
-        Some(measurement)
-    }
-}
-
-/// Runs one step of the engine's background work after each measurement.
-fn run_compaction_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
-    let mut current_scheduler = None;
-    for () in measurements {
-        let Some(node_state) = node_state.upgrade() else { return };
-        let Some((incarnation, store)) =
-            node_state.member().map(|member| (member.incarnation, Arc::clone(&member.replica.store)))
-        else {
-            continue;
-        };
-        // The node opens a new store each time it starts as a member (a new incarnation). Each store needs
-        // its own scheduler.
-        current_scheduler.take_if(|(previous, _)| *previous != incarnation);
-        let (_, scheduler) =
-            current_scheduler.get_or_insert_with(|| (incarnation, CompactionScheduler::new(&store)));
-        let space = &node_state.disk_space;
-        let is_low =
-            space.was_over_budget.swap(false, Ordering::Relaxed) || space.check_free_space().is_err();
-        let disk = DiskState { free: space.free.load(Ordering::Relaxed), is_low };
-        let bytes_before = store.disk_usage().stored;
-        // Errors are ignored here, because the store reports its own failures.
-        if let Ok(true) = scheduler.step(&store, disk) {
-            tracing::info!(
-                bytes_before = bytes_before,
-                bytes = store.disk_usage().stored,
-                "the store was compacted"
-            );
-            space.measurement_request.notify_one();
-        }
-    }
+    }));
 }
 
 fn log_low_space_transition(space: &DiskSpace) {

@@ -16,12 +16,11 @@ use std::time::{Duration, Instant};
 use follow::{Disk, FollowerMeta, RecoveredReplica};
 use model::{DigestKey, NodeId};
 use storage::small_file::{self, SmallFileError};
-use storage::{
-    EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, REPLICAS_DIR, Reserve, Store,
-};
+use storage::{EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, REPLICAS_DIR, Store};
 
-use crate::driver::disk::disk_space;
+use crate::driver::disk::disk_space::{DiskMeasurement, ROOM_BYTES_MIN};
 use crate::driver::disk::files::{NODE_FILE, NodeFiles};
+use crate::driver::replica::Supervisor;
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
@@ -52,8 +51,8 @@ fn is_member_directory(path: &Path) -> bool {
 
 pub(super) struct FollowerDisk {
     /// `None` if the follower keeps its data in memory.
-    files: Option<NodeFiles>,
-    reserve: Option<Arc<Reserve>>,
+    files: Option<Arc<NodeFiles>>,
+    supervisor: Arc<Supervisor>,
     /// The engine that the settings request, or else the engine of the saved replica.
     engine: Option<EngineKind>,
     options: EngineOptions,
@@ -67,7 +66,7 @@ pub(super) struct FollowerDisk {
 
 impl FollowerDisk {
     /// Locks the data directory.
-    pub fn open(settings: &Settings) -> Result<Self, FatalError> {
+    pub fn open(settings: &Settings, supervisor: &Arc<Supervisor>) -> Result<Self, FatalError> {
         let path = &settings.data_dir;
         if !settings.memory && is_member_directory(path) {
             return Err(FatalError::InvalidSettings(format!(
@@ -79,16 +78,13 @@ impl FollowerDisk {
         if settings.require_data && !path.join(META_FILE).exists() {
             return Err(FatalError::DataDirEmpty { path: path.clone() });
         }
-        let files = (!settings.memory).then(|| NodeFiles::open(path)).transpose()?;
+        let files = (!settings.memory).then(|| supervisor.lock_data_dir()).transpose()?;
         if let Some(files) = &files {
             small_file::create_dir_durably(&files.dir().file_path(REPLICAS_DIR))
                 .map_err(|error| files.unusable_dir_error(error))?;
         }
         Ok(Self {
-            reserve: files
-                .as_ref()
-                .filter(|_| settings.disk_kept_free != Some(0))
-                .map(NodeFiles::open_reserve),
+            supervisor: Arc::clone(supervisor),
             files,
             engine: settings.engine,
             options: EngineOptions {
@@ -111,7 +107,7 @@ impl FollowerDisk {
                 files.load_or_create_node_id(None)
             })
         };
-        self.files.as_ref().map(load).transpose()
+        self.files.as_deref().map(load).transpose()
     }
 
     /// Opens the saved replica, and deletes all other stores. A replica that is too damaged to open is deleted
@@ -144,8 +140,8 @@ impl FollowerDisk {
         if let Some(RecoveredReplica { meta, store, .. }) = &recovered {
             (self.saved_number, self.last_number) = (Some(meta.store_number), meta.store_number);
             self.stores.push((meta.store_number, Arc::downgrade(store)));
+            self.supervisor.add_store(store_dir(files, meta.store_number), store);
         }
-        self.refresh_budgets();
         Ok(recovered)
     }
 
@@ -184,14 +180,6 @@ impl FollowerDisk {
         Ok(Some(RecoveredReplica { meta, store: Arc::new(store), has_lost_records }))
     }
 
-    /// Returns the stores that are on disk and open, each with its directory.
-    pub fn open_stores(&self) -> Vec<(PathBuf, Arc<Store>)> {
-        let with_dir = |(number, store): &(u64, Weak<Store>)| {
-            Some((store_dir(self.files.as_ref()?, *number), store.upgrade()?))
-        };
-        self.stores.iter().filter_map(with_dir).collect()
-    }
-
     /// Deletes the stores that have been replaced and have no readers left. A failed attempt is repeated.
     pub fn remove_unused_stores(&mut self) {
         let Some(files) = &self.files else { return };
@@ -206,16 +194,12 @@ impl FollowerDisk {
 
 impl Disk for FollowerDisk {
     fn refresh_budgets(&self) {
-        self.reserve.iter().for_each(|reserve| reserve.release_or_refill());
-        for (dir, store) in self.open_stores() {
-            self.reserve.iter().for_each(|reserve| store.set_reserve(Arc::clone(reserve)));
-            disk_space::init_peer_budget(&store, &dir, self.kept_free);
-        }
+        self.supervisor.refresh_budgets();
     }
 
     fn reopen(&mut self) -> io::Result<Option<RecoveredReplica>> {
         let deadline = Instant::now() + RELEASE_TIMEOUT;
-        while !self.open_stores().is_empty() {
+        while !self.supervisor.open_stores().is_empty() {
             if Instant::now() >= deadline {
                 return Err(io::Error::other("a request still uses the stopped store"));
             }
@@ -227,14 +211,15 @@ impl Disk for FollowerDisk {
     fn has_room(&self) -> bool {
         self.files
             .as_ref()
-            .is_none_or(|files| disk_space::has_room(files, &files.dir().file_path(REPLICAS_DIR)))
+            .is_none_or(|files| self.supervisor.can_reopen(&files.dir().file_path(REPLICAS_DIR)))
     }
 
     fn has_room_for_one_copy(&self) -> bool {
-        let stores = self.open_stores();
+        let stores = self.supervisor.open_stores();
         let [(dir, served), .., (_, staged)] = &stores[..] else { return false };
-        disk_space::peer_budget_after_freeing(Some(served), dir, self.kept_free, staged.disk_usage().stored)
-            >= disk_space::ROOM_BYTES_MIN
+        DiskMeasurement::measure(dir, Some(served)).is_none_or(|measured| {
+            measured.after_freeing(staged.disk_usage().stored).peer_budget(self.kept_free) >= ROOM_BYTES_MIN
+        })
     }
 
     fn create_store(&mut self, digest_key: &DigestKey) -> io::Result<(u64, Arc<Store>)> {
@@ -255,8 +240,9 @@ impl Disk for FollowerDisk {
         let store = opened.and_then(|opened| open(opened.engine));
         // The directory of a failed attempt is registered too, so that it is deleted.
         self.stores.push((self.last_number, store.as_ref().map_or_else(|_| Weak::new(), Arc::downgrade)));
-        self.refresh_budgets();
-        Ok((self.last_number, store?))
+        let store = store?;
+        self.supervisor.add_store(store_dir(files, self.last_number), &store);
+        Ok((self.last_number, store))
     }
 
     fn save_meta(&mut self, meta: &FollowerMeta) -> io::Result<()> {
@@ -269,7 +255,7 @@ impl Disk for FollowerDisk {
     }
 
     fn remove_meta(&mut self) -> io::Result<()> {
-        self.files.as_ref().map_or(Ok(()), remove_meta_file)?;
+        self.files.as_deref().map_or(Ok(()), remove_meta_file)?;
         self.saved_number = None;
         Ok(())
     }

@@ -5,12 +5,11 @@
 //! |---|---|
 //! | `replication` | the thread that runs the `follow` protocol |
 //! | `dial`, `seed_client` | opening connections to upstreams and seeds |
-//! | `disk`, `compaction` | the follower's files, and reclaiming their space |
+//! | `disk` | the follower's files |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
 //! | `forward`, `seeds` | passing writes on to a seed, and choosing that seed |
 
-mod compaction;
 mod dial;
 mod disk;
 mod forward;
@@ -38,6 +37,7 @@ use self::replication::Replicator;
 use self::service::FollowerNodeService;
 use self::state::FollowerState;
 use super::memory_pool::MemoryPool;
+use super::replica::Supervisor;
 use super::startup::client_server::{access_policy, spawn_server, stop_after_drain};
 use super::startup::retry::Retry;
 use super::startup::systemd;
@@ -49,9 +49,15 @@ use crate::exit::FatalError;
 use crate::settings::Settings;
 
 /// Runs a follower until `shutdown` is cancelled.
-pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), FatalError> {
+pub(super) async fn run(
+    settings: Settings,
+    supervisor: &Arc<Supervisor>,
+    shutdown: CancellationToken,
+) -> Result<(), FatalError> {
     let dialer = Dialer::new(&settings)?;
-    let Some((disk, listener)) = shutdown.run_until_cancelled(acquire(&settings)).await.transpose()? else {
+    let Some((disk, listener)) =
+        shutdown.run_until_cancelled(acquire(&settings, supervisor)).await.transpose()?
+    else {
         return Ok(());
     };
     let id = disk.node_id()?.unwrap_or_else(|| NodeId(rand::random()));
@@ -64,10 +70,10 @@ pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Resu
     let (tracer, exporter) = traces::start_exporter(&settings, settings.name.as_str())?.unzip();
     let data_dir = (!settings.memory).then_some(settings.data_dir.as_path());
     let metrics = MetricsCollector::new(data_dir, None, certificate.clone());
-    let state = Arc::new(FollowerState::new(&settings, id, bound_address, metrics, tracer));
+    let state =
+        Arc::new(FollowerState::new(&settings, id, bound_address, metrics, Arc::clone(supervisor), tracer));
     tracing::info!(name = %settings.name, %id, http = %bound_address, follow = %settings.follow.join(","), "starting");
 
-    let _watchdog_guard = state.watchdog.start(&settings.data_dir)?;
     let connections = Connections::new();
     let inputs = connections.input_sender();
     let admission = settings.relay.as_ref().map(|_| Admission::new(inputs.clone(), &settings));
@@ -77,13 +83,15 @@ pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Resu
         settings.requests_max,
         MemoryPool::for_reads(&settings),
     );
-    let service =
-        FollowerNodeService::new(Arc::clone(&state), &settings, admission, forwarder, draining.clone());
+    let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
     let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
     let client_drain = ClientDrain::new(settings.drain_time);
     let server = spawn_server(handle, &settings, listener, None, tls, &client_drain, &draining);
     let (status_state, readiness_state) = (Arc::clone(&state), Arc::clone(&state));
-    let stop = stop_after_drain(shutdown, client_drain, move || readiness_state.not_ready_reason().is_none());
+    let stop = &supervisor.stop;
+    stop_after_drain(shutdown, stop.clone(), client_drain, move || {
+        readiness_state.not_ready_reason().is_none()
+    });
     systemd::spawn_notifier(move || status_state.describe(), draining.clone());
 
     let replicator =
@@ -102,9 +110,12 @@ pub(super) async fn run(settings: Settings, shutdown: CancellationToken) -> Resu
 }
 
 /// Locks the data directory and binds the HTTP port. Transient errors are retried as for a member.
-async fn acquire(settings: &Settings) -> Result<(FollowerDisk, TcpListener), FatalError> {
+async fn acquire(
+    settings: &Settings,
+    supervisor: &Arc<Supervisor>,
+) -> Result<(FollowerDisk, TcpListener), FatalError> {
     let mut retry = Retry::new(settings.start_wait);
-    let disk = retry.run(async || FollowerDisk::open(settings)).await?;
+    let disk = retry.run(async || FollowerDisk::open(settings, supervisor)).await?;
     let bind = async || {
         let listener = TcpListener::bind(settings.http).await;
         listener.map_err(|error| FatalError::from_bind_error("HTTP", settings.http, "--http", &error))

@@ -1,7 +1,6 @@
 //! The thread that runs the `follow` protocol and writes to the store.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use api::WarningType;
@@ -10,40 +9,30 @@ use follow::{
     Action, Address, Disk, Event, Follower, FollowerConfig, FollowerEnv, FollowerStatus, ServedReplica,
 };
 use gossip::clock::Now;
-use model::ContextTokenKey;
 use service::Warning;
-use storage::Flusher;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::compaction::Compactor;
 use super::dial::Dialer;
 use super::disk::FollowerDisk;
 use super::state::{FollowerState, Published, Serving, clock_error_ms};
-use crate::driver::disk::blocking_limiter::BlockingLimiter;
-use crate::driver::disk::damage::Scrubber;
+use crate::driver::disk::disk_space::MEASURE_INTERVAL;
 use crate::driver::disk::watchdog::DiskOperation;
-use crate::driver::memory_pool::MemoryPool;
-use crate::driver::replica::Replica;
-use crate::driver::runtime::clock::{MonotonicClock, time_since_boot, wall_ms};
+use crate::driver::replica::{Replica, ReplicaParts};
+use crate::driver::runtime::clock::{time_since_boot, wall_ms};
 use crate::driver::security::https::CertificateResolver;
-use crate::driver::service::watches::{self, Watches};
-use crate::driver::startup::connection_limits;
 use crate::driver::upstream::admission::TokenAuthorizer;
 use crate::driver::upstream::connections::Connections;
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
-/// How often the free disk space is measured while entries arrive.
-const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
-
+/// An idle follower checks its data directory and its warnings at least this often.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a full disk is measured at the start, and how often the log is checked for missing warnings.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The search for a fresher upstream starts this long before `staleness_max` would end the reads.
 const MOVE_TIME: Duration = Duration::from_secs(7);
-/// The correction of a fast clock changes only in steps of at least this size.
-const CLOCK_LEAD_STEP_MS: u64 = 500;
 
 pub(super) struct Replicator {
     pub settings: Settings,
@@ -60,13 +49,10 @@ pub(super) struct Replicator {
 struct LoopState {
     /// The served replica. Dropping the sender ends its watches.
     served: Option<(Serving, watch::Sender<bool>)>,
-    compactor: Option<Compactor>,
-    /// The scrub of the served replica, and the time of its next step.
-    scrub: Option<(Scrubber, Duration)>,
     /// The time of the last check for new warnings, and the types of those that it found.
     logged_warnings: (Duration, Vec<String>),
-    /// The time of the last measurement of the disk, and the number of entries received by then.
-    last_measurement: (Duration, u64),
+    /// The time of the last check of the disk, and the number of entries received by then.
+    last_disk_check: (Duration, u64),
 }
 
 impl Replicator {
@@ -99,23 +85,22 @@ impl Replicator {
         let mut follower = Follower::start(config, recovered, rand::random(), &mut env);
         let (mut state, mut timeout) = (LoopState::default(), Some(Duration::ZERO));
         self.publish(&follower, &mut state)?;
-        let tracker = self.state.watchdog.tracker(DiskOperation::RepairWrite);
+        let tracker = self.state.supervisor.watchdog.tracker(DiskOperation::RepairWrite);
         while let Some(events) = self.connections.next_events(timeout) {
             tracker.track(|| self.step(&mut follower, events, &state));
             self.publish(&follower, &mut state)?;
-            let scrub_delay = tracker.track(|| {
-                self.maintain_disk(&mut state);
-                self.scrub(&mut state)
-            });
+            let disk_delay = tracker.track(|| self.maintain_disk(&mut state));
             self.log_new_warnings(&mut state);
             let delay = follower.next_deadline().map(|deadline| deadline.saturating_sub(time_since_boot()));
-            timeout = delay.into_iter().chain(scrub_delay).min();
+            timeout = Some(delay.unwrap_or(Duration::MAX).min(disk_delay));
         }
         // A failure loses nothing here: the next start verifies the store and catches up.
         if let Err(failure) = follower.save(&mut self.disk) {
             tracing::warn!(?failure, "the follower's progress cannot be saved");
         }
-        for (_, store) in self.disk.open_stores().iter().filter(|(_, store)| store.stop_reason().is_none()) {
+        for (_, store) in
+            self.state.supervisor.open_stores().iter().filter(|(_, store)| store.stop_reason().is_none())
+        {
             store.record_clean_stop().map_err(|error| FatalError::Failed(error.to_string()))?;
         }
         Ok(())
@@ -179,22 +164,14 @@ impl Replicator {
             {
                 Some((Serving { replica, progress }, is_serving))
             }
-            (Some(progress), _) => {
-                let scrubber =
-                    Scrubber::new(self.settings.scrub_bytes_per_second, &progress.store, wall_ms());
-                state.scrub = Some((scrubber, Duration::ZERO));
-                Some(self.start_serving(progress)?)
-            }
+            (Some(progress), _) => Some(self.start_serving(progress)?),
         };
         let serving = state.served.as_ref().map(|(serving, _)| serving.clone());
         let status = follower.status();
         if let Some(Serving { replica, .. }) = &serving {
             let lead_ms =
                 clock_error_ms(&status).and_then(|error_ms| u64::try_from(error_ms).ok()).unwrap_or(0);
-            // Every change that sets the time back makes watches report the latest expiries again.
-            if lead_ms.abs_diff(replica.clock_lead_ms.load(Ordering::Relaxed)) >= CLOCK_LEAD_STEP_MS {
-                replica.clock_lead_ms.store(lead_ms, Ordering::Relaxed);
-            }
+            replica.set_clock_lead(lead_ms);
         }
         self.state.published.send_replace(Published { serving, status: Some(status) });
         Ok(())
@@ -202,45 +179,17 @@ impl Replicator {
 
     fn start_serving(&self, progress: ServedReplica) -> Result<(Serving, watch::Sender<bool>), FatalError> {
         let (is_serving, serving) = watch::channel(true);
-        let flusher = Flusher::spawn(Arc::clone(&progress.store))
-            .map_err(|error| FatalError::Failed(format!("cannot start the flusher thread: {error}")))?;
-        let replica = Arc::new(Replica {
+        let parts = ReplicaParts {
             cluster: progress.lineage.cluster,
             digest_key: progress.digest_key.clone(),
-            context_token_key: ContextTokenKey::derive(&progress.digest_key),
             store: Arc::clone(&progress.store),
-            blocking_limiter: BlockingLimiter::for_current_runtime(&self.state.watchdog.client_operations),
-            read_memory: MemoryPool::for_reads(&self.settings),
-            flusher,
-            acknowledges_before_flush: false,
-            is_durable_elsewhere: true,
-            clock_lead_ms: Default::default(),
-            watches: Watches::new(
-                progress.run_id,
-                connection_limits::from_settings(&self.settings).watches,
-                self.settings.response_memory_max,
-            ),
+            run_id: progress.run_id,
+            open_started_ms: wall_ms(),
             serving,
             expiry_clock: Arc::default(),
-            monotonic_clock: MonotonicClock::start(),
-            rules: gossip::rules::Rules::default(),
-        });
-        self.state.metrics.observe_flushes(&replica.store, self.state.watchdog.tracker(DiskOperation::Flush));
-        watches::spawn_dispatcher(&replica, self.draining.clone());
+        };
+        let replica = Replica::start(parts, &self.state.supervisor, &self.state.metrics, &self.draining)?;
         Ok((Serving { replica, progress }, is_serving))
-    }
-
-    /// Does a step of the scrub if one is due, and returns the delay until the next one.
-    fn scrub(&self, state: &mut LoopState) -> Option<Duration> {
-        let ((scrubber, due_at), (serving, _)) = (state.scrub.as_mut()?, state.served.as_ref()?);
-        if time_since_boot() >= *due_at {
-            match scrubber.step(&serving.replica.store) {
-                Ok(Some(delay)) => *due_at = time_since_boot() + delay,
-                // An error has stopped the store, which the protocol notices in its next step.
-                Ok(None) | Err(_) => return state.scrub.take().map(|_| Duration::ZERO),
-            }
-        }
-        Some(due_at.saturating_sub(time_since_boot()))
     }
 
     /// Logs each warning when it appears. The protocol logs a missing upstream and damage itself.
@@ -261,24 +210,27 @@ impl Replicator {
             (time_since_boot(), warnings.into_iter().map(|warning| warning.kind).collect());
     }
 
-    fn maintain_disk(&mut self, state: &mut LoopState) {
+    /// Does the work on the disk that is due, and returns the delay until more is.
+    fn maintain_disk(&mut self, state: &mut LoopState) -> Duration {
         self.disk.remove_unused_stores();
+        let (supervisor, now) = (&self.state.supervisor, time_since_boot());
         let (entries_received, is_disk_full) =
             self.state.published.borrow().status.as_ref().map_or((0, false), |status| {
                 (status.traffic.entries_received, status.link.as_ref().is_some_and(|link| link.is_disk_full))
             });
-        let (measured_at, measured_entries) = state.last_measurement;
-        if (entries_received != measured_entries || is_disk_full)
-            && time_since_boot() >= measured_at + MEASURE_INTERVAL
-        {
-            self.disk.refresh_budgets();
-            state.last_measurement = (time_since_boot(), entries_received);
+        supervisor.disk_space.set_low(is_disk_full);
+        let (checked_at, checked_entries) = state.last_disk_check;
+        let has_new_entries = entries_received != checked_entries;
+        if now >= checked_at + MEASURE_INTERVAL {
+            supervisor.check_disk();
+            if has_new_entries || is_disk_full {
+                supervisor.refresh_budgets();
+            }
+            state.last_disk_check = (now, entries_received);
         }
-        // The newest store is the one that receives entries.
-        let newest = self.disk.open_stores().pop();
-        let Some((dir, store)) = newest.filter(|(_, store)| store.stop_reason().is_none()) else { return };
-        state.compactor.take_if(|compactor| !compactor.is_for(&store));
-        state.compactor.get_or_insert_with(|| Compactor::new(&store, dir)).poll(is_disk_full);
+        let check_delay = if has_new_entries { MEASURE_INTERVAL } else { IDLE_CHECK_INTERVAL };
+        let scrub_delay = state.served.as_ref().and_then(|(serving, _)| serving.replica.scrub());
+        scrub_delay.unwrap_or(Duration::MAX).min(check_delay)
     }
 }
 

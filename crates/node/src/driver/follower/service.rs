@@ -3,7 +3,6 @@
 //! writes of keys.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use api::{
@@ -19,17 +18,14 @@ use service::{
     ListRequest, NewAccessToken, PendingUpdate, PutRequest, PutResponse, ReadOptions, ScanPage, ServiceError,
     TreeComparison, TreePath, UpdateRequest, WatchRequest,
 };
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::forward::SeedForwarder;
 use super::state::{FollowerState, Serving};
 use crate::access_token::OPERATOR_NAME;
 use crate::driver::replica::Replica;
-use crate::driver::runtime::clock::wall_ms;
-use crate::driver::service::{access_tokens, batch, export_import, listing, tree, watches};
+use crate::driver::service::{access_tokens, batch, export_import, listing, tree, update, watches};
 use crate::driver::upstream::admission::Admission;
-use crate::settings::Settings;
 
 pub(super) struct FollowerNodeService {
     pub state: Arc<FollowerState>,
@@ -37,28 +33,16 @@ pub(super) struct FollowerNodeService {
     /// `None` unless the follower is a relay.
     admission: Option<Admission>,
     forwarder: Arc<SeedForwarder>,
-    tree_read_permits: Arc<Semaphore>,
-    export_permits: Arc<Semaphore>,
-    batch_permits: Semaphore,
 }
 
 impl FollowerNodeService {
     pub fn new(
         state: Arc<FollowerState>,
-        settings: &Settings,
         admission: Option<Admission>,
         forwarder: SeedForwarder,
         draining: CancellationToken,
     ) -> Self {
-        Self {
-            state,
-            draining,
-            admission,
-            forwarder: Arc::new(forwarder),
-            tree_read_permits: Arc::new(Semaphore::new(tree::TREE_READS_MAX)),
-            export_permits: Arc::new(Semaphore::new(export_import::CONCURRENT_EXPORTS_MAX)),
-            batch_permits: batch::permits(settings),
-        }
+        Self { state, draining, admission, forwarder: Arc::new(forwarder) }
     }
 
     /// Returns the replica for a read of many keys. Any of them could be missing from a damaged replica.
@@ -106,8 +90,11 @@ impl DataService for FollowerNodeService {
         self.member_required()
     }
 
-    async fn start_update(&self, _: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
-        self.member_required()
+    async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        if request.is_write() {
+            return self.member_required();
+        }
+        update::read(&self.state.serving_for_read()?.replica, &request).await
     }
 
     async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {
@@ -128,12 +115,7 @@ impl DataService for FollowerNodeService {
 
     async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
         let Some(keys) = batch::keys_if_read_only(&request.operations) else { return self.member_required() };
-        // The batches that have the permits may wait for a hung disk.
-        let _permit = tokio::select! {
-            biased;
-            permit = self.batch_permits.acquire() => permit,
-            reason = self.state.watchdog.wait_until_hung() => return Err(ServiceError::NotReady { reason }),
-        };
+        let _permit = batch::acquire_permit(&self.state.supervisor).await?;
         let Serving { replica, progress } = self.state.serving_for_read()?;
         Ok(batch::read_keys(&replica, progress.membership_hash, keys).await)
     }
@@ -147,8 +129,7 @@ impl DataService for FollowerNodeService {
     }
 
     fn majority_sync_time_ms(&self) -> Option<u64> {
-        let lead_ms = self.state.serving()?.replica.clock_lead_ms.load(Ordering::Relaxed);
-        wall_ms().checked_sub(lead_ms.saturating_add(to_millis(self.state.staleness()?)))
+        self.state.serving()?.replica.now().wall_ms.checked_sub(to_millis(self.state.staleness()?))
     }
 
     fn limits(&self) -> Limits {
@@ -182,7 +163,7 @@ impl AdminService for FollowerNodeService {
     }
 
     async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        export_import::export(self.replica_for_read()?, prefix, &self.export_permits)
+        export_import::export(self.replica_for_read()?, prefix)
     }
 
     async fn import(&self, _: ImportRequest) -> Result<Imported, ServiceError> {
@@ -195,7 +176,7 @@ impl AdminService for FollowerNodeService {
 
     async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
         let (id, name) = (self.state.id, self.state.name.clone());
-        tree::read_tree_range(self.replica_for_read()?, id, name, path, &self.tree_read_permits).await
+        tree::read_tree_range(self.replica_for_read()?, id, name, path).await
     }
 
     async fn compare(&self, _: String, _: TreePath) -> Result<TreeComparison, ServiceError> {

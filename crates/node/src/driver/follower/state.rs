@@ -9,8 +9,7 @@ use model::NodeId;
 use service::ServiceError;
 use tokio::sync::watch;
 
-use crate::driver::disk::watchdog::Watchdog;
-use crate::driver::replica::Replica;
+use crate::driver::replica::{Replica, Supervisor};
 use crate::driver::runtime::clock::{time_since_boot, wall_ms};
 use crate::driver::telemetry::metrics::MetricsCollector;
 use crate::driver::telemetry::traces::Tracer;
@@ -52,7 +51,7 @@ pub(super) struct FollowerState {
     pub started_at: Instant,
     pub metrics: MetricsCollector,
     pub tracer: Option<Arc<Tracer>>,
-    pub watchdog: Arc<Watchdog>,
+    pub supervisor: Arc<Supervisor>,
     /// Updated after each step of the replication thread.
     pub published: watch::Sender<Published>,
 }
@@ -63,6 +62,7 @@ impl FollowerState {
         id: NodeId,
         bound_address: SocketAddr,
         metrics: MetricsCollector,
+        supervisor: Arc<Supervisor>,
         tracer: Option<Arc<Tracer>>,
     ) -> Self {
         Self {
@@ -79,7 +79,7 @@ impl FollowerState {
             started_at: Instant::now(),
             metrics,
             tracer,
-            watchdog: Arc::default(),
+            supervisor,
             published: watch::Sender::default(),
         }
     }

@@ -25,7 +25,7 @@ const INEXACT_WARNING_DELAY: Duration = Duration::from_secs(600);
 impl FollowerState {
     /// Explains why the follower does not serve reads, or returns `None` if it does.
     pub fn not_ready_reason(&self) -> Option<String> {
-        if let Some(reason) = self.watchdog.hang_reason() {
+        if let Some(reason) = self.supervisor.watchdog.hang_reason() {
             return Some(reason);
         }
         let cause = match (self.serving(), self.staleness()) {
@@ -256,11 +256,9 @@ impl TelemetryService for FollowerNodeService {
     }
 
     async fn write_metrics(&self, encoder: &mut MetricsEncoder) {
-        let is_disk_full = self.state.status().link.is_some_and(|link| link.is_disk_full);
-        encoder.write_value(&http_api::metric::DISK_NEARLY_FULL, is_disk_full);
-        encoder.write_value(&http_api::metric::DISK_HUNG, self.state.watchdog.hang_reason().is_some());
         let replica = self.state.serving().map(|serving| serving.replica);
-        self.state.metrics.encode(encoder, replica.as_deref(), self.state.tracer.as_deref()).await;
+        let FollowerState { metrics, supervisor, tracer, .. } = &*self.state;
+        metrics.encode(encoder, supervisor, replica.as_deref(), tracer.as_deref()).await;
     }
 
     fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {

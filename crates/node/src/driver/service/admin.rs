@@ -32,14 +32,17 @@ impl AdminService for NodeService {
     }
 
     async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        export_import::export(self.replica_for_read()?, prefix, &self.export_permits)
+        export_import::export(self.replica_for_read()?, prefix)
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
         let write = self.admit_write(&WriteOptions::default())?.for_many_keys();
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
-            self.node_state.disk_space.admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
+            self.node_state
+                .supervisor
+                .disk_space
+                .admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
         self.abort_on_disk_hang(export_import::import(write, request)).await
     }
@@ -48,18 +51,21 @@ impl AdminService for NodeService {
         let write = self.admit_write(&WriteOptions::default())?.for_many_keys();
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|saved| saved.entry.siblings());
-            self.node_state.disk_space.admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
+            self.node_state
+                .supervisor
+                .disk_space
+                .admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
         self.abort_on_disk_hang(super::recovery::recover(write, request)).await
     }
 
     async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
         let (node_id, name) = (self.node_state.node, self.node_state.name.clone());
-        tree::read_tree_range(self.replica_for_read()?, node_id, name, path, &self.tree_read_permits).await
+        tree::read_tree_range(self.replica_for_read()?, node_id, name, path).await
     }
 
     async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
-        tree::compare(self.member_for_read()?, &peer, path, &self.tree_read_permits).await
+        tree::compare(self.member_for_read()?, &peer, path).await
     }
 
     async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {

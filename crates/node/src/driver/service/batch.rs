@@ -14,13 +14,13 @@ use service::{
     ServiceError, UpdateRequest, WriteOptions,
 };
 use storage::{StoreError, UpdateOutcome};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::admission::MultiKeyWrite;
 use super::listing::WRITES_PER_YIELD;
 use super::write::{apply_write, to_put_op};
 use super::{NodeService, to_service_error};
-use crate::driver::replica::Replica;
+use crate::driver::replica::{Replica, Supervisor};
 use crate::settings::Settings;
 
 /// The maximum total size of the values that one batch reads. It equals the size of the largest possible
@@ -63,20 +63,21 @@ pub(crate) fn permits(settings: &Settings) -> Semaphore {
     Semaphore::new(count.clamp(1, CONCURRENT_BATCHES_MAX))
 }
 
+/// Waits until a batch may run. Batches that wait for a hung disk keep their permits, so this then fails instead.
+pub(crate) async fn acquire_permit(supervisor: &Supervisor) -> Result<OwnedSemaphorePermit, ServiceError> {
+    tokio::select! {
+        biased;
+        Ok(permit) = Arc::clone(&supervisor.batch_permits).acquire_owned() => Ok(permit),
+        reason = supervisor.watchdog.wait_until_hung() => Err(ServiceError::NotReady { reason }),
+    }
+}
+
 pub(crate) async fn run_batch(
     service: &NodeService,
     request: BatchRequest,
 ) -> Result<BatchResponse, ServiceError> {
     let internal_error = |reason: String| ServiceError::Internal { reason };
-    // A batch that waits for a hung disk keeps its permit. So if the disk is hung and no permit is left,
-    // fail instead of waiting indefinitely.
-    if let Some(reason) =
-        service.node_state.watchdog.hang_reason().filter(|_| service.batch_permits.available_permits() == 0)
-    {
-        return Err(ServiceError::NotReady { reason });
-    }
-    let permit = Arc::clone(&service.batch_permits).acquire_owned().await;
-    let permit = permit.map_err(|error| internal_error(error.to_string()))?;
+    let permit = acquire_permit(&service.node_state.supervisor).await?;
     let task_service = service.clone();
     // A separate task finishes the batch even if the client disconnects. The task owns the permit, so
     // abandoned batches still count towards the limit.
@@ -202,7 +203,7 @@ impl BatchProgress {
         let applied = match operation {
             BatchOperation::Put(request) => {
                 let bytes = request.key.as_bytes().len() + request.value.len();
-                if let Err(error) = service.node_state.disk_space.admit_write(bytes) {
+                if let Err(error) = service.node_state.supervisor.disk_space.admit_write(bytes) {
                     return self.outcomes.push(Err(error));
                 }
                 let (key, context) = (request.key.clone(), request.context.clone());

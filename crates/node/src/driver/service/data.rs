@@ -19,7 +19,10 @@ use crate::driver::state::ActiveMember;
 
 impl DataService for NodeService {
     async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
-        self.node_state.disk_space.admit_write(request.key.as_bytes().len() + request.value.len())?;
+        self.node_state
+            .supervisor
+            .disk_space
+            .admit_write(request.key.as_bytes().len() + request.value.len())?;
         let (key, context) = (request.key.clone(), request.context.clone());
         let options = request.options.clone();
         let respond =
@@ -124,7 +127,7 @@ impl DataService for NodeService {
     /// Returns the time up to which this node is known to have the data of a majority of the members.
     fn majority_sync_time_ms(&self) -> Option<u64> {
         let member = self.node_state.member()?;
-        let now = member.monotonic_clock.now();
+        let now = member.replica.now();
         let as_of = member.status.borrow().majority_data_as_of(now)?;
         Some(as_of.wall_ms_seen_from(now))
     }

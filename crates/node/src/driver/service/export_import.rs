@@ -11,7 +11,7 @@ use merkle::RangeDigest;
 use model::{EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Key, Sibling};
 use service::{ExportStream, ImportRequest, ServiceError};
 use storage::{ListingQuery, ListingRow, Seq, Store, StoreError};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 use super::admission::MultiKeyWrite;
 use super::to_service_error;
@@ -34,12 +34,9 @@ const IMPORT_CHUNK_ROWS: usize = 512;
 /// A full export is in token (key hash) order. An export of a prefix is in key order, which avoids reading
 /// other keys. A blocking thread produces the chunks at the client's pace, and exits when the stream is
 /// dropped.
-pub fn export(
-    replica: Arc<Replica>,
-    prefix: Vec<u8>,
-    permits: &Arc<Semaphore>,
-) -> Result<ExportStream, ServiceError> {
-    let permit = Arc::clone(permits).try_acquire_owned().map_err(|_| ServiceError::NotReady {
+pub fn export(replica: Arc<Replica>, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
+    let permits = Arc::clone(&replica.supervisor.export_permits);
+    let permit = permits.try_acquire_owned().map_err(|_| ServiceError::NotReady {
         reason: format!(
             "{CONCURRENT_EXPORTS_MAX} exports are already running on this node, which is the limit"
         ),

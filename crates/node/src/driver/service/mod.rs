@@ -20,7 +20,7 @@ pub(super) mod repairs;
 pub(super) mod responses;
 mod telemetry;
 pub(super) mod tree;
-mod update;
+pub(super) mod update;
 pub(super) mod watches;
 mod write;
 
@@ -34,11 +34,8 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::batch::REPLICATIONS_MAX;
-use self::export_import::CONCURRENT_EXPORTS_MAX;
-use self::tree::TREE_READS_MAX;
 use crate::driver::replica::Replica;
 use crate::driver::state::{ActiveMember, NodeState};
-use crate::settings::Settings;
 
 /// The node's implementation of `Service`.
 #[derive(Clone)]
@@ -47,9 +44,6 @@ pub struct NodeService {
     client_drain: ClientDrain,
     /// Cancelled when the node starts to shut down.
     draining: CancellationToken,
-    tree_read_permits: Arc<Semaphore>,
-    export_permits: Arc<Semaphore>,
-    pub(crate) batch_permits: Arc<Semaphore>,
     /// Limits the number of keys, across all batches, that are waiting for replication.
     pub(crate) replication_permits: Arc<Semaphore>,
 }
@@ -66,22 +60,15 @@ impl NodeService {
     /// a front end cannot bypass those checks.
     pub fn new_handle(
         node_state: Arc<NodeState>,
-        settings: &Settings,
         policy: AccessPolicy,
         client_drain: ClientDrain,
         draining: CancellationToken,
     ) -> ServiceHandle<Self> {
-        let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        let (tree_read_permits, export_permits) =
-            (semaphore(TREE_READS_MAX), semaphore(CONCURRENT_EXPORTS_MAX));
         let service = Self {
             node_state,
             client_drain,
             draining,
-            tree_read_permits,
-            export_permits,
-            batch_permits: Arc::new(batch::permits(settings)),
-            replication_permits: semaphore(REPLICATIONS_MAX),
+            replication_permits: Arc::new(Semaphore::new(REPLICATIONS_MAX)),
         };
         ServiceHandle::new(Arc::new(service), policy)
     }
@@ -120,7 +107,7 @@ impl NodeService {
     /// Returns an error if the disk is too full for client writes. Deletes and repairs skip this check,
     /// because free space is reserved for them.
     pub(crate) fn check_disk_space(&self) -> Result<(), ServiceError> {
-        self.node_state.disk_space.check_free_space()
+        self.node_state.supervisor.disk_space.check_free_space()
     }
 
     pub(crate) fn not_ready_error(&self) -> ServiceError {

@@ -18,13 +18,12 @@ use merkle::{RangeDigest, SnapshotError, TokenPrefix};
 use model::{Key, NodeId, ShownHash};
 use service::{KeyDifference, RangeComparison, ServiceError, TreeComparison, TreePath};
 use storage::{SnapshotId, Store};
-use tokio::sync::Semaphore;
 
 use super::to_service_error;
 use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
-/// The maximum number of concurrent range reads, which the `permits` semaphore enforces. The store allows
+/// The maximum number of concurrent range reads, which `tree_read_permits` enforces. The store allows
 /// only a few snapshots, and repair sessions need them too.
 pub const TREE_READS_MAX: usize = 2;
 /// A range with more entries than this is returned to a client without its entries. A comparison with a peer
@@ -53,12 +52,11 @@ pub async fn read_tree_range(
     node_id: NodeId,
     node_name: String,
     path: TreePath,
-    permits: &Arc<Semaphore>,
 ) -> Result<TreeRange, ServiceError> {
     let (cluster, digest_key) = (replica.cluster, replica.digest_key.clone());
     // `count` and `hash` describe the whole range. `parts` has the count and hash of each subrange.
     let (TreePart { count, hash }, parts, entries) = to_hashed_range(
-        summarize_local_range(replica, to_token_prefix(path)?, CLIENT_LISTED_ENTRIES_MAX, permits).await?,
+        summarize_local_range(replica, to_token_prefix(path)?, CLIENT_LISTED_ENTRIES_MAX).await?,
         &digest_key.0,
     );
     Ok(TreeRange { cluster, node_id, node: node_name, path: path.to_hex(), count, hash, parts, entries })
@@ -69,7 +67,6 @@ pub async fn compare(
     member: Arc<ActiveMember>,
     peer: &str,
     path: TreePath,
-    permits: &Arc<Semaphore>,
 ) -> Result<TreeComparison, ServiceError> {
     let range = to_token_prefix(path)?;
     let (peer_id, peer) = member.find_live_peer(peer)?;
@@ -80,8 +77,7 @@ pub async fn compare(
             reason: format!("{peer} did not return a summary of the range"),
         });
     };
-    let local =
-        summarize_local_range(Arc::clone(&member.replica), range, LISTED_ENTRIES_MAX, permits).await?;
+    let local = summarize_local_range(Arc::clone(&member.replica), range, LISTED_ENTRIES_MAX).await?;
     Ok(build_comparison(peer, path, local, *remote))
 }
 
@@ -125,9 +121,8 @@ async fn summarize_local_range(
     replica: Arc<Replica>,
     range: TokenPrefix,
     entries_max: u64,
-    permits: &Arc<Semaphore>,
 ) -> Result<RangeSummary, ServiceError> {
-    let permit = Arc::clone(permits).acquire_owned().await;
+    let permit = Arc::clone(&replica.supervisor.tree_read_permits).acquire_owned().await;
     let permit = permit.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
     let task = tokio::task::spawn_blocking(move || {
         // The closure owns the permit because it keeps running if the client disconnects.

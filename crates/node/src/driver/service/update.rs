@@ -20,7 +20,7 @@ const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 const NAMED_MEMBERS_MAX: usize = 10;
 
 /// Evaluates operations that are not writes.
-pub(super) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+pub(crate) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<PendingUpdate, ServiceError> {
     let mut memory = None;
     let entry = replica.read_entry_reserving(&request.key, &mut memory).await?.unwrap_or_default();
     let visibility = replica.visibility();
@@ -111,7 +111,7 @@ impl NodeService {
     fn check_space_for_update(&self, request: &UpdateRequest) -> Result<(), ServiceError> {
         let added_bytes = request.operations.iter().filter_map(|operation| operation.action.added_bytes());
         added_bytes.reduce(usize::saturating_add).map_or(Ok(()), |bytes| {
-            self.node_state.disk_space.admit_write(request.key.as_bytes().len() + bytes)
+            self.node_state.supervisor.disk_space.admit_write(request.key.as_bytes().len() + bytes)
         })
     }
 }

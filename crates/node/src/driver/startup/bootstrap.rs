@@ -25,9 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use transport::{Inbox, Transport, TransportEvent};
 
-use crate::driver::MonotonicClock;
 use crate::driver::Node;
 use crate::driver::random_bytes;
+use crate::driver::runtime::clock::MonotonicClock;
 use crate::driver::state::ActiveMember;
 use crate::driver::telemetry::connectivity::format_truncated_list;
 use crate::exit::FatalError;

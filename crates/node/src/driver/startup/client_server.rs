@@ -33,12 +33,11 @@ impl Node {
     ) -> JoinHandle<()> {
         let settings = &self.settings;
         history::History::spawn_sampler(&self.node_state, draining.clone());
-        disk_space::spawn_monitor(&self.node_state, settings, &self.files, draining.clone());
+        disk_space::spawn_monitor(&self.node_state, settings, draining.clone());
         let node_state = Arc::clone(&self.node_state);
         systemd::spawn_notifier(move || systemd::member_status(&node_state), draining.clone());
         let service = NodeService::new_handle(
             Arc::clone(&self.node_state),
-            settings,
             access_policy(settings),
             self.client_drain.clone(),
             draining.clone(),
@@ -98,23 +97,21 @@ pub(crate) fn spawn_server<S: Service>(
     })
 }
 
-/// Returns a token that is cancelled once `shutdown` is cancelled and the clients have been drained. A node that
+/// Cancels `stop` once `shutdown` is cancelled and the clients have been drained. A node that
 /// is not ready at that time has no clients to drain.
 pub(crate) fn stop_after_drain(
     shutdown: CancellationToken,
+    stop: CancellationToken,
     client_drain: ClientDrain,
     is_ready: impl FnOnce() -> bool + Send + 'static,
-) -> CancellationToken {
-    let stop = CancellationToken::new();
-    let drained = stop.clone();
+) {
     tokio::spawn(async move {
         shutdown.cancelled().await;
         let _guard = if is_ready() { client_drain.run().await } else { None };
-        drained.cancel();
+        stop.cancel();
         // The node keeps draining until the process exits.
         std::future::pending::<()>().await;
     });
-    stop
 }
 
 fn serve_options(settings: &Settings, limits: &ConnectionLimits) -> ServeOptions {

@@ -80,7 +80,7 @@ impl Node {
             };
             let store = loop {
                 match result {
-                    Ok(store) => break store,
+                    Ok(store) => break Arc::new(store),
                     Err(error) => {
                         opener.node_state.set_starting(error.to_string());
                         std::thread::sleep(retry.next_backoff(error)?);
@@ -88,7 +88,8 @@ impl Node {
                 }
                 result = opener.open();
             };
-            Ok(OpenedStore { store: Arc::new(store), meta: opener.meta, open_started_ms })
+            opener.node_state.supervisor.add_store(opener.files.engine_dir(), &store);
+            Ok(OpenedStore { store, meta: opener.meta, open_started_ms })
         });
         let Some(result) = shutdown.run_until_cancelled(task).await else {
             tracing::info!(

@@ -4,7 +4,6 @@
 //! Acquisition is retried, because another process may still hold the directory or the ports.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use gossip::capabilities::Capabilities;
 use gossip::meta::Meta;
@@ -16,7 +15,7 @@ use transport::{BindError, ClusterKeys, DurabilityGate, Inbox, Limits, Transport
 
 use super::retry::Retry;
 use crate::driver::disk::files::NodeFiles;
-use crate::driver::disk::watchdog::{DiskOperation, Watchdog};
+use crate::driver::replica::Supervisor;
 use crate::driver::security::credentials::CredentialReloader;
 use crate::driver::state::NodeState;
 use crate::exit::FatalError;
@@ -61,15 +60,17 @@ impl ClientListeners {
 impl NodeResources {
     /// Locks the data directory and then binds the ports. Transient errors are retried for as long as the
     /// `start_wait` setting allows. `gate` comes from [`durability_gate`].
-    pub async fn acquire(settings: &Settings, gate: DurabilityGate) -> Result<Self, FatalError> {
+    pub async fn acquire(
+        settings: &Settings,
+        supervisor: &Supervisor,
+        gate: DurabilityGate,
+    ) -> Result<Self, FatalError> {
         let mut retry = Retry::new(settings.start_wait);
-        let watchdog = Arc::<Watchdog>::default();
-        let _watchdog_guard = watchdog.start(&settings.data_dir)?;
         let open = async || {
             if settings.require_data {
                 NodeFiles::require_data(&settings.data_dir)?;
             }
-            watchdog.tracker(DiskOperation::DataDirOpen).track(|| NodeFiles::open(&settings.data_dir))
+            supervisor.lock_data_dir()
         };
         let files = retry.run(open).await?;
         files.delete_retired_member()?;
@@ -88,53 +89,8 @@ impl NodeResources {
         if let Some(reloader) = reloader {
             runtime.spawn_reloader(reloader, &transport);
         }
-        Ok(Self { files: Arc::new(files), meta, node, runtime, listeners, transport, inbox })
+        Ok(Self { files, meta, node, runtime, listeners, transport, inbox })
     }
-}
-
-/// How often the node checks that the configured path still leads to the data directory that it locked.
-const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Calls `run_node` with a token that is cancelled when `shutdown` is. The token is also cancelled if the
-/// configured path no longer leads to the locked data directory, for example after a move. Without this
-/// check, the node would keep writing to a directory that it would not find after a restart.
-///
-/// # Errors
-/// Returns an error if the path no longer leads to the locked directory, or if `run_node` failed.
-pub async fn run_with_data_dir_check<T>(
-    files: &Arc<NodeFiles>,
-    shutdown: &CancellationToken,
-    run_node: impl AsyncFnOnce(&CancellationToken) -> Result<T, FatalError>,
-) -> Result<T, FatalError> {
-    let stop = shutdown.child_token();
-    let watcher = tokio::spawn(watch_path(Arc::clone(files), stop.clone()));
-    let result = run_node(&stop).await;
-    stop.cancel();
-    let Ok(Some(reason)) = watcher.await else { return result };
-    Err(FatalError::Failed(format!(
-        "{reason}. The node stopped. Its data is still in the original directory; restart the node once \
-         the path leads to the right data"
-    )))
-}
-
-/// Waits until the configured path no longer leads to the locked data directory, then cancels `stop` and
-/// returns the reason. Returns `None` if `stop` is cancelled first.
-async fn watch_path(files: Arc<NodeFiles>, stop: CancellationToken) -> Option<String> {
-    let path_changed = async {
-        loop {
-            tokio::time::sleep(PATH_CHECK_INTERVAL).await;
-            let files = Arc::clone(&files);
-            if let Ok(Some(reason)) =
-                tokio::task::spawn_blocking(move || files.dir().path_change_reason()).await
-            {
-                return reason;
-            }
-        }
-    };
-    let reason = stop.run_until_cancelled(path_changed).await?;
-    tracing::error!("{reason}; stopping");
-    stop.cancel();
-    Some(reason)
 }
 
 /// A dedicated runtime for the transport, so that a client request that blocks on the disk never delays a

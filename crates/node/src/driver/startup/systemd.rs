@@ -67,7 +67,7 @@ pub fn notify_status(status: &str) {
 }
 
 pub fn member_status(node_state: &NodeState) -> String {
-    let has_free_space = node_state.disk_space.check_free_space().is_ok();
+    let has_free_space = node_state.supervisor.disk_space.check_free_space().is_ok();
     node_state.not_ready_reason().unwrap_or_else(|| serving_status(has_free_space).to_owned())
 }
 

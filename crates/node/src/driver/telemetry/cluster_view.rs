@@ -49,7 +49,7 @@ impl NodeState {
                 scrub: None,
                 damage: self.damage.view(),
                 quarantine_bytes: 0,
-                disk_nearly_full: self.disk_space.check_free_space().is_err(),
+                disk_nearly_full: self.supervisor.disk_space.is_low(),
                 members: Vec::new(),
                 removed: Vec::new(),
             };
@@ -79,10 +79,10 @@ impl NodeState {
                 wall_ms(),
                 &member.peer_refusals,
             ),
-            scrub: Some(member.scrubber.view(wall_ms())),
+            scrub: Some(member.replica.scrubber.view(wall_ms())),
             damage: self.damage.view(),
             quarantine_bytes: member.files.quarantine_bytes(),
-            disk_nearly_full: self.disk_space.check_free_space().is_err(),
+            disk_nearly_full: self.supervisor.disk_space.is_low(),
             members,
             removed: status.removed.iter().map(removed_view).collect(),
         }

@@ -18,7 +18,7 @@ use self::process::ProcessStats;
 use super::repair_stall::NO_ERROR_LABEL;
 use super::traces::Tracer;
 use crate::driver::disk::watchdog::OperationTracker;
-use crate::driver::replica::Replica;
+use crate::driver::replica::{Replica, Supervisor};
 use crate::driver::security::https::CertificateResolver;
 use crate::driver::state::NodeState;
 
@@ -129,10 +129,13 @@ impl MetricsCollector {
     pub async fn encode(
         &self,
         encoder: &mut MetricsEncoder,
+        supervisor: &Supervisor,
         replica: Option<&Replica>,
         tracer: Option<&Tracer>,
     ) {
         let (disk, process) = self.read_system_stats().await;
+        encoder.write_value(&metric::DISK_NEARLY_FULL, supervisor.disk_space.is_low());
+        encoder.write_value(&metric::DISK_HUNG, supervisor.watchdog.hang_reason().is_some());
         encoder.write_value(
             &metric::WRITES_STOPPED,
             replica.is_some_and(|replica| replica.store.stop_reason().is_some()),
@@ -172,8 +175,6 @@ impl MetricsCollector {
 impl NodeState {
     /// Writes the current values of a member's metrics to `encoder`.
     pub(crate) async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
-        encoder.write_value(&metric::DISK_NEARLY_FULL, self.disk_space.check_free_space().is_err());
-        encoder.write_value(&metric::DISK_HUNG, self.watchdog.hang_reason().is_some());
         // Repair is stalled if it has been too long since this node synced with a majority of the members.
         let stall = self.repair_stall();
         let (error_label, stall_duration) = stall
@@ -182,7 +183,12 @@ impl NodeState {
         encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
         let member = self.member();
         self.metrics
-            .encode(encoder, member.as_ref().map(|member| &*member.replica), self.tracer.as_deref())
+            .encode(
+                encoder,
+                &self.supervisor,
+                member.as_ref().map(|member| &*member.replica),
+                self.tracer.as_deref(),
+            )
             .await;
     }
 }

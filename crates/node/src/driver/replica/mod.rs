@@ -1,25 +1,54 @@
 //! The local copy of the data, with everything that is needed to read it.
 //!
 //! Local reads, listings, watches, exports and Merkle tree reads use only a `Replica`. It tracks neither the
-//! membership nor the gossip protocol, so it can also exist on a node that is not a member.
+//! membership nor the gossip protocol, so it can also exist on a node that is not a member. Its `Supervisor`
+//! looks after the disk in both roles.
+
+mod compaction;
+mod scrub;
+mod supervisor;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gossip::clock::ExpiryClockReading;
+use gossip::clock::{ExpiryClockReading, Now};
 use gossip::requests::coordinator::Visibility;
 use gossip::requests::reads::{ReadCoordinator, ReadPlan};
 use gossip::rules::Rules;
-use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Entry, Hlc, Key, context_token};
+use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Entry, Hlc, Key, WriterId, context_token};
 use service::{MemoryPermit, ServiceError};
 use storage::{Flusher, Store, StoreError};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
+use self::scrub::Scrubber;
+pub use self::supervisor::Supervisor;
 use super::disk::blocking_limiter::BlockingLimiter;
+use super::disk::watchdog::DiskOperation;
 use super::memory_pool::MemoryPool;
 use super::runtime::clock::{MonotonicClock, SharedExpiryClock};
 use super::service::to_service_error;
-use super::service::watches::Watches;
+use super::service::watches::{self, Watches};
+use super::startup::connection_limits;
+use super::telemetry::metrics::MetricsCollector;
+use crate::exit::FatalError;
+use crate::settings::Durability;
+
+/// The correction of a fast clock changes only in steps of at least this size.
+const CLOCK_LEAD_STEP_MS: u64 = 500;
+
+/// What a member or a follower supplies to create a [`Replica`].
+pub struct ReplicaParts {
+    pub cluster: ClusterId,
+    pub digest_key: DigestKey,
+    pub store: Arc<Store>,
+    /// Identifies this opening of the store in the IDs of watch events.
+    pub run_id: WriterId,
+    /// The time at which the store started to open, in Unix milliseconds.
+    pub open_started_ms: u64,
+    pub serving: watch::Receiver<bool>,
+    pub expiry_clock: Arc<SharedExpiryClock>,
+}
 
 /// An open store, and the state that its readers share.
 pub struct Replica {
@@ -29,6 +58,8 @@ pub struct Replica {
     /// The cluster-wide key that signs *context tokens*, which record the writes that a client has seen.
     pub context_token_key: ContextTokenKey,
     pub store: Arc<Store>,
+    pub supervisor: Arc<Supervisor>,
+    pub scrubber: Scrubber,
     /// Runs store operations, which may block on the disk, without stalling all of the runtime's worker
     /// threads.
     pub blocking_limiter: BlockingLimiter,
@@ -48,7 +79,7 @@ pub struct Replica {
     /// Supplies the time that decides which values have expired. See `now_for_expiry`.
     pub expiry_clock: Arc<SharedExpiryClock>,
     /// How far a follower's wall clock is ahead of its member's, if that is too far. It would hide values early.
-    pub clock_lead_ms: AtomicU64,
+    clock_lead_ms: AtomicU64,
     /// Supplies the monotonic time that `expiry_clock` needs.
     pub monotonic_clock: MonotonicClock,
     /// The protocol's safety rules, which tests can disable individually.
@@ -66,6 +97,56 @@ pub struct LocalRead {
 }
 
 impl Replica {
+    /// Starts the flusher and the watches of a store. The watches end when `draining` is cancelled.
+    pub fn start(
+        parts: ReplicaParts,
+        supervisor: &Arc<Supervisor>,
+        metrics: &MetricsCollector,
+        draining: &CancellationToken,
+    ) -> Result<Arc<Self>, FatalError> {
+        let ReplicaParts { cluster, digest_key, store, run_id, open_started_ms, serving, expiry_clock } =
+            parts;
+        let Supervisor { settings, watchdog, .. } = &**supervisor;
+        metrics.observe_flushes(&store, watchdog.tracker(DiskOperation::Flush));
+        let watches_max = connection_limits::from_settings(settings).watches;
+        let replica = Arc::new(Self {
+            cluster,
+            context_token_key: ContextTokenKey::derive(&digest_key),
+            digest_key,
+            supervisor: Arc::clone(supervisor),
+            scrubber: Scrubber::new(settings.scrub_bytes_per_second, &store, open_started_ms),
+            blocking_limiter: BlockingLimiter::for_current_runtime(&watchdog.client_operations),
+            read_memory: MemoryPool::for_reads(settings),
+            flusher: Flusher::spawn(Arc::clone(&store))
+                .map_err(|error| FatalError::Failed(format!("cannot start the flusher thread: {error}")))?,
+            store,
+            acknowledges_before_flush: settings.durability == Durability::Interval && !settings.is_follower(),
+            is_durable_elsewhere: settings.is_follower(),
+            watches: Watches::new(run_id, watches_max, settings.response_memory_max),
+            serving,
+            expiry_clock,
+            clock_lead_ms: AtomicU64::new(0),
+            monotonic_clock: MonotonicClock::start(),
+            rules: Rules::default(),
+        });
+        watches::spawn_dispatcher(&replica, draining.clone());
+        Ok(replica)
+    }
+
+    /// Returns the time for expiry and for `Mangrove-As-Of`. A follower whose clock is too fast gets its member's time.
+    pub fn now(&self) -> Now {
+        let now = self.monotonic_clock.now();
+        Now { wall_ms: now.wall_ms.saturating_sub(self.clock_lead_ms.load(Ordering::Relaxed)), ..now }
+    }
+
+    /// Sets how far [`Replica::now`] is behind this machine's clock.
+    pub fn set_clock_lead(&self, lead_ms: u64) {
+        // Every change that sets the time back makes watches report the latest expiries again.
+        if lead_ms.abs_diff(self.clock_lead_ms.load(Ordering::Relaxed)) >= CLOCK_LEAD_STEP_MS {
+            self.clock_lead_ms.store(lead_ms, Ordering::Relaxed);
+        }
+    }
+
     pub fn is_serving(&self) -> bool {
         *self.serving.borrow()
     }
@@ -77,9 +158,7 @@ impl Replica {
     /// wall clock is far behind the horizon, the wall clock must be wrong, and this method returns a
     /// corrected time.
     pub fn now_for_expiry(&self) -> ExpiryClockReading {
-        let mut now = self.monotonic_clock.now();
-        now.wall_ms = now.wall_ms.saturating_sub(self.clock_lead_ms.load(Ordering::Relaxed));
-        self.expiry_clock.read(self.store.gc_bounds().horizon, now, self.rules)
+        self.expiry_clock.read(self.store.gc_bounds().horizon, self.now(), self.rules)
     }
 
     /// Returns which values clients see at `time`. Reads use the rules by which the store removes expired data.
@@ -199,32 +278,27 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use gossip::requests::coordinator::{NewValue, WriteLimits, put};
-    use model::{Dot, SiblingSelection, Ttl, WriterId};
+    use model::{Dot, SiblingSelection, Ttl};
     use storage::{GcBounds, MemoryEngine};
 
     use super::*;
 
-    fn empty_replica() -> Replica {
+    fn empty_replica() -> Arc<Replica> {
         let (engine, digest_key) = (Arc::new(MemoryEngine::new()), DigestKey([3; 32]));
         let store =
             Arc::new(Store::open(engine, digest_key.clone(), GcBounds::default(), &mut |_| {}).unwrap());
-        Replica {
+        let parts = ReplicaParts {
             cluster: ClusterId([1; 16]),
-            context_token_key: ContextTokenKey::derive(&digest_key),
             digest_key,
-            flusher: Flusher::spawn(Arc::clone(&store)).unwrap(),
             store,
-            blocking_limiter: BlockingLimiter::for_current_runtime(&Arc::default()),
-            read_memory: MemoryPool::new(1 << 20, 0),
-            acknowledges_before_flush: false,
-            watches: Watches::new(WriterId(1), 1, 1 << 20),
+            run_id: WriterId(1),
+            open_started_ms: 0,
             serving: watch::channel(true).1,
             expiry_clock: Arc::default(),
-            clock_lead_ms: Default::default(),
-            is_durable_elsewhere: false,
-            monotonic_clock: MonotonicClock::start(),
-            rules: Rules::default(),
-        }
+        };
+        let (supervisor, metrics) =
+            (Supervisor::new(&Default::default()), MetricsCollector::new(None, None, None));
+        Replica::start(parts, &supervisor, &metrics, &CancellationToken::new()).unwrap()
     }
 
     #[tokio::test]

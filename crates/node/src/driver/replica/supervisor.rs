@@ -1,0 +1,139 @@
+//! Supervises the disk of a member or a follower: hangs, free space, compaction, a moved data directory, and whether a
+//! stopped store can be opened again.
+//!
+//! A `Supervisor` lives as long as the process, while stores and their `Replica`s are replaced. The watchdog is its only
+//! permanent thread. Each role calls [`Supervisor::check_disk`] at its own pace, so an idle follower stays cheap.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+
+use storage::{Reserve, Store};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::compaction::Compactor;
+use crate::driver::disk::disk_space::{DiskMeasurement, DiskSpace, ROOM_BYTES_MIN};
+use crate::driver::disk::files::NodeFiles;
+use crate::driver::disk::watchdog::{DiskOperation, Watchdog};
+use crate::driver::service::batch;
+use crate::driver::service::export_import::CONCURRENT_EXPORTS_MAX;
+use crate::driver::service::tree::TREE_READS_MAX;
+use crate::exit::FatalError;
+use crate::settings::Settings;
+
+pub struct Supervisor {
+    pub(super) settings: Settings,
+    pub watchdog: Arc<Watchdog>,
+    pub disk_space: DiskSpace,
+    pub tree_read_permits: Arc<Semaphore>,
+    pub export_permits: Arc<Semaphore>,
+    pub batch_permits: Arc<Semaphore>,
+    /// Cancelled when the node must stop: after a shutdown has drained its clients, or if its data directory has moved.
+    pub stop: CancellationToken,
+    /// Unset until the data directory is locked, and on a follower that keeps its data in memory.
+    files: OnceLock<Arc<NodeFiles>>,
+    /// The stores on the disk, oldest first, each with its directory.
+    stores: Mutex<Vec<(PathBuf, Weak<Store>)>>,
+    compactor: Mutex<Compactor>,
+    path_change_reason: OnceLock<String>,
+}
+
+impl Supervisor {
+    pub fn new(settings: &Settings) -> Arc<Self> {
+        Arc::new(Self {
+            settings: settings.clone(),
+            watchdog: Arc::default(),
+            disk_space: DiskSpace::default(),
+            tree_read_permits: Arc::new(Semaphore::new(TREE_READS_MAX)),
+            export_permits: Arc::new(Semaphore::new(CONCURRENT_EXPORTS_MAX)),
+            batch_permits: Arc::new(batch::permits(settings)),
+            stop: CancellationToken::new(),
+            files: OnceLock::new(),
+            stores: Mutex::default(),
+            compactor: Mutex::default(),
+            path_change_reason: OnceLock::new(),
+        })
+    }
+
+    /// Locks the data directory. If the disk is full, this also releases the reserve, so that the store can open.
+    pub fn lock_data_dir(&self) -> Result<Arc<NodeFiles>, FatalError> {
+        let files = Arc::new(self.track_opening(|| NodeFiles::open(&self.settings.data_dir))?);
+        self.files.get_or_init(|| Arc::clone(&files));
+        self.reserve();
+        Ok(files)
+    }
+
+    /// Runs a short step of opening the data directory under the watchdog.
+    pub fn track_opening<T>(&self, step: impl FnOnce() -> T) -> T {
+        self.watchdog.tracker(DiskOperation::DataDirOpen).track(step)
+    }
+
+    fn reserve(&self) -> Option<Arc<Reserve>> {
+        self.files.get().filter(|_| self.settings.disk_kept_free != Some(0)).map(|files| files.open_reserve())
+    }
+
+    /// Supervises a newly opened store until it is dropped.
+    pub fn add_store(&self, dir: PathBuf, store: &Arc<Store>) {
+        self.reserve().into_iter().for_each(|reserve| store.set_reserve(reserve));
+        lock(&self.stores).push((dir, Arc::downgrade(store)));
+        self.refresh_budgets();
+    }
+
+    /// Returns the stores that are on disk and open, oldest first, each with its directory.
+    pub fn open_stores(&self) -> Vec<(PathBuf, Arc<Store>)> {
+        let mut stores = lock(&self.stores);
+        stores.retain(|(_, store)| store.strong_count() > 0);
+        stores.iter().filter_map(|(dir, store)| Some((dir.clone(), store.upgrade()?))).collect()
+    }
+
+    /// Limits the data that each store accepts from other nodes, so that replication cannot fill the disk. Returns the
+    /// measurement for the newest store.
+    pub fn refresh_budgets(&self) -> Option<DiskMeasurement> {
+        let mut newest = None;
+        for (dir, store) in self.open_stores() {
+            self.reserve().inspect(|reserve| reserve.release_or_refill());
+            newest = DiskMeasurement::measure(&dir, Some(&store)).inspect(|measured| {
+                store.set_peer_budget(measured.peer_budget(self.settings.disk_kept_free))
+            });
+        }
+        newest
+    }
+
+    /// Starts compaction if it may have work, and stops the node if its data directory has moved. The node would otherwise
+    /// keep writing to a directory that it would not find after a restart. This may block on the disk.
+    pub fn check_disk(self: &Arc<Self>) {
+        if let Some(reason) = self.files.get().and_then(|files| files.dir().path_change_reason())
+            && !self.stop.is_cancelled()
+        {
+            tracing::error!("{reason}; stopping");
+            self.path_change_reason.get_or_init(|| reason);
+            self.stop.cancel();
+        }
+        // The newest store is the one that receives entries.
+        if let Some((dir, store)) =
+            self.open_stores().pop().filter(|(_, store)| store.stop_reason().is_none())
+        {
+            lock(&self.compactor).poll(self, dir, &store);
+        }
+    }
+
+    /// Returns an error if the node has stopped because its data directory has moved.
+    pub fn ensure_not_moved(&self) -> Result<(), FatalError> {
+        let Some(reason) = self.path_change_reason.get() else { return Ok(()) };
+        Err(FatalError::Failed(format!(
+            "{reason}. The node stopped. Its data is still in the original directory; restart the node once \
+             the path leads to the right data"
+        )))
+    }
+
+    /// Returns whether a store in `dir` could be opened again after a failure. This may block on the disk.
+    pub fn can_reopen(&self, dir: &Path) -> bool {
+        DiskMeasurement::measure(dir, None)
+            .is_none_or(|measured| measured.peer_budget(None) >= ROOM_BYTES_MIN)
+            && self.files.get().is_none_or(|files| files.dir().check_writable().is_ok())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
