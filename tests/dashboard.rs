@@ -287,3 +287,28 @@ fn sign_in_grants_token_permissions_until_revoked() {
     browser.open(api, "/dashboard/keys");
     browser.wait_text("h1", "Sign in");
 }
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn missing_follower_is_counted_and_can_be_searched() {
+    let mut cluster = Cluster::start(1, &["--followers-max", "4"]);
+    for name in ["depot-hamburg-harbour-gate-3", "shop-17"] {
+        let index = cluster.add_follower(name, &[0], &["--zone", "north"]);
+        cluster.nodes[index].start_and_wait();
+    }
+    let browser = Browser::start();
+    run_cli(cluster.api(0), &["followers", "wait"]).expect_code(0);
+    cluster.nodes[2].kill9();
+    browser.open(cluster.api(0), "/");
+    browser.wait_text("#fleet", "1 follower is missing.");
+    browser.click("#fleet .note a");
+    assert!(!browser.wait_text("#roster tbody", "shop-17").contains("depot"));
+    browser.open(cluster.api(0), "/dashboard/followers");
+    check_layout_and_screenshot(&browser, "followers");
+    browser.type_text("#name", "HAMBURG");
+    browser.click("#roster button");
+    wait_until("only the match is listed", WAIT_TIMEOUT, || match browser.text("#roster tbody") {
+        text if text.contains("depot") && !text.contains("shop") => Ok(()),
+        text => Err(text),
+    });
+}

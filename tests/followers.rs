@@ -4,6 +4,7 @@ mod bad_input;
 mod fleet;
 mod forwarding;
 mod networks;
+pub mod roster;
 mod security;
 
 use std::io::{Read, Write};

@@ -474,6 +474,31 @@ tests:
           - labels: ALERTS{alertname="MangroveFleetStale", alertstate="firing", severity="ticket", job="mangrove"}
             value: 1
 
+  - name: one member is cut off and misses followers, and later all members miss one
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x70
+      - series: mangrove_fleet_followers_missing{job="mangrove", instance="n1"}
+        values: 0x30 1x39
+      - series: mangrove_fleet_followers_disconnected{job="mangrove", instance="n1"}
+        values: 0x70
+      - series: mangrove_serving{job="mangrove", instance="n2"}
+        values: 1x70
+      - series: mangrove_fleet_followers_missing{job="mangrove", instance="n2"}
+        values: 500x30 1x39
+      - series: mangrove_fleet_followers_disconnected{job="mangrove", instance="n2"}
+        values: 0x70
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 25m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 40m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveFollowersMissing", alertstate="firing", severity="ticket", job="mangrove"}
+            value: 1
+
   - name: occasional refusals are normal, but one follower that keeps retrying is not
     interval: 1m
     input_series:

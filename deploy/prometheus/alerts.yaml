@@ -154,6 +154,17 @@ groups:
           description: Their clients may read old values. Disconnected followers are not counted.
           runbook: docs/runbook.md#mangrovefleetstale
 
+      - alert: MangroveFollowersMissing
+        # A member that is cut off from the others also misses their followers, so the lowest count applies.
+        expr: min by (job) (mangrove_fleet_followers_missing + mangrove_fleet_followers_disconnected) > 0
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Followers are missing or disconnected: {{ $value }}."
+          description: They receive no writes. `mangrove followers list` names them.
+          runbook: docs/runbook.md#mangrovefollowersmissing
+
       - alert: MangroveFollowersRefused
         # A refused follower retries at least every 10 s, so a single one exceeds the threshold.
         expr: |

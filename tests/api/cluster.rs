@@ -74,6 +74,14 @@ pub fn followers(cluster: &mut Cluster) {
     assert_eq!(reset(r#"{"replaces": "n1"}"#, 400).problem_type().as_deref(), Some("bad-field"));
 }
 
+pub fn roster(cluster: &mut Cluster) {
+    let api = cluster.api(0);
+    assert_eq!(get_json(api, "/v1/followers/roster")["followers"], json!([]));
+    assert_eq!(get_json(api, "/v1/followers/wait")["complete"], true);
+    let response = request(api, Method::POST, "/v1/followers/forget", &[JSON], r#"{"names": ["f1"]}"#, 200);
+    assert_eq!(response.json()["unknown"], json!(["f1"]));
+}
+
 /// These nodes have no slots, so they reject the upgrade.
 pub fn follow(cluster: &mut Cluster) {
     let problem_type = |headers: &[(&str, &str)], status| {

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use jiff::Timestamp;
 
+use crate::followers::roster::wait_roster;
 use crate::support::{Api, Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, run, run_cli, wait_until};
 
 /// The environment variable that holds the path of the earlier binary.
@@ -170,6 +171,32 @@ fn members_of_both_versions_return_the_same_ttls() {
     });
 }
 
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn relays_of_both_versions_feed_each_other_and_new_followers_are_named() {
+    let old_binary = old_binary();
+    if !has_flag(&old_binary, "--relay") {
+        return;
+    }
+    let mut cluster = Cluster::start(1, &["--followers-max", "1"]);
+    // Each node has one slot, so the followers form a chain in which the versions alternate.
+    for name in ["new-1", "old-2", "new-3"] {
+        let index = cluster.add_relay(name, &[0], &["--followers-max", "1"]);
+        let relay = &mut cluster.nodes[index];
+        relay.start_with(if name == "old-2" {
+            command_with_binary(&old_binary, relay)
+        } else {
+            relay.command()
+        });
+        relay.wait_ready();
+    }
+    cluster.api(0).put("large", crate::support::random_bytes(1, 900_000));
+    cluster.wait_equal_roots();
+    wait_roster(cluster.api(0), "new-1 connected, new-3 connected");
+    cluster.nodes[3].stop();
+    wait_roster(cluster.api(0), "new-1 connected, new-3 stopped");
+}
+
 fn typed_writes_reach_members_and_followers_of_both_versions(old_binary: &str) {
     let mut cluster = Cluster::new(2, &[FAST_REPAIR, &["--followers-max", "4"]].concat());
     let command = command_with_binary(old_binary, &cluster.nodes[1]);
@@ -191,6 +218,22 @@ fn typed_writes_reach_members_and_followers_of_both_versions(old_binary: &str) {
     cluster.api(old).delete("visits");
     cluster.wait_everywhere("visits", None);
     cluster.wait_equal_roots();
+    // Neither follower can report its name until the older side of its link is upgraded.
+    let api = cluster.api(0);
+    wait_until("both followers are counted", WAIT_TIMEOUT, || {
+        match api.fetch("/v1/followers/roster")?.json() {
+            roster if roster["counts"]["unnamed"] == 2 => Ok(()),
+            roster => Err(roster.to_string()),
+        }
+    });
+    run_cli(api, &["followers", "wait", "--timeout", "5s"]).expect_code(1);
+    run_cli(api, &["followers", "wait", "--ignore-unnamed"]).expect_code(0);
+    for (index, expected) in [(1, "new connected"), (old, "new connected, old connected")] {
+        cluster.nodes[index].stop();
+        cluster.nodes[index].start_and_wait();
+        wait_roster(api, expected);
+    }
+    run_cli(api, &["followers", "wait"]).expect_code(0);
 }
 
 fn typed_writes_wait_for_old_members_and_stop_old_followers(old_binary: &str) {

@@ -26,6 +26,7 @@ mod list;
 pub mod operations;
 mod problem;
 mod repairs;
+mod roster;
 pub mod text;
 mod tokens;
 mod transfer;
@@ -51,6 +52,10 @@ pub use problem::{PROBLEM_TYPE_PREFIX, Problem};
 pub use repairs::{
     Brake, Drills, Governor, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession,
     RepairTotals, Repairs,
+};
+pub use roster::{
+    FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView,
+    RosterWarning,
 };
 pub use tokens::{AccessToken, NewAccessToken, TokensView, WithFollowRight};
 pub use transfer::{

@@ -1,9 +1,12 @@
 //! Followers, which are read-only replicas that are not members of the cluster.
 
-use api::{FollowersReset, FollowersView};
+use std::time::Duration;
+
+use api::{FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, RosterFilter, RosterView};
 use hyper::Method;
 use model::ClusterId;
 
+use crate::endpoint::url_encode;
 use crate::send::PreparedRequest;
 use crate::{Client, Error};
 
@@ -15,6 +18,57 @@ impl Client {
     /// Returns a [`crate::Problem`] with status 404 if the node runs a version without followers.
     pub async fn followers(&self) -> Result<FollowersView, Error> {
         self.send(PreparedRequest::new(Method::GET, "/v1/followers")).await?.json()
+    }
+
+    /// Returns up to `limit` followers by name, at most 1,000. `start` is empty, or the `next` of the previous page.
+    ///
+    /// # Errors
+    /// Returns a [`crate::Problem`] of type `member-required` if the responding node is a follower, and one with status
+    /// 404 if it runs a version without a roster.
+    pub async fn roster(
+        &self,
+        filter: &RosterFilter,
+        start: &str,
+        limit: usize,
+    ) -> Result<RosterView, Error> {
+        let target = format!(
+            "/v1/followers/roster?{}start={}&limit={limit}",
+            to_query(filter),
+            url_encode(start.as_bytes())
+        );
+        self.send(PreparedRequest::new(Method::GET, target)).await?.json()
+    }
+
+    /// Waits up to `timeout`, at most an hour, until the selected followers have all writes that a majority of the members
+    /// has now. A timeout is not an error, so check [`FollowersWaited::complete`]. Followers that are too old to report
+    /// their names keep the wait from completing, unless `ignore_unnamed` is set.
+    ///
+    /// # Errors
+    /// Same as [`Client::roster`].
+    pub async fn wait_for_followers(
+        &self,
+        filter: &RosterFilter,
+        timeout: Duration,
+        ignore_unnamed: bool,
+    ) -> Result<FollowersWaited, Error> {
+        let (filter, millis) = (to_query(filter), timeout.as_millis());
+        let target = format!("/v1/followers/wait?{filter}timeout={millis}ms&ignore_unnamed={ignore_unnamed}");
+        self.send(PreparedRequest { long_poll_timeout: timeout, ..PreparedRequest::new(Method::GET, target) })
+            .await?
+            .json()
+    }
+
+    /// Removes the named followers from the roster unless they are running, and with `all_missing` every missing one.
+    ///
+    /// # Errors
+    /// Same as [`Client::roster`].
+    pub async fn forget_followers(
+        &self,
+        names: &[String],
+        all_missing: bool,
+    ) -> Result<FollowersForgotten, Error> {
+        self.post_json("/v1/followers/forget", &serde_json::json!({ "names": names, "missing": all_missing }))
+            .await
     }
 
     /// Makes every follower download all data again and drop the data that the cluster does not have. The
@@ -29,4 +83,8 @@ impl Client {
         };
         self.post_json("/v1/followers/reset", &body).await
     }
+}
+
+fn to_query(filter: &RosterFilter) -> String {
+    filter.parameters().map(|(name, value)| format!("{name}={}&", url_encode(value.as_bytes()))).collect()
 }

@@ -34,7 +34,7 @@
 //! | `watch` | Streams of changes |
 //! | `transfer` | Exports and imports |
 //! | `cluster`, `tokens` | Cluster administration and access tokens |
-//! | `followers` | The status and the reset of followers (read-only replicas) |
+//! | `followers` | The status, the roster and the reset of followers (read-only replicas) |
 //!
 //! The following table explains the less obvious type names:
 //!
@@ -74,8 +74,9 @@ pub use api::{
     TreePart, TreeRange, WaitingTombstones, WaitsWhy,
 };
 pub use api::{
-    FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,
-    StalestFollower, UpstreamFailure, WithFollowRight,
+    FleetView, FollowRight, FollowerState, FollowerView, FollowersForgotten, FollowersReset, FollowersView,
+    FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView, RosterWarning, SlotsView,
+    StalenessBucket, StalestFollower, UpstreamFailure, WithFollowRight,
 };
 pub use batch::{Operation, Outcome};
 pub use cluster::{

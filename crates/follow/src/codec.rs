@@ -179,13 +179,20 @@ pub(crate) fn serialize(value: &impl Serialize, mut out: Vec<u8>) -> Vec<u8> {
     out
 }
 
-pub(crate) fn deserialize<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FrameError> {
+pub(crate) fn deserialize<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, FrameError> {
     if bytes.len() > MESSAGE_BYTES_MAX {
         return Err(FrameError::TooLong(bytes.len()));
     }
+    let value = deserialize_first(&mut bytes)?;
+    if bytes.is_empty() { Ok(value) } else { Err(FrameError::Malformed("trailing bytes".into())) }
+}
+
+/// Decodes the value at the start of `bytes`, and advances past it.
+pub(crate) fn deserialize_first<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, FrameError> {
     // bincode counts the decoded size against its limit, which exceeds the encoded size of small integers.
     let config = bincode::config::standard().with_limit::<{ 8 * MESSAGE_BYTES_MAX }>();
     let (value, consumed) = bincode::serde::decode_from_slice(bytes, config)
         .map_err(|error| FrameError::Malformed(error.to_string()))?;
-    if consumed == bytes.len() { Ok(value) } else { Err(FrameError::Malformed("trailing bytes".into())) }
+    bytes.advance(consumed);
+    Ok(value)
 }

@@ -23,10 +23,39 @@ pub struct LinkFeatures {
     pub prompt_acks: bool,
     /// Whether the child can decode [`crate::frames::Control::Time`].
     pub time: bool,
+    /// Whether the child reports to the roster.
+    pub roster: bool,
 }
 
 impl LinkFeatures {
-    pub const ALL: Self = Self { compression: true, types: true, prompt_acks: true, time: true };
+    pub const ALL: Self =
+        Self { compression: true, types: true, prompt_acks: true, time: true, roster: true };
+
+    /// Returns each feature with its name in a follower's request.
+    fn by_name(&mut self) -> impl Iterator<Item = (&'static str, &mut bool)> {
+        let Self { compression, types, prompt_acks, time, roster } = self;
+        [
+            ("types", types),
+            ("prompt-acks", prompt_acks),
+            ("time", time),
+            ("roster", roster),
+            ("compression", compression),
+        ]
+        .into_iter()
+    }
+
+    pub fn names(mut self) -> Vec<&'static str> {
+        self.by_name().filter_map(|(name, is_used)| is_used.then_some(name)).collect()
+    }
+
+    /// Keeps only the features that have these names.
+    #[must_use]
+    pub fn limited_to(mut self, names: &[String]) -> Self {
+        for (name, is_used) in self.by_name() {
+            *is_used &= names.iter().any(|listed| listed.eq_ignore_ascii_case(name));
+        }
+        self
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -15,12 +15,16 @@
 //!                    <-       RoundEnd
 //!                    <-       RoundStart, Entries, RoundEnd (feed rounds, repeated)
 //! Heartbeat, Ack     ->
+//!                    <-       Roster
+//! Reports            ->
+//!                    <-       ReportsReceived
 //! ```
 //!
 //! No frame from a follower contains data, and its GC bounds only hold back the rounds that it receives.
 
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use merkle::{DiffMessage, DigestWidth, RangeDigest, TreeSummary};
@@ -29,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use storage::GcBounds;
 
 use crate::lineage::Lineage;
+use crate::roster::{Report, ReportBatch, RosterNotice};
 use crate::summary::FleetSummary;
 
 /// The heartbeat intervals that a follower may choose.
@@ -120,6 +125,9 @@ pub enum ChildFrame {
         number: u32,
         frame: SessionFrame,
     },
+    Reports(ReportBatch),
+    /// A caller sends this instead of a `Hello`. The upstream responds, and closes the connection.
+    DirectReport(Arc<Report>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -229,6 +237,9 @@ pub enum Control {
         wall_ms: u64,
         at_ms: u64,
     },
+    /// Only a follower with the feature `roster` receives this.
+    Roster(RosterNotice),
+    ReportsReceived,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -379,6 +390,8 @@ impl ChildFrame {
             Self::Session { frame: SessionFrame::Request(keys), .. } => {
                 (1..=KEYS_PER_REQUEST_MAX).contains(&keys.len())
             }
+            Self::Reports(batch) => batch.changed.iter().all(|report| report.is_valid()),
+            Self::DirectReport(report) => report.is_direct && report.is_valid(),
             Self::Ack { .. } | Self::WantSession | Self::Session { .. } => true,
         }
     }
@@ -395,6 +408,7 @@ impl Control {
     pub(crate) fn is_valid(&self) -> bool {
         match self {
             Self::Redirect { address, .. } => address.is_valid(),
+            Self::Roster(notice) => notice.is_valid(),
             Self::Path(path) => {
                 path.member_url.as_deref().is_none_or(is_valid_url)
                     && path.relays.len() <= RELAYS_PER_PATH_MAX

@@ -23,6 +23,7 @@
 //! | `diff` | the search for differing keys, which both sides of a session run |
 //! | [`lineage`] | the cluster and the generation that a replica belongs to |
 //! | `summary` | the fixed-size counts that describe a subtree of followers |
+//! | [`roster`] | the members' list of all followers by name |
 //! | `rules` | safety rules that only the simulator can disable |
 
 pub mod codec;
@@ -31,6 +32,7 @@ mod event;
 mod follower;
 pub mod frames;
 pub mod lineage;
+pub mod roster;
 mod rules;
 mod summary;
 mod upstream;

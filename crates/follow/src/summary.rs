@@ -1,6 +1,6 @@
 //! The counts that describe a subtree of followers. Each heartbeat carries the summary of its sender's
-//! subtree, and each node adds up those of its children. No node keeps a list of followers, so the cost does
-//! not grow with the fleet, and disconnected followers are not counted.
+//! subtree, and each node adds up those of its children. Unlike the roster, the summary includes the
+//! followers of older versions, and no disconnected ones.
 
 use std::time::Duration;
 

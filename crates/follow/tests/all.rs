@@ -5,6 +5,7 @@
 mod faulty_peers;
 mod frozen;
 mod replication;
+mod roster;
 #[expect(clippy::disallowed_methods, reason = "these tests read and write the fuzz seeds")]
 mod seeds;
 mod slots;

@@ -1,9 +1,15 @@
 //! Golden-file tests for the frames of the follower protocol and for a follower's metadata. The expected bytes are
 //! in `tests/frozen`. The field values are arbitrary.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use follow::frames::{
     Bounds, ChildFrame, Control, FollowerId, Heartbeat, Hello, Path, Position, RoundStart, SessionFrame,
     SessionStart, UpstreamFrame, Vacancy, Welcome,
+};
+use follow::roster::{
+    Activity, Barrier, Received, Report, ReportBatch, ReportedWarning, Roster, RosterNotice, RunId,
 };
 use follow::{Address, FleetSummary, FollowerMeta, Lineage, Refusal, Stalest, codec, lineage};
 use merkle::{DiffEstimator, DiffMessage, DigestWidth, RangeDigest, TreeSummary};
@@ -48,6 +54,52 @@ fn diff_message() -> DiffMessage {
     bincode::serde::decode_from_slice(&[2, 1, 5], bincode::config::standard()).unwrap().0
 }
 
+fn report(run: u64, activity: Activity) -> Arc<Report> {
+    Arc::new(Report {
+        run: RunId(run),
+        number: 300,
+        name: format!("edge-{run}").into(),
+        zone: Some("east".into()),
+        version: "1.1.0".into(),
+        is_relay: false,
+        heartbeat_interval_ms: 2_000,
+        activity,
+        is_direct: activity == Activity::Disconnected,
+        upstream: Some("n1".into()),
+        staleness_ms: Some(40_000),
+        warnings: [ReportedWarning::new("stale", "A detail.")].into(),
+        passed: [Barrier { origin: 5, number: 6 }].into(),
+    })
+}
+
+/// Checks a roster that has a record of each kind, in its file and in a message to another member.
+fn check_roster(golden: &mut GoldenFile) {
+    let now = gossip::clock::Now { mono: Duration::from_secs(5), wall_ms: 1_700_000_000_000 };
+    let [mut roster, mut peer, mut restored] = [1, 2, 3].map(|id| Roster::new(id, Duration::from_secs(60)));
+    for (run, activity) in
+        (0..).zip([Activity::Connected, Activity::Connected, Activity::Connected, Activity::Stopped])
+    {
+        let received = Received { report: report(run, activity), account: "edge".into(), at: now.mono };
+        roster.handle_change((RunId(run), Some(received)), now);
+    }
+    (0..2).for_each(|run| roster.handle_change((RunId(run), None), now));
+    roster.forget(|listed| listed.report.run == RunId(0), now);
+    roster.start_barrier(Duration::MAX);
+    peer.start_barrier(Duration::MAX);
+    roster.handle_message(model::NodeId(2), &peer.poll(&[model::NodeId(1)], now)[0].1, now).unwrap();
+    let reports =
+        |roster: &Roster| roster.list(now).iter().map(|listed| listed.report.clone()).collect::<Vec<_>>();
+    golden.check_round_trip("the file of a roster", &reports(&roster), &roster.encode(now), |bytes| {
+        restored.restore(bytes, now).map(|()| reports(&restored))
+    });
+    golden.check_round_trip(
+        "a page of a roster",
+        &reports(&roster),
+        &roster.poll(&[model::NodeId(2)], now)[0].1,
+        |bytes| peer.handle_message(model::NodeId(1), bytes, now).map(|()| reports(&peer)),
+    );
+}
+
 fn child_frames() -> Vec<(&'static str, ChildFrame)> {
     let heartbeat = Heartbeat {
         sent_at_ms: 70_000,
@@ -72,6 +124,10 @@ fn child_frames() -> Vec<(&'static str, ChildFrame)> {
         Hello "ChildFrame::Hello of an empty leaf" = ChildFrame::Hello(Box::new(hello())),
         Heartbeat "ChildFrame::Heartbeat" = ChildFrame::Heartbeat(Box::new(heartbeat)),
         Ack "ChildFrame::Ack" = ChildFrame::Ack { bytes: 70_000 },
+        Reports "ChildFrame::Reports" = ChildFrame::Reports(ReportBatch {
+            changed: vec![report(1, Activity::Connected), report(2, Activity::Stopped)], gone: vec![RunId(u64::MAX)],
+        }),
+        DirectReport "ChildFrame::DirectReport" = ChildFrame::DirectReport(report(3, Activity::Disconnected)),
         WantSession "ChildFrame::WantSession" = ChildFrame::WantSession,
         Session "ChildFrame::Session" =
             ChildFrame::Session { number: 1, frame: SessionFrame::Close { remainders_match: false } },
@@ -118,6 +174,10 @@ fn controls() -> Vec<(&'static str, Control)> {
         Diff "Control::Diff" = Control::Diff(diff_message()),
         DiffDone "Control::DiffDone" = Control::DiffDone { remainder: ROOT },
         RequestDone "Control::RequestDone" = Control::RequestDone,
+        Roster "Control::Roster" = Control::Roster(RosterNotice {
+            upstream_name: "n1".into(), reaches_member: true, barriers: vec![Barrier { origin: 5, number: 6 }],
+        }),
+        ReportsReceived "Control::ReportsReceived" = Control::ReportsReceived,
         Time "Control::Time" = Control::Time { wall_ms: 1_700_000_000_000, at_ms: 70_000 },
     });
     let widths = each!(DigestWidth {
@@ -185,6 +245,7 @@ fn frame_encoding_is_stable() {
     {
         golden.check_round_trip(name, &summary, &summary.encode(), FleetSummary::decode);
     }
+    check_roster(&mut golden);
     golden.finish();
 }
 

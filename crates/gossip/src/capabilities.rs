@@ -26,6 +26,8 @@ impl Capabilities {
     pub const TYPES: Self = Self(32);
     /// The node can apply [`model::ExpiryRules::Current`], and decode [`crate::wire::Frame::ExpiryRulesEnabled`].
     pub const EXPIRY_RULES: Self = Self(64);
+    /// The node can decode [`crate::wire::Frame::Roster`].
+    pub const ROSTER: Self = Self(128);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -34,7 +36,8 @@ impl Capabilities {
             | Self::FRAME_HASH.0
             | Self::BULK_LOAD.0
             | Self::TYPES.0
-            | Self::EXPIRY_RULES.0,
+            | Self::EXPIRY_RULES.0
+            | Self::ROSTER.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

@@ -84,6 +84,8 @@ pub enum Frame {
     },
     /// The sender has set [`crate::meta::Meta::has_current_expiry_rules`].
     ExpiryRulesEnabled,
+    /// Changes to the roster of followers. As for `FleetSummary`, the `follow` crate defines the encoding.
+    Roster(Bytes),
 }
 
 impl Frame {
@@ -112,6 +114,7 @@ impl Frame {
             | Self::RangeResponse { .. } => Capabilities::NONE,
             Self::ExpiryRulesEnabled => Capabilities::EXPIRY_RULES,
             Self::FleetSummary(_) => Capabilities::FLEET_SUMMARY,
+            Self::Roster(_) => Capabilities::ROSTER,
         }
     }
 
@@ -142,6 +145,7 @@ impl Frame {
                 | Self::RangeRequest(_)
                 | Self::RangeResponse { .. }
                 | Self::FleetSummary(_)
+                | Self::Roster(_)
                 | Self::ExpiryRulesEnabled
                 | Self::TypeSupportRequest(_)
                 | Self::TypeSupportResponse { .. }

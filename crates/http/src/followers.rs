@@ -9,10 +9,7 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use service::{
-    FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROMPT_ACKS, FOLLOW_PROTOCOL, FOLLOW_TIME,
-    FOLLOW_TYPES, FollowFeatures, Service,
-};
+use service::{FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, Service};
 
 use crate::access::bearer_token;
 use crate::app::{App, json_response};
@@ -23,6 +20,8 @@ use crate::options::list_header_items;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::NoQuery;
 use crate::websocket::{self, WebSocket};
+
+const FEATURES_MAX: usize = 64;
 
 /// The headers that name the protocol, in a 101 and in a 426 (RFC 9110, 7.8).
 const UPGRADE_HEADERS: [(HeaderName, HeaderValue); 2] = [
@@ -39,13 +38,8 @@ pub(crate) async fn follow<S: Service>(
     let (mut parts, _) = request.into_parts();
     let on_upgrade = take_upgrade(&mut parts)
         .ok_or_else(|| with_majority_header(upgrade_required(), app.service.reaches_majority()))?;
-    let has_feature = |name| lists(&parts, HeaderName::from_static(FOLLOW_FEATURES_HEADER), name);
-    let features = FollowFeatures {
-        compression: has_feature(FOLLOW_COMPRESSION),
-        types: has_feature(FOLLOW_TYPES),
-        prompt_acks: has_feature(FOLLOW_PROMPT_ACKS),
-        time: has_feature(FOLLOW_TIME),
-    };
+    let features = list_header_items(&parts.headers, HeaderName::from_static(FOLLOW_FEATURES_HEADER));
+    let features = features.take(FEATURES_MAX).map(str::to_owned).collect();
     // The cookie is ignored, because a browser is never a follower.
     let accept = app.service.admit_follower(bearer_token(&parts.headers)?, features).await?;
     let websocket_accept = websocket_accept_value(&parts);

@@ -34,6 +34,7 @@ mod openapi;
 mod options;
 mod problem;
 mod read_limit;
+mod roster;
 mod routes;
 mod server;
 mod target;

@@ -21,8 +21,8 @@ use crate::middleware::handle_request;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::has_any_param;
 use crate::{
-    access_tokens, batch, cluster, dashboard, followers, kv, list, metrics, openapi, transfer, tree, update,
-    watch,
+    access_tokens, batch, cluster, dashboard, followers, kv, list, metrics, openapi, roster, transfer, tree,
+    update, watch,
 };
 
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
@@ -81,6 +81,9 @@ routes! {
     // A follower upgrades its connection at `/v1/follow`.
     GET    "/v1/follow"            Follower       Cluster     followers::follow::<S>;
     GET    "/v1/followers"         AnyAccessToken Cluster     followers::followers::<S>;
+    GET    "/v1/followers/roster"  AnyAccessToken Cluster     roster::list::<S>;
+    GET    "/v1/followers/wait"    AnyAccessToken Wait        roster::wait::<S>;
+    POST   "/v1/followers/forget"  Admin          Cluster     roster::forget::<S>;
     POST   "/v1/followers/reset"   Admin          Cluster     followers::reset::<S>;
     GET    "/v1/tree"              Admin          Cluster     tree::tree::<S>;
     GET    "/v1/tree/"             Admin          Cluster     tree::tree::<S>, undocumented();

@@ -280,6 +280,13 @@ impl Access {
         }
         view
     }
+
+    pub(crate) fn redact_roster(&self, entries: &mut [api::RosterEntry]) {
+        entries
+            .iter_mut()
+            .flat_map(|entry| &mut entry.warnings)
+            .for_each(|warning| self.redact(&mut warning.detail));
+    }
 }
 
 #[cfg(test)]

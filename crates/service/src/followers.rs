@@ -8,34 +8,20 @@ use futures_util::future::BoxFuture;
 use model::{ClusterId, Key};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::ServiceError;
+use crate::{RosterService, ServiceError};
 
 /// The value of the `Upgrade` header with which a follower opens its connection.
 pub const FOLLOW_PROTOCOL: &str = "mangrove-follow/1";
 /// The request header in which a follower lists the optional features of the protocol that it accepts.
 pub const FOLLOW_FEATURES_HEADER: &str = "mangrove-follow-features";
-/// The feature of compressed entries and frame hashes.
-pub const FOLLOW_COMPRESSION: &str = "compression";
-/// The feature of counters, hashes, sets and TTL updates.
-pub const FOLLOW_TYPES: &str = "types";
-/// The feature of acknowledging even small amounts of data at once.
-pub const FOLLOW_PROMPT_ACKS: &str = "prompt-acks";
-/// The feature of receiving the member's time.
-pub const FOLLOW_TIME: &str = "time";
 
 /// A connection that carries the replication protocol of followers.
 pub trait FollowerConnection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> FollowerConnection for T {}
 
-/// The optional features of the protocol that a follower accepts.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct FollowFeatures {
-    pub compression: bool,
-    pub types: bool,
-    pub prompt_acks: bool,
-    pub time: bool,
-}
+/// The names in a follower's [`FOLLOW_FEATURES_HEADER`].
+pub type FollowFeatures = Vec<String>;
 
 /// Hands the connection of an admitted follower over to the node.
 pub type FollowerAcceptor = Box<dyn FnOnce(Box<dyn FollowerConnection>) + Send>;
@@ -56,6 +42,10 @@ pub trait FollowerService {
 
     /// Returns the state of the followers, even if the node is not ready. This must be cheap.
     fn followers_view(&self) -> FollowersView;
+
+    /// # Errors
+    /// Returns [`ServiceError::MemberRequired`] on a follower.
+    fn roster(&self) -> Result<Box<dyn RosterService>, ServiceError>;
 
     /// Starts a new generation, for which every follower replaces its data. With `replaces`, the followers of
     /// that cluster may switch to this one.

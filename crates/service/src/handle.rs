@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs,
-    TreeRange,
+    Drills, FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, Imported, KeyRange, Leave,
+    RangeDeleted, RepairBegun, Repairs, RosterView, TreeRange,
 };
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use model::{ClusterId, Key, SpanRef, TraceParent};
@@ -14,11 +14,11 @@ use crate::Permission::{Read, Write};
 use crate::{
     Access, AccessError, AccessPolicy, AccessToken, AccessTokenRequest, BatchOperation, BatchRequest,
     BatchResponse, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
-    EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, Forwarder, GetResponse, ImportRequest,
-    Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken, PairView, PendingUpdate, PutRequest,
-    PutResponse, ReadOptions, Readiness, SampleView, ScanPage, Service, ServiceError, TracedRequest,
-    TreeComparison, TreePath, UpdateRequest, WatchRequest, check_access_token_name, check_follow_right,
-    check_prefix_count, check_timeout,
+    EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, FollowersWaitRequest, Forwarder,
+    GetResponse, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken, PairView,
+    PendingUpdate, PutRequest, PutResponse, ReadOptions, Readiness, RosterRequest, SampleView, ScanPage,
+    Service, ServiceError, TracedRequest, TreeComparison, TreePath, UpdateRequest, WatchRequest,
+    check_access_token_name, check_follow_right, check_prefix_count, check_timeout,
 };
 
 /// How often a stream checks that its access token is still valid.
@@ -350,6 +350,39 @@ impl<S: Service> ServiceHandle<S> {
     pub fn followers_view(&self, access: &Access) -> Result<FollowersView, AccessError> {
         access.check_authenticated()?;
         Ok(access.redact_followers_view(self.service.followers_view()))
+    }
+
+    /// Any valid access token may read the roster, but only admins see the details of warnings.
+    pub fn list_followers(
+        &self,
+        access: &Access,
+        request: &RosterRequest,
+    ) -> Result<RosterView, ServiceError> {
+        access.check_authenticated()?;
+        let mut view = self.service.roster()?.list(request);
+        access.redact_roster(&mut view.followers);
+        Ok(view)
+    }
+
+    pub async fn wait_for_followers(
+        &self,
+        access: &Access,
+        request: FollowersWaitRequest,
+    ) -> Result<FollowersWaited, ServiceError> {
+        access.check_authenticated()?;
+        let mut waited = self.service.roster()?.wait(request).await?;
+        access.redact_roster(&mut waited.followers);
+        Ok(waited)
+    }
+
+    pub async fn forget_followers(
+        &self,
+        access: &Access,
+        names: Vec<String>,
+        all_missing: bool,
+    ) -> Result<FollowersForgotten, ServiceError> {
+        access.check_admin()?;
+        Ok(self.service.roster()?.forget(names, all_missing).await)
     }
 
     pub async fn reset_followers(

@@ -116,5 +116,10 @@ fn fleet_of_300_meets_the_targets() {
     assert!((1.0..=1.1).contains(&report.copies_received), "{report:?}");
     assert!(report.busiest_node_copies <= 1.1 * SLOTS as f64, "{report:?}");
     assert!(report.member_failure_recovery.max(report.relay_failure_recovery).as_secs() < 10, "{report:?}");
+    assert!(report.roster.naming_time.as_secs() < 30 && report.roster.falsely_missing == 0, "{report:?}");
+    assert!(
+        report.roster.idle_bytes_per_second < 10_000 && report.roster.wait_time.as_secs() < 15,
+        "{report:?}"
+    );
     assert!(report.fill_time < 100 * INITIAL_SYNC, "{report:?}");
 }

@@ -260,6 +260,7 @@ pub fn leaf_config() -> FollowerConfig {
     FollowerConfig {
         name: "follower".into(),
         version: "1.0.0".into(),
+        run: follow::roster::RunId(0),
         seeds: vec![address(0)],
         relay_address: None,
         slots: 0,

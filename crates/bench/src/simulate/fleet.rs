@@ -72,6 +72,13 @@ fn to_json(report: &FleetReport) -> Value {
         "member_failure_seconds": report.member_failure_recovery.as_secs_f64(),
         "relay_failure_seconds": report.relay_failure_recovery.as_secs_f64(),
         "fill_seconds": report.fill_time.as_secs_f64(),
+        "roster": {
+            "idle_bytes_per_second": report.roster.idle_bytes_per_second,
+            "wait_seconds": report.roster.wait_time.as_secs_f64(),
+            "dead": report.roster.dead,
+            "naming_seconds": report.roster.naming_time.as_secs_f64(),
+            "falsely_missing": report.roster.falsely_missing,
+        },
         "initial_sync_seconds": INITIAL_SYNC.as_secs_f64(),
     })
 }
@@ -124,10 +131,23 @@ fn format_report(screen: Screen, reports: &[FleetReport]) -> String {
                 format!("{} ({:.0} initial syncs)", format_seconds(report.fill_time), fill_ratio(report)),
             ]
         });
+    let roster_header =
+        ["followers", "idle traffic of a member", "followers wait", "die", "named after", "false alarms"];
+    let roster_table = table(&roster_header, &|FleetReport { followers, roster, .. }| {
+        vec![
+            followers.to_string(),
+            output::format_bytes(roster.idle_bytes_per_second) + "/s",
+            format_seconds(roster.wait_time),
+            roster.dead.to_string(),
+            format_seconds(roster.naming_time),
+            roster.falsely_missing.to_string(),
+        ]
+    });
     format!(
         "{}\nTime until a write is on an online follower, and copies per write\n\n{latency_table}\n\
          The same writes from a central broadcaster (a model whose only limit is its uplink)\n\n\
-         {broadcaster_table}\nTime until all online followers have the data\n\n{recovery_table}",
+         {broadcaster_table}\nTime until all online followers have the data\n\n{recovery_table}\n\
+         The roster, with a top relay among the followers that die\n\n{roster_table}",
         format_assumptions()
     )
 }

@@ -15,6 +15,7 @@ use crate::frames::{
     ACK_BYTES, Address, Bounds, ChildFrame, Control, FollowerId, Path, Refusal, RoundStart, STALE_AFTER,
     UpstreamFrame, to_millis,
 };
+use crate::roster::RosterNotice;
 use crate::rules::{Rule, Rules};
 
 /// The bounds on the pause before another session, after values were left out and the disk still has no room.
@@ -73,6 +74,9 @@ pub(super) struct Link {
     pub connection: u64,
     pub address: Address,
     pub path: Path,
+    /// `None` if the upstream is too old to accept reports.
+    pub roster_notice: Option<RosterNotice>,
+    pub has_reports_in_flight: bool,
     pub opened_at: Duration,
     pub last_heard_at: Duration,
     /// The last time at which a session delivered entries, or the time at which the link opened.
@@ -114,6 +118,8 @@ impl Link {
             connection,
             address,
             path: Path::default(),
+            roster_notice: None,
+            has_reports_in_flight: false,
             opened_at: now,
             last_heard_at: now,
             last_sync_progress_at: now,
@@ -169,6 +175,8 @@ impl Link {
             }
             Control::Path(path) => self.path = path,
             Control::Keepalive => {}
+            Control::Roster(notice) => self.roster_notice = Some(notice),
+            Control::ReportsReceived => self.has_reports_in_flight = false,
             Control::Time { wall_ms, at_ms } => *cx.member_clock = Some(MemberClock { wall_ms, at_ms }),
             Control::RoundStart(start) => self.start_round(start, cx)?,
             Control::RoundEnd { root } => self.end_round(root, cx)?,

@@ -8,12 +8,14 @@
 //! | `replica` | the store and its metadata |
 //! | `stores` | recovering from the faults of the disk |
 //! | `reconcile` | the rule for one key |
+//! | `reporter` | the reports for the roster |
 //! | `failure`, `status` | reports for operators |
 
 mod failure;
 mod link;
 mod reconcile;
 mod replica;
+mod reporter;
 mod search;
 mod session;
 mod status;
@@ -33,6 +35,7 @@ use self::link::{Link, LinkContext, LinkEnd};
 pub use self::reconcile::Reconciler;
 use self::replica::Replica;
 pub use self::replica::{Disk, FollowerMeta, RecoveredReplica, ServedReplica};
+use self::reporter::Reporter;
 use self::search::{Accepted, Search};
 pub use self::status::{BLOCKED_AFTER, FollowerStatus, LinkStatus, MemberClock};
 use self::stores::{Halt, ReopenBackoff};
@@ -42,6 +45,7 @@ use crate::frames::{
     Address, Bounds, ChildFrame, FollowerId, Heartbeat, Hello, Path, Position, Refusal, SILENT_INTERVALS_MAX,
     STALE_AFTER, Vacancy, Welcome, to_millis,
 };
+use crate::roster::RunId;
 use crate::rules::{Rule, Rules};
 use crate::summary::{FleetSummary, Stalest};
 use crate::upstream::{Authorizer, Source, Upstream, UpstreamEnv};
@@ -58,6 +62,7 @@ pub struct FollowerConfig {
     /// The follower's name and version in status reports.
     pub name: String,
     pub version: String,
+    pub run: RunId,
     pub seeds: Vec<Address>,
     /// The address at which other followers reach this one. `None` makes the follower a leaf.
     pub relay_address: Option<Address>,
@@ -103,6 +108,7 @@ pub struct Follower {
     short_of_room_since: Option<Duration>,
     member_clock: Option<MemberClock>,
     traffic: TrafficCounters,
+    reporter: Reporter,
     relay: Option<Upstream>,
     deadline: Option<Duration>,
     actions: Vec<Action>,
@@ -136,6 +142,7 @@ impl Follower {
             short_of_room_since: None,
             member_clock: None,
             traffic: TrafficCounters::default(),
+            reporter: Reporter::new(&config),
             relay,
             deadline: None,
             actions: Vec::new(),
@@ -194,6 +201,7 @@ impl Follower {
         if self.halt.is_none() {
             self.poll_search(now);
         }
+        self.update_report(now);
         let source = self.source(now);
         if let Some(relay) = &mut self.relay {
             self.actions.extend(relay.poll(UpstreamEnv {
@@ -203,7 +211,10 @@ impl Follower {
             }));
         }
         let heartbeat_at = self.poll_heartbeat(now);
+        let reports_due_at = self.poll_reports(now);
+        self.flush_link();
         let deadlines = [
+            reports_due_at,
             stores_due_at,
             heartbeat_at,
             self.link.as_ref().map(|link| self.link_timeout_at(link)),
@@ -251,6 +262,8 @@ impl Follower {
             store_error: self.halt.as_ref().map(|halt| halt.reason.clone()),
             damage: self.damage.clone(),
             member_clock: self.member_clock,
+            report: Some(Arc::clone(&self.reporter.report)),
+            reports_reach_member: self.reporter.reaches_member(),
             traffic: self.traffic,
             relay: self.relay.as_ref().map(Upstream::status),
         }
@@ -532,7 +545,7 @@ impl Follower {
         }
     }
 
-    /// Sends a heartbeat if one is due, and all other queued frames. Returns the time of the next heartbeat.
+    /// Sends a heartbeat if one is due. Returns the time of the next heartbeat.
     fn poll_heartbeat(&mut self, now: Duration) -> Option<Duration> {
         let (vacancy, interval) = (self.vacancy(), self.config.heartbeat_interval);
         // The follower sends a heartbeat early if a frame arrives in the last quarter of the interval, and its timer
@@ -553,11 +566,14 @@ impl Follower {
             link.send(&ChildFrame::Heartbeat(Box::new(heartbeat)));
             self.last_heartbeat = (now, vacancy);
         }
-        if !link.outbox.is_empty() {
+        Some(due_at(self.last_heartbeat))
+    }
+
+    fn flush_link(&mut self) {
+        if let Some(link) = self.link.as_mut().filter(|link| !link.outbox.is_empty()) {
             let chunks = std::mem::take(&mut link.outbox);
             self.traffic.bytes_sent += chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
             self.actions.push(Action::Send { connection: Connection::Upstream(link.connection), chunks });
         }
-        Some(due_at(self.last_heartbeat))
     }
 }

@@ -1,11 +1,13 @@
 //! The status of a follower, for operators.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::failure::Failure;
 use super::link::TrafficCounters;
 use crate::frames::{Bounds, to_millis};
 use crate::lineage::Lineage;
+use crate::roster::Report;
 use crate::upstream::UpstreamStatus;
 
 /// A follower without a working upstream counts as blocked after this long.
@@ -32,6 +34,9 @@ pub struct FollowerStatus {
     pub damage: Option<String>,
     /// The last time that an upstream has reported.
     pub member_clock: Option<MemberClock>,
+    /// The follower's current report for the roster, and whether its link carries that to a member.
+    pub report: Option<Arc<Report>>,
+    pub reports_reach_member: bool,
     pub traffic: TrafficCounters,
     /// The child slots of a relay.
     pub relay: Option<UpstreamStatus>,

@@ -17,6 +17,7 @@ use crate::frames::{
     Address, Bounds, ChildFrame, Control, FollowerId, Heartbeat, Hello, Refusal, RoundStart,
     SILENT_INTERVALS_MAX, SessionStart, to_millis,
 };
+use crate::roster::ReportBatch;
 use crate::rules::{Rule, Rules};
 
 /// A child is disconnected if it acknowledges nothing, or leaves a session unanswered, for this long. A long
@@ -54,6 +55,9 @@ pub(super) struct Child {
     pub heartbeat: Heartbeat,
     pub outbox: Outbox,
     pub failed_referrals: FailedReferrals,
+    pub reports_to_roster: bool,
+    /// The reports that have arrived, until the upstream takes them.
+    pub reports: Vec<ReportBatch>,
     rules: Rules,
     access_token: Option<String>,
     use_compression: bool,
@@ -104,6 +108,8 @@ impl Child {
             heartbeat: hello.heartbeat,
             outbox: Outbox::new(window_bytes, bounds, features, now),
             failed_referrals: FailedReferrals::default(),
+            reports_to_roster: features.roster,
+            reports: Vec::new(),
             rules,
             access_token: caller.access_token,
             use_compression: caller.features.compression,
@@ -160,7 +166,11 @@ impl Child {
         now: Duration,
     ) -> Result<bool, Refusal> {
         match frame {
-            ChildFrame::Hello(_) => return Err(Refusal::Protocol),
+            ChildFrame::Hello(_) | ChildFrame::DirectReport(_) => return Err(Refusal::Protocol),
+            ChildFrame::Reports(batch) => {
+                self.reports.push(batch);
+                self.outbox.send(&Control::ReportsReceived);
+            }
             ChildFrame::Ack { bytes } => return Ok(self.acknowledge(bytes, now)),
             ChildFrame::Heartbeat(heartbeat) => {
                 self.recheck_token(authorizer, now)?;

@@ -21,6 +21,7 @@ mod session;
 mod source;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::SeedableRng;
@@ -37,6 +38,8 @@ use crate::codec::{self, FrameReader, HANDSHAKE_BYTES_MAX};
 use crate::event::{Action, Connection, Event, LinkFeatures};
 use crate::frames::{Bounds, ChildFrame, Control, Heartbeat, Hello, Path, Refusal, Vacancy, Welcome};
 use crate::lineage::Lineage;
+use crate::roster::branch::Branch;
+use crate::roster::{Received, Report, ReportBatch, RosterNotice, RunId};
 use crate::rules::{Rule, Rules};
 use crate::summary::FleetSummary;
 
@@ -118,6 +121,8 @@ pub struct Upstream {
     callers: BTreeMap<u64, Caller>,
     children: BTreeMap<u64, Child>,
     demotions: Demotions,
+    pub(crate) branch: Branch,
+    roster_notice: Option<RosterNotice>,
     /// The lineage and the path that the children know.
     announced: Option<(Lineage, Path)>,
     /// The end of the replication log when feed rounds last started.
@@ -141,6 +146,8 @@ impl Upstream {
             callers: BTreeMap::new(),
             children: BTreeMap::new(),
             demotions: Demotions::default(),
+            branch: Branch::new(),
+            roster_notice: None,
             announced: None,
             fed_up_to: Seq(0),
             fed_at: Duration::ZERO,
@@ -167,15 +174,18 @@ impl Upstream {
             }
             Event::Received { connection: Connection::Child(id), bytes } => {
                 let result = match self.children.get_mut(&id) {
-                    Some(child) => child.handle_bytes(&bytes, env.authorizer, env.now),
+                    Some(child) => child.handle_bytes(&bytes, env.authorizer, env.now).and_then(|()| {
+                        let token_name = child.grant.token_name.as_deref();
+                        child
+                            .reports
+                            .drain(..)
+                            .try_for_each(|batch| self.branch.apply(Some(id), token_name, batch, env.now))
+                    }),
                     None => self.handle_caller_bytes(id, &bytes, env),
                 };
                 result.unwrap_or_else(|refusal| self.refuse(id, refusal));
             }
-            Event::Closed { connection: Connection::Child(id) } => {
-                self.callers.remove(&id);
-                self.children.remove(&id);
-            }
+            Event::Closed { connection: Connection::Child(id) } => self.remove_connection(id),
             _ => {}
         }
     }
@@ -206,7 +216,23 @@ impl Upstream {
             self.send_queued_frames(source, env.now);
             self.update_deadline(source, env.now);
         }
+        self.deadline = self.deadline.into_iter().chain(self.branch.poll(env.now)).min();
         std::mem::take(&mut self.actions)
+    }
+
+    /// Sets what the children are told about the roster. The next poll sends it if it has changed.
+    pub fn set_roster_notice(&mut self, notice: RosterNotice) {
+        if self.roster_notice.as_ref() != Some(&notice) {
+            for child in self.children.values_mut().filter(|child| child.reports_to_roster) {
+                child.outbox.send(&Control::Roster(notice.clone()));
+            }
+            self.roster_notice = Some(notice);
+        }
+    }
+
+    /// Removes and returns the changes for a member's roster. The driver must call this after each poll.
+    pub fn take_roster_changes(&mut self) -> Vec<(RunId, Option<Received>)> {
+        std::iter::from_fn(|| self.branch.take_change()).collect()
     }
 
     /// Returns the time by which the driver must poll again.
@@ -264,12 +290,29 @@ impl Upstream {
         caller.reader.push(bytes);
         match caller.reader.next_child_frame(HANDSHAKE_BYTES_MAX) {
             Ok(Some(ChildFrame::Hello(hello))) => self.handle_hello(id, caller, *hello, env),
+            Ok(Some(ChildFrame::DirectReport(report))) => self.handle_direct_report(id, &caller, report, env),
             Ok(None) => {
                 self.callers.insert(id, caller);
                 Ok(())
             }
             Ok(Some(_)) | Err(_) => Err(Refusal::Protocol),
         }
+    }
+
+    fn handle_direct_report(
+        &mut self,
+        id: u64,
+        caller: &Caller,
+        report: Arc<Report>,
+        env: UpstreamEnv<'_>,
+    ) -> Result<(), Refusal> {
+        let grant = env.authorizer.authorize(caller.access_token.as_deref()).ok_or(Refusal::Token)?;
+        let batch = ReportBatch { changed: vec![report], gone: Vec::new() };
+        self.branch.apply(None, grant.token_name.as_deref(), batch, env.now)?;
+        // Any other response makes the caller try its next seed too.
+        let reaches_member = self.roster_notice.as_ref().is_some_and(|notice| notice.reaches_member);
+        self.close(id, &if reaches_member { Control::ReportsReceived } else { Control::Keepalive });
+        Ok(())
     }
 
     fn handle_hello(
@@ -327,6 +370,9 @@ impl Upstream {
             requires_token: source.requires_token || env.authorizer.requires_token(),
         }));
         child.outbox.send(&Control::Path(source.path.clone()));
+        if let Some(notice) = self.roster_notice.as_ref().filter(|_| child.reports_to_roster) {
+            child.outbox.send(&Control::Roster(notice.clone()));
+        }
         self.children.insert(id, child);
         displaced.into_iter().for_each(|leaf| self.displace(leaf, source));
         Ok(())
@@ -505,10 +551,16 @@ impl Upstream {
         self.close(id, &Control::Refuse(refusal));
     }
 
+    fn remove_connection(&mut self, id: u64) {
+        self.callers.remove(&id);
+        if self.children.remove(&id).is_some() {
+            self.branch.remove_child(id);
+        }
+    }
+
     /// Closes a connection after a last frame. Frames that are still in the child's outbox are dropped.
     fn close(&mut self, id: u64, last_frame: &Control) {
-        self.callers.remove(&id);
-        self.children.remove(&id);
+        self.remove_connection(id);
         let connection = Connection::Child(id);
         self.actions.push(Action::Send { connection, chunks: vec![codec::encode_control(last_frame)] });
         self.actions.push(Action::Close { connection });

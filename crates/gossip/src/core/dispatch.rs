@@ -67,7 +67,8 @@ impl Core {
             Frame::Membership(_)
             | Frame::MembershipVersions { .. }
             | Frame::ExpiryRulesEnabled
-            | Frame::FleetSummary(_) => {}
+            | Frame::FleetSummary(_)
+            | Frame::Roster(_) => {}
             Frame::MembershipUpdate(update) => {
                 if self.peers.handle_membership_update(&update, &mut self.node, env) {
                     self.poll_membership_updates(env);

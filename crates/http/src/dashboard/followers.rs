@@ -3,7 +3,7 @@
 //! Followers report their own names and versions, so that text is untrusted. It is escaped like all content,
 //! and `bdi` keeps it from changing the direction of the surrounding text.
 
-use api::{FleetView, FollowerView, FollowersView, SlotsView};
+use api::{FleetView, FollowerView, FollowersView, RosterCounts, SlotsView};
 use maud::{Markup, html};
 use service::{NodeView, to_sentence};
 
@@ -90,12 +90,13 @@ pub(super) fn render_upstream(follower: &FollowerView) -> Markup {
 }
 
 /// Renders the fleet and this node's slots. Renders nothing if there are neither followers nor slots.
-pub(super) fn render_fleet(view: &FollowersView) -> Markup {
+pub(super) fn render_fleet(view: &FollowersView, roster: RosterCounts) -> Markup {
     let FollowersView { fleet, slots, follower, .. } = view;
     html! {
-        @if fleet.followers > 0 || slots.max > 0 {
+        @if fleet.followers > 0 || slots.max > 0 || roster != RosterCounts::default() {
             section #fleet {
                 h2 { (if follower.is_some() { "Followers below this relay" } else { "Followers" }) }
+                (super::roster::render_notes(roster))
                 @if fleet.followers == 0 {
                     p.quiet { "No follower is connected." }
                 } @else {

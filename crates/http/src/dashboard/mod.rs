@@ -6,6 +6,7 @@
 //! | `overview` | the home page, including its sections on repairs and garbage collection |
 //! | `summary`, `members`, `charts` | the home page's status summary, member tables and charts |
 //! | `followers` | the home page's sections on followers, and on a follower's upstream |
+//! | `roster` | the list of all followers |
 //! | `differences` | the comparison of this node with another member |
 //! | `keys` | the key browser and editor |
 //! | `sign_in` | the sign-in form, for nodes that require access tokens |
@@ -27,6 +28,7 @@ mod format;
 mod keys;
 mod members;
 mod overview;
+mod roster;
 mod sign_in;
 mod summary;
 
@@ -45,7 +47,9 @@ use futures_util::stream::unfold;
 use futures_util::{FutureExt, StreamExt};
 use maud::{DOCTYPE, Markup, html};
 use model::{KEY_BYTES_MAX, Key, SiblingSelection};
-use service::{Access, AccessError, ListRequest, NodeView, ReadOptions, Service, ServiceHandle};
+use service::{
+    Access, AccessError, ListRequest, NodeView, ReadOptions, RosterRequest, Service, ServiceHandle,
+};
 
 use self::overview::{OverviewData, render_overview};
 pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
@@ -82,6 +86,7 @@ pub(crate) async fn dashboard<S: Service>(
         }
         "live" => return stream_overview(app, parts, access),
         "differences" => (Tab::Differences, differences_page(app, parts, access).boxed()),
+        "followers" => (Tab::Followers, followers_page(app, parts, access).boxed()),
         "keys" => (Tab::Keys, keys_page(app, parts, access).boxed()),
         "key" => (Tab::Keys, key_page(app, parts, access).boxed()),
         name => return asset_response(name).ok_or_else(route_not_found),
@@ -118,6 +123,10 @@ async fn load_overview_data<S: Service>(
         // For each pair of members, the time at which they were last verified to be in sync.
         pairs: service.member_pairs(access)?,
         followers: service.followers_view(access)?,
+        roster: service
+            .list_followers(access, &RosterRequest::default())
+            .map(|roster| roster.counts)
+            .unwrap_or_default(),
         history: service.status_history(access)?,
         // A *drill* is a simulated partition: an operator isolates this node for a limited time.
         isolated_until_ms: service.drills(access)?.isolated_until_ms,
@@ -179,6 +188,12 @@ async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Acce
     Ok(("Differences".to_owned(), differences::render_page(&view, comparison.as_ref(), &peer)))
 }
 
+async fn followers_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
+    let request = crate::roster::parse_request(&parts.uri, roster::FOLLOWERS_PER_PAGE)?;
+    let view = app.service.list_followers(access, &request)?;
+    Ok(("Followers".to_owned(), roster::render_page(&view, &request.filter)))
+}
+
 async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let mut query = Query::parse(parts.uri.query(), &["prefix", "start"])?;
     let (prefix, start) = (query.take("prefix").unwrap_or_default(), query.take("start"));
@@ -224,13 +239,15 @@ enum Tab {
     Overview,
     Differences,
     Keys,
+    Followers,
 }
 
 /// The navigation bar: each tab with its URL path and its label.
-const TABS: [(Tab, &str, &str); 3] = [
+const TABS: [(Tab, &str, &str); 4] = [
     (Tab::Overview, "/", "Overview"),
     (Tab::Differences, "/dashboard/differences", "Differences"),
     (Tab::Keys, "/dashboard/keys", "Keys"),
+    (Tab::Followers, "/dashboard/followers", "Followers"),
 ];
 
 fn render_head(title: &str, is_live: bool) -> Markup {
@@ -269,7 +286,9 @@ fn render_layout<S: Service>(
     main: &Markup,
 ) -> Markup {
     let is_live = tab == Tab::Overview;
-    let tabs = TABS.into_iter().filter(|(item, ..)| *item != Tab::Differences || !app.service.is_follower());
+    let tabs = TABS
+        .into_iter()
+        .filter(|(item, ..)| matches!(item, Tab::Overview | Tab::Keys) || !app.service.is_follower());
     html! {
         (DOCTYPE)
         html lang="en" {

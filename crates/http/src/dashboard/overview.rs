@@ -4,7 +4,9 @@
 //! Three CSS classes color the page: `same` (green, in sync), `differs` (amber, not in sync) and `away` (red,
 //! unavailable or failed).
 
-use api::{Brake, FollowersView, RepairMethod, RepairOutcome, RepairSession, Repairs, WaitsWhy};
+use api::{
+    Brake, FollowersView, RepairMethod, RepairOutcome, RepairSession, Repairs, RosterCounts, WaitsWhy,
+};
 use maud::{Markup, html};
 use service::{ClusterView, GcBlockerView, PairView, SampleView};
 
@@ -26,6 +28,7 @@ pub(super) struct OverviewData {
     pub pairs: Vec<PairView>,
     pub repairs: Repairs,
     pub followers: FollowersView,
+    pub roster: RosterCounts,
     pub history: Vec<SampleView>,
     /// If an operator has isolated this node on purpose (a *drill*), the time at which the isolation ends, in
     /// Unix milliseconds.
@@ -44,7 +47,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
             }
             (render_upstream(follower))
             (render_node(view, now_ms))
-            (render_fleet(&data.followers))
+            (render_fleet(&data.followers, data.roster))
         };
     }
     let summary = summarize_status(view, &data.repairs);
@@ -61,7 +64,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
             (render_members(view, now_ms, member_filter))
             (render_sync_matrix(view, &data.pairs, now_ms))
         }
-        (render_fleet(&data.followers))
+        (render_fleet(&data.followers, data.roster))
         (render_repairs(&data.repairs))
         (render_rates(&data.history))
         (render_gc(view, now_ms))
@@ -277,6 +280,7 @@ mod tests {
                 pairs,
                 repairs: repairs_view(Some(running_session())),
                 followers: FollowersView::default(),
+                roster: RosterCounts::default(),
                 history,
                 isolated_until_ms: None,
             };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::{FleetView, FollowerView, FollowersView, SlotsView};
+use api::{FleetView, FollowerView, FollowersView, RosterCounts, SlotsView};
 use service::MetricsEncoder;
 
 use super::seconds;
@@ -32,6 +32,12 @@ pub(super) fn encode_followers(encoder: &mut MetricsEncoder, view: &FollowersVie
     encode_fleet(encoder, view.follower.is_none().then_some(&view.fleet));
     encode_slots(encoder, &view.slots);
     encode_upstream(encoder, view.follower.as_ref());
+}
+
+pub(super) fn encode_roster(encoder: &mut MetricsEncoder, counts: Option<RosterCounts>) {
+    encoder.write_optional(&FLEET_MISSING, counts.map(|counts| counts.missing));
+    encoder.write_optional(&FLEET_DISCONNECTED, counts.map(|counts| counts.disconnected));
+    encoder.write_optional(&FLEET_WITH_WARNINGS, counts.map(|counts| counts.with_warnings));
 }
 
 fn encode_fleet(encoder: &mut MetricsEncoder, fleet: Option<&FleetView>) {

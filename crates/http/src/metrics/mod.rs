@@ -52,6 +52,8 @@ pub(crate) async fn all_metrics<S: Service>(
         encode_member_state(&mut encoder, &cluster, &repairs);
     }
     followers::encode_followers(&mut encoder, &followers);
+    let roster = app.service.list_followers(&access, &service::RosterRequest::default());
+    followers::encode_roster(&mut encoder, roster.ok().map(|roster| roster.counts));
     app.metrics.encode(&mut encoder);
     let (in_flight, requests_max) = app.options.limits.permit_usage();
     encoder.write_value(&REQUESTS_IN_FLIGHT, in_flight);

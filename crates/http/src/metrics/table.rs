@@ -222,6 +222,12 @@ table! {
         FLEET_FOLLOWERS Gauge "mangrove_fleet_followers" []
             "Connected followers of the cluster, including relays. Only members report the mangrove_fleet \
              metrics. Each member reports all followers, so aggregate with max.";
+        FLEET_MISSING Gauge "mangrove_fleet_followers_missing" []
+            "Followers that have vanished without a clean stop. mangrove followers list names them.";
+        FLEET_DISCONNECTED Gauge "mangrove_fleet_followers_disconnected" []
+            "Followers that report that they receive no updates, or that were lost only moments ago.";
+        FLEET_WITH_WARNINGS Gauge "mangrove_fleet_followers_with_warnings" []
+            "Connected followers that report a warning, are not ready, or share their name.";
         FLEET_RELAYS Gauge "mangrove_fleet_relays" [] "Connected followers that accept other followers.";
         FLEET_DEPTH_MAX Gauge "mangrove_fleet_depth_max" []
             "The greatest number of hops between a member and a follower.";

@@ -136,6 +136,7 @@ mod tests {
             crate::transfer::spec::operations(),
             crate::cluster::spec::operations(),
             crate::followers::spec::operations(),
+            crate::roster::spec::operations(),
             crate::tree::spec::operations(),
             crate::access_tokens::spec::operations(),
             crate::dashboard::spec::operations(),

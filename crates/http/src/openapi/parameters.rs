@@ -43,7 +43,7 @@ fn parameter(
     builder.schema(Some(schema)).description(Some(description))
 }
 
-fn query(name: &str, schema: impl Into<RefOr<Schema>>, description: &str) -> Parameter {
+pub(crate) fn query(name: &str, schema: impl Into<RefOr<Schema>>, description: &str) -> Parameter {
     parameter(ParameterIn::Query, name, schema, description).build()
 }
 

@@ -138,6 +138,24 @@ async fn any_token_may_read_the_fleet() {
 }
 
 #[tokio::test]
+async fn any_token_may_read_the_roster_but_only_admins_see_details_and_forget() {
+    let api = TestApi::with_access_tokens(RouterOptions::default());
+    api.fake.state.lock().unwrap().followers = sample_fleet_view();
+    for path in ["/v1/followers/roster", "/v1/followers/wait", "/dashboard/followers"] {
+        assert_ne!(api.get(path).await.status, 200, "{path}");
+        for (token, sees_details) in [("none", false), ("root", true)] {
+            let text = String::from_utf8(api.call_as(token, "GET", path, "").await.body.to_vec()).unwrap();
+            assert_eq!(text.contains("seed.example"), sees_details, "{text}");
+            let is_escaped = text.contains("&lt;i&gt;name") && !text.contains("<i>");
+            assert!(if path.starts_with("/v1") { text.contains("<i>name") } else { is_escaped }, "{text}");
+        }
+    }
+    let forget = |token| api.call_as(token, "POST", "/v1/followers/forget", r#"{"names": ["a"]}"#);
+    forget("web").await.assert_problem(403, "forbidden");
+    assert_eq!(forget("root").await.json()["unknown"][0], "a");
+}
+
+#[tokio::test]
 async fn reset_needs_an_admin_and_a_valid_cluster_id() {
     let api = TestApi::with_access_tokens(RouterOptions::default());
     let reset = |access_token, body| api.call_as(access_token, "POST", "/v1/followers/reset", body);

@@ -1,17 +1,19 @@
-//! `mangrove followers`: shows the connected followers, or resets them.
+//! `mangrove followers`: summarizes the followers, or resets them.
 
 mod report;
+mod roster;
 
 use clap::{Args, Subcommand};
 use client::{ClusterId, Error, FleetView};
 use command::explain::{explain_read_error, explain_write_error};
 
 pub(crate) use self::report::{describe_failure, describe_fleet, format_staleness};
+pub(crate) use self::roster::RosterSummary;
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::output::{self, Screen, format_count};
 
-/// Show the connected followers, or reset them
+/// Summarize, list, wait for or reset the followers
 ///
 /// A member reports on all followers of the cluster, and a follower on its upstream and the followers below it.
 /// The slots and refusals are those of the queried node.
@@ -31,6 +33,9 @@ pub(crate) struct FollowersArgs {
 
 #[derive(Debug, Subcommand)]
 enum FollowersCommand {
+    List(roster::ListArgs),
+    Wait(roster::WaitArgs),
+    Forget(roster::ForgetArgs),
     Reset(ResetArgs),
 }
 
@@ -58,14 +63,32 @@ struct ResetArgs {
 }
 
 pub(crate) async fn run(arguments: FollowersArgs) -> Result<(), CliError> {
-    if let Some(FollowersCommand::Reset(arguments)) = arguments.command {
-        return reset(arguments).await;
+    match arguments.command {
+        Some(FollowersCommand::List(arguments)) => roster::list(arguments).await,
+        Some(FollowersCommand::Wait(arguments)) => roster::wait(arguments).await,
+        Some(FollowersCommand::Forget(arguments)) => roster::forget(arguments).await,
+        Some(FollowersCommand::Reset(arguments)) => reset(arguments).await,
+        None => summarize(&arguments).await,
     }
-    let view = arguments.endpoints.connect()?.client.followers().await.map_err(explain_followers_error)?;
+}
+
+#[derive(serde::Serialize)]
+struct Summary {
+    #[serde(flatten)]
+    view: client::FollowersView,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    roster: Option<RosterSummary>,
+}
+
+async fn summarize(arguments: &FollowersArgs) -> Result<(), CliError> {
+    let remote = arguments.endpoints.connect()?;
+    let view = remote.client.followers().await.map_err(explain_followers_error)?;
+    let roster = if view.follower.is_none() { RosterSummary::fetch(&remote).await } else { None };
     if arguments.json {
-        return output::print_json(&view);
+        return output::print_json(&Summary { view, roster });
     }
-    output::print(report::render(Screen::stdout(), &view))
+    let problems = roster.and_then(|roster| roster.describe_problems()).map(|line| line + "\n");
+    output::print(problems.unwrap_or_default() + &report::render(Screen::stdout(), &view))
 }
 
 async fn reset(arguments: ResetArgs) -> Result<(), CliError> {

@@ -226,7 +226,8 @@ async fn run_member(
     };
     let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
     tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), redis = bound_redis_address.map(tracing::field::display), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
-    upstream::member::spawn(&node.node_state, &node.settings, draining.clone())?;
+    let roster = upstream::roster::SharedRoster::start(&node, draining.clone());
+    upstream::member::spawn(&node.node_state, &roster, &node.settings, draining.clone())?;
     let server = node.spawn_client_server(listeners, tls, &draining);
     telemetry::readiness::log_if_removed(meta.as_ref().filter(|_| !node.settings.rejoin));
     // The marker lets a later start detect that the data volume is not mounted.
@@ -240,7 +241,11 @@ async fn run_member(
     stop.cancel();
     draining.cancel();
     let _ = server.await;
-    tokio::join!(node.transport.shutdown(DRAIN_TIMEOUT), telemetry::traces::shutdown_exporter(exporter));
+    tokio::join!(
+        roster.save(),
+        node.transport.shutdown(DRAIN_TIMEOUT),
+        telemetry::traces::shutdown_exporter(exporter)
+    );
     let Some(member) = node.node_state.member() else { return result };
     // Flush and close the store, and record that the shutdown was clean.
     let flushed = tokio::task::spawn_blocking(move || member.replica.store.record_clean_stop()).await;

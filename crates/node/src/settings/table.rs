@@ -284,6 +284,16 @@ define_settings! {
             example: "16",
         }
 
+        followers_forget_after: Duration {
+            summary: "How long the roster lists a follower that is missing or has stopped",
+            details: "Set it to the same value on all members. `mangrove followers forget` removes a follower \
+                sooner.",
+            syntax: DURATION,
+            range: 1_000 * MS..=365 * DAY,
+            expected: "a duration from 1s to 365d",
+            default: 7 * DAY,
+        }
+
         follow: Vec<String> {
             summary: "Run as a follower, a read-only replica, of the members or relays at these HTTP addresses",
             details: "The follower finds its place in the tree by starting at one of them, and forwards \

@@ -1,15 +1,19 @@
 //! Measures a large fleet of followers below five members. All nodes run the production state machines and
 //! stores.
 //!
-//! A run has three phases:
+//! A run has four phases:
 //!
 //! 1. All followers start at once with empty disks.
 //! 2. A tenth of them go offline, others keep stopping and returning, and a key is written every second.
 //! 3. A member loses power, and then the relay with the most followers below it. Each time, a key is written at
 //!    the same moment.
+//! 4. The roster is measured: all followers return and are idle, a member waits for them, and then one in a hundred loses
+//!    power, with a top relay among them.
 //!
 //! The *central broadcaster* is a model: one member that has a connection to every online follower, and sends
 //! each write through the same network. Its only limit is its uplink.
+
+mod roster;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +22,7 @@ use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+pub use self::roster::RosterReport;
 use crate::checks::Violation;
 use crate::client::{OpResult, key};
 use crate::disk::SurvivingWrites;
@@ -113,6 +118,8 @@ pub struct FleetReport {
     pub member_failure_recovery: Duration,
     /// The same for the relay with the most followers below it.
     pub relay_failure_recovery: Duration,
+    /// The measurements of the roster.
+    pub roster: RosterReport,
 }
 
 /// Measures a fleet. `progress` receives the share of the run that is complete.
@@ -133,15 +140,16 @@ pub fn measure(followers: u32, seed: u64, progress: &mut dyn FnMut(f64)) -> Resu
     let mut experiment = Experiment { world, rng, written_at: Vec::new() };
     let mut report =
         FleetReport { followers, fill_time: experiment.fill(followers)?, ..FleetReport::default() };
-    progress(0.35);
+    progress(0.2);
     experiment.measure_writes(&mut report)?;
-    progress(0.7);
+    progress(0.4);
     report.member_failure_recovery = experiment.measure_member_failure()?;
-    progress(0.9);
+    progress(0.5);
     report.relay_failure_recovery = experiment.measure_relay_failure()?;
     experiment.run_until("all online followers equal the members", |world| {
         world.fleet.followers.keys().all(|id| world.follower(*id).is_none() || world.equals_members(*id))
     })?;
+    report.roster = experiment.measure_roster()?;
     Ok(report)
 }
 
@@ -326,11 +334,15 @@ impl Experiment {
         Ok(recovery)
     }
 
-    fn measure_relay_failure(&mut self) -> Result<Duration, Violation> {
+    /// Returns the relay with the most followers below it.
+    fn top_relay(&self) -> FollowerId {
         let subtree_size =
             |id: &FollowerId| Some(self.world.follower(*id)?.status().relay?.subtree.follower_count());
-        let follower =
-            self.world.fleet.followers.keys().copied().max_by_key(subtree_size).unwrap_or(FollowerId(1));
+        self.world.fleet.followers.keys().copied().max_by_key(subtree_size).unwrap_or(FollowerId(1))
+    }
+
+    fn measure_relay_failure(&mut self) -> Result<Duration, Violation> {
+        let follower = self.top_relay();
         let fault = FollowerFault::PowerLoss(SurvivingWrites::Nothing, 2 * TIMEOUT);
         self.measure_recovery(&Fault::Follower { follower, fault }, HostId(1))
     }

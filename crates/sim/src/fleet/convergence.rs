@@ -49,10 +49,10 @@ impl World {
             }
             self.run_for(POLL_INTERVAL)?;
         }
-        Ok(())
+        self.run_until_rosters_agree()
     }
 
-    fn ready_members(&self) -> impl Iterator<Item = (HostId, &Member)> {
+    pub(super) fn ready_members(&self) -> impl Iterator<Item = (HostId, &Member)> {
         let members = self.hosts.iter().filter_map(|(id, host)| Some((*id, host.member()?)));
         members.filter(|(_, member)| {
             member.status.as_ref().is_some_and(|status| status.serving == ServingState::Ready)

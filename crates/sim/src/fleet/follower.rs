@@ -48,6 +48,7 @@ impl FollowerHost {
         FollowerConfig {
             name: id.to_string(),
             version: "simulated".into(),
+            run: follow::roster::RunId(u64::from(id.0) << 32 | self.start_count),
             seeds: seeds.iter().map(|seed| Address::new(format!("https://{seed}"))).collect(),
             relay_address: (*slots > 0).then(|| Address::new(format!("{scheme}://{id}"))),
             slots: *slots,
@@ -118,6 +119,8 @@ impl World {
         if let Some(FollowerHost { process: Some(process), disk, .. }) = self.fleet.followers.get_mut(&id) {
             // If this fails, the older metadata remains valid.
             let _ = process.follower.save(disk);
+            let actions = process.follower.announce_stop();
+            self.execute_fleet_actions(Node::Follower(id), actions);
         }
         self.end_follower_process(id, SurvivingWrites::Prefix(1_000), /* power_loss */ false);
     }

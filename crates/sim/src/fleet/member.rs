@@ -36,6 +36,10 @@ impl World {
     /// Passes an event to the member's upstream, if there is one, and polls it.
     pub(super) fn run_upstream(&mut self, id: HostId, event: Option<Event>) {
         let source = self.member_source(id);
+        let Some(notice) = self.roster_mut(id).map(|(roster, now)| roster.notice(&id.to_string(), now.mono))
+        else {
+            return;
+        };
         let Some(member) = self.hosts.get(&id).and_then(Host::member) else { return };
         let (config, rng_source) = (&self.fleet.config, self.rng_source);
         let state = self.fleet.upstreams.entry(id).or_insert_with(|| {
@@ -53,6 +57,7 @@ impl World {
         });
         let authorizer = &TokenChecker { tokens: &self.fleet.tokens, now: self.now };
         let env = UpstreamEnv { now: self.now - member.started_at, source: source.as_ref(), authorizer };
+        state.upstream.set_roster_notice(notice);
         if let Some(event) = event {
             state.upstream.handle(event, env);
         }
@@ -62,10 +67,15 @@ impl World {
             state.waiting.push_back((seq, actions));
         }
         let deadline = state.upstream.next_deadline().map(|deadline| member.started_at + deadline);
+        let changes = state.upstream.take_roster_changes();
         let has_followers = state.upstream.has_children();
         let had_followers = std::mem::replace(&mut state.has_followers, has_followers);
         if let Some(at) = state.timer.arm(deadline, self.now) {
             self.schedule_fleet_event(at, FleetEvent::Timer(Node::Member(id)));
+        }
+        if let Some((roster, now)) = self.roster_mut(id).filter(|_| !changes.is_empty()) {
+            changes.into_iter().for_each(|change| roster.handle_change(change, now));
+            self.poll_roster(id);
         }
         if needs_flush {
             self.request_flush(id, seq);
@@ -128,6 +138,7 @@ impl World {
     /// Ends a member's upstream and its connections.
     pub(crate) fn drop_upstream(&mut self, id: HostId, power_loss: bool) {
         self.fleet.upstreams.remove(&id);
+        self.drop_roster(id);
         self.close_all_streams(Node::Member(id), power_loss);
     }
 }

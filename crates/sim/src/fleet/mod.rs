@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `network` | the byte streams between followers and their upstreams |
 //! | `member`, `follower` | the drivers of the two state machines |
+//! | `roster` | the driver of the members' rosters, and their check |
 //! | `disk` | a follower's data directory |
 //! | `tokens` | the access tokens of followers |
 //! | `fault` | the faults of followers |
@@ -20,6 +21,7 @@ mod majority;
 mod member;
 mod network;
 pub(crate) mod plan;
+mod roster;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -35,6 +37,7 @@ use self::majority::Majorities;
 use self::member::MemberUpstream;
 pub use self::network::{Chunking, LinkConfig};
 pub(crate) use self::network::{EndId, FleetNetwork};
+use self::roster::MemberRoster;
 use self::tokens::Tokens;
 use crate::host::HostId;
 use crate::world::{RngSource, SimEvent, World};
@@ -147,6 +150,12 @@ pub(crate) enum FleetEvent {
     /// The next segment of a stream arrives at this end.
     Arrival(EndId),
     SampleMajorities,
+    RosterTimer(HostId),
+    RosterMessage {
+        from: model::NodeId,
+        to: HostId,
+        message: bytes::Bytes,
+    },
 }
 
 /// The followers, and the members' side of the replication to them.
@@ -154,6 +163,10 @@ pub(crate) struct Fleet {
     pub(crate) config: FleetConfig,
     pub(crate) followers: BTreeMap<FollowerId, FollowerHost>,
     pub(crate) upstreams: BTreeMap<HostId, MemberUpstream>,
+    rosters: BTreeMap<HostId, MemberRoster>,
+    saved_rosters: BTreeMap<HostId, Vec<u8>>,
+    /// The bytes that each member has exchanged with its children, and with the other members' rosters.
+    pub(crate) member_bytes: BTreeMap<HostId, u64>,
     pub(crate) net: FleetNetwork,
     /// The keys whose arrival at each follower is recorded.
     pub(crate) tracked_keys: Vec<Key>,
@@ -169,6 +182,9 @@ impl Fleet {
             config: config.clone(),
             followers: BTreeMap::new(),
             upstreams: BTreeMap::new(),
+            rosters: BTreeMap::new(),
+            saved_rosters: BTreeMap::new(),
+            member_bytes: BTreeMap::new(),
             net: FleetNetwork::new(config.links, rng_source),
             tracked_keys: Vec::new(),
             tokens: Tokens::default(),
@@ -219,6 +235,8 @@ impl World {
             FleetEvent::Timer(Node::Follower(id)) => self.handle_follower_timer(id),
             FleetEvent::Arrival(end) => self.handle_arrival(end),
             FleetEvent::SampleMajorities => self.sample_majorities(),
+            FleetEvent::RosterTimer(id) => self.handle_roster_timer(id),
+            FleetEvent::RosterMessage { from, to, message } => self.handle_roster_message(from, to, &message),
         }
     }
 
@@ -226,6 +244,9 @@ impl World {
     pub(crate) fn fleet_event_deferred_until(&self, event: &FleetEvent) -> Option<Duration> {
         let (node, partitioned_until) = match event {
             FleetEvent::Timer(node) => (*node, Duration::ZERO),
+            FleetEvent::RosterTimer(id) | FleetEvent::RosterMessage { to: id, .. } => {
+                (Node::Member(*id), Duration::ZERO)
+            }
             FleetEvent::Arrival(end) => self.fleet.net.receiver_and_partition_end(*end)?,
             FleetEvent::Start(_) | FleetEvent::SampleMajorities => return None,
         };

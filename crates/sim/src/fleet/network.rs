@@ -303,9 +303,8 @@ impl World {
                 // Links with and without compression occur in the same run.
                 let features = follow::LinkFeatures {
                     compression: number.is_multiple_of(2),
-                    types: true,
                     prompt_acks: !number.is_multiple_of(3),
-                    time: true,
+                    ..follow::LinkFeatures::ALL
                 };
                 Event::Accepted { id: number, access_token: Some(follower.0.to_string()), features }
             }
@@ -324,6 +323,9 @@ impl World {
             }
             Segment::Data(bytes) => {
                 self.stats.frames += 1;
+                if let (Node::Member(member), _) | (_, Node::Member(member)) = (node, peer) {
+                    self.count_member_bytes([member], bytes.len());
+                }
                 self.trace.hash_message(self.now, HostId(0), "fleet", &bytes);
                 self.trace.log(self.now, || format!("{node} receives {} bytes from {peer}", bytes.len()));
                 Event::Received { connection, bytes }

@@ -113,6 +113,15 @@ impl FollowerService for FakeService {
         FollowersView { node: "a".into(), ..self.state.lock().unwrap().followers.clone() }
     }
 
+    fn roster(&self) -> Result<Box<dyn service::RosterService>, ServiceError> {
+        match self.forwarder.get() {
+            None => Ok(Box::new(super::roster::FakeRoster {
+                has_fleet: self.followers_view().fleet.followers > 0,
+            })),
+            Some(_) => Err(ServiceError::MemberRequired { member: SEED_URL.into() }),
+        }
+    }
+
     async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
         self.start_member_call().await?;
         self.state.lock().unwrap().follower_resets.push(replaces);

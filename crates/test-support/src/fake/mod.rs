@@ -4,6 +4,7 @@
 mod followers;
 mod members;
 mod multi_key;
+mod roster;
 mod sessions;
 mod transfer;
 

@@ -13,6 +13,7 @@ use super::report::StatusReport;
 use crate::cli::endpoint::RemoteClient;
 use crate::cli::error::CliError;
 use crate::cli::follower_endpoint::is_follower;
+use crate::cli::followers::RosterSummary;
 use crate::cli::repairs::{fraction_done, method_name};
 
 /// The timeout for the status request to each member.
@@ -28,13 +29,20 @@ pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, 
     if is_follower(&view) {
         return fetch_follower_report(remote, view).await;
     }
-    let ((mut rows, _), fleet) = tokio::join!(collect_member_rows(remote, &view), fetch_fleet(remote));
+    let fetch_roster = tokio::time::timeout(MEMBER_TIMEOUT, RosterSummary::fetch(remote));
+    let ((mut rows, _), fleet, roster) =
+        tokio::join!(collect_member_rows(remote, &view), fetch_fleet(remote), fetch_roster);
     if rows.iter().any(|row| row.repair_state.is_some()) {
         add_repair_progress(remote, &view, &mut rows).await;
     }
     let cluster = view.cluster.as_ref().map(|cluster| cluster.to_string());
     let converged_at = view.converged_at.clone();
-    Ok(StatusReport { converged_at, fleet, ..StatusReport::new(cluster, rows) })
+    Ok(StatusReport {
+        converged_at,
+        fleet,
+        roster: roster.ok().flatten(),
+        ..StatusReport::new(cluster, rows)
+    })
 }
 
 /// Returns the counts of the cluster's followers. Returns `None` if there are none or the request fails, as it

@@ -13,7 +13,7 @@ use super::follower::FollowerStatus;
 use super::gc_warning::{gc_warning, is_majority_alive};
 use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::time::{format_age, format_time_and_age};
-use crate::cli::followers::describe_fleet;
+use crate::cli::followers::{RosterSummary, describe_fleet};
 use crate::cli::output::{Colour, Screen, TableCell, format_bytes, sanitize};
 
 /// The number of characters of a root that the table displays. `--json` has the full root.
@@ -37,6 +37,9 @@ pub(super) struct StatusReport {
     /// The connected followers of the cluster, or those below the queried follower. Omitted if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) fleet: Option<FleetView>,
+    /// Omitted if the queried node has no roster, or an empty one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) roster: Option<RosterSummary>,
     /// The queried node, if it is a follower.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) follower: Option<FollowerStatus>,
@@ -51,7 +54,7 @@ impl StatusReport {
         let queried_is_member = members.iter().all(|row| !row.is_queried_node || row.is_member());
         let all_in_sync =
             cluster.is_some() && queried_is_member && all_ready && roots.len() == 1 && !roots.contains(&None);
-        Self { cluster, all_in_sync, converged_at: None, members, fleet: None, follower: None }
+        Self { cluster, all_in_sync, converged_at: None, members, fleet: None, roster: None, follower: None }
     }
 
     fn current_members(&self) -> impl Iterator<Item = &MemberRow> {
@@ -102,6 +105,9 @@ impl StatusReport {
         }
         if let Some(fleet) = &self.fleet {
             push_line(None, &describe_fleet(fleet));
+        }
+        if let Some(problems) = self.roster.as_ref().and_then(RosterSummary::describe_problems) {
+            push_line(Some(Colour::Yellow), &problems);
         }
         for row in self.members.iter().filter(|row| row.ready == Some(false)) {
             let reason = row.not_ready_reason.as_deref().unwrap_or("no reason given");

@@ -125,6 +125,9 @@ async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(),
                 if let Some(fleet) = &report.fleet {
                     summary += &format!("; {}", output::pluralize(fleet.followers, "follower", "followers"));
                 }
+                if let Some(problems) = report.roster.as_ref().and_then(|roster| roster.describe_problems()) {
+                    summary += &format!("; {problems}");
+                }
                 if summary != previous && json {
                     output::print(output::json_line(&report)?)?;
                 }

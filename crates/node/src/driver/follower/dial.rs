@@ -9,14 +9,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use client::http::{Http, Response};
-use follow::{Address, DialError};
+use follow::{Address, DialError, LinkFeatures};
 use http_api::websocket::{self, WebSocket};
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode, header};
-use service::{
-    FOLLOW_COMPRESSION, FOLLOW_FEATURES_HEADER, FOLLOW_PROMPT_ACKS, FOLLOW_PROTOCOL, FOLLOW_TIME,
-    FOLLOW_TYPES, FollowerConnection,
-};
+use service::{FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowerConnection};
+use tokio::sync::watch;
 
 use super::seed_client::{CONNECT_TIMEOUT, SeedClient};
 use crate::access_token::AccessToken;
@@ -32,16 +30,16 @@ const DETAIL_CHARS_MAX: usize = 300;
 pub(super) struct Dialer {
     seed_client: Arc<SeedClient>,
     token_file: Option<PathBuf>,
-    access_token: Option<AccessToken>,
+    access_token: watch::Sender<Option<AccessToken>>,
     accepts_compression: bool,
 }
 
 impl Dialer {
     pub fn new(settings: &Settings) -> Result<Self, FatalError> {
-        let mut dialer = Self {
+        let dialer = Self {
             seed_client: SeedClient::new(settings)?,
             token_file: settings.follow_token_file.clone(),
-            access_token: settings.follow_token.clone(),
+            access_token: watch::Sender::new(settings.follow_token.clone()),
             accepts_compression: settings.repair_compression,
         };
         dialer.reload_token().map_err(FatalError::InvalidSettings)?;
@@ -53,26 +51,29 @@ impl Dialer {
         Arc::clone(&self.seed_client)
     }
 
-    fn reload_token(&mut self) -> Result<(), String> {
+    fn reload_token(&self) -> Result<(), String> {
         let Some(path) = &self.token_file else { return Ok(()) };
         let text =
             model::text::decode_text(read_setting_file("follow_token_file", path)?).unwrap_or_default();
-        self.access_token = Some(AccessToken::parse(text.trim()).ok_or_else(|| {
+        self.access_token.send_replace(Some(AccessToken::parse(text.trim()).ok_or_else(|| {
             "follow_token_file does not contain an access token: `mangrove token new NAME --follow` creates one"
                 .to_owned()
-        })?);
+})?));
         Ok(())
     }
 
-    /// Returns a future that opens a connection. The token file is read again, so that replacing a token needs
-    /// no restart.
-    pub fn dial(
-        &mut self,
-        address: Address,
-    ) -> impl Future<Output = Result<Box<dyn FollowerConnection>, DialError>> + Send + use<> {
+    /// Reads the token file again, so that replacing a token needs no restart. This may block on the disk.
+    pub fn refresh_token(&self) {
         if let Err(reason) = self.reload_token() {
             tracing::warn!("{reason}; using the previous token");
         }
+    }
+
+    /// Returns a future that opens a connection.
+    pub fn dial(
+        &self,
+        address: Address,
+    ) -> impl Future<Output = Result<Box<dyn FollowerConnection>, DialError>> + Send + use<> {
         let client = match address.certificate_hash {
             Some(hash) => Http::pinned(move |certificate| blake3::hash(certificate) == hash, CONNECT_TIMEOUT),
             None if address.is_https() && !self.seed_client.trusts_authorities => {
@@ -80,13 +81,10 @@ impl Dialer {
             }
             None => Ok(self.seed_client.get()),
         };
-        let compression = self.accepts_compression.then_some(FOLLOW_COMPRESSION);
-        let features = [FOLLOW_TYPES, FOLLOW_PROMPT_ACKS, FOLLOW_TIME]
-            .into_iter()
-            .chain(compression)
-            .collect::<Vec<_>>()
-            .join(", ");
-        let authorization = self.access_token.as_ref().map(|token| format!("Bearer {}", token.encode()));
+        let features =
+            LinkFeatures { compression: self.accepts_compression, ..LinkFeatures::ALL }.names().join(", ");
+        let authorization =
+            self.access_token.borrow().as_ref().map(|token| format!("Bearer {}", token.encode()));
         let request = move |protocol: &str| {
             let request = Request::get(format!("{}/v1/follow", address.url))
                 .header(header::CONNECTION, "upgrade")

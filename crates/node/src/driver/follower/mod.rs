@@ -1,16 +1,18 @@
 //! Runs a node as a follower: a read-only replica that is not a cluster member. A follower has no transport, no
-//! hybrid logical clock and no periodic tasks other than the watchdog, so an idle one costs almost nothing.
+//! hybrid logical clock and few periodic tasks, so an idle one costs almost nothing.
 //!
 //! | module | responsibility |
 //! |---|---|
 //! | `replication` | the thread that runs the `follow` protocol |
 //! | `dial`, `seed_client` | opening connections to upstreams and seeds |
+//! | `direct_reports` | reporting to the roster without a link |
 //! | `disk` | the follower's files |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
 //! | `forward`, `seeds` | passing writes on to a seed, and choosing that seed |
 
 mod dial;
+mod direct_reports;
 mod disk;
 mod forward;
 mod replication;
@@ -29,6 +31,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use self::dial::Dialer;
+use self::direct_reports::DirectReporter;
 use self::disk::FollowerDisk;
 pub(crate) use self::disk::is_follower_directory;
 pub(super) use self::disk::refuse_follower_directory;
@@ -54,7 +57,7 @@ pub(super) async fn run(
     supervisor: &Arc<Supervisor>,
     shutdown: CancellationToken,
 ) -> Result<(), FatalError> {
-    let dialer = Dialer::new(&settings)?;
+    let dialer = Arc::new(Dialer::new(&settings)?);
     let Some((disk, listener)) =
         shutdown.run_until_cancelled(acquire(&settings, supervisor)).await.transpose()?
     else {
@@ -89,17 +92,34 @@ pub(super) async fn run(
     let server = spawn_server(handle, &settings, listener, None, tls, &client_drain, &draining);
     let (status_state, readiness_state) = (Arc::clone(&state), Arc::clone(&state));
     let stop = &supervisor.stop;
-    stop_after_drain(shutdown, stop.clone(), client_drain, move || {
+    stop_after_drain(shutdown.clone(), stop.clone(), client_drain, move || {
         readiness_state.not_ready_reason().is_none()
     });
     systemd::spawn_notifier(move || status_state.describe(), draining.clone());
 
-    let replicator =
-        Replicator { settings, state, disk, connections, dialer, certificate, draining: draining.clone() };
-    let mut finished = replicator.spawn()?;
+    let replicator = Replicator {
+        settings,
+        state,
+        disk,
+        connections,
+        dialer,
+        certificate,
+        shutdown: shutdown.clone(),
+        draining: draining.clone(),
+    };
+    let (config, state, dialer) =
+        (replicator.config(), Arc::clone(&replicator.state), Arc::clone(&replicator.dialer));
+    let reporter = Arc::new(DirectReporter { state, dialer, initial_report: config.initial_report() });
+    tokio::spawn(draining.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
+    let mut finished = replicator.spawn(config)?;
     let early_result = stop.run_until_cancelled(&mut finished).await;
+    reporter.wait_for_stopping_children().await;
     draining.cancel();
     let _ = inputs.send(Input::Stop);
+    // A follower that exits because of a fault must count as missing.
+    if shutdown.is_cancelled() {
+        reporter.report_stop().await;
+    }
     let _ = server.await;
     traces::shutdown_exporter(exporter).await;
     let result = match early_result {

@@ -39,14 +39,18 @@ pub(super) struct Replicator {
     pub state: Arc<FollowerState>,
     pub disk: FollowerDisk,
     pub connections: Connections,
-    pub dialer: Dialer,
+    pub dialer: Arc<Dialer>,
     pub certificate: Option<Arc<CertificateResolver>>,
+    /// Cancelled if the stop was requested from outside.
+    pub shutdown: CancellationToken,
     pub draining: CancellationToken,
 }
 
 /// The state of the thread between two steps.
 #[derive(Default)]
 struct LoopState {
+    /// The time at which the warnings in the report were last updated, and whether a replica was served then.
+    last_report: (Duration, bool),
     /// The served replica. Dropping the sender ends its watches.
     served: Option<(Serving, watch::Sender<bool>)>,
     /// The time of the last check for new warnings, and the types of those that it found.
@@ -57,11 +61,14 @@ struct LoopState {
 
 impl Replicator {
     /// Starts the thread, and returns a receiver for its result. The thread runs until it receives `Input::Stop`.
-    pub fn spawn(self) -> Result<oneshot::Receiver<Result<(), FatalError>>, FatalError> {
+    pub fn spawn(
+        self,
+        config: FollowerConfig,
+    ) -> Result<oneshot::Receiver<Result<(), FatalError>>, FatalError> {
         let (runtime, (result_tx, result_rx)) = (Handle::current(), oneshot::channel());
         let run = move || {
             let _runtime_guard = runtime.enter();
-            let _ = result_tx.send(self.run());
+            let _ = result_tx.send(self.run(config));
         };
         std::thread::Builder::new()
             .name("replication".into())
@@ -70,8 +77,7 @@ impl Replicator {
         Ok(result_rx)
     }
 
-    fn run(mut self) -> Result<(), FatalError> {
-        let config = self.config();
+    fn run(mut self, config: FollowerConfig) -> Result<(), FatalError> {
         let recovered = loop {
             match self.disk.recover() {
                 Ok(recovered) => break recovered,
@@ -91,8 +97,12 @@ impl Replicator {
             self.publish(&follower, &mut state)?;
             let disk_delay = tracker.track(|| self.maintain_disk(&mut state));
             self.log_new_warnings(&mut state);
+            self.report_warnings(&mut follower, &mut state);
             let delay = follower.next_deadline().map(|deadline| deadline.saturating_sub(time_since_boot()));
             timeout = Some(delay.unwrap_or(Duration::MAX).min(disk_delay));
+        }
+        if self.shutdown.is_cancelled() {
+            self.execute(follower.announce_stop());
         }
         // A failure loses nothing here: the next start verifies the store and catches up.
         if let Err(failure) = follower.save(&mut self.disk) {
@@ -119,11 +129,12 @@ impl Replicator {
         false
     }
 
-    fn config(&self) -> FollowerConfig {
+    pub fn config(&self) -> FollowerConfig {
         let settings = &self.settings;
         FollowerConfig {
             name: settings.name.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            run: follow::roster::RunId(rand::random()),
             seeds: settings.follow.iter().map(Address::new).collect(),
             relay_address: settings.relay.as_ref().map(Address::new),
             slots: settings.follower_slots(),
@@ -147,9 +158,25 @@ impl Replicator {
         };
         let mut env = FollowerEnv { now: now(), disk: &mut self.disk, authorizer: &authorizer };
         events.into_iter().for_each(|event| follower.handle(event, &mut env));
-        for action in follower.poll(&mut env) {
+        let actions = follower.poll(&mut env);
+        self.execute(actions);
+    }
+
+    fn report_warnings(&self, follower: &mut Follower, state: &mut LoopState) {
+        let ((reported_at, was_serving), now) = (state.last_report, time_since_boot());
+        if now >= reported_at + CHECK_INTERVAL || state.served.is_some() != was_serving {
+            follower.set_warnings(self.state.reported_warnings(), now);
+            state.last_report = (now, state.served.is_some());
+        }
+    }
+
+    fn execute(&mut self, actions: Vec<Action>) {
+        for action in actions {
             match action {
-                Action::Dial { id, address } => self.connections.dial(id, self.dialer.dial(address)),
+                Action::Dial { id, address } => {
+                    self.dialer.refresh_token();
+                    self.connections.dial(id, self.dialer.dial(address));
+                }
                 Action::Send { connection, chunks } => self.connections.send(connection, chunks),
                 Action::Close { connection } => self.connections.close(connection),
             }

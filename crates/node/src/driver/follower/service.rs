@@ -221,6 +221,10 @@ impl FollowerService for FollowerNodeService {
         self.state.followers_view(self.admission.as_ref())
     }
 
+    fn roster(&self) -> Result<Box<dyn service::RosterService>, ServiceError> {
+        self.member_required()
+    }
+
     async fn reset_followers(&self, _: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
         self.member_required()
     }

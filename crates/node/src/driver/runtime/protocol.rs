@@ -186,6 +186,12 @@ impl ProtocolDriver {
 
     fn handle_frame(&mut self, peer: NodeId, incarnation: WriterId, bytes: &[u8]) -> Option<Event> {
         match wire::decode(bytes) {
+            Ok(Frame::Roster(message)) => {
+                if self.core.meta().membership.contains(peer) {
+                    self.node_state.fleet.roster.get()?.receive(peer, message);
+                }
+                None
+            }
             Ok(Frame::FleetSummary(bytes)) => {
                 match FleetSummary::decode(&bytes) {
                     Ok(summary) if self.core.meta().membership.contains(peer) => {

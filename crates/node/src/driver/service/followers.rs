@@ -9,10 +9,13 @@ use gossip::liveness::LivenessState;
 use gossip::requests::WriteOp;
 use model::ClusterId;
 use service::{
-    FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, ServiceError, WriteOptions, rfc3339,
+    FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, RosterService, ServiceError, WriteOptions,
+    rfc3339,
 };
 
 use super::NodeService;
+use super::roster::MemberRoster;
+use crate::driver::state::NodeState;
 use crate::driver::upstream::views;
 
 impl FollowerService for NodeService {
@@ -43,6 +46,12 @@ impl FollowerService for NodeService {
         }
     }
 
+    fn roster(&self) -> Result<Box<dyn RosterService>, ServiceError> {
+        let roster =
+            self.node_state.fleet.roster.get().ok_or(ServiceError::NotReady { reason: "starting".into() })?;
+        Ok(Box::new(MemberRoster { node_state: Arc::clone(&self.node_state), roster: Arc::clone(roster) }))
+    }
+
     async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
         let (replica, key) = (self.replica_for_read()?, reset_key());
         // The followers of a replaced cluster may have been offline during the earlier reset.
@@ -61,7 +70,17 @@ impl FollowerService for NodeService {
     }
 
     fn reaches_majority(&self) -> bool {
-        let Some(member) = self.node_state.member() else { return false };
+        self.node_state.reaches_majority()
+    }
+
+    fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
+        None
+    }
+}
+
+impl NodeState {
+    pub(super) fn reaches_majority(&self) -> bool {
+        let Some(member) = self.member() else { return false };
         let (now, status) = (member.monotonic_clock.now().mono, member.status.borrow());
         let reachable = status.members.iter().filter(|member| member.state != LivenessState::Down).count();
         // Heartbeats can get through although no data does.
@@ -69,9 +88,5 @@ impl FollowerService for NodeService {
             && status.serving == ServingState::Ready
             && status.last_exchange.isolated_since(now).is_none()
             && status.majority_repair.stalled_for(now).is_none()
-    }
-
-    fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
-        None
     }
 }

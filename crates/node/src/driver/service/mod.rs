@@ -18,6 +18,7 @@ pub(super) mod quorum;
 mod recovery;
 pub(super) mod repairs;
 pub(super) mod responses;
+mod roster;
 mod telemetry;
 pub(super) mod tree;
 pub(super) mod update;

@@ -101,6 +101,8 @@ impl Admission {
         checked.inspect_err(|_| {
             self.rejected_tokens.fetch_add(1, Ordering::Relaxed);
         })?;
+        let features =
+            LinkFeatures { compression: self.allows_compression, ..LinkFeatures::ALL }.limited_to(&features);
         if status.requires_types && !features.types {
             let reason = "the follower must be upgraded, because it cannot store the counters, hashes, sets or TTL updates \
                           that this cluster has";
@@ -110,12 +112,6 @@ impl Admission {
             .try_acquire_owned()
             .map_err(|_| ServiceError::NotReady { reason: "too many followers are connecting".into() })?;
         let inputs = self.inputs.clone();
-        let features = LinkFeatures {
-            compression: self.allows_compression && features.compression,
-            types: features.types,
-            prompt_acks: features.prompt_acks,
-            time: features.time,
-        };
         Ok(Box::new(move |stream| {
             let _ = inputs.send(Input::Accepted { stream, access_token, features, permit });
         }))

@@ -1,13 +1,17 @@
 //! A member's knowledge of the followers: its own children, and the summaries that the other members send.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use follow::{FleetSummary, UpstreamStatus};
+use gossip::wire::{self, Frame};
 use model::NodeId;
+use storage::Seq;
+use transport::{OutFrame, Transport};
 
 use super::admission::Admission;
+use super::roster::SharedRoster;
 
 /// How often a member with children sends its summary to the other members.
 pub const SUMMARY_INTERVAL: Duration = Duration::from_secs(2);
@@ -18,6 +22,8 @@ const SUMMARY_LIFETIME: Duration = Duration::from_secs(6);
 pub struct Fleet {
     /// Unset if this member accepts no followers.
     admission: OnceLock<Admission>,
+    /// Set before the node serves requests.
+    pub roster: OnceLock<Arc<SharedRoster>>,
     state: Mutex<FleetState>,
 }
 
@@ -61,4 +67,12 @@ impl Fleet {
         // Poisoning can be ignored, because no critical section can leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Sends a frame whose loss a later one makes up for.
+pub(super) fn send_best_effort(transport: &Transport, peer: NodeId, frame: &Frame) {
+    let Ok(bytes) = wire::encode(frame) else { return };
+    let required_capabilities = frame.required_capabilities();
+    let _ = transport
+        .try_send(peer, OutFrame { bytes, required_seq: Seq(0), required_capabilities, best_effort: true });
 }

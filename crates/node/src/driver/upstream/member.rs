@@ -7,16 +7,14 @@ use std::time::Duration;
 
 use follow::{Action, Event, Rules, Source, Upstream, UpstreamEnv};
 use gossip::core::Status;
-use gossip::liveness::LivenessState;
-use gossip::wire::{self, Frame};
-use storage::Seq;
+use gossip::wire::Frame;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use transport::OutFrame;
 
 use super::admission::{Admission, TokenAuthorizer};
 use super::connections::{Connections, Input};
-use super::fleet::SUMMARY_INTERVAL;
+use super::fleet::{SUMMARY_INTERVAL, send_best_effort};
+use super::roster::{SharedRoster, live_peers};
 use crate::driver::runtime::clock::{MonotonicClock, time_since_boot};
 use crate::driver::state::{ActiveMember, NodeState};
 use crate::exit::FatalError;
@@ -25,6 +23,7 @@ use crate::settings::Settings;
 /// Starts serving followers until `draining` is cancelled, if the settings allow any.
 pub fn spawn(
     node_state: &Arc<NodeState>,
+    roster: &Arc<SharedRoster>,
     settings: &Settings,
     draining: CancellationToken,
 ) -> Result<(), FatalError> {
@@ -40,6 +39,7 @@ pub fn spawn(
     let feeder = Feeder {
         node_state: Arc::clone(node_state),
         upstream,
+        roster: Arc::clone(roster),
         connections,
         requires_token: settings.require_token,
         clock: MonotonicClock::start(),
@@ -51,8 +51,11 @@ pub fn spawn(
         .name("followers".into())
         .spawn(move || feeder.run())
         .map_err(|error| FatalError::Failed(format!("cannot start the thread for followers: {error}")))?;
+    let mut notices = roster.notice.subscribe();
     tokio::spawn(async move {
-        draining.cancelled().await;
+        while let Some(Ok(())) = draining.run_until_cancelled(notices.changed()).await {
+            let _ = inputs.send(Input::Wake);
+        }
         let _ = inputs.send(Input::Stop);
     });
     Ok(())
@@ -61,6 +64,7 @@ pub fn spawn(
 struct Feeder {
     node_state: Arc<NodeState>,
     upstream: Upstream,
+    roster: Arc<SharedRoster>,
     connections: Connections,
     requires_token: bool,
     clock: MonotonicClock,
@@ -132,8 +136,15 @@ impl Feeder {
         });
         let authorizer = TokenAuthorizer { replica, requires_token: self.requires_token };
         let env = UpstreamEnv { now, source: source.as_ref(), authorizer: &authorizer };
+        self.upstream.set_roster_notice(self.roster.notice.borrow().clone());
         events.into_iter().for_each(|event| self.upstream.handle(event, env));
         let actions = self.upstream.poll(env);
+        let changes = self.upstream.take_roster_changes();
+        if !changes.is_empty() {
+            self.roster.update(|roster, now| {
+                changes.into_iter().for_each(|change| roster.handle_change(change, now))
+            });
+        }
         // After a crash, followers must not have writes that this member has lost.
         let may_send = actions.is_empty()
             || replica.filter(|_| source.is_some()).is_none_or(|replica| {
@@ -169,24 +180,12 @@ impl Feeder {
             incarnation.has_reported_children = has_children;
         }
         if has_changed || now >= self.next_summary_at {
-            incarnation.send_to_live_peers(&summary);
+            for peer in live_peers(&self.node_state) {
+                send_best_effort(&incarnation.member.transport, peer, &summary);
+            }
             self.next_summary_at = now + SUMMARY_INTERVAL;
         }
         (has_children || incarnation.has_reported_children).then_some(self.next_summary_at)
-    }
-}
-
-impl Incarnation {
-    fn send_to_live_peers(&self, frame: &Frame) {
-        let Ok(bytes) = wire::encode(frame) else { return };
-        let required_capabilities = frame.required_capabilities();
-        let out_frame = OutFrame { bytes, required_seq: Seq(0), required_capabilities, best_effort: true };
-        for peer in &self.status.members {
-            if peer.id != self.status.node && peer.state != LivenessState::Down {
-                // The next summary replaces a lost one.
-                let _ = self.member.transport.try_send(peer.id, out_frame.clone());
-            }
-        }
     }
 }
 

@@ -1,0 +1,101 @@
+//! The page that lists the followers by name. All text in a row comes from a follower, and is untrusted.
+
+use api::{FollowerState, RosterCounts, RosterEntry, RosterFilter, RosterView};
+use maud::{Markup, html};
+
+use super::format::{duration_rounded_up, format_count, percent_encode, pluralize};
+
+pub(super) const FOLLOWERS_PER_PAGE: usize = 200;
+
+pub(super) fn render_page(view: &RosterView, filter: &RosterFilter) -> Markup {
+    let query: String =
+        filter.parameters().map(|(name, value)| format!("{name}={}&", percent_encode(value))).collect();
+    html! {
+        section #roster {
+            h1 { "Followers" }
+            (render_counts(view.counts))
+            form role="search" {
+                label for="name" { "Name" }
+                input #name name="name" value=[&filter.name] autocomplete="off" spellcheck="false" maxlength="63";
+                label for="zone" { "Zone" }
+                input #zone name="zone" value=[&filter.zone] autocomplete="off" spellcheck="false" maxlength="63";
+                label for="state" { "State" }
+                select #state name="state" {
+                    option { "any" }
+                    @for state in FollowerState::ALL { option selected[filter.state == Some(state)] { (state.name()) } }
+                }
+                button { "Search" }
+            }
+            @if view.followers.is_empty() {
+                p.quiet { (if query.is_empty() { "No follower has reported to the members." } else { "No follower matches." }) }
+            } @else {
+                div.scrolls {
+                    table {
+                        thead { tr { th { "follower" } th { "state" } th { "upstream" } th { "last seen" } } }
+                        tbody { @for entry in &view.followers { (render_row(entry)) } }
+                    }
+                }
+            }
+            @if let Some(next) = &view.next {
+                p { a rel="next" href={ "/dashboard/followers?" (query) "start=" (percent_encode(next)) } { "Next page" } }
+            }
+        }
+    }
+}
+
+fn render_counts(counts: RosterCounts) -> Markup {
+    let links = [
+        ("connected", "state=connected", counts.connected),
+        ("with warnings", "state=connected&warnings=true", counts.with_warnings),
+        ("disconnected", "state=disconnected", counts.disconnected),
+        ("missing", "state=missing", counts.missing),
+        ("stopped", "state=stopped", counts.stopped),
+    ];
+    html! {
+        dl {
+            @for (label, query, count) in links {
+                div { dt { (label) } dd { a href={ "/dashboard/followers?" (query) } { (format_count(count)) } } }
+            }
+            @if counts.unnamed > 0 { div { dt { "connected, but unnamed" } dd { (format_count(counts.unnamed)) } } }
+        }
+    }
+}
+
+fn render_row(entry: &RosterEntry) -> Markup {
+    let class = match entry.state {
+        FollowerState::Connected if entry.warnings.is_empty() => "state",
+        FollowerState::Missing => "state away",
+        FollowerState::Stopped => "state quiet",
+        _ => "state differs",
+    };
+    html! {
+        tr {
+            th scope="row" {
+                (entry.name)
+                small { (entry.version) @if entry.relay { ", relay" } @if let Some(zone) = &entry.zone { ", zone " (zone) } }
+            }
+            td {
+                span class=(class) { (entry.state.name()) }
+                @if matches!(entry.state, FollowerState::Connected | FollowerState::Disconnected) {
+                    small { "staleness " (entry.staleness_ms.map_or("unknown".to_owned(), |millis| format!("up to {}", duration_rounded_up(millis)))) }
+                }
+                @for warning in &entry.warnings { small { b { (warning.kind) ": " } bdi { (warning.detail) } } }
+            }
+            td { (entry.upstream.as_deref().unwrap_or("\u{2013}")) }
+            td { time datetime=(entry.last_seen) { (entry.last_seen.get(..19).unwrap_or_default().replace('T', " ")) " UTC" } }
+        }
+    }
+}
+
+/// Renders the overview's notes on the followers that receive no writes.
+pub(super) fn render_notes(counts: RosterCounts) -> Markup {
+    html! {
+        @for (state, count) in [("missing", counts.missing), ("disconnected", counts.disconnected)] {
+            @if count > 0 {
+                p.note.differs {
+                    a href={ "/dashboard/followers?state=" (state) } { (pluralize(count, "follower is", "followers are")) " " (state) "." }
+                }
+            }
+        }
+    }
+}

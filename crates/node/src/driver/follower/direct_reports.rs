@@ -1,0 +1,118 @@
+//! Sends a follower's direct reports (see `follow::roster`). This runs apart from the replication thread, so that the
+//! members also learn of a disk that hangs or a store that cannot be opened.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use follow::Address;
+use follow::codec::{self, FrameReader, HANDSHAKE_BYTES_MAX};
+use follow::frames::{ChildFrame, Control, UpstreamFrame, to_millis};
+use follow::roster::{Activity, DIRECT_INTERVAL, Report, ReportedWarning};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use rand::seq::SliceRandom;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::dial::Dialer;
+use super::state::FollowerState;
+
+/// A follower reports directly once two consecutive checks have found that its link does not carry its reports.
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a shutdown waits for a seed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The next seed is tried in parallel after this long.
+const HEDGE_DELAY: Duration = Duration::from_millis(400);
+/// A relay that stops keeps running for this long, to pass on the reports of the children that stop together with it.
+const CHILDREN_STOP_TIME: Duration = Duration::from_millis(500);
+
+pub(super) struct DirectReporter {
+    pub state: Arc<FollowerState>,
+    pub dialer: Arc<Dialer>,
+    /// The report to use until the store is open.
+    pub initial_report: Report,
+}
+
+impl DirectReporter {
+    pub async fn run(self: Arc<Self>) {
+        let (mut was_cut_off, mut last_sent) = (false, None::<(Report, Instant)>);
+        loop {
+            // The jitter spreads the reports of the followers that one fault has hit.
+            sleep(CHECK_INTERVAL.mul_f64(rand::random_range(0.75..1.25))).await;
+            let is_hung = self.state.supervisor.watchdog.hang_reason().is_some();
+            let is_cut_off = is_hung || !self.state.status().reports_reach_member;
+            if !(std::mem::replace(&mut was_cut_off, is_cut_off) && is_cut_off) {
+                last_sent = None;
+                continue;
+            }
+            let mut report = self.current_report();
+            if is_hung {
+                report.activity = Activity::Disconnected;
+            }
+            if last_sent
+                .as_ref()
+                .is_none_or(|(sent, at)| !sent.has_condition_of(&report) || at.elapsed() >= DIRECT_INTERVAL)
+            {
+                last_sent = Some((report.clone(), Instant::now()));
+                let _ = timeout(SEND_TIMEOUT, self.send(report)).await;
+            }
+        }
+    }
+
+    pub async fn wait_for_stopping_children(&self) {
+        if self.state.status().relay.is_some_and(|relay| relay.children > 0) {
+            sleep(CHILDREN_STOP_TIME).await;
+        }
+    }
+
+    /// Reports a clean stop. The link carries that report too, but its relays may be stopping at the same time.
+    pub async fn report_stop(&self) {
+        let _ = timeout(STOP_TIMEOUT, self.send(self.current_report().stopped())).await;
+    }
+
+    fn current_report(&self) -> Report {
+        let report =
+            self.state.status().report.map_or_else(|| self.initial_report.clone(), Arc::unwrap_or_clone);
+        report.direct(self.state.staleness().map(to_millis), self.state.reported_warnings())
+    }
+
+    /// Tries the seeds until one can pass the report on to a member.
+    async fn send(&self, report: Report) {
+        let frame = codec::encode_child_frame(&ChildFrame::DirectReport(Arc::new(report)));
+        let (mut seeds, mut attempts) = (self.state.seeds.clone(), FuturesUnordered::new());
+        seeds.shuffle(&mut rand::rng());
+        loop {
+            attempts.extend(seeds.pop().map(|seed| self.send_to(seed, &frame)));
+            if let Ok(None | Some(Some(()))) = timeout(HEDGE_DELAY, attempts.next()).await {
+                return;
+            }
+        }
+    }
+
+    async fn send_to(&self, seed: String, frame: &[u8]) -> Option<()> {
+        let mut stream = self.dialer.dial(Address::new(seed)).await.ok()?;
+        stream.write_all(frame).await.ok()?;
+        stream.flush().await.ok()?;
+        let (mut reader, mut buffer) = (FrameReader::default(), [0; 64]);
+        loop {
+            let length = stream.read(&mut buffer).await.ok().filter(|length| *length > 0)?;
+            reader.push(buffer.get(..length)?);
+            if let Some(response) = reader.next_upstream_frame(HANDSHAKE_BYTES_MAX).ok()? {
+                return (response == UpstreamFrame::Control(Control::ReportsReceived)).then_some(());
+            }
+        }
+    }
+}
+
+impl FollowerState {
+    /// Returns everything that `/readyz` reports.
+    pub fn reported_warnings(&self) -> Vec<ReportedWarning> {
+        let not_ready = self
+            .not_ready_reason()
+            .map(|reason| ReportedWarning::new("not-ready", &service::to_sentence(&reason)));
+        let warnings =
+            self.warnings().into_iter().map(|warning| ReportedWarning::new(&warning.kind, &warning.detail));
+        not_ready.into_iter().chain(warnings).collect()
+    }
+}
