@@ -1,10 +1,11 @@
 //! Encodes frames for a byte stream, and splits a byte stream into frames.
 //!
 //! ```text
-//! frame       length of the rest (4), then a message, entries or compressed entries
+//! frame       length of the rest (4), then a message, entries, compressed entries or a fragment
 //! message     0, then the bincode encoding of a ChildFrame or a Control
 //! entries     1, watermark (8), horizon (8), then a data frame of gossip::session::packed with explicit keys
 //! compressed  2, then the body of an entries frame without its tag, compressed by gossip::compression
+//! fragment    3, then the next bytes of a frame of entries; other frames may come between its fragments
 //! ```
 //! Numbers in parentheses are sizes in bytes. Integers are big-endian.
 
@@ -22,6 +23,8 @@ const LENGTH_BYTES: usize = 4;
 const MESSAGE_TAG: u8 = 0;
 const ENTRIES_TAG: u8 = 1;
 const COMPRESSED_TAG: u8 = 2;
+const FRAGMENT_TAG: u8 = 3;
+pub(crate) const FRAGMENT_BYTES_MAX: usize = 256 << 10;
 /// The maximum length of a frame before the handshake has completed.
 pub const HANDSHAKE_BYTES_MAX: usize = 8 << 10;
 /// The maximum length of any frame except entries. It is enough for a diff message or a full request.
@@ -49,6 +52,8 @@ pub enum FrameError {
 #[derive(Debug, Default)]
 pub struct FrameReader {
     buffer: BytesMut,
+    /// The fragments so far of an incomplete frame.
+    fragments: BytesMut,
     saved_bytes: u64,
 }
 
@@ -64,7 +69,7 @@ impl FrameReader {
 
     /// Returns the next frame from a follower, or `None` if it is incomplete.
     pub fn next_child_frame(&mut self, bytes_max: usize) -> Result<Option<ChildFrame>, FrameError> {
-        let Some(body) = self.next_body(bytes_max)? else { return Ok(None) };
+        let Some(body) = next_body(&mut self.buffer, bytes_max)? else { return Ok(None) };
         let Some((&MESSAGE_TAG, message)) = body.split_first() else { return Err(FrameError::InvalidField) };
         let frame: ChildFrame = deserialize(message)?;
         if frame.is_valid() { Ok(Some(frame)) } else { Err(FrameError::InvalidField) }
@@ -72,17 +77,18 @@ impl FrameReader {
 
     /// Returns the next frame from an upstream, or `None` if it is incomplete.
     pub fn next_upstream_frame(&mut self, bytes_max: usize) -> Result<Option<UpstreamFrame>, FrameError> {
-        // Only a frame of entries may be large.
-        let bytes_max = match self.buffer.get(LENGTH_BYTES) {
-            None | Some(&ENTRIES_TAG) => bytes_max,
-            Some(&COMPRESSED_TAG) => bytes_max.min(COMPRESSED_BYTES_MAX),
-            Some(_) => bytes_max.min(MESSAGE_BYTES_MAX + 1),
+        let body = loop {
+            if let Some(body) = next_upstream_body(&mut self.fragments, bytes_max)? {
+                break body;
+            }
+            let Some(body) = next_upstream_body(&mut self.buffer, bytes_max)? else { return Ok(None) };
+            let Some((&FRAGMENT_TAG, fragment)) = body.split_first() else { break body };
+            self.fragments.extend_from_slice(fragment);
         };
-        let Some(body) = self.next_body(bytes_max)? else { return Ok(None) };
         match body.split_first() {
             Some((&ENTRIES_TAG, _)) => decode_entries(body.slice(1..)).map(Some),
             Some((&COMPRESSED_TAG, compressed)) => {
-                let entries = decompress(compressed, bytes_max)?;
+                let entries = decompress(compressed, bytes_max.min(COMPRESSED_BYTES_MAX))?;
                 self.saved_bytes += entries.len().saturating_sub(compressed.len()) as u64;
                 decode_entries(entries).map(Some)
             }
@@ -93,24 +99,38 @@ impl FrameReader {
             _ => Err(FrameError::InvalidField),
         }
     }
+}
 
-    fn next_body(&mut self, bytes_max: usize) -> Result<Option<Bytes>, FrameError> {
-        let Some(length) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
-        let length = u32::from_be_bytes(*length) as usize;
-        if length > bytes_max {
-            return Err(FrameError::TooLong(length));
-        }
-        if self.buffer.len() < LENGTH_BYTES + length {
-            return Ok(None);
-        }
-        self.buffer.advance(LENGTH_BYTES);
-        let body = self.buffer.split_to(length).freeze();
-        if self.buffer.is_empty() {
-            // The buffer would otherwise keep the capacity of the largest frame.
-            self.buffer = BytesMut::new();
-        }
-        Ok(Some(body))
+fn next_upstream_body(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, FrameError> {
+    // Only a frame of entries may be large.
+    let bytes_max = match buffer.get(LENGTH_BYTES) {
+        None | Some(&ENTRIES_TAG) => bytes_max,
+        Some(&COMPRESSED_TAG) => bytes_max.min(COMPRESSED_BYTES_MAX),
+        Some(_) => bytes_max.min(MESSAGE_BYTES_MAX + 1),
+    };
+    next_body(buffer, bytes_max)
+}
+
+fn next_body(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, FrameError> {
+    let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
+    let length = u32::from_be_bytes(*length) as usize;
+    if length > bytes_max {
+        return Err(FrameError::TooLong(length));
     }
+    if buffer.len() < LENGTH_BYTES + length {
+        return Ok(None);
+    }
+    buffer.advance(LENGTH_BYTES);
+    let body = buffer.split_to(length).freeze();
+    if buffer.is_empty() {
+        // The buffer would otherwise keep the capacity of the largest frame.
+        *buffer = BytesMut::new();
+    }
+    Ok(Some(body))
+}
+
+pub fn encode_fragment(bytes: &[u8]) -> Bytes {
+    with_length([&frame_header(FRAGMENT_TAG), bytes].concat())
 }
 
 pub fn encode_child_frame(frame: &ChildFrame) -> Bytes {

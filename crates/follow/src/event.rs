@@ -25,20 +25,29 @@ pub struct LinkFeatures {
     pub time: bool,
     /// Whether the child reports to the roster.
     pub roster: bool,
+    /// Whether the child accepts fragments, and early entries outside of rounds.
+    pub interleaving: bool,
 }
 
 impl LinkFeatures {
-    pub const ALL: Self =
-        Self { compression: true, types: true, prompt_acks: true, time: true, roster: true };
+    pub const ALL: Self = Self {
+        compression: true,
+        types: true,
+        prompt_acks: true,
+        time: true,
+        roster: true,
+        interleaving: true,
+    };
 
     /// Returns each feature with its name in a follower's request.
     fn by_name(&mut self) -> impl Iterator<Item = (&'static str, &mut bool)> {
-        let Self { compression, types, prompt_acks, time, roster } = self;
+        let Self { compression, types, prompt_acks, time, roster, interleaving } = self;
         [
             ("types", types),
             ("prompt-acks", prompt_acks),
             ("time", time),
             ("roster", roster),
+            ("interleaving", interleaving),
             ("compression", compression),
         ]
         .into_iter()

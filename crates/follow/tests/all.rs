@@ -10,3 +10,4 @@ mod roster;
 mod seeds;
 mod slots;
 mod support;
+mod thin_link;

@@ -231,6 +231,8 @@ fn frame_encoding_is_stable() {
     let decode = |bytes: &[u8]| read_upstream_frames(bytes).pop().ok_or("not a frame");
     let frame = codec::encode_entries(bounds, entries, gossip::session::packed::ValueHashes::PerFrame);
     golden.check_round_trip("UpstreamFrame::Entries with a frame hash", &entries_frame(), &frame, decode);
+    let fragments = [codec::encode_fragment(&frame[..20]), codec::encode_fragment(&frame[20..])].concat();
+    golden.check_round_trip("UpstreamFrame::Entries in two fragments", &entries_frame(), &fragments, decode);
     // The output of Zstandard depends on its version, so this frame has one raw block (RFC 8878, 3.1.1).
     let (entries, len) = (&frame[5..], frame.len() as u8 - 5);
     let header = [0, 0, 0, len + 10, 2, 0x28, 0xb5, 0x2f, 0xfd, 0x20, len, len << 3 | 1, len >> 5, 0];

@@ -98,6 +98,8 @@ pub struct Fleet {
     pub piece_bytes_max: Option<usize>,
     /// If set, this collects the time, the receiver and the bytes of every delivery.
     pub deliveries: Option<Vec<(Duration, usize, Bytes)>>,
+    /// If set, the member's bytes wait here, until `run_on_thin_link` delivers them.
+    thin_link: Option<VecDeque<(Endpoint, Bytes)>>,
     /// The features of new connections.
     pub features: follow::LinkFeatures,
     pub rng: StdRng,
@@ -124,6 +126,7 @@ impl Fleet {
             transcripts: BTreeMap::new(),
             piece_bytes_max: None,
             deliveries: None,
+            thin_link: None,
             features: follow::LinkFeatures::ALL,
             rng: StdRng::seed_from_u64(1),
             pipes: BTreeMap::new(),
@@ -243,6 +246,22 @@ impl Fleet {
         }
     }
 
+    /// Runs for a tenth of a second, in which the member's uplink carries 256 kbit/s. It stays that thin.
+    pub fn run_on_thin_link(&mut self) {
+        let mut budget = 3_200;
+        while budget > 0
+            && let Some((to, mut bytes)) = self.thin_link.get_or_insert_default().pop_front()
+        {
+            let piece = bytes.split_to(bytes.len().min(budget));
+            budget -= piece.len();
+            if !bytes.is_empty() {
+                self.thin_link.get_or_insert_default().push_front((to, bytes));
+            }
+            self.deliver(to, piece);
+        }
+        self.run_for(secs(1) / 10);
+    }
+
     fn deadlines(&self) -> impl Iterator<Item = (usize, Duration)> {
         let followers =
             self.followers.iter().map(|(node, follower)| (*node, follower.follower.next_deadline()));
@@ -295,7 +314,10 @@ impl Fleet {
                     chunks.iter().for_each(|chunk| record_frame(transcript, chunk));
                 }
                 if let Some(&to) = self.pipes.get(&(node, connection)) {
-                    self.deliver(to, chunks.concat().into());
+                    match self.thin_link.as_mut().filter(|_| node == MEMBER) {
+                        Some(queue) => queue.push_back((to, chunks.concat().into())),
+                        None => self.deliver(to, chunks.concat().into()),
+                    }
                 }
             }
             Action::Close { connection } => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use merkle::RangeDigest;
-use model::{Entry, Key};
+use model::{Entry, Hlc, Key};
 
 use super::failure::FailureKind;
 use super::replica::{Disk, Replica};
@@ -97,6 +97,8 @@ pub(super) struct Link {
     rules: Rules,
     reader: FrameReader,
     round: Option<Round>,
+    /// The watermark of the latest round. Early entries belong to that round, even after its end.
+    round_watermark: Hlc,
     verify_interval: Duration,
     /// The last time at which a session or equal roots verified the replica.
     verified_at: Duration,
@@ -134,6 +136,7 @@ impl Link {
             rules,
             reader,
             round: None,
+            round_watermark: Hlc::ZERO,
             verify_interval,
             verified_at: now,
             awaits_session: true,
@@ -213,6 +216,7 @@ impl Link {
             self.send(&ChildFrame::Session { number: receiver.number, frame });
             (session, self.omitted_bytes) = (Some(receiver), 0);
         }
+        self.round_watermark = start.bounds.watermark;
         self.round = Some(Round { start, session, is_exact: true, has_omissions: false });
         Ok(())
     }
@@ -223,14 +227,18 @@ impl Link {
         entries: Vec<(Key, Entry)>,
         cx: &mut LinkContext<'_>,
     ) -> Result<(), FailureKind> {
-        let round = self.round.as_mut().ok_or_else(FailureKind::unexpected_frame)?;
+        if self.round.is_none() && !self.has_completed_round {
+            return Err(FailureKind::unexpected_frame());
+        }
         cx.counters.entries_received += entries.len() as u64;
         cx.replica.raise_bounds(bounds);
-        let applied = cx.replica.apply(entries, round.start.bounds.watermark, cx.disk)?;
+        let applied = cx.replica.apply(entries, self.round_watermark, cx.disk)?;
         let has_omissions = applied.omitted_bytes > 0;
         self.omitted_bytes += applied.omitted_bytes;
-        round.is_exact &= applied.is_exact;
-        round.has_omissions |= has_omissions;
+        if let Some(round) = &mut self.round {
+            round.is_exact &= applied.is_exact;
+            round.has_omissions |= has_omissions;
+        }
         if has_omissions && !self.has_omissions {
             tracing::warn!("the disk is nearly full; this follower leaves out new values");
         }
@@ -238,7 +246,7 @@ impl Link {
         if !applied.is_exact {
             self.inexact_since.get_or_insert(cx.now);
         }
-        if round.session.is_some() {
+        if self.is_in_session() {
             self.last_sync_progress_at = cx.now;
         }
         Ok(())

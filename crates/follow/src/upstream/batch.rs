@@ -1,6 +1,7 @@
 //! Reads entries from the store and encodes them as frames.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use gossip::compression::FrameCompressor;
@@ -17,9 +18,11 @@ use crate::rules::{Rule, Rules};
 const FRAME_BYTES: usize = 128 << 10;
 const FRAME_KEYS_MAX: usize = 1_024;
 /// The size of a frame on a slow link. A follower can apply only whole frames.
-const SLOW_FRAME_BYTES: usize = 16 << 10;
+pub(super) const SLOW_FRAME_BYTES: usize = 16 << 10;
 /// The number of changes in which the feed of a slow link looks for later writes of a key.
 const SLOW_FEED_CHANGES_MAX: usize = 16_384;
+/// The number of entries whose size one step checks, because that may read them.
+const SIZE_CHECKS_MAX: usize = 64;
 
 /// An encoded frame of entries.
 #[derive(Clone)]
@@ -27,33 +30,34 @@ pub(super) struct Batch {
     pub frame: Bytes,
     /// The bounds that the frame carries.
     pub bounds: Bounds,
-    pub entry_count: usize,
+    pub keys: Arc<[Key]>,
     /// The number of bytes by which compression has shortened the frame.
     pub saved_bytes: usize,
     /// Whether an entry has extended siblings, which older followers cannot decode.
     pub is_extended: bool,
 }
 
-/// Encodes the current entries of the first keys, as many as fit in one frame.
+/// Encodes the current entries of the first keys, as many as fit in one frame, and removes those keys.
 fn read_batch(
     source: &Source,
-    keys: &[Key],
+    keys: &mut VecDeque<Key>,
     hashes: ValueHashes,
     is_slow: bool,
     rules: Rules,
 ) -> Result<Batch, StoreError> {
     let frame_bytes = if is_slow { SLOW_FRAME_BYTES } else { FRAME_BYTES };
-    let stored = source.store.get_many(keys.get(..FRAME_KEYS_MAX).unwrap_or(keys), frame_bytes)?;
+    let all = &*keys.make_contiguous();
+    let stored = source.store.get_many(all.get(..FRAME_KEYS_MAX).unwrap_or(all), frame_bytes)?;
     // A key may be absent because a member removed its tombstone after the round started.
     let bounds = match rules.is_enabled(Rule::FramesCarryBounds) {
         true => source.bounds.union(source.store.gc_bounds().into()),
         false => Bounds::default(),
     };
-    let entry_count = stored.len();
+    let keys: Arc<[Key]> = keys.drain(..stored.len()).collect();
     let is_extended = stored.iter().flatten().any(|stored| stored.entry.has_extended_siblings());
     let entries = stored.into_iter().map(|stored| stored.map(|stored| stored.entry).unwrap_or_default());
     let frame = codec::encode_entries(bounds, keys.iter().cloned().zip(entries), hashes);
-    Ok(Batch { frame, bounds, entry_count, saved_bytes: 0, is_extended })
+    Ok(Batch { frame, bounds, keys, saved_bytes: 0, is_extended })
 }
 
 /// Encodes the entries of the first keys, and removes those keys from the queue. `compressor` is `None` if the
@@ -66,8 +70,7 @@ pub(super) fn take_batch(
     rules: Rules,
 ) -> Result<Batch, StoreError> {
     let hashes = if compressor.is_some() { ValueHashes::PerFrame } else { ValueHashes::PerValue };
-    let mut batch = read_batch(source, keys.make_contiguous(), hashes, is_slow, rules)?;
-    keys.drain(..batch.entry_count);
+    let mut batch = read_batch(source, keys, hashes, is_slow, rules)?;
     if let Some(frame) = compressor.and_then(|compressor| codec::compress_entries(&batch.frame, compressor)) {
         (batch.saved_bytes, batch.frame) = (batch.frame.len() - frame.len(), frame);
     }
@@ -76,8 +79,12 @@ pub(super) fn take_batch(
 
 /// Returns whether the key's entry takes more than a whole frame.
 pub(super) fn is_large(source: &Source, key: &Key) -> bool {
+    is_larger_than(FRAME_BYTES, source, key)
+}
+
+fn is_larger_than(bytes_max: usize, source: &Source, key: &Key) -> bool {
     let result = source.store.get_reserving(key, &mut |_| false);
-    matches!(result, Err(StoreError::MemoryRefused { bytes }) if bytes > FRAME_BYTES)
+    matches!(result, Err(StoreError::MemoryRefused { bytes }) if bytes > bytes_max)
 }
 
 /// What a child needs from the feed next.
@@ -120,14 +127,26 @@ impl<'a> FeedReader<'a> {
         if let Some(step) = self.steps.get(&request) {
             return Ok(step.clone());
         }
-        let step = self.read_step(request)?;
+        let step = self.read_step(request, FRAME_KEYS_MAX, |_| true)?;
         self.steps.insert(request, step.clone());
         Ok(step)
+    }
+
+    /// Returns the next step without the keys that `is_skipped` accepts, and without entries that exceed a slow frame.
+    pub fn step_of_small_entries(
+        &self,
+        position: Seq,
+        is_skipped: impl Fn(&Key) -> bool,
+    ) -> Result<Option<FeedStep>, StoreError> {
+        let is_wanted = |key: &Key| !is_skipped(key) && !is_larger_than(SLOW_FRAME_BYTES, self.source, key);
+        self.read_step(FeedRequest { position, end: self.end, is_slow: true }, SIZE_CHECKS_MAX, is_wanted)
     }
 
     fn read_step(
         &self,
         FeedRequest { position, end, is_slow }: FeedRequest,
+        keys_max: usize,
+        is_wanted: impl Fn(&Key) -> bool,
     ) -> Result<Option<FeedStep>, StoreError> {
         let (store, changes_max) =
             (&self.source.store, if is_slow { SLOW_FEED_CHANGES_MAX } else { FRAME_KEYS_MAX });
@@ -142,15 +161,16 @@ impl<'a> FeedReader<'a> {
         };
         // A key is sent in the place of its last change, so the round sends it once and other keys pass it.
         let last_changes: BTreeMap<&[u8], Seq> = changes.iter().map(|(seq, key)| (*key, *seq)).collect();
-        let (seqs, keys): (Vec<Seq>, Vec<Key>) = changes
+        let mut candidates = changes
             .iter()
             .filter(|(seq, key)| last_changes.get(key) == Some(seq))
-            .filter_map(|(seq, key)| Some((*seq, Key::new(key.to_vec()).ok()?)))
-            .take(FRAME_KEYS_MAX + 1)
-            .unzip();
+            .filter_map(|(seq, key)| Some((*seq, Key::new(key.to_vec()).ok()?)));
+        let (mut seqs, mut keys): (Vec<Seq>, VecDeque<Key>) =
+            candidates.by_ref().take(keys_max).filter(|(_, key)| is_wanted(key)).unzip();
+        seqs.extend(candidates.next().map(|(seq, _)| seq));
         // Children of any version share this frame.
-        let batch = read_batch(self.source, &keys, ValueHashes::PerValue, is_slow, self.rules)?;
-        let next = seqs.get(batch.entry_count).map_or(*last_seq, |first_omitted| Seq(first_omitted.0 - 1));
-        Ok(Some(FeedStep { batch: Some(batch), next }))
+        let batch = read_batch(self.source, &mut keys, ValueHashes::PerValue, is_slow, self.rules)?;
+        let next = seqs.get(batch.keys.len()).map_or(*last_seq, |first_omitted| Seq(first_omitted.0 - 1));
+        Ok(Some(FeedStep { batch: Some(batch).filter(|batch| !batch.keys.is_empty()), next }))
     }
 }

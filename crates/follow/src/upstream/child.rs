@@ -6,6 +6,7 @@ use merkle::DigestWidth;
 use storage::Seq;
 
 use super::batch::{FeedReader, FeedRequest};
+use super::early::EarlyFeed;
 use super::outbox::{Outbox, WINDOW_BYTES};
 use super::reachability::FailedReferrals;
 use super::session::{SessionEnd, SessionSender};
@@ -69,6 +70,7 @@ pub(super) struct Child {
     /// The start of the current second, and the number of frames without progress in it.
     idle_frames: (Duration, u32),
     round: Round,
+    early: EarlyFeed,
     /// The position in the replication log up to which the child has all changes. It is `None` until a session
     /// completes, and again after the log has dropped that position.
     position: Option<Seq>,
@@ -120,6 +122,7 @@ impl Child {
             last_heard_at: now,
             idle_frames: (now, 0),
             round: Round::None,
+            early: EarlyFeed::default(),
             position: None,
             session_due_at: Some(now),
             next_session_at: now,
@@ -332,6 +335,33 @@ impl Child {
             }
         }
         Ok(())
+    }
+
+    /// Sends the fragments of held frames, after any early entries. Each gets a share of the link.
+    pub fn interleave(
+        &mut self,
+        source: &Source,
+        feed: &mut FeedReader<'_>,
+        now: Duration,
+    ) -> Result<(), Refusal> {
+        let is_blocked =
+            !self.outbox.has_capacity() || (matches!(self.round, Round::None) && !source.is_complete);
+        // A child that is not filled serves no reads, so nothing is urgent for it.
+        let position =
+            self.position.or(self.session().filter(|_| self.is_filled).map(|session| session.snapshot_seq));
+        self.early.set_blocked(position.filter(|_| is_blocked && self.outbox.can_interleave), now);
+        if self.outbox.is_window_open() {
+            self.early.send(feed, &mut self.outbox, now).map_err(|_| Refusal::NotReady)?;
+            self.outbox.send_fragment();
+        }
+        while self.outbox.is_holding() && self.outbox.is_window_open() {
+            self.outbox.send_fragment();
+        }
+        Ok(())
+    }
+
+    pub fn early_entries_due_at(&self, log_end: Seq) -> Option<Duration> {
+        self.early.due_at(log_end).filter(|_| self.outbox.is_window_open())
     }
 
     pub fn session(&self) -> Option<&SessionSender> {

@@ -10,10 +10,12 @@
 //! | `reachability` | finding the relays that callers cannot reach |
 //! | `child` | one child's link and rounds |
 //! | `session` | the upstream's side of a session |
+//! | `early` | the entries that pass a blocked feed |
 //! | `batch`, `outbox` | reading entries, and flow control |
 
 mod batch;
 mod child;
+mod early;
 mod outbox;
 mod placement;
 mod reachability;
@@ -432,9 +434,9 @@ impl Upstream {
         let mut bytes = 0;
         self.for_each_child(|child| {
             if child.is_session_runnable() {
-                let bytes_before = child.outbox.uncompressed_bytes();
+                let bytes_before = child.outbox.produced_bytes;
                 child.continue_session(source, now)?;
-                bytes += child.outbox.uncompressed_bytes() - bytes_before;
+                bytes += child.outbox.produced_bytes - bytes_before;
             }
             Ok(())
         });
@@ -500,6 +502,7 @@ impl Upstream {
             }
         }
         self.for_each_child(|child| child.continue_feed_round(&mut feed, now));
+        self.for_each_child(|child| child.interleave(source, &mut feed, now));
     }
 
     fn send_queued_frames(&mut self, source: &Source, now: Duration) {
@@ -528,6 +531,7 @@ impl Upstream {
             [
                 Some(child.timeout_at()),
                 Some(child.keepalive_at(source).max(self.next_feed_at)),
+                child.early_entries_due_at(self.fed_up_to),
                 child.is_feed_runnable().then_some(now),
                 child.has_unsent_changes(source, self.fed_up_to).then_some(self.next_feed_at),
                 child.is_session_runnable().then_some(self.sessions_paused_until),

@@ -1,11 +1,15 @@
 //! The frames that wait to be sent to one child, and the flow control that bounds them.
+//!
+//! A frame of entries that the link needs long for is *held*, and leaves in fragments. The later frames of its round are
+//! held behind it, but early entries and messages that belong to no round can pass.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use model::Key;
 
-use super::batch::Batch;
+use super::batch::{Batch, SLOW_FRAME_BYTES};
 use crate::codec;
 use crate::event::LinkFeatures;
 use crate::frames::{ACK_BYTES, Bounds, Control};
@@ -20,8 +24,20 @@ const WINDOW_TIME: Duration = Duration::from_millis(750);
 const WINDOW_BYTES_MIN: u64 = 2 * ACK_BYTES;
 /// A link is *slow* while it carries less than this in `WINDOW_TIME`. Every link starts that way.
 const SLOW_LINK_BYTES: u64 = 256 << 10;
+/// A frame is held if it exceeds what the link carries in `WINDOW_TIME` by this much.
+const WHOLE_FRAME_BYTES: u64 = 32 << 10;
+
+enum Held {
+    /// The frame of the batch shrinks as its fragments leave.
+    Entries(Batch),
+    Control(Bytes),
+}
 
 pub(super) struct Outbox {
+    held: VecDeque<Held>,
+    pub can_interleave: bool,
+    /// The size of all frames before compression, including the held ones.
+    pub produced_bytes: u64,
     chunks: Vec<Bytes>,
     window_bytes: u64,
     sent_bytes: u64,
@@ -51,6 +67,9 @@ pub(super) struct Outbox {
 impl Outbox {
     pub fn new(window_bytes: u64, child_bounds: Bounds, features: LinkFeatures, now: Duration) -> Self {
         Self {
+            held: VecDeque::new(),
+            can_interleave: features.interleaving,
+            produced_bytes: 0,
             chunks: Vec::new(),
             window_bytes,
             sent_bytes: 0,
@@ -69,17 +88,77 @@ impl Outbox {
     }
 
     pub fn send(&mut self, control: &Control) {
-        self.push(codec::encode_control(control));
+        let frame = codec::encode_control(control);
+        self.produced_bytes += frame.len() as u64;
+        let can_pass = matches!(
+            control,
+            Control::Keepalive | Control::Path(_) | Control::Roster(_) | Control::ReportsReceived
+        );
+        if self.is_holding() && !can_pass {
+            self.held.push_back(Held::Control(frame))
+        } else {
+            self.push(frame)
+        }
     }
 
     pub fn send_batch(&mut self, batch: Batch) {
+        let is_long =
+            self.recent_bytes.is_some_and(|(bytes, _)| batch.frame.len() as u64 > bytes + WHOLE_FRAME_BYTES);
+        let has_large_entries = self.is_slow() && batch.frame.len() > batch.keys.len() * SLOW_FRAME_BYTES;
+        if self.is_holding() || ((is_long || has_large_entries) && self.can_interleave) {
+            self.record_batch(&batch);
+            self.held.push_back(Held::Entries(batch));
+        } else {
+            self.send_ahead(batch);
+        }
+    }
+
+    /// Sends a batch before the held frames. It must have none of their keys, whose older entries would arrive later.
+    pub fn send_ahead(&mut self, batch: Batch) {
+        self.record_batch(&batch);
+        self.push_entries(batch.frame, batch.saved_bytes);
+    }
+
+    fn record_batch(&mut self, batch: &Batch) {
         self.needs_upgrade |= batch.is_extended && !self.accepts_types;
         self.child_bounds = self.child_bounds.union(batch.bounds);
-        self.entry_count += batch.entry_count as u64;
-        self.push(batch.frame);
+        self.entry_count += batch.keys.len() as u64;
+        self.produced_bytes += (batch.frame.len() + batch.saved_bytes) as u64;
+    }
+
+    pub fn is_holding(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    pub fn holds_key(&self, key: &Key) -> bool {
+        self.held.iter().any(|held| matches!(held, Held::Entries(batch) if batch.keys.contains(key)))
+    }
+
+    /// Sends the next fragment, and the messages that were waiting for it.
+    pub fn send_fragment(&mut self) {
+        let share = self
+            .recent_bytes
+            .map_or(0, |(bytes, _)| bytes / 4)
+            .clamp(ACK_BYTES, codec::FRAGMENT_BYTES_MAX as u64);
+        let Some(Held::Entries(batch)) = self.held.front_mut() else { return };
+        let fragment = codec::encode_fragment(&batch.frame.split_to(batch.frame.len().min(share as usize)));
+        if !batch.frame.is_empty() {
+            return self.push_entries(fragment, 0);
+        }
+        let saved_bytes = batch.saved_bytes;
+        self.push_entries(fragment, saved_bytes);
+        self.held.pop_front();
+        while let Some(Held::Control(frame)) = self.held.front() {
+            self.push(frame.clone());
+            self.held.pop_front();
+        }
+    }
+
+    fn push_entries(&mut self, frame: Bytes, saved_bytes: usize) {
+        self.push(frame);
         self.entries_end = self.sent_bytes;
-        if batch.saved_bytes > 0 {
-            self.saved_bytes += batch.saved_bytes as u64;
+        if saved_bytes > 0 {
+            self.saved_bytes += saved_bytes as u64;
             self.compressed_frames.push_back((self.sent_bytes, self.saved_bytes));
         }
     }
@@ -118,17 +197,16 @@ impl Outbox {
         self.acked_bytes > previous
     }
 
-    /// Returns the size of all sent frames before compression.
-    pub fn uncompressed_bytes(&self) -> u64 {
-        self.sent_bytes + self.saved_bytes
-    }
-
     pub fn has_entries_in_flight(&self) -> bool {
         self.acked_bytes < self.entries_end
     }
 
     pub fn has_capacity(&self) -> bool {
-        self.uncompressed_bytes() - self.acked_bytes - self.acked_saved_bytes < self.window_bytes
+        !self.is_holding() && self.is_window_open()
+    }
+
+    pub fn is_window_open(&self) -> bool {
+        self.sent_bytes + self.saved_bytes - self.acked_bytes - self.acked_saved_bytes < self.window_bytes
             && self
                 .recent_bytes
                 .is_none_or(|(bytes, _)| self.sent_bytes - self.acked_bytes < bytes + WINDOW_BYTES_MIN)

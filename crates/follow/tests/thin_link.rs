@@ -1,0 +1,74 @@
+//! Tests a relay and its leaf behind a link of 256 kbit/s. All times are virtual.
+
+use rand::RngExt;
+
+use crate::support::*;
+
+const RELAY: usize = 1;
+const LEAF: usize = 2;
+
+fn start_site(interleaving: bool) -> Fleet {
+    let mut fleet = Fleet::new(1);
+    fleet.features.interleaving = interleaving;
+    fleet.start_relay(1, None);
+    fleet.start_leaf();
+    fleet.run_on_thin_link();
+    fleet
+}
+
+/// Returns the number of seconds until the leaf has a small write, while overwrites of large values saturate the link.
+fn delay_of_small_write(interleaving: bool, value_bytes: usize) -> Option<u64> {
+    let (mut fleet, value) = (start_site(interleaving), bytes::Bytes::from(vec![7; value_bytes]));
+    let arrival = (1..300).find(|step| {
+        fill(fleet.store(MEMBER), [key(format!("hot{}", step % 5))], *step, value.clone());
+        if *step == 100 {
+            fill(fleet.store(MEMBER), [key("flag")], *step, "on");
+        }
+        // The relay is then behind during each round.
+        fleet.advance_watermark(*step);
+        fleet.run_on_thin_link();
+        value_of(fleet.store(LEAF), "flag").is_some()
+    });
+    arrival.map(|step| (step - 100) / 10)
+}
+
+#[test]
+fn small_write_passes_overwrites_of_any_size() {
+    for value_bytes in [2_000, 16_000, 20_000, 35_000, 50_000, 300_000, 1_000_000] {
+        let delay = delay_of_small_write(true, value_bytes);
+        assert!(matches!(delay, Some(..5)), "{value_bytes} bytes: {delay:?}");
+    }
+    assert_eq!(delay_of_small_write(false, 1_000_000), None);
+}
+
+#[test]
+fn early_entries_never_turn_a_key_back() {
+    for seed in 0..20 {
+        let mut fleet = start_site(true);
+        fleet.rng = rand::SeedableRng::seed_from_u64(seed);
+        // The values of each key at the member, in order, and the index that each follower has reached in them.
+        let (mut histories, mut reached) = (vec![vec![None]; 4], [[0; 4]; 3]);
+        for step in 1..900 {
+            if step < 400 && fleet.rng.random_ratio(1, 5) {
+                let number = fleet.rng.random_range(0..4);
+                let name = format!("k{number}");
+                match [0, 1, 15_000][fleet.rng.random_range(0..3)] {
+                    0 => delete(fleet.store(MEMBER), &name, step),
+                    count => fill(fleet.store(MEMBER), [key(&name)], step, step.to_be_bytes().repeat(count)),
+                }
+                histories[number].push(value_of(fleet.store(MEMBER), &name));
+                fleet.advance_watermark(step);
+            }
+            fleet.run_on_thin_link();
+            for (node, number) in (0..4).flat_map(|number| [(RELAY, number), (LEAF, number)]) {
+                let value = value_of(fleet.store(node), &format!("k{number}"));
+                let advance =
+                    histories[number][reached[node][number]..].iter().position(|past| *past == value);
+                reached[node][number] +=
+                    advance.unwrap_or_else(|| panic!("seed {seed}: k{number} went back at node {node}"));
+            }
+        }
+        fleet.assert_replicated(RELAY);
+        fleet.assert_replicated(LEAF);
+    }
+}
