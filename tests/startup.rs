@@ -78,6 +78,8 @@ fn start_waits_for_free_disk_space() {
     node.start_and_wait();
     node.api().put("k", "v");
     node.stop();
+    // The node would start by releasing its reserve.
+    fs::remove_file(node.data_dir.join("reserve")).unwrap();
     let filler_file = disk.path().join("other");
     let error = fs::write(&filler_file, vec![7; 60 << 20]).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
