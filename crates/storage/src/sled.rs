@@ -564,9 +564,17 @@ fn to_engine_error(operation: &'static str, error: ::sled::Error) -> EngineError
         {
             EngineError::InUse { operation, reason: error.to_string() }
         }
-        ::sled::Error::Io(error) => EngineError::io(operation, &error),
+        ::sled::Error::Io(error) => EngineError::io(operation, &restore_os_error(&error).unwrap_or(error)),
+        ::sled::Error::Corruption { .. } => damaged_error(operation, "sled has read corrupted data"),
         error => EngineError::Damaged { operation, reason: error.to_string() },
     }
+}
+
+/// sled clones an I/O error by formatting it as debug text. This recovers the original from that text.
+fn restore_os_error(error: &io::Error) -> Option<io::Error> {
+    let text = error.to_string();
+    let (code, _) = text.split_once("Os { code: ")?.1.split_once(',')?;
+    code.parse().ok().map(io::Error::from_raw_os_error)
 }
 
 /// Classifies an error from opening the database as damage or as an external failure, such as a full disk.
@@ -600,6 +608,12 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("engine");
         (temp_dir, dir)
+    }
+
+    #[test]
+    fn cloned_io_error_reads_like_the_original() {
+        let original = ::sled::Error::Io(io::Error::from_raw_os_error(28));
+        assert_eq!(write_error(original.clone().clone()).to_string(), write_error(original).to_string());
     }
 
     fn open(dir: &Path) -> SledEngine {
