@@ -22,8 +22,10 @@ use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, QuorumError, entry_di
 use crate::rules::Rule;
 use crate::wire::Frame;
 
-/// The size of the largest entry that the response to a read carries.
+/// The size of the largest entry that the response to a read carries, if the store has it.
 const RESPONSE_ENTRY_BYTES_MAX: usize = 16 << 10;
+/// The maximum total size of the entries that pending reads hold because the disk has no space for them.
+const UNSTORED_BYTES_MAX: usize = 4 * ENTRY_BYTES_MAX;
 
 /// How long a write waits before its first retry. A retry goes to all members that have not responded. The
 /// delay doubles with each retry.
@@ -89,6 +91,8 @@ struct PendingRequest {
     counts_self: bool,
     /// The replicas that have responded, each with the digest of its entry (`NO_DIGEST` for a write).
     responses: BTreeMap<NodeId, u128>,
+    /// The entries of a read's responses for which the disk had no space. They are merged only into the result.
+    unstored: Vec<Entry>,
     /// The largest number of members that any attempt was sent to.
     contacted_count: usize,
     poll_at: Duration,
@@ -134,6 +138,8 @@ pub(in crate::core) struct QuorumCoordinator {
     /// The reads that completed before all contacted replicas had responded. Maps each request ID to the key
     /// that was read.
     late_reads: BTreeMap<u64, Key>,
+    /// The total size of `unstored` in the pending requests.
+    unstored_bytes: usize,
 }
 
 impl QuorumCoordinator {
@@ -158,6 +164,7 @@ impl QuorumCoordinator {
     fn remove(&mut self, request_id: u64) -> Option<PendingRequest> {
         let request = self.pending.remove(&request_id)?;
         self.timers.remove(&(request.poll_at, request_id));
+        self.unstored_bytes -= request.unstored.iter().map(Entry::estimated_size).sum::<usize>();
         Some(request)
     }
 
@@ -233,6 +240,7 @@ impl QuorumCoordinator {
             quorum,
             counts_self,
             responses: BTreeMap::new(),
+            unstored: Vec::new(),
             contacted_count: 0,
             poll_at: now,
             retry_at: now,
@@ -398,15 +406,36 @@ impl QuorumCoordinator {
         if !cx.node.config.rules.is_enabled(Rule::MergeBeforeReadQuorum) {
             return self.record_response(from, request_id, digest, cx);
         }
-        // Drop the response if the disk has too little free space for the entry.
-        if !cx.env.store.admit_from_peer(&key, &entry) {
-            return;
-        }
+        let has_space = cx.env.store.admit_from_peer(&key, &entry);
         let Some(entry) = ingest::filter_rumor_entry(&key, entry, cx.node, cx.env) else {
             return anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
         };
+        if !has_space {
+            return self.record_unstored_response(from, request_id, digest, entry, cx);
+        }
         let op = PendingOp::ReadResponse { from, request_id, digest, key: key.clone() };
         ingest::merge_entries(from, op, vec![(key, entry)], cx.node, cx.peers, cx.env);
+    }
+
+    /// Counts a read response whose entry does not fit on the disk. If it does not fit in memory either, a
+    /// retry fetches it again.
+    fn record_unstored_response(
+        &mut self,
+        from: NodeId,
+        request_id: u64,
+        digest: u128,
+        entry: Entry,
+        cx: &mut QuorumContext<'_>,
+    ) {
+        let total_bytes = self.unstored_bytes + entry.estimated_size();
+        if let Some(request) = self.pending.get_mut(&request_id)
+            && request.is_awaiting(from)
+            && total_bytes <= UNSTORED_BYTES_MAX
+        {
+            request.unstored.push(entry);
+            self.unstored_bytes = total_bytes;
+            self.record_response(from, request_id, digest, cx);
+        }
     }
 
     /// Counts a read response whose entry has been merged. `changed` is whether the merge changed the local
@@ -471,7 +500,10 @@ impl QuorumCoordinator {
             return cx.node.emit(Action::Respond { reply, response: CoreResponse::Write(Ok(())) });
         };
         // If the store has failed, it reports that failure itself.
-        let Ok(stored_entry) = cx.env.store.get(&request.key) else { return };
+        let Ok(mut result) = cx.env.store.get(&request.key) else { return };
+        for entry in request.unstored.iter().filter(|entry| !entry.is_blank()) {
+            result.get_or_insert_default().merge(entry);
+        }
         // The watermark is the time up to which every member has every write. The horizon is the time up to
         // which expired values are removed.
         let gc_bounds = cx.node.meta.stability.gc_bounds();
@@ -480,19 +512,18 @@ impl QuorumCoordinator {
         let now_ms =
             cx.env.clock.read_expiry_clock(gc_bounds.horizon, cx.env.now, cx.node.config.rules).now_ms;
         let is_covered = |client_context: &ClientContext| {
-            client_context.is_satisfied_by(
-                stored_entry.as_ref(),
-                gc_bounds.watermark,
-                gc_bounds.horizon,
-                now_ms,
-            )
+            client_context.is_satisfied_by(result.as_ref(), gc_bounds.watermark, gc_bounds.horizon, now_ms)
         };
         if !client_context.is_none_or(is_covered) {
             return;
         }
         let Some(request) = self.remove(request_id) else { return };
-        let response = match stored_entry {
-            Some(entry) if entry.estimated_size() > RESPONSE_ENTRY_BYTES_MAX => CoreResponse::ReadLargeEntry,
+        let response = match result {
+            Some(entry)
+                if request.unstored.is_empty() && entry.estimated_size() > RESPONSE_ENTRY_BYTES_MAX =>
+            {
+                CoreResponse::ReadLargeEntry
+            }
             entry => CoreResponse::Read(Ok(entry)),
         };
         cx.node.emit(Action::Respond { reply: request.reply, response });

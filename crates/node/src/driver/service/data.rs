@@ -63,7 +63,14 @@ impl DataService for NodeService {
             };
             match result {
                 ReadResult::Unchanged if !is_released => {}
-                ReadResult::Merged(merged) => entry = merged,
+                ReadResult::Merged(merged) => {
+                    // The entry is large only if the disk had no space for it. A read must not wait while it holds one.
+                    let bytes = merged.as_ref().map_or(0, Entry::estimated_size);
+                    if !member.replica.read_memory.try_reserve_read(&mut memory, bytes) {
+                        return Err(ServiceError::Overloaded);
+                    }
+                    entry = merged;
+                }
                 ReadResult::Unchanged | ReadResult::Stored => {
                     entry = Box::pin(member.replica.read_entry_reserving(&key, &mut memory)).await?;
                 }
