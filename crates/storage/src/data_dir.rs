@@ -20,6 +20,7 @@ const ENGINE_DIR: &str = "engine";
 pub const REPLICAS_DIR: &str = "replicas";
 /// The files that determine which user owns the data. The first one that exists decides.
 const OWNERSHIP_FILES: [&str; 2] = ["member", "node"];
+const PROBE_FILE: &str = "lock.probe";
 const ROOT_UID: u32 = 0;
 
 /// An exclusively locked data directory. The lock is released on drop. The paths from `file_path` and
@@ -82,8 +83,8 @@ impl DataDir {
     /// Creates the directory if necessary, locks it, and checks that it is writable. The OS releases the lock
     /// if the process dies.
     ///
-    /// A full disk is not an error if the directory contains a store, because opening the store may free
-    /// space. Call [`DataDir::check_writable`] after opening the store.
+    /// A full, read-only or failing disk is not an error if the directory contains a store. Opening the store may free
+    /// space, and a node that has started can report the fault. Call [`DataDir::check_writable`] to detect these.
     ///
     /// Fails if the process runs as root and the data belongs to another user, who could not use files that
     /// root creates. A process that is not root need not own the data, because container platforms may change
@@ -116,6 +117,10 @@ impl DataDir {
         let take_lock = |create| {
             let lock =
                 OpenOptions::new().read(true).write(true).create(create).truncate(false).open(&lock_path);
+            let lock = lock.or_else(|error| match error.kind() {
+                ErrorKind::ReadOnlyFilesystem => File::open(&lock_path).map_err(|_| error),
+                _ => Err(error),
+            });
             let mut lock = lock.map_err(|error| not_writable(with_path(&lock_path, &error)))?;
             match lock.try_lock() {
                 Ok(()) => Ok(lock),
@@ -134,9 +139,10 @@ impl DataDir {
             });
         }
         let mut lock = take_lock(/* create */ true)?;
-        let has_store = || EngineKind::has_data(&dir.join(ENGINE_DIR)) || dir.join(REPLICAS_DIR).is_dir();
-        match write_pid(&mut lock).and_then(|()| check_writable(dir)) {
-            Err(error) if is_disk_full(&error) && has_store() => {}
+        let has_store = EngineKind::has_data(&dir.join(ENGINE_DIR)) || dir.join(REPLICAS_DIR).is_dir();
+        let probe = if has_store { check_permission(dir) } else { check_writable(dir) };
+        match probe.and(write_pid(&mut lock)) {
+            Err(error) if has_store && error.kind() != ErrorKind::PermissionDenied => {}
             result => result.map_err(not_writable)?,
         }
         Ok(DataDir { path: path.into(), pinned, watched_engine_dir: Mutex::new(None), lock })
@@ -202,8 +208,10 @@ pub(crate) fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", display_path(path).display()))
 }
 
-fn is_disk_full(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+/// Creates and removes a file. It syncs nothing, so it does not wait for a disk whose syncs hang.
+fn check_permission(dir: &Path) -> io::Result<()> {
+    let path = dir.join(PROBE_FILE);
+    File::create(&path).and_then(|_| fs::remove_file(path))
 }
 
 /// Returns the user who would own a file that this process creates in `dir`, or `data_owner_uid` if that
@@ -243,7 +251,7 @@ fn read_pid(lock: &mut File) -> Option<u32> {
 /// Writes, syncs and removes a small file, in order to detect a full or read-only disk. Opening the existing
 /// lock file is not enough, because it may succeed on such a disk.
 fn check_writable(dir: &Path) -> io::Result<()> {
-    let path = dir.join("lock.probe");
+    let path = dir.join(PROBE_FILE);
     let mut file = File::create(&path)?;
     let result = file.write_all(&[0; 4096]).and_then(|()| file.sync_all());
     drop(file);

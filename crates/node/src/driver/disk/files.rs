@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use gossip::meta::Meta;
+use gossip::policy::reopen::PROBE_INTERVAL;
 use model::{ClusterId, Entry, Key, NodeId};
 use storage::small_file::{self, SmallFileError, ignore_not_found, sync_dir};
 use storage::{DamagedRecord, DataDir, DataDirError, EngineKind, QuarantineError, QuarantineWriter, Reserve};
+use tokio_util::sync::CancellationToken;
 
 use crate::driver::runtime::clock::SharedClock;
 use crate::exit::FatalError;
@@ -66,6 +68,9 @@ pub struct NodeFiles {
     quarantine: Mutex<Option<QuarantineWriter>>,
     /// Unset if the operator has disabled the reserve.
     reserve: OnceLock<Arc<Reserve>>,
+    /// If this is set, `save_meta` retries until it is cancelled.
+    pub retries_saves_until: Option<CancellationToken>,
+    save_error: Mutex<Option<String>>,
 }
 
 impl NodeFiles {
@@ -82,7 +87,14 @@ impl NodeFiles {
                 FatalError::DataDirUnusable { path, reason: source.to_string(), is_transient }
             }
         })?;
-        Ok(Self { dir, save_lock: Mutex::new(()), quarantine: Mutex::new(None), reserve: OnceLock::new() })
+        Ok(Self {
+            dir,
+            save_lock: Mutex::new(()),
+            quarantine: Mutex::new(None),
+            reserve: OnceLock::new(),
+            retries_saves_until: None,
+            save_error: Mutex::default(),
+        })
     }
 
     /// Opens the reserve file, whose space [`NodeFiles::save_meta`] then uses if the disk is full.
@@ -195,14 +207,43 @@ impl NodeFiles {
         SharedClock::open(self.dir.file_path("clock")).map_err(|error| self.convert_read_error(error))
     }
 
-    /// Durably saves the member's metadata.
+    /// Durably saves the member's metadata. After a failure, it blocks and retries. The protocol then stands still as on
+    /// a hung disk, while the node serves reads. A restarted node could not open its store on that disk.
+    ///
+    /// # Errors
+    /// Returns the failure if the node is stopping, or if `meta` says that it must not serve reads.
+    pub fn save_meta(&self, meta: &Meta) -> Result<(), SmallFileError> {
+        let may_serve = meta.caught_up && meta.membership.contains(meta.node);
+        loop {
+            let result = self.try_save_meta(meta);
+            let reason = result.as_ref().err().map(ToString::to_string);
+            let previous = std::mem::replace(
+                &mut *self.save_error.lock().unwrap_or_else(PoisonError::into_inner),
+                reason,
+            );
+            let may_retry =
+                may_serve && self.retries_saves_until.as_ref().is_some_and(|stop| !stop.is_cancelled());
+            let Some(error) = result.as_ref().err().filter(|_| may_retry) else { return result };
+            if previous.is_none() {
+                tracing::error!(%error, "the member's metadata cannot be saved; replication waits until a retry succeeds");
+            }
+            std::thread::sleep(PROBE_INTERVAL);
+        }
+    }
+
+    /// Returns the failure while [`NodeFiles::save_meta`] is retrying.
+    pub fn save_error(&self) -> Option<String> {
+        self.save_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Makes one attempt to durably save the member's metadata.
     ///
     /// # Errors
     /// Returns an error if the write fails. The previous metadata then remains on disk.
-    pub fn save_meta(&self, meta: &Meta) -> Result<(), SmallFileError> {
+    pub fn try_save_meta(&self, meta: &Meta) -> Result<(), SmallFileError> {
         let _guard = self.save_lock.lock();
         let bytes = meta.encode();
-        // A failed save is fatal, and the disk may have filled up since the disk monitor last measured it.
+        // A failed save halts the protocol, and the disk may have filled up since the disk monitor last measured it.
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes.len() as u64);
         }
@@ -407,5 +448,29 @@ mod tests {
             (vec!["a".into(), "b".into()], vec!["c".into()])
         );
         assert!(files.quarantine_bytes() > 0);
+    }
+
+    #[test]
+    fn failed_save_is_retried_only_while_the_node_may_serve() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = NodeFiles::open(dir.path()).unwrap();
+        files.retries_saves_until = Some(CancellationToken::new());
+        let obstacle = dir.path().join(MEMBER_FILE);
+        std::fs::create_dir(&obstacle).unwrap();
+        let mut meta = sample_meta();
+        let addition =
+            gossip::membership::Addition { added_at: Hlc::ZERO, introducer: meta.node, name: "n1".into() };
+        meta.membership.add(meta.node, addition).unwrap();
+        assert!(files.save_meta(&Meta { caught_up: false, ..meta.clone() }).is_err());
+        *files.save_error.lock().unwrap() = None;
+        std::thread::scope(|scope| {
+            let save = scope.spawn(|| files.save_meta(&meta));
+            while files.save_error().is_none() && !save.is_finished() {
+                std::thread::yield_now();
+            }
+            std::fs::remove_dir(&obstacle).unwrap();
+            save.join().unwrap().unwrap();
+        });
+        assert!(files.save_error().is_none() && files.load_meta().unwrap().is_some());
     }
 }

@@ -113,7 +113,12 @@ impl FollowerDisk {
     /// Opens the saved replica, and deletes all other stores. A replica that is too damaged to open is deleted
     /// too, because the upstream has all data.
     pub fn recover(&mut self) -> Result<Option<RecoveredReplica>, FatalError> {
+        self.try_recover().inspect_err(|_| self.supervisor.record_failure_to_open())
+    }
+
+    fn try_recover(&mut self) -> Result<Option<RecoveredReplica>, FatalError> {
         let Some(files) = &self.files else { return Ok(None) };
+        self.supervisor.check_before_opening().map_err(|error| files.unusable_dir_error(error))?;
         let recovered = match self.open_saved_replica(files) {
             Ok(recovered) => recovered,
             Err(RecoveryError::Fatal(error)) => return Err(error),

@@ -4,12 +4,16 @@
 //! A `Supervisor` lives as long as the process, while stores and their `Replica`s are replaced. The watchdog is its only
 //! permanent thread. Each role calls [`Supervisor::check_disk`] at its own pace, so an idle follower stays cheap.
 
+use std::fs::File;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use storage::{Reserve, Store};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use walkdir::WalkDir;
 
 use super::compaction::Compactor;
 use crate::driver::disk::disk_space::{DiskMeasurement, DiskSpace, ROOM_BYTES_MIN};
@@ -36,6 +40,7 @@ pub struct Supervisor {
     stores: Mutex<Vec<(PathBuf, Weak<Store>)>>,
     compactor: Mutex<Compactor>,
     path_change_reason: OnceLock<String>,
+    has_failed_to_open: AtomicBool,
 }
 
 impl Supervisor {
@@ -52,12 +57,15 @@ impl Supervisor {
             stores: Mutex::default(),
             compactor: Mutex::default(),
             path_change_reason: OnceLock::new(),
+            has_failed_to_open: false.into(),
         })
     }
 
     /// Locks the data directory. If the disk is full, this also releases the reserve, so that the store can open.
     pub fn lock_data_dir(&self) -> Result<Arc<NodeFiles>, FatalError> {
-        let files = Arc::new(self.track_opening(|| NodeFiles::open(&self.settings.data_dir))?);
+        let mut files = self.track_opening(|| NodeFiles::open(&self.settings.data_dir))?;
+        files.retries_saves_until = Some(self.stop.clone());
+        let files = Arc::new(files);
         self.files.get_or_init(|| Arc::clone(&files));
         self.reserve();
         Ok(files)
@@ -75,8 +83,19 @@ impl Supervisor {
     /// Supervises a newly opened store until it is dropped.
     pub fn add_store(&self, dir: PathBuf, store: &Arc<Store>) {
         self.reserve().into_iter().for_each(|reserve| store.set_reserve(reserve));
+        self.has_failed_to_open.store(false, Ordering::Relaxed);
         lock(&self.stores).push((dir, Arc::downgrade(store)));
         self.refresh_budgets();
+    }
+
+    pub fn record_failure_to_open(&self) {
+        self.has_failed_to_open.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the store cannot be opened, or a member's metadata cannot be saved.
+    pub fn has_disk_error(&self) -> bool {
+        self.has_failed_to_open.load(Ordering::Relaxed)
+            || self.files.get().is_some_and(|files| files.save_error().is_some())
     }
 
     /// Returns the stores that are on disk and open, oldest first, each with its directory.
@@ -126,12 +145,44 @@ impl Supervisor {
         )))
     }
 
-    /// Returns whether a store in `dir` could be opened again after a failure. This may block on the disk.
-    pub fn can_reopen(&self, dir: &Path) -> bool {
-        DiskMeasurement::measure(dir, None)
-            .is_none_or(|measured| measured.peer_budget(None) >= ROOM_BYTES_MIN)
-            && self.files.get().is_none_or(|files| files.dir().check_writable().is_ok())
+    /// Fails if the disk rejects writes, which an engine could mistake for damage. A full disk passes, because opening
+    /// the store may free space.
+    pub fn check_before_opening(&self) -> io::Result<()> {
+        match self.check_writable() {
+            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
+            result => result,
+        }
     }
+
+    fn check_writable(&self) -> io::Result<()> {
+        self.files.get().map_or(Ok(()), |files| self.track_opening(|| files.dir().check_writable()))
+    }
+
+    /// Returns whether a store in `dir` could be opened again after a failure. This may block on the disk.
+    ///
+    /// An engine must be closed before it can be opened again, so a failed attempt leaves the node without reads. The
+    /// stopped store therefore stays open while any cause of a failure is visible.
+    pub fn can_reopen(&self, dir: &Path) -> bool {
+        // An export keeps the engine open for as long as its client needs.
+        self.export_permits.available_permits() == CONCURRENT_EXPORTS_MAX
+            && DiskMeasurement::measure(dir, None)
+                .is_none_or(|measured| measured.peer_budget(None) >= ROOM_BYTES_MIN)
+            && self.check_writable().is_ok()
+            && are_files_writable(dir)
+    }
+}
+
+/// Returns whether each file below `dir` can be opened for writing, be synced and grow. These files may be on another
+/// disk than the data directory.
+fn are_files_writable(dir: &Path) -> bool {
+    let size_max = rlimit::Resource::FSIZE.get_soft().unwrap_or(u64::MAX);
+    let is_writable = |path: &Path| {
+        let file = File::options().write(true).open(path)?;
+        file.sync_data()?;
+        io::Result::Ok(file.metadata()?.len().saturating_add(ROOM_BYTES_MIN) <= size_max)
+    };
+    let mut files = WalkDir::new(dir).into_iter().flatten().filter(|entry| entry.file_type().is_file());
+    files.all(|file| is_writable(file.path()).unwrap_or_else(|error| error.kind() == ErrorKind::NotFound))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

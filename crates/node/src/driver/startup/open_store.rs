@@ -82,6 +82,7 @@ impl Node {
                 match result {
                     Ok(store) => break Arc::new(store),
                     Err(error) => {
+                        opener.node_state.supervisor.record_failure_to_open();
                         opener.node_state.set_starting(error.to_string());
                         std::thread::sleep(retry.next_backoff(error)?);
                     }
@@ -134,6 +135,7 @@ impl StoreOpener {
             return Err(self.transient_error("`engine` is a symbolic link whose target is missing"));
         }
         let kind = self.engine_kind()?;
+        self.node_state.supervisor.check_before_opening().map_err(|error| self.transient_error(error))?;
         tracing::info!(engine = %kind.name(), "opening the store");
         // The loss is recorded before the engine recreates its directory, so that a node killed in between
         // still knows that it is behind.
@@ -259,7 +261,7 @@ fn record_data_loss(files: &NodeFiles, meta: &mut Meta) -> Result<(), FatalError
             "records were lost; this node is behind until a session with another member completes"
         );
     }
-    let saved = startup::persist_data_loss(meta, Rules::default(), |meta| files.save_meta(meta));
+    let saved = startup::persist_data_loss(meta, Rules::default(), |meta| files.try_save_meta(meta));
     saved.map_err(|error| transient_error(files, error))
 }
 

@@ -9,6 +9,7 @@ use gossip::stability::BehindReason;
 use service::{UnixMillis, Warning, to_sentence};
 use storage::DamagedDir;
 
+use crate::driver::disk::disk_space::ROOM_BYTES_MIN;
 use crate::driver::service::leave_evict::leave_progress;
 use crate::driver::state::{ActiveMember, NodeState};
 
@@ -19,7 +20,9 @@ impl NodeState {
     }
 
     fn find_not_ready_reason(&self) -> Option<String> {
-        let Some(member) = self.member() else { return Some(self.startup_status()) };
+        let Some(member) = self.member() else {
+            return Some(self.watchdog.hang_reason().unwrap_or_else(|| self.startup_status()));
+        };
         // If the node was removed and its store has also stopped, report the removal. The removal message
         // tells the operator what happens to the node's data.
         let status = member.status.borrow().clone();
@@ -43,6 +46,9 @@ impl NodeState {
         // The clock may issue timestamps only up to a limit that it has saved on disk (its reservation).
         if let Some(reason) = member.clock.last_save_error() {
             return Some(format!("writes are rejected: the clock's reservation cannot be written: {reason}"));
+        }
+        if let Some(reason) = member.files.save_error() {
+            return Some(format!("the member's metadata cannot be saved: {reason}"));
         }
         if let Some(reason) = self.watchdog.hang_reason() {
             return Some(reason);
@@ -126,8 +132,25 @@ impl NodeState {
         });
         // A foreign seed is a seed node that belongs to another cluster.
         let foreign_seeds = self.member().and_then(|member| member.foreign_seeds.warning());
-        let warnings = [isolated, stalled, heartbeats_blocked, foreign_seeds].into_iter().flatten();
+        let warnings = [isolated, self.full_disk_warning(), stalled, heartbeats_blocked, foreign_seeds]
+            .into_iter()
+            .flatten();
         warnings.chain(damaged_dirs.iter().map(damaged_store_warning)).collect()
+    }
+
+    /// Warns if the disk has no room for the values of other members, or the last repair has left some out.
+    fn full_disk_warning(&self) -> Option<Warning> {
+        let member = self.member()?;
+        let status = member.status.borrow();
+        let is_up = |id| status.members.iter().any(|peer| peer.id == id && peer.state != LivenessState::Down);
+        let last_error = status.majority_repair.last_error.as_ref();
+        let has_omissions = last_error.is_some_and(|error| error.kind == "disk_full" && is_up(error.peer));
+        let has_no_room = status.members.len() > 1 && member.replica.store.peer_budget() < ROOM_BYTES_MIN;
+        (has_omissions || has_no_room).then(|| Warning {
+            kind: WarningType::ReplicaDiffers.name().to_owned(),
+            since: None,
+            detail: "This node's disk is nearly full, so it leaves out new values of other members.".into(),
+        })
     }
 }
 

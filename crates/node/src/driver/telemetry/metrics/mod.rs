@@ -138,7 +138,8 @@ impl MetricsCollector {
         encoder.write_value(&metric::DISK_HUNG, supervisor.watchdog.hang_reason().is_some());
         encoder.write_value(
             &metric::WRITES_STOPPED,
-            replica.is_some_and(|replica| replica.store.stop_reason().is_some()),
+            supervisor.has_disk_error()
+                || replica.is_some_and(|replica| replica.store.stop_reason().is_some()),
         );
         let watch_stats = replica.map(|replica| replica.watches.stats()).unwrap_or_default();
         encoder.write_value(&metric::WATCHES, watch_stats.open);
