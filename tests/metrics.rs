@@ -16,7 +16,8 @@ use serde_json::Value;
 use service::MetricKind;
 
 /// Metrics that can be absent on a healthy node, or during its first minute.
-const OPTIONAL_METRICS: [&str; 6] = [
+const OPTIONAL_METRICS: [&str; 7] = [
+    "mangrove_follower_warning",
     "mangrove_certificate_expiry_timestamp_seconds",
     "mangrove_redis_commands_total",
     "mangrove_repair_failures_total",

@@ -72,7 +72,8 @@ table! {
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \
              cluster), no-upstream (a follower has no upstream), replica-differs (a follower's data has \
-             long differed from its upstream's), stale (a follower has an upstream but lacks recent writes), \
+             long differed from its upstream's, or a node has no disk space for new values), stale (a \
+             follower has an upstream but lacks recent writes), \
              replica-damaged (a follower serves only the intact part of its copy), clock-differs (a \
              follower's clock differs from its member's). /readyz and mangrove status give details.";
         BEHIND Gauge "mangrove_behind" []
@@ -267,6 +268,10 @@ table! {
             "1 for each reason of a recent failure, once the follower has found no acceptable upstream for a \
              minute. The reasons are those of mangrove_follower_refusals_total, and unreachable, \
              unsupported, disabled and disk.";
+        FOLLOWER_WARNING Gauge "mangrove_follower_warning" ["type", "cause"]
+            "1 for each current warning of this follower, with the type of mangrove_warning. The causes are \
+             the reasons of mangrove_upstream_blocked, and store-stopped, disk-full, damage, extra-values, \
+             searching, relay, member, ahead and behind.";
         UPSTREAM_BYTES_RECEIVED Counter "mangrove_upstream_received_bytes_total" []
             "Bytes received from upstreams.";
         UPSTREAM_ENTRIES_RECEIVED Counter "mangrove_upstream_received_entries_total" []

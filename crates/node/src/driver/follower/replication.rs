@@ -3,13 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::WarningType;
 use follow::frames::STALE_AFTER;
 use follow::{
     Action, Address, Disk, Event, Follower, FollowerConfig, FollowerEnv, FollowerStatus, ServedReplica,
 };
 use gossip::clock::Now;
-use service::Warning;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -53,8 +51,8 @@ struct LoopState {
     last_report: (Duration, bool),
     /// The served replica. Dropping the sender ends its watches.
     served: Option<(Serving, watch::Sender<bool>)>,
-    /// The time of the last check for new warnings, and the types of those that it found.
-    logged_warnings: (Duration, Vec<String>),
+    /// The time of the last check for new warnings, and the types and causes logged since those types appeared.
+    logged_warnings: (Duration, Vec<(String, &'static str)>),
     /// The time of the last check of the disk, and the number of entries received by then.
     last_disk_check: (Duration, u64),
 }
@@ -116,9 +114,10 @@ impl Replicator {
         Ok(())
     }
 
-    /// Reports that the store cannot be opened on a full disk, and waits for room. Returns false if the node must stop.
+    /// Reports that the store cannot be opened until the disk accepts writes, and waits for that. Returns false if the
+    /// node must stop.
     fn wait_for_room(&mut self, error: &FatalError) -> bool {
-        tracing::error!(%error, "the store cannot be opened; this follower tries again once the disk has room");
+        tracing::error!(%error, "the store cannot be opened; this follower tries again once the disk accepts writes");
         let status = FollowerStatus { store_error: Some(error.to_string()), ..FollowerStatus::default() };
         self.state.published.send_replace(Published { serving: None, status: Some(status) });
         while self.connections.next_events(Some(CHECK_INTERVAL)).is_some() {
@@ -219,22 +218,21 @@ impl Replicator {
         Ok((Serving { replica, progress }, is_serving))
     }
 
-    /// Logs each warning when it appears. The protocol logs a missing upstream and damage itself.
+    /// Logs each warning when it appears, and once for each further cause.
     fn log_new_warnings(&self, state: &mut LoopState) {
-        let (checked_at, logged) = &state.logged_warnings;
+        let (checked_at, logged) = &mut state.logged_warnings;
         if time_since_boot() < *checked_at + CHECK_INTERVAL {
             return;
         }
-        let warnings = self.state.warnings();
-        let is_unlogged = |warning: &&Warning| {
-            [WarningType::Stale.name(), WarningType::ClockDiffers.name()].contains(&warning.kind.as_str())
-                && !logged.contains(&warning.kind)
-        };
-        for warning in warnings.iter().filter(is_unlogged) {
-            tracing::warn!("{}", warning.detail);
+        *checked_at = time_since_boot();
+        let warnings = self.state.warnings_with_causes();
+        logged.retain(|(kind, _)| warnings.iter().any(|(warning, _)| warning.kind == *kind));
+        for (warning, cause) in warnings {
+            if !logged.contains(&(warning.kind.clone(), cause)) {
+                tracing::warn!(warning = %warning.kind, %cause, "{}", warning.detail);
+                logged.push((warning.kind, cause));
+            }
         }
-        state.logged_warnings =
-            (time_since_boot(), warnings.into_iter().map(|warning| warning.kind).collect());
     }
 
     /// Does the work on the disk that is due, and returns the delay until more is.

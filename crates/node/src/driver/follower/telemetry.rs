@@ -58,16 +58,22 @@ impl FollowerState {
     }
 
     pub fn warnings(&self) -> Vec<Warning> {
+        self.warnings_with_causes().into_iter().map(|(warning, _)| warning).collect()
+    }
+
+    /// Returns each warning with the metric label of its cause.
+    pub fn warnings_with_causes(&self) -> Vec<(Warning, &'static str)> {
         let (status, now) = (self.status(), time_since_boot());
-        let warning = |kind: WarningType, since: Option<Duration>, detail: &str| Warning {
-            kind: kind.name().to_owned(),
-            since: since
-                .map(|since| UnixMillis(wall_ms().saturating_sub(to_millis(now.saturating_sub(since))))),
-            detail: to_sentence(detail),
+        let warning = |kind: WarningType, cause, since: Option<Duration>, detail: &str| {
+            let since =
+                since.map(|since| UnixMillis(wall_ms().saturating_sub(to_millis(now.saturating_sub(since)))));
+            (Warning { kind: kind.name().to_owned(), since, detail: to_sentence(detail) }, cause)
         };
         let disconnection = describe_disconnection(&status).map(|reason| {
+            let failure = status.failures.last().filter(|_| status.store_error.is_none());
             warning(
                 WarningType::NoUpstream,
+                failure.map_or("store-stopped", |failure| failure.kind.name()),
                 status.disconnected_since,
                 &format!("this follower receives no updates: {reason}"),
             )
@@ -77,7 +83,7 @@ impl FollowerState {
             is_stale && status.link.as_ref().is_some_and(|link| link.depth > 1 && link.member_url.is_none());
         let disconnection = disconnection.or_else(|| {
             let detail = "this follower receives no updates: its relay has no connection to a member";
-            is_cut_off.then(|| warning(WarningType::NoUpstream, None, detail))
+            is_cut_off.then(|| warning(WarningType::NoUpstream, "relay", None, detail))
         });
         let difference = status.link.as_ref().and_then(|link| {
             let detail = match link.inexact_since? {
@@ -88,45 +94,47 @@ impl FollowerState {
                 }
                 _ => return None,
             };
-            Some(warning(WarningType::ReplicaDiffers, link.inexact_since, detail))
+            let cause = if link.is_disk_full { "disk-full" } else { "extra-values" };
+            Some(warning(WarningType::ReplicaDiffers, cause, link.inexact_since, detail))
         });
         let damage = status.damage.as_ref().map(|reason| {
             let detail =
                 format!("this follower serves only intact keys until it has fetched a new copy: {reason}");
-            warning(WarningType::ReplicaDamaged, None, &detail)
+            warning(WarningType::ReplicaDamaged, "damage", None, &detail)
         });
-        let mut warnings: Vec<Warning> = [disconnection, difference, damage].into_iter().flatten().collect();
+        let mut warnings: Vec<_> = [disconnection, difference, damage].into_iter().flatten().collect();
         // The other warnings name more specific causes.
         let staleness = self.describe_staleness(&status).filter(|_| warnings.is_empty());
-        warnings.extend(staleness.map(|detail| warning(WarningType::Stale, None, &detail)));
+        warnings.extend(staleness.map(|(cause, detail)| warning(WarningType::Stale, cause, None, &detail)));
         warnings.extend(clock_error_ms(&status).map(|error_ms| {
             let (seconds, direction) = (error_ms.unsigned_abs() / 1_000, if error_ms > 0 { "ahead of" } else { "behind" });
             let detail = format!(
                 "this follower's clock is {seconds} s {direction} its member's, and values expire by the earlier of the \
                  two; check both clocks"
             );
-            warning(WarningType::ClockDiffers, None, &detail)
+            warning(WarningType::ClockDiffers, if error_ms > 0 { "ahead" } else { "behind" }, None, &detail)
         }));
         warnings
     }
 
-    /// Explains why the follower's data is stale, or returns `None` if it is not.
-    fn describe_staleness(&self, status: &FollowerStatus) -> Option<String> {
+    /// Returns the label and the explanation of the cause, if the follower's data is stale.
+    fn describe_staleness(&self, status: &FollowerStatus) -> Option<(&'static str, String)> {
         let limit = STALE_AFTER.max(3 * self.heartbeat_interval);
         if self.staleness().unwrap_or_else(|| self.started_at.elapsed()) < limit {
             return None;
         }
-        let cause = match &status.link {
-            None => "it has not found an upstream yet",
+        let (label, cause) = match &status.link {
+            None => ("searching", "it has not found an upstream yet"),
             Some(link) if link.is_receiving => {
-                "its link or its disk is too slow for the data that it receives"
+                ("too-slow", "its link or its disk is too slow for the data that it receives")
             }
             Some(link) if link.depth > 1 => {
-                "its relay is stale too, and that relay's /readyz gives the cause"
+                ("relay", "its relay is stale too, and that relay's /readyz gives the cause")
             }
-            Some(_) => "its member has not completed a repair with a majority of the members",
+            Some(_) => ("member", "its member has not completed a repair with a majority of the members"),
         };
-        Some(format!("this follower may lack the writes of the last {} s or more: {cause}", limit.as_secs()))
+        let seconds = limit.as_secs();
+        Some((label, format!("this follower may lack the writes of the last {seconds} s or more: {cause}")))
     }
 
     pub fn followers_view(&self, admission: Option<&Admission>) -> FollowersView {
@@ -256,6 +264,9 @@ impl TelemetryService for FollowerNodeService {
     }
 
     async fn write_metrics(&self, encoder: &mut MetricsEncoder) {
+        let warnings = self.state.warnings_with_causes();
+        let series = warnings.iter().map(|(warning, cause)| ([warning.kind.as_str(), *cause], true));
+        encoder.write_series(&http_api::metric::FOLLOWER_WARNING, series);
         let replica = self.state.serving().map(|serving| serving.replica);
         let FollowerState { metrics, supervisor, tracer, .. } = &*self.state;
         metrics.encode(encoder, supervisor, replica.as_deref(), tracer.as_deref()).await;

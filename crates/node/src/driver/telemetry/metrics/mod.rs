@@ -176,6 +176,7 @@ impl MetricsCollector {
 impl NodeState {
     /// Writes the current values of a member's metrics to `encoder`.
     pub(crate) async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
+        encoder.write_series(&metric::FOLLOWER_WARNING, None::<([&str; 2], bool)>);
         // Repair is stalled if it has been too long since this node synced with a majority of the members.
         let stall = self.repair_stall();
         let (error_label, stall_duration) = stall
