@@ -1,29 +1,34 @@
 //! Applies each fault to each kind of node, and checks one contract:
 //!
 //! 1. The node keeps serving its intact data. A read may fail, but it is never wrong.
-//! 2. While the node lacks a write, its `/readyz` says so.
+//! 2. While the node lacks a write, its `/readyz`, its log and a metric give the cause.
 //! 3. Once the fault has ended, the node becomes identical to the others without a command.
 //!
-//! The test restarts a process that exits, as a service manager would.
+//! `TEST_CASES` selects a part of the whole table. For example, `DiskFull Member,Link sled AtStart` runs the cases whose
+//! names contain all words before the comma, or all words after it.
 
 #![cfg(target_os = "linux")]
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+mod setup;
+
+use std::path::Path;
+use std::sync::Mutex;
 use std::thread;
+use std::time::{Duration, Instant};
 
 use hyper::Method;
+use jiff::Timestamp;
 
-use crate::support::{
-    Api, Cluster, FAST_REPAIR, LinkLimits, SmallDisk, WAIT_TIMEOUT, build_fault_shim, random_bytes,
-    start_proxy, wait_until,
-};
+use self::setup::Setup;
+use crate::support::{Api, WAIT_TIMEOUT, build_fault_shim, random_bytes, wait_until};
 
 const KEY_COUNT: u64 = 40;
 const VALUE_BYTES: usize = 20_000;
-const CONCURRENT_CASES: usize = 6;
+const CONCURRENT_CASES: usize = 10;
+/// Each poll reads all keys, so faster polling would starve the nodes.
+const POLL_PAUSE: Duration = Duration::from_millis(300);
+/// How long a node with a stopped store is watched. This exceeds the first backoff before a store is reopened.
+const STOPPED_DURATION: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
@@ -32,6 +37,9 @@ enum Fault {
     DiskHung,
     /// Every sync fails with an I/O error.
     DiskFailing,
+    /// Only the syncs of the store's files fail, as if they were on another disk.
+    StoreFailing,
+    DiskReadOnly,
     /// Every large read fails with an I/O error.
     DiskUnreadable,
     FlippedBit,
@@ -39,6 +47,38 @@ enum Fault {
     LinkFlaky,
     LinkSilent,
     ClockAhead,
+    /// The node's peer gets a certificate from a new authority. The fault ends when the node's CA file is renewed.
+    CertificateRenewed,
+    /// Large values are overwritten at full speed. The test measures the peak instead of enforcing a limit.
+    MemoryLimit,
+}
+
+impl Fault {
+    /// Returns the texts and the metrics that name this fault. A node must report one of each.
+    fn signs(self) -> (&'static [&'static str], &'static [&'static str]) {
+        const STOPPED: &str = "mangrove_writes_stopped";
+        const NO_UPSTREAM: &str = r#"mangrove_follower_warning{type="no-upstream""#;
+        const TOO_SLOW: &str = r#"mangrove_follower_warning{type="stale",cause="too-slow""#;
+        const ISOLATED: &str = r#"mangrove_warning{type="isolated""#;
+        const STALLED: &str = r#"mangrove_warning{type="repair-stalled""#;
+        match self {
+            Self::DiskFull | Self::DiskNearlyFull => {
+                (&["disk is nearly full", "No space left"], &["mangrove_disk_nearly_full", STOPPED])
+            }
+            Self::DiskHung => (&[" hangs: "], &["mangrove_disk_hung"]),
+            Self::DiskFailing | Self::StoreFailing | Self::DiskUnreadable => {
+                (&["Input/output error"], &[STOPPED])
+            }
+            Self::DiskReadOnly => (&["Read-only file system"], &[STOPPED]),
+            Self::FlippedBit => (&["damaged"], &[STOPPED, "mangrove_behind"]),
+            Self::LinkThin | Self::LinkFlaky | Self::LinkSilent | Self::MemoryLimit => (
+                &["receives no updates", "too slow", "is exchanged with", "repair with a majority"],
+                &[NO_UPSTREAM, TOO_SLOW, ISOLATED, STALLED],
+            ),
+            Self::ClockAhead => (&["check both clocks"], &[r#"mangrove_warning{type="clock-differs""#]),
+            Self::CertificateRenewed => (&["certificate"], &[NO_UPSTREAM, ISOLATED]),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -57,116 +97,8 @@ enum Moment {
 #[derive(Clone, Copy, Debug)]
 struct Case(Fault, Role, &'static str, Moment);
 
-/// A healthy member (index 0), the node that has the fault (index 1), and a leaf if that node is a relay.
-struct Setup {
-    cluster: Cluster,
-    disk: SmallDisk,
-    link: Arc<LinkLimits>,
-    shim: PathBuf,
-}
-
 fn value(number: u64) -> Vec<u8> {
     random_bytes(number, VALUE_BYTES)
-}
-
-impl Setup {
-    /// Returns `None` if this user may not mount a disk.
-    fn new(Case(_, role, engine, _): Case) -> Option<Self> {
-        let disk = SmallDisk::with_size(200)?;
-        let mut cluster = Cluster::start(1, &[FAST_REPAIR, &["--followers-max", "4"]].concat());
-        let proxy_address = cluster.ports.next_address();
-        let link = start_proxy(proxy_address, cluster.nodes[0].http, /* limits_responses */ true);
-        let flags = ["--engine", engine, "--cache-memory", "8MiB", "--follow-heartbeat", "500ms"];
-        match role {
-            Role::Member => drop(cluster.add_node("subject", &[FAST_REPAIR, &flags[..4]].concat())),
-            Role::Relay => drop(cluster.add_relay("subject", &[0], &flags)),
-            Role::Leaf => drop(cluster.add_follower("subject", &[0], &flags)),
-        }
-        let seed = cluster.nodes[0].url();
-        let subject = &mut cluster.nodes[1];
-        subject.data_dir = disk.path().join("data");
-        subject
-            .flags
-            .iter_mut()
-            .filter(|flag| **flag == seed)
-            .for_each(|flag| *flag = format!("http://{proxy_address}"));
-        let mut setup = Self { shim: build_fault_shim(cluster.temp_dir()), cluster, disk, link };
-        setup.start_subject();
-        setup.cluster.nodes[1].wait_ready();
-        if role == Role::Relay {
-            setup.cluster.add_follower("leaf", &[1], &["--follow-heartbeat", "500ms"]);
-            setup.cluster.nodes[2].start_and_wait();
-        }
-        Some(setup)
-    }
-
-    /// Starts the node with the fault, unless it is running.
-    fn start_subject(&mut self) {
-        let switches = ["HANG", "FAIL", "FAIL_READ", "CLOCK_AHEAD"]
-            .map(|name| (name, self.cluster.temp_dir().join(name)));
-        let subject = &mut self.cluster.nodes[1];
-        if subject.is_alive() {
-            return;
-        }
-        if subject.is_started() {
-            subject.wait_exit();
-        }
-        let mut command = subject.command();
-        command.env("LD_PRELOAD", &self.shim).envs(switches);
-        subject.start_with(command);
-    }
-
-    fn set(&self, fault: Fault, is_active: bool) {
-        let switch = |name: &str| {
-            let path = self.cluster.temp_dir().join(name);
-            if is_active { fs::write(path, "") } else { fs::remove_file(path) }.unwrap();
-        };
-        let limit = |limit: usize| if is_active { limit } else { 0 };
-        let filler = self.disk.path().join("filler");
-        match fault {
-            Fault::DiskFull | Fault::DiskNearlyFull if !is_active => fs::remove_file(filler).unwrap(),
-            Fault::DiskFull => fill_disk(&filler, 0),
-            Fault::DiskNearlyFull => fill_disk(&filler, 3_500_000),
-            Fault::DiskHung => switch("HANG"),
-            Fault::DiskFailing => switch("FAIL"),
-            Fault::DiskUnreadable => switch("FAIL_READ"),
-            Fault::ClockAhead => switch("CLOCK_AHEAD"),
-            Fault::FlippedBit if is_active => {
-                flip_bit(&self.cluster.nodes[1].data_dir, &value(KEY_COUNT / 2)[9_000..9_016]);
-            }
-            Fault::FlippedBit => {}
-            Fault::LinkThin => self.link.bytes_per_second.store(limit(32_000), Ordering::SeqCst),
-            Fault::LinkFlaky => self.link.break_after_bytes.store(limit(70_000), Ordering::SeqCst),
-            Fault::LinkSilent => self.link.is_silent.store(is_active, Ordering::SeqCst),
-        }
-    }
-}
-
-fn fill_disk(path: &Path, free_bytes: u64) {
-    let mut file = fs::File::create(path).unwrap();
-    let written = std::io::copy(&mut std::io::repeat(0), &mut file);
-    assert_eq!(written.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
-    file.set_len(file.metadata().unwrap().len() - free_bytes).unwrap();
-}
-
-/// Flips a bit in each file that contains `needle`.
-fn flip_bit(dir: &Path, needle: &[u8]) {
-    use std::os::unix::fs::FileExt;
-    let (mut paths, mut count) = (vec![dir.to_owned()], 0);
-    while let Some(path) = paths.pop() {
-        if let Ok(entries) = fs::read_dir(&path) {
-            paths.extend(entries.flatten().map(|entry| entry.path()));
-        } else if let Ok(file) = fs::File::options().read(true).write(true).open(&path) {
-            // A journal is sparse, and its data is at the start.
-            let mut bytes = vec![0; 8 << 20];
-            let length = file.read_at(&mut bytes, 0).unwrap();
-            if let Some(offset) = bytes[..length].windows(needle.len()).position(|window| window == needle) {
-                file.write_all_at(&[needle[0] ^ 1], offset as u64).unwrap();
-                count += 1;
-            }
-        }
-    }
-    assert!(count > 0, "no file contains the value");
 }
 
 /// Reads the keys from before the fault, and returns how many of the reads succeed. Panics if a result is wrong.
@@ -188,11 +120,87 @@ fn count_served(api: Api) -> u64 {
     (0..KEY_COUNT).filter(is_served).count() as u64
 }
 
-fn check(case @ Case(fault, role, _, moment): Case) {
-    let Some(mut setup) = Setup::new(case) else {
+/// Checks that `/readyz`, the log since the start of the fault, and a metric name the fault.
+fn check_report(setup: &Setup, fault: Fault) -> Result<(), String> {
+    let (subject, (texts, metrics)) = (setup.cluster.api(1), fault.signs());
+    let (readiness, log) = (subject.fetch("/readyz")?.text(), setup.log_since_fault());
+    assert!(!readiness.contains("Os {"), "an error appears as debug text: {readiness}");
+    if !texts.iter().any(|text| readiness.contains(text) && log.contains(text)) {
+        return Err(format!("/readyz or the log lacks {texts:?}: {readiness}"));
+    }
+    let is_raised =
+        |line: &str| line.ends_with(" 1") && metrics.iter().any(|metric| line.starts_with(metric));
+    let has_metric = subject.fetch("/metrics")?.text().lines().any(is_raised);
+    has_metric.then_some(()).ok_or_else(|| format!("none of {metrics:?} is 1: {readiness}"))
+}
+
+fn check_during_fault(setup: &Setup, case @ Case(fault, role, _, moment): Case) {
+    let (member, subject) = (setup.cluster.api(0), setup.cluster.api(1));
+    let stops_store = matches!(fault, Fault::DiskFailing | Fault::StoreFailing | Fault::DiskReadOnly);
+    // An engine opens only on a disk that completes writes.
+    let can_open = !stops_store && fault != Fault::DiskHung;
+    let can_serve = fault != Fault::DiskUnreadable && (can_open || moment == Moment::WhileRunning);
+    let intact_count = if fault == Fault::FlippedBit { KEY_COUNT * 3 / 4 } else { KEY_COUNT };
+    // A member expires values by its own clock, however wrong that is.
+    let ttl = if role == Role::Member { "3h" } else { "1h" };
+    (0..8).for_each(|number| drop(member.put(&format!("new/{number}"), value(number))));
+    member.put(&format!("last?ttl={ttl}"), "v");
+    // A write can be visible before the disk has refused it, so some faults must be reported in any case.
+    let must_report = !can_open
+        || fault == Fault::CertificateRenewed
+        || (fault == Fault::ClockAhead && role != Role::Member);
+    wait_until(format!("{case:?}: the node has all writes, or reports the cause"), 2 * WAIT_TIMEOUT, || {
+        thread::sleep(POLL_PAUSE);
+        let served = count_served(subject);
+        if can_serve && served < intact_count {
+            return Err(format!("it serves {served} keys: {}", subject.fetch("/readyz")?.text()));
+        }
+        if fault == Fault::ClockAhead && subject.fetch("/v1/kv/last")?.status != 200 {
+            return Err("it hides a value that has not expired".into());
+        }
+        let is_current = !must_report && served == KEY_COUNT && subject.view()?.root == member.view()?.root;
+        if is_current { Ok(()) } else { check_report(setup, fault) }
+    });
+    if stops_store && can_serve {
+        thread::sleep(STOPPED_DURATION);
+        assert_eq!(count_served(subject), KEY_COUNT, "{case:?}: the stopped store no longer serves");
+    }
+    if fault == Fault::ClockAhead && role != Role::Member {
+        let as_of: Timestamp = wait_until("the follower has synced", WAIT_TIMEOUT, || {
+            Ok(subject.get("last").header("mangrove-as-of").ok_or("no header")?.parse().unwrap())
+        });
+        assert!(as_of < Timestamp::now() + WAIT_TIMEOUT, "{case:?}: it claims the writes up to {as_of}");
+    }
+    if fault == Fault::DiskNearlyFull {
+        wait_until(format!("{case:?}: a quorum read returns a new value"), WAIT_TIMEOUT, || {
+            let response = subject.fetch("/v1/kv/new/7?r=quorum")?;
+            if response.status >= 500 {
+                return Err(response.text());
+            }
+            assert!(response.body == value(7), "{case:?}: a quorum read has missed a write");
+            Ok(())
+        });
+    }
+}
+
+fn check_recovered(api: Api, member: Api) -> Result<(), String> {
+    let (served, readiness) = (count_served(api), api.fetch("/readyz")?.text());
+    let is_identical = api.view()?.root == member.view()?.root;
+    // A member that has moved a damaged store aside keeps reminding its operator of that directory.
+    let has_warnings =
+        readiness.matches(r#""type""#).count() > readiness.matches("store-moved-aside").count();
+    let is_ready = readiness.starts_with(r#"{"ready":true"#) && !has_warnings;
+    let has_recovered = served == KEY_COUNT && is_identical && is_ready;
+    has_recovered
+        .then_some(())
+        .ok_or_else(|| format!("{served} keys, identical: {is_identical}, {readiness}"))
+}
+
+fn check(case @ Case(.., moment): Case, shim: &Path) {
+    let Some(mut setup) = Setup::new(case, shim) else {
         return println!("SKIPPED: cannot mount a small disk here");
     };
-    let (member, subject) = (setup.cluster.api(0), setup.cluster.api(1));
+    let member = setup.cluster.api(0);
     member.put("deleted", "v");
     (0..KEY_COUNT).for_each(|number| drop(member.put(&format!("old/{number}"), value(number))));
     setup.cluster.wait_equal_roots();
@@ -204,64 +212,34 @@ fn check(case @ Case(fault, role, _, moment): Case) {
         setup.start_subject();
         setup.cluster.nodes[1].wait_ready();
     }
-    setup.set(fault, true);
-    setup.start_subject();
-
-    // A node can open its store only on a disk that completes writes, and a member refuses reads while it is behind.
-    let can_serve = match fault {
-        Fault::DiskHung | Fault::DiskFailing => moment == Moment::WhileRunning,
-        Fault::DiskUnreadable => false,
-        _ => true,
-    };
-    (0..8).for_each(|number| drop(member.put(&format!("new/{number}"), value(number))));
-    member.put("last?ttl=1h", "v");
-    wait_until(format!("{case:?}: the node has the last write, or reports a problem"), WAIT_TIMEOUT, || {
+    setup.set_fault(true);
+    if moment == Moment::AtStart {
         setup.start_subject();
-        let Ok(readiness) = subject.fetch("/readyz") else {
-            return if can_serve { Err("it does not respond".to_owned()) } else { Ok(()) };
-        };
-        let served = count_served(subject);
-        if can_serve && served < KEY_COUNT * 3 / 4 {
-            return Err(format!("it serves {served} keys: {}", readiness.text()));
-        }
-        let has_last = subject.fetch("/v1/kv/last").is_ok_and(|response| response.status == 200);
-        // A member whose disk is nearly full reports that in its status, and needs longer than this test to warn.
-        let is_refusing =
-            role == Role::Member && subject.fetch("/v1/cluster")?.json()["disk_nearly_full"] == true;
-        let has_reported = readiness.status != 200 || readiness.text().contains("warnings") || is_refusing;
-        if has_last || has_reported { Ok(()) } else { Err(readiness.text()) }
-    });
-
-    setup.set(fault, false);
-    member.put("afterwards", "v");
-    for index in 1..setup.cluster.nodes.len() {
-        let api = setup.cluster.api(index);
-        wait_until(format!("{case:?}: node {index} recovers"), 2 * WAIT_TIMEOUT, || {
-            setup.start_subject();
-            let (served, readiness) = (count_served(api), api.fetch("/readyz")?.text());
-            let is_identical = api.view()?.root == member.view()?.root;
-            // A member that has moved a damaged store aside keeps reminding its operator of that directory.
-            let has_warnings =
-                readiness.matches(r#""type""#).count() > readiness.matches("store-moved-aside").count();
-            let is_ready = readiness.starts_with(r#"{"ready":true"#) && !has_warnings;
-            let has_recovered = served == KEY_COUNT && is_identical && is_ready;
-            if has_recovered {
-                Ok(())
-            } else {
-                Err(format!("{served} keys, identical: {is_identical}, {readiness}"))
-            }
-        });
     }
+    check_during_fault(&setup, case);
+
+    setup.set_fault(false);
+    let ended_at = Instant::now();
+    member.put("afterwards", "v");
+    wait_until(format!("{case:?}: all nodes recover"), 2 * WAIT_TIMEOUT, || {
+        thread::sleep(POLL_PAUSE);
+        assert!(setup.cluster.nodes[1].is_alive(), "{case:?}: the node has exited");
+        setup.cluster.apis_except(0).into_iter().try_for_each(|api| check_recovered(api, member))
+    });
+    println!("{case:?}: identical {:.1} s after the end of the fault", ended_at.elapsed().as_secs_f64());
+    setup.check_memory();
 }
 
 fn check_all(cases: Vec<Case>) {
+    let shim_dir = tempfile::tempdir().unwrap();
+    let shim = build_fault_shim(shim_dir.path());
     let (pending, failed) = (Mutex::new(cases), Mutex::new(Vec::new()));
     let next_case = || pending.lock().unwrap().pop();
     thread::scope(|scope| {
         for _ in 0..CONCURRENT_CASES {
             scope.spawn(|| {
                 while let Some(case) = next_case() {
-                    if std::panic::catch_unwind(|| check(case)).is_err() {
+                    if std::panic::catch_unwind(|| check(case, &shim)).is_err() {
                         failed.lock().unwrap().push(case);
                     }
                 }
@@ -276,8 +254,9 @@ fn check_all(cases: Vec<Case>) {
 fn nodes_recover_from_a_sample_of_the_faults() {
     use {Fault::*, Moment::*, Role::*};
     check_all(vec![
-        Case(DiskFailing, Member, "sled", WhileRunning),
-        Case(DiskFailing, Relay, "fjall", WhileRunning),
+        Case(StoreFailing, Member, "sled", WhileRunning),
+        Case(DiskNearlyFull, Member, "fjall", WhileRunning),
+        Case(DiskReadOnly, Relay, "fjall", WhileRunning),
         Case(DiskFull, Leaf, "fjall", AtStart),
         Case(FlippedBit, Leaf, "sled", WhileRunning),
         Case(LinkFlaky, Leaf, "fjall", WhileRunning),
@@ -289,18 +268,35 @@ fn nodes_recover_from_a_sample_of_the_faults() {
 #[ignore = "takes several minutes: .ci/run recovery runs it"]
 fn nodes_recover_from_every_fault() {
     use Fault::*;
-    let disk_faults = [DiskFull, DiskNearlyFull, DiskHung, DiskFailing, DiskUnreadable, FlippedBit];
-    // `stalls` and `clocks` test the links and the clocks of members.
-    let follower_faults = [&disk_faults[..], &[LinkThin, LinkFlaky, LinkSilent, ClockAhead]].concat();
+    let faults = [
+        DiskFull,
+        DiskNearlyFull,
+        DiskHung,
+        DiskFailing,
+        StoreFailing,
+        DiskReadOnly,
+        DiskUnreadable,
+        FlippedBit,
+        LinkThin,
+        LinkFlaky,
+        LinkSilent,
+        ClockAhead,
+        CertificateRenewed,
+        MemoryLimit,
+    ];
     let mut cases = Vec::new();
-    for role in [Role::Member, Role::Relay, Role::Leaf] {
-        for fault in if role == Role::Member { &disk_faults[..] } else { &follower_faults } {
-            for engine in ["sled", "fjall"] {
-                cases.extend(
-                    [Moment::WhileRunning, Moment::AtStart].map(|moment| Case(*fault, role, engine, moment)),
-                );
+    for role in [Role::Leaf, Role::Relay, Role::Member] {
+        for engine in ["sled", "fjall"] {
+            for moment in [Moment::WhileRunning, Moment::AtStart] {
+                cases.extend(faults.map(|fault| Case(fault, role, engine, moment)));
             }
         }
     }
+    let selection = std::env::var("TEST_CASES").unwrap_or_default();
+    cases.retain(|case| {
+        let name = format!("{case:?}");
+        selection.split(',').any(|words| words.split_whitespace().all(|word| name.contains(word)))
+    });
+    assert!(!cases.is_empty(), "TEST_CASES matches no case");
     check_all(cases);
 }

@@ -20,8 +20,10 @@ fn wait_for_text(api: Api, target: &str, expected: &str, present: bool) -> Strin
     })
 }
 
-fn assert_hung_disk_is_reported(engine: &str) {
-    let mut cluster = Cluster::new(1, &["--engine", engine]);
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn hung_disk_fails_waiting_writes_and_rejects_new_ones() {
+    let mut cluster = Cluster::new(1, &[]);
     let (hang_file, mut command) = (cluster.temp_dir().join("hang"), cluster.nodes[0].command());
     command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir())).env("HANG", &hang_file);
     cluster.nodes[0].start_with(command);
@@ -39,26 +41,11 @@ fn assert_hung_disk_is_reported(engine: &str) {
         assert_eq!(rejection.problem_type().as_deref(), Some("not-ready"));
         assert!(mentions_disk(rejection.text()), "{}", rejection.text());
     }
-    assert_eq!(api.get_text("before").as_deref(), Some("v"));
-    wait_for_text(api, "/metrics", "\nmangrove_disk_hung 1\n", true);
-    cluster.nodes[0].wait_log(&hang_message, 1);
 
     fs::remove_file(&hang_file).unwrap();
     cluster.nodes[0].wait_ready();
     api.put("after", "v");
     assert_eq!(api.get_text("refused"), None);
-}
-
-#[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-fn hung_disk_is_reported_until_it_recovers_with_sled() {
-    assert_hung_disk_is_reported("sled");
-}
-
-#[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-fn hung_disk_is_reported_until_it_recovers_with_fjall() {
-    assert_hung_disk_is_reported("fjall");
 }
 
 #[test]

@@ -9,18 +9,47 @@ use std::process::Command;
 /// `$HELD_READ`, and returns once the renamed file is gone.
 ///
 /// While the file named by `$FAIL` exists, syncs fail, and likewise large reads for `$FAIL_READ`.
+/// `$FAIL_STORE` fails only the syncs of the store's files. `$READ_ONLY` fails all changes of files, as after the kernel
+/// has remounted a faulty disk; `mount` cannot do that while files are open for writing.
 /// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead.
 const SHIM_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <errno.h>
+#include <fcntl.h>
+#include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 static int is_on(const char *name) { return getenv(name) && access(getenv(name), F_OK) == 0; }
 static void hold(const char *name) { while (is_on(name)) usleep(20000); }
-static int sync_file(long call, int fd) { hold("HANG"); return is_on("FAIL") ? (errno = EIO, -1) : syscall(call, fd); }
+static int is_in_store(int fd) {
+    char link[32], path[4096] = {0};
+    sprintf(link, "/proc/self/fd/%d", fd);
+    return readlink(link, path, sizeof path - 1) > 0 && (strstr(path, "/engine/") || strstr(path, "/replicas/"));
+}
+static int is_data_file(int fd) { struct stat file; return fd > 2 && fstat(fd, &file) == 0 && S_ISREG(file.st_mode); }
+#define CHANGE(applies, ...) (is_on("READ_ONLY") && (applies) ? (errno = EROFS, -1) : syscall(__VA_ARGS__))
+ssize_t write(int fd, const void *data, size_t count) { return CHANGE(is_data_file(fd), SYS_write, fd, data, count); }
+ssize_t pwrite64(int fd, const void *data, size_t count, off64_t at) { return CHANGE(1, SYS_pwrite64, fd, data, count, at); }
+int ftruncate64(int fd, off64_t length) { return CHANGE(1, SYS_ftruncate, fd, length); }
+int mkdir(const char *path, mode_t mode) { return CHANGE(1, SYS_mkdirat, AT_FDCWD, path, mode); }
+int unlink(const char *path) { return CHANGE(1, SYS_unlinkat, AT_FDCWD, path, 0); }
+int rename(const char *from, const char *to) { return CHANGE(1, SYS_renameat2, AT_FDCWD, from, AT_FDCWD, to, 0); }
+int open64(const char *path, int flags, ...) {
+    va_list rest;
+    va_start(rest, flags);
+    int mode = flags & O_CREAT ? va_arg(rest, int) : 0600;
+    va_end(rest);
+    return CHANGE(flags & O_ACCMODE, SYS_openat, AT_FDCWD, path, flags, mode);
+}
+static int sync_file(long call, int fd) {
+    hold("HANG");
+    return is_on("FAIL") || (is_on("FAIL_STORE") && is_in_store(fd)) ? (errno = EIO, -1) : CHANGE(1, call, fd);
+}
 int fsync(int fd) { return sync_file(SYS_fsync, fd); }
 int fdatasync(int fd) { return sync_file(SYS_fdatasync, fd); }
 int clock_gettime(clockid_t id, struct timespec *time) {

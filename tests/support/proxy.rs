@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use super::listen;
+use super::{listen, listen_udp};
 
 /// The limits that the proxy applies in one direction. Zero means no limit.
 #[derive(Default)]
@@ -33,6 +33,18 @@ pub fn start_proxy(address: SocketAddr, server: SocketAddr, limits_responses: bo
         }
     });
     link
+}
+
+/// Forwards datagrams from `address` to `server`, and drops them while the link is silent.
+pub fn forward_datagrams(address: SocketAddr, server: SocketAddr, link: Arc<LinkLimits>) {
+    let (socket, mut buffer) = (listen_udp(address), [0; 2_048]);
+    thread::spawn(move || {
+        while let Ok((length, sender)) = socket.recv_from(&mut buffer) {
+            if sender != server && !link.is_silent.load(Ordering::SeqCst) {
+                let _ = socket.send_to(&buffer[..length], server);
+            }
+        }
+    });
 }
 
 fn forward(mut from: TcpStream, mut to: TcpStream, link: Arc<LinkLimits>) {
