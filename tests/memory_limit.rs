@@ -1,5 +1,6 @@
 //! Tests that a node with the settings for 256 MiB bounds its memory while a thousand clients send large
-//! requests and read none of the responses. The tests measure the peak instead of enforcing it, so they need no root.
+//! requests and read none of the responses, and that a follower bounds it while large values are overwritten. The tests
+//! measure the peak instead of enforcing it, so they need no root.
 
 #![cfg(target_os = "linux")]
 
@@ -249,4 +250,45 @@ fn member_survives_large_redis_commands() {
     ] {
         flood(&cluster.nodes[0], address, kind, request.as_bytes());
     }
+}
+
+/// Overwrites large values at full speed, also across a crash of a relay and its leaf, and checks the peak of both.
+fn check_burst_of_overwrites(engine: &str, limit_mib: u64) {
+    let _turn = take_turn();
+    let mut cluster = Cluster::start(1, &["--followers-max=1", "--repair-governor=off", "--engine=fjall"]);
+    let (member, flags) = (cluster.api(0), [FOLLOWER_FLAGS, &["--engine", engine]].concat());
+    let followers = [cluster.add_relay("relay", &[0], &flags), cluster.add_follower("leaf", &[1], &flags)];
+    let write_all = |version| {
+        let value = random_bytes(version, VALUE_BYTES);
+        (0..150).for_each(|number| drop(member.put(&format!("large/{number}"), value.clone())));
+    };
+    for (phase, version) in [("first run", 0), ("after a crash", 2)] {
+        write_all(version);
+        for node in &mut cluster.nodes[1..] {
+            if node.is_started() {
+                node.kill9();
+            }
+            node.start();
+        }
+        for is_burst in [false, true] {
+            if is_burst {
+                write_all(version + 1);
+            }
+            for node in followers.map(|index| &cluster.nodes[index]) {
+                wait_until(format!("{} is identical", node.name), 10 * WAIT_TIMEOUT, || {
+                    let view = node.api().view()?;
+                    if view.root == member.view()?.root { Ok(()) } else { Err(view.summary()) }
+                });
+                let report = format!("{engine}, {}, {phase}: {} MiB", node.name, peak_mib(node));
+                println!("{report}");
+                assert!(peak_mib(node) <= limit_mib, "{report}");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "large: .ci/run large runs it"]
+fn fjall_followers_bound_their_memory_in_a_burst() {
+    check_burst_of_overwrites("fjall", 72);
 }

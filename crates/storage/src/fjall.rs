@@ -18,6 +18,7 @@
 //! - fjall cannot read part of a value. Large values are therefore stored in a separate tree, with a header
 //!   under the original key. A fjall snapshot can include an incomplete batch, so a reader can find a header
 //!   that does not match the value (see `OpenDatabase::read_full_value`).
+//! - A merge keeps many of the large values that it has written in memory (see `spacer`).
 //! - fjall frees disk space and drops LSM tombstones only in response to writes (see `compaction`).
 //! - A failed merge stops fjall permanently (see `gate`, which pauses merges, and `salvage`).
 //! - Closing the database is the only way to cancel a merge or free the journal (see `offline` and `reopen`).
@@ -35,6 +36,7 @@ mod pacer;
 mod reopen;
 mod salvage;
 mod scan_start;
+mod spacer;
 
 use std::collections::HashSet;
 use std::io;
@@ -48,7 +50,7 @@ use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode, Readable, UserValu
 
 use self::directory::WorkerThreads;
 use self::gate::{FREE_BYTES_TO_RESUME_MERGE, MergeGate};
-use self::pacer::{Journal, WritePacer};
+use self::pacer::{FOLLOWER_LARGE_VALUE_WEIGHT, Journal, WritePacer};
 pub use self::reopen::FjallEngine;
 use self::scan_start::ScanStart;
 use crate::chunks::{
@@ -186,19 +188,23 @@ impl OpenDatabase {
         }
     }
 
-    /// Adds a write to a fjall batch. Returns the approximate size of the write in the journal.
+    /// Adds a write to a fjall batch. Returns the number of bytes that the pacer must count for it.
     fn add_to_batch(&self, batch: &mut OwnedWriteBatch, write: &WriteOp) -> fjall::Result<usize> {
         let Trees { large_values, .. } = &self.trees;
         let (space, user_key, value) = write.as_parts();
         let (tree, key) = (self.trees.for_space(space), UserValue::from(prefixed_key(space, user_key)));
         let bytes = key.len() + value.map_or(0, Bytes::len);
+        let is_follower = self.profile == EngineProfile::Follower;
         match value {
             Some(value) if value.len() > INLINE_BYTES_MAX => {
                 self.has_large_values.store(true, Ordering::Release);
                 // The header's ID is a placeholder, because this engine finds a large value by its key.
                 batch.insert(tree, key.clone(), encode_header(LargeValueId::MIN, value));
+                if is_follower {
+                    batch.insert(large_values, spacer::key_after(&key), []);
+                }
                 batch.insert(large_values, key, value.clone());
-                return Ok(bytes);
+                return Ok(if is_follower { bytes * FOLLOWER_LARGE_VALUE_WEIGHT } else { bytes });
             }
             Some(value) => {
                 batch.insert(tree, key.clone(), encode_inline(value));
@@ -207,6 +213,9 @@ impl OpenDatabase {
         }
         // The key may have held a large value, which this write replaces.
         if self.has_large_values.load(Ordering::Acquire) && large_values.contains_key(&key)? {
+            if is_follower {
+                batch.remove(large_values, spacer::key_after(&key));
+            }
             batch.remove(large_values, key);
         }
         Ok(bytes)
@@ -342,7 +351,7 @@ impl OpenDatabase {
         // proves that a journal file is missing.
         let flush_state = FlushState { marker, flush_count: recovered_flush_count };
         let database = OpenDatabase {
-            pacer: WritePacer::start(journal.clone(), trees.clone(), gate.clone(), options.cache_bytes)
+            pacer: WritePacer::start(journal.clone(), trees.clone(), gate.clone(), options)
                 .inspect_err(|_| gate.disable())
                 .map_err(to_error)?,
             removed_index_keys: compaction::count_lsm_tombstones(&trees.indexes).into(),

@@ -18,7 +18,7 @@ use fjall::{AbstractTree, Database, Keyspace, PersistMode};
 
 use super::Trees;
 use super::gate::{FREE_BYTES_MIN, MergeGate};
-use crate::disk_engine::EngineProfile;
+use crate::disk_engine::{EngineOptions, EngineProfile};
 use crate::marker::WriteFailureFlag;
 use crate::reserve::free_bytes;
 use crate::sync_thread::SyncThread;
@@ -37,6 +37,12 @@ const FOLLOWER_IDLE_CHECKS: u32 = 4;
 const MEMBER_IDLE_CHECKS: u32 = 40;
 /// Rotation waits while a tree has this many sealed memtables. fjall itself stalls writes at four.
 const SEALED_MEMTABLES_MAX: usize = 2;
+/// Large values arrive much faster than a follower's only worker thread merges them, so their memtables fill whatever
+/// backlog is allowed.
+const FOLLOWER_SEALED_LARGE_MEMTABLES_MAX: usize = 1;
+/// A follower counts the bytes of a large value this many times, which shortens its windows. A memtable can exceed its
+/// limit by two windows before writers wait.
+pub(super) const FOLLOWER_LARGE_VALUE_WEIGHT: usize = 2;
 /// Rotation waits while level 0 of a tree has this many sorted runs. fjall itself stalls writes at twenty.
 const L0_RUNS_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -59,20 +65,27 @@ impl WritePacer {
         journal: Journal,
         trees: Trees,
         merge_gate: MergeGate,
-        cache_bytes: u64,
+        options: &EngineOptions,
     ) -> io::Result<WritePacer> {
-        let (memtable_limit, shutdown) = (memtable_size_limit(cache_bytes), Arc::new(AtomicBool::new(false)));
+        let (memtable_limit, shutdown) =
+            (memtable_size_limit(options.cache_bytes), Arc::new(AtomicBool::new(false)));
         let thread_shutdown = Arc::clone(&shutdown);
+        let large_sealed_max = match options.profile {
+            EngineProfile::Follower => FOLLOWER_SEALED_LARGE_MEMTABLES_MAX,
+            EngineProfile::Member => SEALED_MEMTABLES_MAX,
+        };
         let initial_offset = 0;
         let sync_thread = SyncThread::start(SYNC_WINDOW_BYTES, initial_offset, move |_| {
             journal.sync().map_err(to_io_error)?;
             // Stop waiting for the backlog if a merge is paused because the disk is full. That merge may
             // never finish, and the deletes that would free space must not wait for it.
             let should_abort = || thread_shutdown.load(Ordering::Relaxed) || merge_gate.has_paused_merge();
-            trees
-                .all()
-                .into_iter()
-                .try_for_each(|tree| rotate_memtable_if_full(&journal, tree, memtable_limit, &should_abort))
+            let rotate = |tree, sealed_max| {
+                rotate_memtable_if_full(&journal, tree, memtable_limit, sealed_max, &should_abort)
+            };
+            rotate(&trees.entries, SEALED_MEMTABLES_MAX)?;
+            rotate(&trees.indexes, SEALED_MEMTABLES_MAX)?;
+            rotate(&trees.large_values, large_sealed_max)
         })?;
         Ok(WritePacer {
             sync_thread,
@@ -117,7 +130,9 @@ impl WritePacer {
         }
         journal.sync().map_err(to_io_error)?;
         // This rotation is optional, so it does not wait for a backlog.
-        let rotate = |tree| rotate_memtable_if_full(journal, tree, IDLE_MEMTABLE_BYTES_MAX, &|| true);
+        let rotate = |tree| {
+            rotate_memtable_if_full(journal, tree, IDLE_MEMTABLE_BYTES_MAX, SEALED_MEMTABLES_MAX, &|| true)
+        };
         trees.all().into_iter().try_for_each(rotate)
     }
 
@@ -148,6 +163,7 @@ fn rotate_memtable_if_full(
     journal: &Journal,
     tree: &Keyspace,
     memtable_limit: u64,
+    sealed_max: usize,
     should_abort: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let memtable_bytes = tree.tree.active_memtable().size();
@@ -159,7 +175,7 @@ fn rotate_memtable_if_full(
     // The backlog is a pair: the number of sealed memtables and the number of runs in level 0.
     let backlog = || (tree.tree.sealed_memtable_count(), tree.tree.l0_run_count());
     let (mut previous_backlog, mut stalled_polls) = (backlog(), 0);
-    while previous_backlog.0 >= SEALED_MEMTABLES_MAX || previous_backlog.1 >= L0_RUNS_MAX {
+    while previous_backlog.0 >= sealed_max || previous_backlog.1 >= L0_RUNS_MAX {
         if should_abort() {
             return Ok(());
         }
@@ -275,7 +291,6 @@ pub(super) fn journal_numbers(dir: &Path) -> io::Result<Vec<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::EngineOptions;
     use crate::engine::{Batch, Engine, MaintenanceContext, Space};
     use crate::fjall::OpenDatabase;
     use crate::fjall::directory::WorkerThreads;
