@@ -133,3 +133,30 @@ fn members_compares_two_cluster_sizes() {
     assert!(results.note("start of twice as many members").starts_with("4 members"), "{results:#?}");
     results.assert_ratio("start CPU ratio", "start of twice as many members", "start of members");
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn memory_reports_the_peaks_of_a_relay_and_a_leaf() {
+    let results = Results::of("--part memory --keys 10 --large-values 2");
+    for name in ["peak memory of a relay", "peak memory of a leaf"] {
+        assert!(results.value(name) > 2.0 && results.note(name).contains(" 4 overwrites"), "{results:#?}");
+    }
+}
+
+#[test]
+fn thin_link_times_a_small_write_or_reports_a_lower_bound() {
+    let results = Results::of("--part thin-link --fault-seconds 1");
+    for name in ["small write behind 20 kB values", "small write behind 1 MB values"] {
+        let (seconds, note) = (results.value(name), results.note(name));
+        let is_bound = note.starts_with("a lower bound") && seconds >= 1.0;
+        assert!(is_bound || note.starts_with("slowest of 1 at 256 kbit/s"), "{results:#?}");
+    }
+}
+
+#[test]
+fn recovery_times_faults_that_take_effect() {
+    let results = Results::of("--part recovery --keys 10 --fault-seconds 1");
+    assert!(results.note("recovery from a silent link").ends_with("missed 1 of 1 writes"), "{results:#?}");
+    assert!(results.note("recovery from a flaky link").starts_with("after 1 s"), "{results:#?}");
+    assert!(!results.note("recovery from a damaged store").contains("; 0 entries"), "{results:#?}");
+}

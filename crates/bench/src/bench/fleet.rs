@@ -10,8 +10,12 @@ mod fill;
 mod idle;
 mod load;
 mod members;
+mod memory;
 mod nodes;
+mod proxy;
+mod recovery;
 mod stats;
+mod thin_link;
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -73,6 +77,15 @@ async fn run_parts(runner: &mut Runner<'_>, emit: RowSink<'_>) -> Result<(), Cli
     }
     if arguments.includes(Part::Members) {
         members::measure(runner, emit).await?;
+    }
+    if arguments.includes(Part::Memory) {
+        runner.with_fleet(1, 2, async |fleet| memory::measure(fleet, arguments, emit).await).await?;
+    }
+    if arguments.includes(Part::ThinLink) {
+        thin_link::measure(runner, emit).await?;
+    }
+    if arguments.includes(Part::Recovery) {
+        runner.with_fleet(1, 1, async |fleet| recovery::measure(fleet, arguments, emit).await).await?;
     }
     Ok(())
 }

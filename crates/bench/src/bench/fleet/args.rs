@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum, value_parser};
 
-use super::{MEMBER_COUNT, catch_up};
+use super::{MEMBER_COUNT, catch_up, memory, recovery};
 use crate::bench::dataset::Dataset;
 use crate::bench::load::Durability;
 use crate::bench::work_dir::estimate_disk_bytes;
@@ -68,6 +68,14 @@ pub(crate) struct FleetArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 32, value_parser = value_parser!(u16).range(2..=128))]
     pub(super) members: u16,
 
+    /// Number of values of 1 MB, each of which is overwritten twice (memory)
+    #[arg(long, value_name = "COUNT", default_value_t = 150, value_parser = value_parser!(u64).range(1..=1_000_000))]
+    pub(super) large_values: u64,
+
+    /// Duration of each fault of a link, and the longest wait for a small write (thin-link, recovery)
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = value_parser!(u64).range(1..=3_600))]
+    pub(super) fault_seconds: u64,
+
     /// Number of rounds, of which the median is reported (load, members)
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = value_parser!(u16).range(1..=100))]
     pub(super) rounds: u16,
@@ -97,6 +105,12 @@ pub(super) enum Part {
     CatchUp,
     /// CPU time until members that start together are ready and see each other alive
     Members,
+    /// Peak memory of a relay and a leaf while values of 1 MB are overwritten at full speed
+    Memory,
+    /// Time until a small write has crossed a link of 256 kbit/s that overwrites saturate
+    ThinLink,
+    /// Time until a follower is identical after a silent link, a flaky link and a damaged store
+    Recovery,
 }
 
 impl FleetArgs {
@@ -139,9 +153,19 @@ impl FleetArgs {
             (Part::Load, MEMBER_COUNT + self.member_slot_count(), self.keys),
             (Part::CatchUp, catch_up::MEMBER_COUNT + 1, self.keys.max(self.missed_keys)),
             (Part::Members, 2 * usize::from(self.members), 0),
+            (Part::Memory, 3, self.keys),
+            (Part::ThinLink, 2, 0),
+            (Part::Recovery, 2, self.keys),
         ];
-        let estimate = |(_, nodes, keys): (Part, usize, u64)| {
+        let estimate = |(part, nodes, keys): (Part, usize, u64)| {
+            // Overwritten values stay on the disk until a compaction, and a damaged store until it is replaced.
+            let large_bytes = match part {
+                Part::Memory => 4 * self.large_values * memory::LARGE_VALUES.value_bytes as u64,
+                Part::Recovery => 4 * self.fault_seconds * recovery::VALUE_BYTES as u64,
+                _ => 0,
+            };
             estimate_disk_bytes(nodes as u64, keys, DATASET.key_bytes, DATASET.value_bytes)
+                .saturating_add(nodes as u64 * large_bytes)
         };
         sizes.into_iter().filter(|(part, ..)| self.includes(*part)).map(estimate).max().unwrap_or(0)
     }

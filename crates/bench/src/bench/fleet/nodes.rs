@@ -7,10 +7,13 @@ use std::time::Duration;
 use client::{Client, ClusterView, Liveness};
 use command::cluster::FollowerOptions;
 use command::progress::{Progress, StatusLine};
+use model::Key;
 use tokio::time::{Instant, sleep};
 
 use super::args::{DATASET, FleetArgs};
+use super::proxy::Proxy;
 use crate::bench::connection::Host;
+use crate::bench::dataset::Dataset;
 use crate::bench::fill::{WriteSpec, put_keys};
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
@@ -96,6 +99,17 @@ impl Fleet {
             seeds.map(|seed| Ok(self.nodes.host(seed)?.url.clone())).collect::<Result<_, CliError>>()?;
         let flags = if relay { self.relay_flags.as_slice() } else { &[] };
         self.nodes.start_follower(index, &FollowerOptions { seeds, relay, memory: false }, flags)
+    }
+
+    /// Starts the only follower, which reaches the first member through a proxy, and waits until it is identical.
+    pub(super) async fn start_follower_behind_proxy(&mut self) -> Result<Proxy, CliError> {
+        let proxy = Proxy::start(self.nodes.host(0)?.address()).await;
+        let proxy = proxy.map_err(|error| CliError::Failed(format!("cannot start a proxy: {error}")))?;
+        let options = FollowerOptions { seeds: vec![proxy.url.clone()], ..FollowerOptions::default() };
+        self.nodes.start_follower(self.followers.start, &options, &[])?;
+        let member = self.wait_members_identical().await?;
+        self.wait_followers_identical(&member).await?;
+        Ok(proxy)
     }
 
     /// Starts all members at once, and waits until each of them is ready and reports all as alive.
@@ -204,6 +218,20 @@ impl Fleet {
         lines.extend(log_lines.iter().map(|line| format!("log: {line}")));
         CliError::Failed(lines.iter().map(|line| sanitize(line)).collect::<Vec<_>>().join("\n  "))
     }
+}
+
+/// Writes an incompressible value that depends on `version`, and returns the key and the value.
+pub(super) async fn put_value(
+    member: &Client,
+    key: &str,
+    version: u64,
+    value_bytes: usize,
+) -> Result<(Key, Vec<u8>), CliError> {
+    let (key, mut value) =
+        (Key::new(key.to_owned()).map_err(|error| CliError::Failed(error.to_string()))?, Vec::new());
+    Dataset { value_bytes, ..DATASET }.generate_value(0, version, &mut value);
+    member.put(&key, value.clone()).await?;
+    Ok((key, value))
 }
 
 fn require_ready(view: &ClusterView) -> Result<(), Pending> {
