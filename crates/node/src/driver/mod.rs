@@ -246,8 +246,15 @@ async fn run_member(
         node.transport.shutdown(DRAIN_TIMEOUT),
         telemetry::traces::shutdown_exporter(exporter)
     );
-    let Some(member) = node.node_state.member() else { return result };
-    // Flush and close the store, and record that the shutdown was clean.
+    close_store(&node.node_state, result).await
+}
+
+/// Flushes and closes the store, and records that the shutdown was clean. An error in `result` takes precedence.
+async fn close_store(
+    node_state: &NodeState,
+    result: Result<NodeExit, FatalError>,
+) -> Result<NodeExit, FatalError> {
+    let Some(member) = node_state.member() else { return result };
     let flushed = tokio::task::spawn_blocking(move || member.replica.store.record_clean_stop()).await;
     let exit = result?;
     match flushed {
