@@ -160,3 +160,9 @@ fn recovery_times_faults_that_take_effect() {
     assert!(results.note("recovery from a flaky link").starts_with("after 1 s"), "{results:#?}");
     assert!(!results.note("recovery from a damaged store").contains("; 0 entries"), "{results:#?}");
 }
+
+#[test]
+fn all_members_list_a_roster_of_several_pages() {
+    let results = Results::of("--part roster --roster-size 2500 --idle-seconds 1");
+    assert_eq!(results.note("listing the roster"), "2500 followers");
+}

@@ -21,7 +21,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("redis", &["api", "listener", "model", "service"]),
     ("client", &["api", "model"]),
     ("command", &["api", "client"]),
-    ("bench", &["client", "command", "gossip", "model", "sim"]),
+    ("bench", &["client", "command", "follow", "gossip", "model", "sim"]),
     (
         "mangrove",
         &[

@@ -14,6 +14,7 @@ mod memory;
 mod nodes;
 mod proxy;
 mod recovery;
+mod roster;
 mod stats;
 mod thin_link;
 
@@ -83,6 +84,11 @@ async fn run_parts(runner: &mut Runner<'_>, emit: RowSink<'_>) -> Result<(), Cli
     }
     if arguments.includes(Part::ThinLink) {
         thin_link::measure(runner, emit).await?;
+    }
+    if arguments.includes(Part::Roster) {
+        runner
+            .with_fleet(MEMBER_COUNT, 1, async |fleet| roster::measure(fleet, arguments, emit).await)
+            .await?;
     }
     if arguments.includes(Part::Recovery) {
         runner.with_fleet(1, 1, async |fleet| recovery::measure(fleet, arguments, emit).await).await?;

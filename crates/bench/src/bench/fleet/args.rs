@@ -44,7 +44,7 @@ pub(crate) struct FleetArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = value_parser!(u64).range(1..=1_000_000))]
     pub(super) writes: u64,
 
-    /// Duration of the idle measurement. A follower verifies its data once a minute (idle)
+    /// Duration of the idle measurement. A follower verifies its data once a minute (idle, roster)
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = value_parser!(u64).range(1..=86_400))]
     pub(super) idle_seconds: u64,
 
@@ -75,6 +75,10 @@ pub(crate) struct FleetArgs {
     /// Duration of each fault of a link, and the longest wait for a small write (thin-link, recovery)
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = value_parser!(u64).range(1..=3_600))]
     pub(super) fault_seconds: u64,
+
+    /// Number of followers that a scripted relay reports (roster)
+    #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=50_000))]
+    pub(super) roster_size: u64,
 
     /// Number of rounds, of which the median is reported (load, members)
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = value_parser!(u16).range(1..=100))]
@@ -111,6 +115,8 @@ pub(super) enum Part {
     ThinLink,
     /// Time until a follower is identical after a silent link, a flaky link and a damaged store
     Recovery,
+    /// Memory and CPU time of a member with a large roster, and the time to list it
+    Roster,
 }
 
 impl FleetArgs {
@@ -154,6 +160,7 @@ impl FleetArgs {
             (Part::CatchUp, catch_up::MEMBER_COUNT + 1, self.keys.max(self.missed_keys)),
             (Part::Members, 2 * usize::from(self.members), 0),
             (Part::Memory, 3, self.keys),
+            (Part::Roster, MEMBER_COUNT, 0),
             (Part::ThinLink, 2, 0),
             (Part::Recovery, 2, self.keys),
         ];
