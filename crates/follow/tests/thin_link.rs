@@ -42,6 +42,27 @@ fn small_write_passes_overwrites_of_any_size() {
 }
 
 #[test]
+fn small_write_does_not_share_the_frame_of_a_large_value() {
+    let mut fleet = start_site(true);
+    fill(fleet.store(MEMBER), [key("flag")], 1, "on");
+    fill(fleet.store(MEMBER), [key("large")], 2, vec![7; 1_000_000]);
+    (0..20).for_each(|_| fleet.run_on_thin_link());
+    assert!(value_of(fleet.store(LEAF), "flag").is_some() && value_of(fleet.store(LEAF), "large").is_none());
+}
+
+#[test]
+fn rounds_with_early_entries_refresh_the_staleness() {
+    let mut fleet = start_site(true);
+    for step in 1..400 {
+        fill(fleet.store(MEMBER), [key("large")], step, vec![7; 100_000]);
+        fill(fleet.store(MEMBER), [key("small")], step, "v");
+        fleet.advance_watermark(step);
+        fleet.run_on_thin_link();
+    }
+    assert!(fleet.staleness(RELAY).unwrap() < secs(15), "{:?}", fleet.staleness(RELAY));
+}
+
+#[test]
 fn early_entries_never_turn_a_key_back() {
     for seed in 0..20 {
         let mut fleet = start_site(true);

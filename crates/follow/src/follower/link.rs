@@ -278,7 +278,9 @@ impl Link {
         if is_complete {
             cx.replica.complete_round(round.start.bounds, cx.disk)?;
         }
-        if !cx.replica.meta.is_behind() || !self.rules.is_enabled(Rule::BehindFollowerStaysStale) {
+        // The frames of a long round may have raised the watermark. An exact replica has missed no delete even so.
+        let has_all_deletes = !cx.replica.meta.is_behind() || self.inexact_since.is_none();
+        if has_all_deletes || !self.rules.is_enabled(Rule::BehindFollowerStaysStale) {
             let RoundStart { started_after_ms, staleness_ms, .. } = round.start;
             let as_of =
                 staleness_ms.and_then(|ms| i64::try_from(i128::from(started_after_ms) - i128::from(ms)).ok());

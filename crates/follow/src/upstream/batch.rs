@@ -47,7 +47,11 @@ fn read_batch(
 ) -> Result<Batch, StoreError> {
     let frame_bytes = if is_slow { SLOW_FRAME_BYTES } else { FRAME_BYTES };
     let all = &*keys.make_contiguous();
-    let stored = source.store.get_many(all.get(..FRAME_KEYS_MAX).unwrap_or(all), frame_bytes)?;
+    let mut stored = source.store.get_many(all.get(..FRAME_KEYS_MAX).unwrap_or(all), frame_bytes)?;
+    // A large entry gets a frame of its own, so that the small ones before it do not wait for it.
+    if is_slow && stored.len() > 1 {
+        stored.pop_if(|last| last.as_ref().is_some_and(|last| last.entry.estimated_size() > frame_bytes));
+    }
     // A key may be absent because a member removed its tombstone after the round started.
     let bounds = match rules.is_enabled(Rule::FramesCarryBounds) {
         true => source.bounds.union(source.store.gc_bounds().into()),
