@@ -35,6 +35,8 @@ struct Members {
     rng: StdRng,
     loss: f64,
     isolated: Option<usize>,
+    /// Whether members 0 and 1 cannot reach each other.
+    is_link_cut: bool,
     bytes_sent: usize,
 }
 
@@ -42,7 +44,16 @@ impl Members {
     fn new(seed: u64, retention: Duration) -> Self {
         let (rosters, rng) =
             ((0..3).map(|id| Roster::new(id, retention)).collect(), StdRng::seed_from_u64(seed));
-        Self { rosters, retention, now: Duration::ZERO, rng, loss: 0.0, isolated: None, bytes_sent: 0 }
+        Self {
+            rosters,
+            retention,
+            now: Duration::ZERO,
+            rng,
+            loss: 0.0,
+            isolated: None,
+            is_link_cut: false,
+            bytes_sent: 0,
+        }
     }
 
     fn time(&self, member: usize) -> Now {
@@ -76,7 +87,10 @@ impl Members {
             for (NodeId(to), message) in self.rosters[from].poll(&others, now) {
                 let (to, now) = (to as usize, self.time(to as usize));
                 self.bytes_sent += message.len();
-                if !self.rng.random_bool(self.loss) && ![Some(from), Some(to)].contains(&self.isolated) {
+                if !self.rng.random_bool(self.loss)
+                    && !(self.is_link_cut && from + to == 1)
+                    && ![Some(from), Some(to)].contains(&self.isolated)
+                {
                     self.rosters[to].handle_message(NodeId(from as u64), &message, now).unwrap();
                 }
             }
@@ -214,6 +228,38 @@ fn followers_with_one_name_are_both_listed() {
     assert!(members.rosters[2].list(members.time(2)).iter().all(|listed| listed.is_duplicate));
 }
 
+#[test]
+fn namesake_hides_neither_a_later_death_nor_a_follower_that_is_cut_off() {
+    let mut members = Members::new(1, DAY);
+    members.report(0, "", report("replaced", 1, 0));
+    members.report(1, "", report("replaced", 2, 0).stopped());
+    members.report(
+        0,
+        "",
+        Report { activity: Activity::Disconnected, ..report("twin", 3, 0) }.direct(None, Vec::new()),
+    );
+    members.report(0, "", report("twin", 4, 0));
+    members.run_for(5);
+    members.lose(0, RunId(1));
+    members.run_for(200);
+    members.assert_all_list(&[
+        ("replaced", State::Missing),
+        ("twin", State::Disconnected),
+        ("twin", State::Connected),
+    ]);
+}
+
+#[test]
+fn member_knows_that_it_lacks_the_followers_of_a_member_that_only_others_hear() {
+    let mut members = Members::new(1, DAY);
+    members.report(1, "", report("a", 1, 0));
+    for is_link_cut in [true, false] {
+        members.is_link_cut = is_link_cut;
+        members.run_for(10);
+        assert_eq!(members.rosters[0].has_caught_up_with(NodeId(2)), Some(!is_link_cut));
+    }
+}
+
 /// Runs a fleet whose member has this roster, and returns the member's time.
 fn run(fleet: &mut Fleet, roster: &mut Roster, seconds: u64) -> Now {
     let time = |fleet: &Fleet| Now { mono: fleet.now, wall_ms: 0 };
@@ -278,7 +324,7 @@ fn direct_report_needs_a_token_and_expires() {
         fleet.send(caller, &ChildFrame::DirectReport(Arc::new(report)));
         assert_eq!(fleet.transcripts[&caller].controls, [response]);
     }
-    for (seconds, state) in [(DIRECT_LIFETIME.as_secs(), State::Disconnected), (20, State::Missing)] {
+    for (seconds, state) in [(DIRECT_LIFETIME.as_secs(), State::Disconnected), (50, State::Missing)] {
         let now = run(&mut fleet, &mut roster, seconds);
         assert_eq!(states(&roster, now), [("valid".to_owned(), state)]);
     }

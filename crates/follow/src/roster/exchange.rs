@@ -31,10 +31,18 @@ struct Message {
     acknowledged: Option<(u64, u64)>,
     wants_reply: bool,
     barrier: Option<Barrier>,
-    /// The number of present records that the sender holds.
-    held_count: u64,
+    holdings: Holdings,
     last_change: u64,
     page: Option<Page>,
+}
+
+/// A digest of a roster's present records.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Holdings {
+    /// The number of those that the member holds itself.
+    own_count: u64,
+    /// The XOR of the IDs of their holders. It differs between two members if only one of them hears some holder.
+    holders: u64,
 }
 
 /// The records whose last changes have numbers above `after`, up to and including `up_to`.
@@ -67,7 +75,7 @@ struct Heard {
     roster: u64,
     at: Now,
     barrier: Option<Barrier>,
-    held_count: u64,
+    holdings: Holdings,
 }
 
 impl Peer {
@@ -83,7 +91,7 @@ impl Peer {
 impl Roster {
     /// Handles a message from another member. Call [`Roster::poll`] afterwards.
     pub fn handle_message(&mut self, from: NodeId, bytes: &[u8], now: Now) -> Result<(), FrameError> {
-        let Message { sender, acknowledged, wants_reply, barrier, held_count, last_change, page } =
+        let Message { sender, acknowledged, wants_reply, barrier, holdings, last_change, page } =
             codec::deserialize(bytes)?;
         let is_valid =
             |record: &Record| record.report.is_valid() && (!record.is_present() || record.holder == sender);
@@ -94,7 +102,7 @@ impl Roster {
             self.lose_peer(from, now);
         }
         let peer = self.peers.entry(from).or_default();
-        peer.heard = Some(Heard { roster: sender, at: now, barrier, held_count });
+        peer.heard = Some(Heard { roster: sender, at: now, barrier, holdings });
         peer.awaits_reply |= wants_reply;
         let acknowledged =
             acknowledged.filter(|(roster, _)| *roster == self.id).map_or(0, |(_, change)| change);
@@ -110,9 +118,11 @@ impl Roster {
         Ok(())
     }
 
-    /// Returns whether this member has received the roster of another one, or `None` if it does not hear that member.
+    /// Returns whether this member has received the roster of another one, and hears the same holders. Returns `None` if
+    /// it does not hear that member.
     pub fn has_caught_up_with(&self, member: NodeId) -> Option<bool> {
-        self.peers.get(&member).filter(|peer| peer.is_heard()).map(|peer| peer.has_caught_up)
+        let peer = self.peers.get(&member)?;
+        Some(peer.heard?.holdings.holders == self.holdings.holders && peer.has_caught_up)
     }
 
     /// Marks the records that a peer holds as lost. If the peer is heard again, it sends all of its records.
@@ -130,12 +140,13 @@ impl Roster {
             *held_counts.entry(record.holder).or_default() += 1;
         }
         let held_by = |roster: u64| held_counts.get(&roster).copied().unwrap_or(0);
-        self.held_count = held_by(self.id);
+        let holders = held_counts.keys().fold(0, |all, holder| all ^ holder);
+        self.holdings = Holdings { own_count: held_by(self.id), holders };
         self.peers.retain(|member, peer| peer.is_heard() || other_members.contains(member));
         let mut lost = Vec::new();
         for (member, peer) in &mut self.peers {
             let Some(heard) = peer.heard else { continue };
-            let has_surplus = held_by(heard.roster) > heard.held_count;
+            let has_surplus = held_by(heard.roster) > heard.holdings.own_count;
             peer.surplus_since = has_surplus.then(|| peer.surplus_since.unwrap_or(now.mono));
             if now.mono >= heard.at.mono + PEER_TIMEOUT
                 || peer.surplus_since.is_some_and(|since| now.mono >= since + SURPLUS_TIMEOUT)
@@ -169,7 +180,7 @@ impl Roster {
                     acknowledged: peer.heard.map(|heard| (heard.roster, peer.received)),
                     wants_reply,
                     barrier,
-                    held_count: self.held_count,
+                    holdings: self.holdings,
                     last_change,
                     page: is_page_due.then(|| self.page_after(peer.acknowledged, now)),
                 };

@@ -28,7 +28,7 @@ use gossip::clock::Now;
 use model::NodeId;
 
 pub use self::branch::Received;
-use self::exchange::Peer;
+use self::exchange::{Holdings, Peer};
 pub use self::file::{FILE_VERSION, SAVE_INTERVAL_MAX};
 use self::record::{Presence, Record};
 pub use self::record::{RecordKey, State};
@@ -42,6 +42,7 @@ const TABLE_BYTES_MAX: usize = 40 << 20;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// The record of a replaced run stays for this long, so that it reaches the other members and outlasts direct reports.
 const REPLACED_LIFETIME: Duration = Duration::from_secs(120);
+const NAMESAKES_MAX: usize = 64;
 const NAMES_PER_LOG_LINE: usize = 20;
 
 /// A line of the roster.
@@ -76,8 +77,8 @@ pub struct Roster {
     /// The number of this member's latest barrier, and the time until which it is announced.
     barrier: (u64, Duration),
     swept_at: Duration,
-    /// The number of present records that this member held at the last sweep.
-    held_count: u64,
+    /// The holdings as of the last sweep.
+    holdings: Holdings,
     revision: u64,
 }
 
@@ -93,7 +94,7 @@ impl Roster {
             last_stamp: 0,
             barrier: (0, Duration::ZERO),
             swept_at: Duration::ZERO,
-            held_count: 0,
+            holdings: Holdings::default(),
             revision: 0,
         }
     }
@@ -140,7 +141,19 @@ impl Roster {
             absent_ms: 0,
             aged_at: now.mono,
         });
+        self.outrank_stopped(&key, now);
         Some(key)
+    }
+
+    /// If this run has stopped, gives the linked runs of its name a later stamp. Otherwise the stop would hide their loss.
+    fn outrank_stopped(&mut self, key: &RecordKey, now: Now) {
+        if self.records.get(key).is_some_and(|record| record.presence == Presence::Stopped) {
+            let linked = self.runs_of(&key.0).filter(|record| record.is_linked() && record.holder == self.id);
+            for record in linked.cloned().collect::<Vec<_>>() {
+                let stamp = self.next_stamp(now);
+                self.store(Record { stamp, ..record });
+            }
+        }
     }
 
     fn next_stamp(&mut self, now: Now) -> u64 {
@@ -159,10 +172,11 @@ impl Roster {
 
     /// Stores a record that does not come from this member's branch, and corrects it if the run is in that branch.
     fn store_hearsay(&mut self, record: Record, now: Now) {
-        let (run, is_present) = (record.report.run, record.is_present());
+        let (key, is_present) = (record.key(), record.is_present());
         self.store(record);
         if !is_present {
-            self.claim(run, now);
+            self.claim(key.1, now);
+            self.outrank_stopped(&key, now);
         }
     }
 
@@ -182,9 +196,9 @@ impl Roster {
     }
 
     /// Returns the records of a name. The limit bounds the work if a whole fleet has one name.
-    fn runs_of(&self, name: &Arc<str>, count_max: usize) -> impl Iterator<Item = &Record> {
+    fn runs_of(&self, name: &Arc<str>) -> impl Iterator<Item = &Record> {
         let range = (Arc::clone(name), RunId(0))..=(Arc::clone(name), RunId(u64::MAX));
-        self.records.range(range).map(|(_, record)| record).take(count_max)
+        self.records.range(range).map(|(_, record)| record).take(NAMESAKES_MAX)
     }
 
     /// Returns whether a record can be dropped.
@@ -193,7 +207,7 @@ impl Roster {
         // A record outlives its listing, because another member may restart from a file that still has the run as present.
         absent_for >= self.retention + record.grace() + SAVE_INTERVAL_MAX
             || (absent_for >= REPLACED_LIFETIME
-                && self.runs_of(&record.report.name, 64).any(|other| other.rank() > record.rank()))
+                && self.runs_of(&record.report.name).any(|other| other.rank() > record.rank()))
     }
 
     /// Calls `visit` for each follower that is listed, in the order of their names.
@@ -202,7 +216,8 @@ impl Roster {
         for runs in all.chunk_by(|a, b| a.report.name == b.report.name) {
             let rank_max = runs.iter().map(|record| record.rank()).max();
             let is_duplicate = runs.iter().filter(|record| record.is_linked()).count() > 1;
-            for record in runs.iter().filter(|record| record.is_linked() || Some(record.rank()) == rank_max) {
+            for record in runs.iter().filter(|record| record.is_present() || Some(record.rank()) == rank_max)
+            {
                 let is_expired = record.absent_for(now.mono) >= record.listed_for(self.retention);
                 let Some(state) = record.state(now.mono).filter(|_| !is_expired) else { continue };
                 let last_seen_ms = if record.is_linked() { now.wall_ms } else { record.seen_ms };

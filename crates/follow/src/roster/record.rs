@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::report::{Activity, Report, RunId};
+use super::report::{Activity, DIRECT_INTERVAL, Report, RunId};
 use super::table::Row;
 use crate::frames::{SILENT_INTERVALS_MAX, to_millis};
 
@@ -81,9 +81,9 @@ impl Record {
         self.is_present() && !self.report.is_direct
     }
 
-    /// Among the runs of one name, the one with the highest rank replaces all others that are not linked.
+    /// Among the runs of one name, the one with the highest rank replaces all absent ones.
     pub fn rank(&self) -> (bool, u64, RunId) {
-        (self.is_linked(), self.stamp, self.report.run)
+        (self.is_present(), self.stamp, self.report.run)
     }
 
     pub fn absent_for(&self, now: Duration) -> Duration {
@@ -108,6 +108,7 @@ impl Record {
     pub fn grace(&self) -> Duration {
         let heartbeat_interval = Duration::from_millis(self.report.heartbeat_interval_ms.into());
         GRACE_MIN.max(heartbeat_interval * SILENT_INTERVALS_MAX + RECONNECT_TIME)
+            + if self.report.is_direct { DIRECT_INTERVAL } else { Duration::ZERO }
     }
 
     /// Returns how long the record stays listed once it is absent.

@@ -13,7 +13,7 @@ use crate::frames::{HEARTBEAT_INTERVALS, is_valid_label};
 
 /// How often a follower repeats an unchanged direct report.
 pub const DIRECT_INTERVAL: Duration = Duration::from_secs(30);
-pub const DIRECT_LIFETIME: Duration = Duration::from_secs(75);
+pub const DIRECT_LIFETIME: Duration = Duration::from_secs(45);
 /// A message ends with the report that takes it past about this size.
 pub(crate) const BATCH_BYTES: usize = 32 << 10;
 /// Each member has at most one barrier.

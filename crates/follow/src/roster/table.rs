@@ -2,7 +2,7 @@
 //! it can hold any kind of report.
 //!
 //! Each row is charged to an *account*, which is the name of the access token through which it arrived. A full table
-//! evicts from the largest account, so a stolen token displaces only its own rows.
+//! evicts from the largest account, so a flood displaces only the rows that share its token or its relay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};

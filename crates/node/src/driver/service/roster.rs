@@ -17,6 +17,9 @@ use crate::driver::state::NodeState;
 use crate::driver::upstream::roster::{SharedRoster, live_peers};
 
 const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const WAIT_POLL_INTERVAL_MAX: Duration = Duration::from_secs(3);
+/// Each check reads the whole roster under its lock, so waits poll less often if the roster is large or contended.
+const PAUSE_PER_CHECK_TIME: u32 = 200;
 /// A live member that has not responded to a barrier for this long is taken to be too old for a roster.
 const OLDER_MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -42,13 +45,19 @@ impl RosterService for MemberRoster {
 
     fn wait(&self, request: FollowersWaitRequest) -> BoxFuture<'_, Result<FollowersWaited, ServiceError>> {
         let wait = async move {
-            let started_at = Instant::now();
+            let (started_at, mut matched) = (Instant::now(), BTreeSet::new());
             let barrier = self.roster.update(|roster, now| roster.start_barrier(now.mono + request.timeout));
+            let mut pause = WAIT_POLL_INTERVAL;
             loop {
-                tokio::time::sleep(WAIT_POLL_INTERVAL.min(request.timeout)).await;
-                if let Some(outcome) = self.check_barrier(barrier, &request, started_at.elapsed()) {
+                tokio::time::sleep(pause.min(request.timeout.saturating_sub(started_at.elapsed()))).await;
+                let checked_at = Instant::now();
+                if let Some(outcome) =
+                    self.check_barrier(barrier, &request, &mut matched, started_at.elapsed())
+                {
                     return outcome;
                 }
+                pause = (checked_at.elapsed() * PAUSE_PER_CHECK_TIME)
+                    .clamp(WAIT_POLL_INTERVAL, WAIT_POLL_INTERVAL_MAX);
             }
         };
         let stopping = || ServiceError::NotReady { reason: "stopping".into() };
@@ -92,17 +101,22 @@ impl MemberRoster {
         counts
     }
 
-    /// Returns the outcome of a wait, or `None` if it must continue.
+    /// Returns the outcome of a wait, or `None` if it must continue. A follower that has `matched` the filter once stays
+    /// selected, even if its state or its upstream changes.
     fn check_barrier(
         &self,
         barrier: Barrier,
         request: &FollowersWaitRequest,
+        matched: &mut BTreeSet<Arc<str>>,
         elapsed: Duration,
     ) -> Option<FollowersWaited> {
         let (peers, reaches_majority) = (live_peers(&self.node_state), self.node_state.reaches_majority());
         self.roster.read(|roster, now| {
             let all = roster.list(now);
-            let selected = || all.iter().filter(|listed| matches(&request.filter, listed));
+            let has_filter = request.filter != RosterFilter::default();
+            let matching = all.iter().filter(|listed| has_filter && matches(&request.filter, listed));
+            matched.extend(matching.map(|listed| Arc::clone(&listed.report.name)));
+            let selected = || all.iter().filter(|listed| !has_filter || matched.contains(&listed.report.name));
             let (unconfirmed, confirmed): (Vec<_>, Vec<_>) =
                 selected().filter(|listed| listed.state != State::Stopped).partition(|listed| listed.holds_up(barrier));
             let unnamed = self.count(&all).unnamed;
@@ -114,7 +128,7 @@ impl MemberRoster {
                 Some(format!("the roster lacks {unnamed} of the connected followers; upgrade them, or ignore the unnamed ones"))
             } else {
                 // A misspelled filter must not look like a success.
-                let is_misspelled = request.filter != RosterFilter::default() && selected().next().is_none();
+                let is_misspelled = has_filter && selected().next().is_none();
                 is_misspelled.then(|| "no follower matches the filter".to_owned())
             };
             let complete = unconfirmed.is_empty() && reason.is_none();
