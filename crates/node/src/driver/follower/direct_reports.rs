@@ -54,8 +54,9 @@ impl DirectReporter {
                 .as_ref()
                 .is_none_or(|(sent, at)| !sent.has_condition_of(&report) || at.elapsed() >= DIRECT_INTERVAL)
             {
-                last_sent = Some((report.clone(), Instant::now()));
-                let _ = timeout(SEND_TIMEOUT, self.send(report)).await;
+                // An older seed responds with a refusal, and is not asked again at once either.
+                let has_response = timeout(SEND_TIMEOUT, self.send(report.clone())).await == Ok(true);
+                last_sent = has_response.then(|| (report, Instant::now()));
             }
         }
     }
@@ -77,20 +78,24 @@ impl DirectReporter {
         report.direct(self.state.staleness().map(to_millis), self.state.reported_warnings())
     }
 
-    /// Tries the seeds until one can pass the report on to a member.
-    async fn send(&self, report: Report) {
+    /// Tries the seeds until one can pass the report on to a member. Returns whether any has responded.
+    async fn send(&self, report: Report) -> bool {
         let frame = codec::encode_child_frame(&ChildFrame::DirectReport(Arc::new(report)));
         let (mut seeds, mut attempts) = (self.state.seeds.clone(), FuturesUnordered::new());
         seeds.shuffle(&mut rand::rng());
+        let mut has_response = false;
         loop {
             attempts.extend(seeds.pop().map(|seed| self.send_to(seed, &frame)));
-            if let Ok(None | Some(Some(()))) = timeout(HEDGE_DELAY, attempts.next()).await {
-                return;
+            match timeout(HEDGE_DELAY, attempts.next()).await {
+                Ok(None) => return has_response,
+                Ok(Some(Some(UpstreamFrame::Control(Control::ReportsReceived)))) => return true,
+                Ok(Some(response)) => has_response |= response.is_some(),
+                Err(_) => {}
             }
         }
     }
 
-    async fn send_to(&self, seed: String, frame: &[u8]) -> Option<()> {
+    async fn send_to(&self, seed: String, frame: &[u8]) -> Option<UpstreamFrame> {
         let mut stream = self.dialer.dial(Address::new(seed)).await.ok()?;
         stream.write_all(frame).await.ok()?;
         stream.flush().await.ok()?;
@@ -99,7 +104,7 @@ impl DirectReporter {
             let length = stream.read(&mut buffer).await.ok().filter(|length| *length > 0)?;
             reader.push(buffer.get(..length)?);
             if let Some(response) = reader.next_upstream_frame(HANDSHAKE_BYTES_MAX).ok()? {
-                return (response == UpstreamFrame::Control(Control::ReportsReceived)).then_some(());
+                return Some(response);
             }
         }
     }

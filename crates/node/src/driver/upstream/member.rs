@@ -20,6 +20,9 @@ use crate::driver::state::{ActiveMember, NodeState};
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
+/// The links that wait this long for the disk are closed. The roster would otherwise keep listing them as connected.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Starts serving followers until `draining` is cancelled, if the settings allow any.
 pub fn spawn(
     node_state: &Arc<NodeState>,
@@ -139,12 +142,6 @@ impl Feeder {
         self.upstream.set_roster_notice(self.roster.notice.borrow().clone());
         events.into_iter().for_each(|event| self.upstream.handle(event, env));
         let actions = self.upstream.poll(env);
-        let changes = self.upstream.take_roster_changes();
-        if !changes.is_empty() {
-            self.roster.update(|roster, now| {
-                changes.into_iter().for_each(|change| roster.handle_change(change, now))
-            });
-        }
         // After a crash, followers must not have writes that this member has lost.
         let may_send = actions.is_empty()
             || replica.filter(|_| source.is_some()).is_none_or(|replica| {
@@ -153,7 +150,7 @@ impl Feeder {
                     replica.store.last_seq(),
                     Box::new(move |result| drop(result_tx.send(result))),
                 );
-                matches!(result_rx.recv(), Ok(Ok(())))
+                matches!(result_rx.recv_timeout(FLUSH_TIMEOUT), Ok(Ok(())))
             });
         for action in actions {
             match action {
@@ -163,6 +160,12 @@ impl Feeder {
                 }
                 Action::Dial { .. } => {}
             }
+        }
+        let changes = self.upstream.take_roster_changes();
+        if !changes.is_empty() {
+            self.roster.update(|roster, now| {
+                changes.into_iter().for_each(|change| roster.handle_change(change, now))
+            });
         }
     }
 
