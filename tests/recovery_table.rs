@@ -58,18 +58,19 @@ impl Fault {
     fn signs(self) -> (&'static [&'static str], &'static [&'static str]) {
         const STOPPED: &str = "mangrove_writes_stopped";
         const NO_UPSTREAM: &str = r#"mangrove_follower_warning{type="no-upstream""#;
+        const UNSAVED: &str = r#"mangrove_follower_warning{type="no-upstream",cause="disk""#;
         const TOO_SLOW: &str = r#"mangrove_follower_warning{type="stale",cause="too-slow""#;
         const ISOLATED: &str = r#"mangrove_warning{type="isolated""#;
         const STALLED: &str = r#"mangrove_warning{type="repair-stalled""#;
         match self {
             Self::DiskFull | Self::DiskNearlyFull => {
-                (&["disk is nearly full", "No space left"], &["mangrove_disk_nearly_full", STOPPED])
+                (&["disk is nearly full", "No space left"], &["mangrove_disk_nearly_full", STOPPED, UNSAVED])
             }
             Self::DiskHung => (&[" hangs: "], &["mangrove_disk_hung"]),
             Self::DiskFailing | Self::StoreFailing | Self::DiskUnreadable => {
-                (&["Input/output error"], &[STOPPED])
+                (&["Input/output error"], &[STOPPED, UNSAVED])
             }
-            Self::DiskReadOnly => (&["Read-only file system"], &[STOPPED]),
+            Self::DiskReadOnly => (&["Read-only file system"], &[STOPPED, UNSAVED]),
             Self::FlippedBit => (&["damaged"], &[STOPPED, "mangrove_behind"]),
             Self::LinkThin | Self::LinkFlaky | Self::LinkSilent | Self::MemoryLimit => (
                 &["receives no updates", "too slow", "is exchanged with", "repair with a majority"],
