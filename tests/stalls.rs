@@ -50,6 +50,32 @@ fn hung_disk_fails_waiting_writes_and_rejects_new_ones() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn stalled_export_does_not_keep_a_stopped_store_from_reopening() {
+    use std::io::{Read, Write};
+    let mut cluster = Cluster::new(1, &[]);
+    let (fail_file, mut command) = (cluster.temp_dir().join("fail"), cluster.nodes[0].command());
+    command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir())).env("FAIL", &fail_file);
+    cluster.nodes[0].start_with(command);
+    cluster.nodes[0].wait_ready();
+    let api = cluster.api(0);
+    (0..30).for_each(|number| drop(api.put(&format!("k{number}"), vec![7; 1_000_000])));
+    let mut export = std::net::TcpStream::connect(api.address).unwrap();
+    export.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    export.write_all(b"GET /v1/export HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    export.read_exact(&mut [0; 4_096]).unwrap();
+    // The export now fills the buffers of the connection.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    fs::write(&fail_file, "").unwrap();
+    assert!(!api.try_put("refused", "v").unwrap().is_success());
+    fs::remove_file(&fail_file).unwrap();
+    wait_until("a write succeeds", WAIT_TIMEOUT, || match api.try_put("after", "v")? {
+        response if response.is_success() => Ok(()),
+        response => Err(response.text()),
+    });
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn startup_and_shutdown_log_hung_disk() {
     let mut cluster = Cluster::new(1, &[]);
     let (hang_file, mut command) = (cluster.temp_dir().join("hang"), cluster.nodes[0].command());

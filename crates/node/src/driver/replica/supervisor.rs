@@ -163,7 +163,7 @@ impl Supervisor {
     /// An engine must be closed before it can be opened again, so a failed attempt leaves the node without reads. The
     /// stopped store therefore stays open while any cause of a failure is visible.
     pub fn can_reopen(&self, dir: &Path) -> bool {
-        // An export keeps the engine open for as long as its client needs.
+        // An export keeps the engine open until it notices that the store has stopped.
         self.export_permits.available_permits() == CONCURRENT_EXPORTS_MAX
             && DiskMeasurement::measure(dir, None)
                 .is_none_or(|measured| measured.peer_budget(None) >= ROOM_BYTES_MIN)

@@ -1,6 +1,7 @@
 //! Streams the store's entries in the export format, and imports exported entries.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
 use bytes::Bytes;
@@ -21,8 +22,7 @@ use crate::driver::replica::Replica;
 use crate::driver::runtime::clock::wall_ms;
 
 pub const CONCURRENT_EXPORTS_MAX: usize = 4;
-/// The maximum number of chunks that are buffered for the client.
-const QUEUED_CHUNKS_MAX: usize = 2;
+const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A chunk ends once it reaches `CHUNK_BYTES` or `CHUNK_ROWS`.
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_ROWS: usize = 2_048;
@@ -41,7 +41,8 @@ pub fn export(replica: Arc<Replica>, prefix: Vec<u8>) -> Result<ExportStream, Se
             "{CONCURRENT_EXPORTS_MAX} exports are already running on this node, which is the limit"
         ),
     })?;
-    let (chunk_tx, chunk_rx) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let ((chunk_tx, exporter_rx), (client_tx, chunk_rx)) = (mpsc::channel(1), mpsc::channel(1));
+    tokio::spawn(forward_until_stopped(Arc::downgrade(&replica.store), exporter_rx, client_tx));
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
         if let Err(error) = Exporter::new(&replica, prefix).run(&chunk_tx) {
@@ -50,6 +51,31 @@ pub fn export(replica: Arc<Replica>, prefix: Vec<u8>) -> Result<ExportStream, Se
     });
     Ok(stream::unfold(chunk_rx, |mut chunk_rx| async move { Some((chunk_rx.recv().await?, chunk_rx)) })
         .boxed())
+}
+
+/// Passes the chunks on to the client. If the store stops, this ends the exporter even if the client is not reading,
+/// because the store cannot be opened again while the exporter uses it.
+async fn forward_until_stopped(
+    store: Weak<Store>,
+    mut chunks: mpsc::Receiver<Result<Bytes, ServiceError>>,
+    client: mpsc::Sender<Result<Bytes, ServiceError>>,
+) {
+    let reason = loop {
+        match tokio::time::timeout(STOP_CHECK_INTERVAL, client.reserve()).await {
+            Ok(Ok(slot)) => match chunks.recv().await {
+                Some(chunk) => slot.send(chunk),
+                None => return,
+            },
+            Ok(Err(_)) => return,
+            Err(_) => {
+                if let Some(reason) = store.upgrade().and_then(|store| store.stop_reason()) {
+                    break reason;
+                }
+            }
+        }
+    };
+    drop(chunks);
+    let _ = client.send(Err(to_service_error(&StoreError::Stopped(reason.into())))).await;
 }
 
 struct Exporter<'a> {
