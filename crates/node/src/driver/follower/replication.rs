@@ -76,10 +76,17 @@ impl Replicator {
     }
 
     fn run(mut self, config: FollowerConfig) -> Result<(), FatalError> {
+        // A fault may end between a failed attempt and the check of the disk, so one such failure is not final.
+        let mut has_failed_on_good_disk = false;
         let recovered = loop {
             match self.disk.recover() {
                 Ok(recovered) => break recovered,
-                Err(error) if self.disk.has_room() => return Err(error),
+                Err(error)
+                    if self.disk.has_room() && std::mem::replace(&mut has_failed_on_good_disk, true) =>
+                {
+                    return Err(error);
+                }
+                Err(_) if has_failed_on_good_disk && self.disk.has_room() => {}
                 Err(error) if self.wait_for_room(&error) => {}
                 Err(_) => return Ok(()),
             }
