@@ -1,7 +1,7 @@
 //! Applies each fault to each kind of node, and checks one contract:
 //!
 //! 1. The node keeps serving its intact data. A read may fail, but it is never wrong.
-//! 2. While the node lacks a write, its `/readyz`, its log and a metric give the cause.
+//! 2. While the node lacks a write, its `/readyz`, its log and a metric give the cause, and the roster names a follower.
 //! 3. Once the fault has ended, the node becomes identical to the others without a command.
 //!
 //! `TEST_CASES` selects a part of the whole table. For example, `DiskFull Member,Link sled AtStart` runs the cases whose
@@ -135,6 +135,20 @@ fn check_report(setup: &Setup, fault: Fault) -> Result<(), String> {
     has_metric.then_some(()).ok_or_else(|| format!("none of {metrics:?} is 1: {readiness}"))
 }
 
+/// Checks that the member names a follower that has the fault, with the cause if the follower can reach it.
+fn check_roster(member: Api, Case(fault, role, ..): Case) -> Result<(), String> {
+    let roster = member.fetch("/v1/followers/roster?name=subject")?.json();
+    let (state, warnings) =
+        (&roster["followers"][0]["state"], roster["followers"][0]["warnings"].to_string());
+    let has_cause = fault.signs().0.iter().any(|text| warnings.contains(text));
+    let is_cut_off = matches!(fault, Fault::LinkSilent | Fault::CertificateRenewed)
+        && state.is_string()
+        && state != "connected";
+    (role == Role::Member || has_cause || is_cut_off)
+        .then_some(())
+        .ok_or_else(|| format!("the roster lacks the cause: {roster}"))
+}
+
 fn check_during_fault(setup: &Setup, case @ Case(fault, role, _, moment): Case) {
     let (member, subject) = (setup.cluster.api(0), setup.cluster.api(1));
     let stops_store = matches!(fault, Fault::DiskFailing | Fault::StoreFailing | Fault::DiskReadOnly);
@@ -160,7 +174,7 @@ fn check_during_fault(setup: &Setup, case @ Case(fault, role, _, moment): Case) 
             return Err("it hides a value that has not expired".into());
         }
         let is_current = !must_report && served == KEY_COUNT && subject.view()?.root == member.view()?.root;
-        if is_current { Ok(()) } else { check_report(setup, fault) }
+        if is_current { Ok(()) } else { check_report(setup, fault).and_then(|()| check_roster(member, case)) }
     });
     if stops_store && can_serve {
         thread::sleep(STOPPED_DURATION);
@@ -229,6 +243,13 @@ fn check(case @ Case(.., moment): Case, shim: &Path) {
     });
     println!("{case:?}: identical {:.1} s after the end of the fault", ended_at.elapsed().as_secs_f64());
     setup.check_memory();
+    wait_until(format!("{case:?}: the roster reports no problem"), WAIT_TIMEOUT, || {
+        let roster = member.fetch("/v1/followers/roster")?.json();
+        let is_clear = ["disconnected", "missing", "stopped", "with_warnings"]
+            .iter()
+            .all(|count| roster["counts"][count] == 0);
+        is_clear.then_some(()).ok_or_else(|| roster.to_string())
+    });
 }
 
 fn check_all(cases: Vec<Case>) {
@@ -257,6 +278,8 @@ fn nodes_recover_from_a_sample_of_the_faults() {
     check_all(vec![
         Case(StoreFailing, Member, "sled", WhileRunning),
         Case(DiskNearlyFull, Member, "fjall", WhileRunning),
+        Case(DiskHung, Member, "fjall", WhileRunning),
+        Case(DiskHung, Leaf, "sled", WhileRunning),
         Case(DiskReadOnly, Relay, "fjall", WhileRunning),
         Case(DiskFull, Leaf, "fjall", AtStart),
         Case(FlippedBit, Leaf, "sled", WhileRunning),
