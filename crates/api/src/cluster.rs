@@ -266,7 +266,8 @@ pub enum WarningType {
     ForeignSeed,
     /// The follower has no upstream, so its data is getting stale.
     NoUpstream,
-    /// The follower has an upstream, but its data has differed from the upstream's for a long time.
+    /// A follower's data has long differed from its upstream's, or the node leaves out new values because its disk is
+    /// nearly full.
     ReplicaDiffers,
     /// The follower has an upstream, but may lack the writes of the last half minute or more.
     Stale,

@@ -29,7 +29,7 @@ gossip::define_rules! {
     /// The staleness would otherwise omit the time that a round spent in queues and on the network.
     StalenessFromHeartbeat(F12) = "staleness is measured from the follower's own heartbeat",
     /// A deleted value would otherwise be reported as fresh.
-    BehindFollowerStaysStale(F13) = "a follower that is behind does not refresh its staleness",
+    BehindFollowerStaysStale(F13) = "a follower that is behind and inexact does not refresh its staleness",
     /// A delete that overtook its value would otherwise not be passed on.
     FeedHasEveryChange(F14) = "the feed includes changes that affect only an entry's context",
     /// A follower with a fast clock would otherwise delete unexpired values.

@@ -210,7 +210,8 @@ define_settings! {
         start_wait: Duration {
             summary: "How long startup retries after a temporary problem",
             details: "The temporary problems are: another process still uses the data directory or a port, \
-                the machine does not have its address yet, or the disk is full. The log names the problem. \
+                the machine does not have its address yet, or the disk is full, read-only or failing. \
+                The log names the problem. \
                 If it outlasts this time, the node exits with code 2.",
             syntax: DURATION,
             range: Duration::ZERO..=YEAR,
