@@ -292,3 +292,9 @@ fn check_burst_of_overwrites(engine: &str, limit_mib: u64) {
 fn fjall_followers_bound_their_memory_in_a_burst() {
     check_burst_of_overwrites("fjall", 72);
 }
+
+#[test]
+#[ignore = "large: .ci/run large runs it"]
+fn sled_followers_bound_their_memory_in_a_burst() {
+    check_burst_of_overwrites("sled", 88);
+}

@@ -17,6 +17,9 @@ use crate::engine::{EngineError, INLINE_PREFIX_BYTES, Space, damaged_error};
 pub(crate) const INLINE_BYTES_MAX: usize = 16 << 10;
 /// The size of the chunks of a large value.
 pub(crate) const CHUNK_BYTES: usize = 16 << 10;
+/// The size of a follower's chunks. However small its cache is, sled keeps at least 256 pages of 8 to 16 rows in memory.
+/// With sled's reference count, a chunk of this size still fits an allocation of 4 KiB.
+pub(crate) const FOLLOWER_CHUNK_BYTES: usize = (4 << 10) - 32;
 /// The maximum size of a value. It also bounds the length that a damaged header can claim.
 pub(crate) const VALUE_BYTES_MAX: u64 = 4 << 30;
 
@@ -111,11 +114,6 @@ pub(crate) fn chunk_key(id: u64, index: u32) -> [u8; 12] {
 pub(crate) fn decode_chunk_key(key: &[u8]) -> Option<(u64, u32)> {
     let (id, index) = key.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*id), u32::from_be_bytes(index.try_into().ok()?)))
-}
-
-/// Returns the number of data chunks for a value of `len` bytes. Chunk 0 is not counted.
-pub(crate) fn chunk_count(len: u64) -> u32 {
-    u32::try_from(len.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
 }
 
 /// Encodes the contents of chunk 0: the owner's space (keyspace) and key.

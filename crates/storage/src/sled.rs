@@ -48,13 +48,13 @@ use self::log::{FlushState, SledLog};
 use self::paged_table::PagedTable;
 use self::table::{PlainTable, RowWrite, Table};
 use crate::chunks::{
-    CHUNK_BYTES, EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueHeader, LargeValueId,
-    VALUE_BYTES_MAX, chunk_count, chunk_key, decode_chunk_key, decode_inline_or_prefix, decode_owner,
+    CHUNK_BYTES, EncodedValue, FOLLOWER_CHUNK_BYTES, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueHeader,
+    LargeValueId, VALUE_BYTES_MAX, chunk_key, decode_chunk_key, decode_inline_or_prefix, decode_owner,
     decode_value, encode_header, encode_inline, encode_owner, is_declined,
 };
 use crate::crash_cleanup;
 use crate::disk_engine::{
-    self, DiskEngine, EngineKind, EngineOptions, OpenError, OpenedEngine, describe_rollback,
+    self, DiskEngine, EngineKind, EngineOptions, EngineProfile, OpenError, OpenedEngine, describe_rollback,
 };
 use crate::engine::{
     Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, PanicGuard, Space,
@@ -80,6 +80,8 @@ pub struct SledEngine {
     /// The chunks of large values. The key of such a value stores only a *header*, which refers to its chunks
     /// (see the `chunks` module).
     chunks: Tree,
+    /// The size of new chunks. Reads accept any size.
+    chunk_bytes: usize,
     /// The engine's own metadata, which consists of the flush count. The metadata of the `Store` that uses
     /// this engine is in `spaces`.
     meta: Tree,
@@ -144,6 +146,9 @@ impl SledEngine {
                 let Some((id, index)) = decode_chunk_key(&key) else {
                     return Err(damaged_error(OPERATION, "invalid chunk key"));
                 };
+                self.cache_accounting
+                    .record_access(&self.chunks, &key, self.chunk_bytes)
+                    .map_err(|e| to_engine_error(OPERATION, e))?;
                 // Chunk 0 stores the value's *owner*: its keyspace and key.
                 let owner = (index == 0).then(|| decode_owner(&first_chunk)).flatten();
                 let Some((space, key)) = owner else {
@@ -188,7 +193,7 @@ impl SledEngine {
         let id = LargeValueId::MIN.saturating_add(self.last_large_value_id.fetch_add(1, Ordering::Relaxed));
         self.chunks.insert(chunk_key(id.get(), 0), encode_owner(space, key))?;
         let mut cache_tracker = self.cache_accounting.start_scan();
-        for (chunk, index) in value.chunks(CHUNK_BYTES).zip(1..) {
+        for (chunk, index) in value.chunks(self.chunk_bytes).zip(1..) {
             let key = chunk_key(id.get(), index);
             self.chunks.insert(key, chunk)?;
             cache_tracker.record_load(&self.chunks, &key, chunk.len())?;
@@ -277,9 +282,7 @@ impl SledEngine {
             value.extend_from_slice(&chunk);
             expected_index += 1;
         }
-        let complete = value.len() == len
-            && expected_index - 1 == chunk_count(header.len)
-            && value.starts_with(header.prefix);
+        let complete = value.len() == len && value.starts_with(header.prefix);
         Ok(complete.then(|| value.into()))
     }
 
@@ -363,6 +366,10 @@ impl DiskEngine for SledEngine {
             log,
             spaces,
             chunks,
+            chunk_bytes: match options.profile {
+                EngineProfile::Member => CHUNK_BYTES,
+                EngineProfile::Follower => FOLLOWER_CHUNK_BYTES,
+            },
             meta,
             flush_state: Mutex::new(flush_state.with_recovered_count(recovered_flush_count)),
             failure_flag: WriteFailureFlag::open(&dir.join("mark")).map_err(to_error)?,
@@ -661,7 +668,7 @@ mod tests {
         let engine = open(&dir);
         for len in [CHUNK_BYTES + 1, 5 * CHUNK_BYTES, 2 * CHUNK_BYTES] {
             put(&engine, b"k", &vec![1; len]);
-            assert_eq!(engine.chunks.len(), 1 + usize::try_from(chunk_count(len as u64)).unwrap());
+            assert_eq!(engine.chunks.len(), 1 + len.div_ceil(CHUNK_BYTES));
         }
         put(&engine, b"k", b"small");
         assert_eq!(engine.chunks.len(), 0);
