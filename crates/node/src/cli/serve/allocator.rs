@@ -17,6 +17,9 @@ const PURGE_DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
 /// A node with less memory than this for responses returns freed memory at once. By default, that is a node with a
 /// limit below 512 MiB.
 const SMALL_NODE_RESPONSE_BYTES: u64 = 64 << 20;
+/// A follower shares its machine with an application, so it keeps freed memory only long enough to reuse it for the next
+/// frame, however much memory there is.
+const FOLLOWER_PURGE_DELAY_MS: &str = "5";
 
 /// Applies the options. If `can_restart` is false, this can only prevent further huge pages.
 pub(super) fn configure(settings: &Settings, can_restart: bool) {
@@ -24,9 +27,12 @@ pub(super) fn configure(settings: &Settings, can_restart: bool) {
     if env::var_os(HUGE_PAGES_VARIABLE).is_none() && disable_transparent_huge_pages(true).is_ok() {
         variables.push((HUGE_PAGES_VARIABLE, "0"));
     }
-    if env::var_os(PURGE_DELAY_VARIABLE).is_none() && settings.response_memory_max < SMALL_NODE_RESPONSE_BYTES
-    {
-        variables.push((PURGE_DELAY_VARIABLE, "0"));
+    if env::var_os(PURGE_DELAY_VARIABLE).is_none() {
+        if settings.response_memory_max < SMALL_NODE_RESPONSE_BYTES {
+            variables.push((PURGE_DELAY_VARIABLE, "0"));
+        } else if settings.is_follower() {
+            variables.push((PURGE_DELAY_VARIABLE, FOLLOWER_PURGE_DELAY_MS));
+        }
     }
     if can_restart && !variables.is_empty() {
         // `exec` returns only on failure, and the node then continues in this process image.
