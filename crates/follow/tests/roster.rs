@@ -87,10 +87,9 @@ impl Members {
             for (NodeId(to), message) in self.rosters[from].poll(&others, now) {
                 let (to, now) = (to as usize, self.time(to as usize));
                 self.bytes_sent += message.len();
-                if !self.rng.random_bool(self.loss)
-                    && !(self.is_link_cut && from + to == 1)
-                    && ![Some(from), Some(to)].contains(&self.isolated)
-                {
+                let is_cut =
+                    (self.is_link_cut && from + to == 1) || [Some(from), Some(to)].contains(&self.isolated);
+                if !self.rng.random_bool(self.loss) && !is_cut {
                     self.rosters[to].handle_message(NodeId(from as u64), &message, now).unwrap();
                 }
             }
