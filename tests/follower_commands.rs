@@ -92,7 +92,10 @@ impl Drop for DevFleet {
 fn spawn_dev(base_port: u16, temp_dir: &TempDir, flags: &[&str]) -> ChildGuard {
     let output = File::create(temp_dir.path().join("printed")).unwrap();
     let mut command = mangrove();
-    command.args(["dev", "--nodes", "1", "--followers", &FOLLOWER_COUNT.to_string()]);
+    command.args(["dev", "--nodes", "1"]);
+    if !flags.contains(&"--followers") {
+        command.args(["--followers", &FOLLOWER_COUNT.to_string()]);
+    }
     command
         .args(["--http-base", &base_port.to_string(), "--dir"])
         .arg(temp_dir.path().join("dev"))
@@ -229,4 +232,12 @@ fn follow_tokens_are_listed_and_cannot_write() {
     let rights: Vec<&Value> = tokens.as_array().unwrap().iter().map(|token| &token["follow"]).collect();
     assert_eq!(rights, ["leaf", "relay"]);
     assert!(run(&["token", "list"]).expect_code(0).stdout_text().contains("follow and relay"));
+}
+
+#[test]
+fn followers_that_stop_with_dev_are_not_missing() {
+    let mut fleet = DevFleet::start();
+    fleet.stop();
+    fleet.restart(&["--followers", "1"]);
+    wait_json(fleet.member(), "followers", |view| view["roster"]["stopped"] == FOLLOWER_COUNT - 1);
 }

@@ -268,16 +268,29 @@ impl LocalCluster {
     /// Stops all nodes gracefully. Kills the nodes that are still running when `time_limit` elapses or
     /// `abort` completes, and returns their names.
     pub async fn stop_all(&mut self, time_limit: Duration, abort: impl Future<Output = ()>) -> Vec<String> {
-        for child in self.children.iter_mut().flatten().filter(|child| !child.has_exited) {
-            child.request_stop().await;
-        }
+        // The followers stop first, so that they can still tell the members and do not count as missing.
+        let stop = async {
+            let _ = timeout(time_limit / 2, self.stop_where(|slot| slot.is_follower)).await;
+            self.stop_where(|slot| !slot.is_follower).await;
+            self.wait_for_all_exits().await;
+        };
         tokio::select! {
-            _ = timeout(time_limit, self.wait_for_all_exits()) => {}
+            _ = timeout(time_limit, stop) => {}
             () = abort => {}
         }
         let killed_names = self.running().map(|(slot, _)| slot.name.clone()).collect();
         self.kill_all().await;
         killed_names
+    }
+
+    async fn stop_where(&mut self, is_selected: fn(&NodeSlot) -> bool) {
+        let selected = self.slots.iter().zip(&mut self.children).filter(|(slot, _)| is_selected(slot));
+        for child in selected.flat_map(|(_, child)| child).filter(|child| !child.has_exited) {
+            child.request_stop().await;
+        }
+        while self.running().any(|(slot, _)| is_selected(slot)) {
+            self.next_exit().await;
+        }
     }
 
     /// Kills all nodes and waits for them to exit. A timeout is ignored, because nothing more can be done.

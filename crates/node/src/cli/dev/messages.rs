@@ -83,7 +83,7 @@ pub(super) fn followers_message(
     let rows = followers.chunks(columns).map(|row| row.iter().flat_map(cells).collect()).collect();
     let header = ["name", "role", "http", "pid"].repeat(columns.min(followers.len()));
     format!(
-        "\n{}\n{}. To see how fresh they are:\n\n  {executable} followers --endpoint {member}\n  \
+        "\n{}\n{}. To see how fresh they are:\n\n  {executable} followers list --endpoint {member}\n  \
          {executable} status --endpoint {follower}\n",
         screen.table(&header, rows),
         pluralize(followers.len() as u64, "follower is ready", "followers are ready"),
@@ -125,7 +125,7 @@ mod tests {
 
         3 followers are ready. To see how fresh they are:
 
-          mangrove followers --endpoint http://127.0.0.1:7710
+          mangrove followers list --endpoint http://127.0.0.1:7710
           mangrove status --endpoint http://127.0.0.1:7722
         ");
     }
