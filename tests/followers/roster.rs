@@ -65,8 +65,7 @@ fn dead_follower_is_missing_at_every_member_until_it_is_forgotten() {
             expected
         );
     }
-    let next =
-        n2.fetch("/v1/followers/roster?limit=2").unwrap().json()["next"].as_str().unwrap().replace(' ', "+");
+    let next = n2.fetch("/v1/followers/roster?limit=2").unwrap().json()["next"].as_str().unwrap().to_owned();
     assert_eq!(
         describe(&n2.fetch(&format!("/v1/followers/roster?start={next}")).unwrap().json()),
         "shop-2 stopped"
@@ -114,6 +113,18 @@ fn site_that_stops_at_once_is_not_missing_and_leaves_the_roster_in_time() {
     cluster.nodes[relay..].iter().for_each(|node| node.terminate());
     wait_roster(cluster.api(0), "relay stopped, shop stopped");
     wait_roster(cluster.api(0), "");
+}
+
+#[test]
+fn wait_fails_if_a_namesake_vanishes_without_the_write() {
+    let mut cluster = start_pair(&[]);
+    let twin = cluster.add_follower("f1", &[0], &[]);
+    cluster.nodes[twin].data_dir.set_file_name("twin");
+    cluster.nodes[twin].start_and_wait();
+    assert!(wait_roster(cluster.api(0), "f1 connected, f1 connected").to_string().contains("duplicate-name"));
+    cluster.nodes[twin].pause();
+    let waited = cluster.api(0).fetch("/v1/followers/wait?timeout=8s").unwrap().json();
+    assert!(waited["complete"] == false && waited["reason"].to_string().contains("named f1"), "{waited}");
 }
 
 #[test]

@@ -122,11 +122,11 @@ pub struct RosterEntry {
     pub relay: bool,
     /// The name of its upstream, or null if it has none or the upstream runs an older version.
     pub upstream: Option<String>,
-    /// A coarse upper bound on its staleness when it was last seen, in milliseconds. Null if it had not synced since it started.
+    /// A coarse upper bound on its staleness in milliseconds. Null if it no longer reports, or has not synced since it started.
     pub staleness_ms: Option<u64>,
     /// Its warnings when it was last seen.
     pub warnings: Vec<RosterWarning>,
-    /// The time at which it was last connected, or last reported (RFC 3339).
+    /// The time at which its connection was last considered open, or of its last report (RFC 3339).
     #[cfg_attr(feature = "schema", schema(format = DateTime))]
     pub last_seen: String,
 }

@@ -51,6 +51,8 @@ pub struct Listed<'a> {
     pub state: State,
     pub report: &'a Report,
     pub last_seen_ms: u64,
+    /// An upper bound as of now, or `None` if the report gives none or no longer holds.
+    pub staleness_ms: Option<u64>,
     /// Whether `report` still holds.
     pub is_present: bool,
     /// Whether another running follower has the same name.
@@ -221,12 +223,19 @@ impl Roster {
                 let is_expired = record.absent_for(now.mono) >= record.listed_for(self.retention);
                 let Some(state) = record.state(now.mono).filter(|_| !is_expired) else { continue };
                 let last_seen_ms = if record.is_linked() { now.wall_ms } else { record.seen_ms };
+                let report_age_ms = now.wall_ms.saturating_sub(last_seen_ms);
+                let staleness_ms = record
+                    .report
+                    .staleness_ms
+                    .filter(|_| record.is_present())
+                    .map(|ms| ms.saturating_add(report_age_ms));
                 visit(
                     record,
                     Listed {
                         state,
                         report: &record.report,
                         last_seen_ms,
+                        staleness_ms,
                         is_present: record.is_present(),
                         is_duplicate,
                     },

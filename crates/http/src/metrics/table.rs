@@ -224,7 +224,8 @@ table! {
             "Connected followers of the cluster, including relays. Only members report the mangrove_fleet \
              metrics. Each member reports all followers, so aggregate with max.";
         FLEET_MISSING Gauge "mangrove_fleet_followers_missing" []
-            "Followers that have vanished without a clean stop. mangrove followers list names them.";
+            "Followers that have vanished without a clean stop. mangrove followers list names them. A member \
+             that is cut off counts too many, so aggregate this metric and the next with min.";
         FLEET_DISCONNECTED Gauge "mangrove_fleet_followers_disconnected" []
             "Followers that report that they receive no updates, or that were lost only moments ago.";
         FLEET_WITH_WARNINGS Gauge "mangrove_fleet_followers_with_warnings" []

@@ -67,8 +67,8 @@ pub(super) struct ListArgs {
 
 /// Wait until every follower has all writes that a majority of the members has now
 ///
-/// At the timeout, names the other followers and fails. A missing follower counts until it is forgotten, but one
-/// that has stopped cleanly does not.
+/// At the timeout, names the followers that have not confirmed them, and fails. A missing follower counts until it
+/// is forgotten, but one that has stopped cleanly does not. A filter that matches no follower is an error.
 #[derive(Debug, Args)]
 pub(super) struct WaitArgs {
     /// How long to wait, at most 1h
@@ -124,6 +124,13 @@ pub(super) async fn list(arguments: ListArgs) -> Result<(), CliError> {
     if json {
         return output::print_json(&view);
     }
+    // The followers that need attention come last, where a terminal still shows them.
+    view.followers.sort_by_key(|entry| match entry.state {
+        FollowerState::Stopped => 0,
+        FollowerState::Connected if entry.warnings.is_empty() => 1,
+        FollowerState::Missing => 3,
+        _ => 2,
+    });
     let table = match view.followers.is_empty() && filter != RosterFilter::default() {
         true => "no follower matches\n".to_owned(),
         false => render_entries(Screen::stdout(), &view.followers, Timestamp::now()),
@@ -139,6 +146,9 @@ pub(super) async fn wait(arguments: WaitArgs) -> Result<(), CliError> {
     if json {
         output::print_json(&waited)?;
         return if waited.complete { Ok(()) } else { Err(CliError::CheckFailed) };
+    }
+    if waited.complete && waited.confirmed == 0 {
+        return output::print("no named follower is running, so there is nothing to wait for\n");
     }
     if waited.complete {
         return output::print(format!(
@@ -156,7 +166,7 @@ pub(super) async fn wait(arguments: WaitArgs) -> Result<(), CliError> {
         )
     });
     Err(CliError::Failed(sanitize(
-        &unconfirmed.into_iter().chain(waited.reason).collect::<Vec<_>>().join("; "),
+        &waited.reason.into_iter().chain(unconfirmed).collect::<Vec<_>>().join("; "),
     )))
 }
 

@@ -1,6 +1,6 @@
 //! Implements `RosterService` for a member.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use api::{
     FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView,
     RosterWarning,
 };
-use follow::roster::{Barrier, Listed, State};
+use follow::roster::{Barrier, Listed, RunId, State};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use service::{FollowersWaitRequest, ROSTER_PAGE_MAX, RosterRequest, RosterService, ServiceError, rfc3339};
@@ -28,6 +28,15 @@ pub(super) struct MemberRoster {
     pub roster: Arc<SharedRoster>,
 }
 
+/// What a wait remembers, so that no follower drops out of it.
+#[derive(Default)]
+struct WaitProgress {
+    /// The names that have matched the filter. They stay selected, even if their state or their upstream changes.
+    matched: BTreeSet<Arc<str>>,
+    /// The unconfirmed runs that have shared their name. The roster does not list such a run once it has ended.
+    namesakes: BTreeMap<RunId, Arc<str>>,
+}
+
 impl RosterService for MemberRoster {
     fn list(&self, request: &RosterRequest) -> RosterView {
         self.roster.read(|roster, now| {
@@ -45,14 +54,14 @@ impl RosterService for MemberRoster {
 
     fn wait(&self, request: FollowersWaitRequest) -> BoxFuture<'_, Result<FollowersWaited, ServiceError>> {
         let wait = async move {
-            let (started_at, mut matched) = (Instant::now(), BTreeSet::new());
+            let (started_at, mut progress) = (Instant::now(), WaitProgress::default());
             let barrier = self.roster.update(|roster, now| roster.start_barrier(now.mono + request.timeout));
             let mut pause = WAIT_POLL_INTERVAL;
             loop {
                 tokio::time::sleep(pause.min(request.timeout.saturating_sub(started_at.elapsed()))).await;
                 let checked_at = Instant::now();
                 if let Some(outcome) =
-                    self.check_barrier(barrier, &request, &mut matched, started_at.elapsed())
+                    self.check_barrier(barrier, &request, &mut progress, started_at.elapsed())
                 {
                     return outcome;
                 }
@@ -101,13 +110,12 @@ impl MemberRoster {
         counts
     }
 
-    /// Returns the outcome of a wait, or `None` if it must continue. A follower that has `matched` the filter once stays
-    /// selected, even if its state or its upstream changes.
+    /// Returns the outcome of a wait, or `None` if it must continue.
     fn check_barrier(
         &self,
         barrier: Barrier,
         request: &FollowersWaitRequest,
-        matched: &mut BTreeSet<Arc<str>>,
+        WaitProgress { matched, namesakes }: &mut WaitProgress,
         elapsed: Duration,
     ) -> Option<FollowersWaited> {
         let (peers, reaches_majority) = (live_peers(&self.node_state), self.node_state.reaches_majority());
@@ -117,12 +125,19 @@ impl MemberRoster {
             let matching = all.iter().filter(|listed| has_filter && matches(&request.filter, listed));
             matched.extend(matching.map(|listed| Arc::clone(&listed.report.name)));
             let selected = || all.iter().filter(|listed| !has_filter || matched.contains(&listed.report.name));
-            let (unconfirmed, confirmed): (Vec<_>, Vec<_>) =
+            let (unconfirmed, confirmed): (Vec<&Listed<'_>>, Vec<_>) =
                 selected().filter(|listed| listed.state != State::Stopped).partition(|listed| listed.holds_up(barrier));
+            let duplicates = unconfirmed.iter().filter(|listed| listed.is_duplicate);
+            namesakes.extend(duplicates.map(|listed| (listed.report.run, Arc::clone(&listed.report.name))));
+            confirmed.iter().for_each(|listed| drop(namesakes.remove(&listed.report.run)));
             let unnamed = self.count(&all).unnamed;
             let has_all_rosters =
                 peers.iter().all(|peer| roster.has_caught_up_with(*peer).unwrap_or(elapsed >= OLDER_MEMBER_TIMEOUT));
-            let reason = if !reaches_majority || !has_all_rosters {
+            let reason = if !reaches_majority {
+Some(format!("{} cannot reach a majority of the members", self.node_state.name))
+} else if let Some(name) = namesakes.values().next() {
+Some(format!("several followers are named {name}, and not all of them have confirmed the writes"))
+} else if !has_all_rosters {
                 Some("this member may not know all followers, because it is not in sync with the other members".to_owned())
             } else if unnamed > 0 && !request.ignores_unnamed {
                 Some(format!("the roster lacks {unnamed} of the connected followers; upgrade them, or ignore the unnamed ones"))
@@ -144,9 +159,9 @@ impl MemberRoster {
     }
 }
 
-/// Returns a text that sorts as the roster does, because a space precedes every character of a name.
+/// Returns a text that sorts as the roster does, because `!` precedes every character of a valid name.
 fn cursor(listed: &Listed<'_>) -> String {
-    format!("{} {:016x}", listed.report.name, listed.report.run.0)
+    format!("{}!{:016x}", listed.report.name, listed.report.run.0)
 }
 
 fn has_warnings(listed: &Listed<'_>) -> bool {
@@ -196,7 +211,7 @@ fn to_entry(listed: &Listed<'_>) -> RosterEntry {
         version: report.version.to_string(),
         relay: report.is_relay,
         upstream: report.upstream.as_deref().map(str::to_owned),
-        staleness_ms: report.staleness_ms,
+        staleness_ms: listed.staleness_ms,
         warnings: warnings
             .map(|(kind, detail)| RosterWarning { kind: kind.to_owned(), detail: detail.to_owned() })
             .collect(),
