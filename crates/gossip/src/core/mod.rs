@@ -348,7 +348,12 @@ impl Core {
             Event::JoinRequest { reply, request } => self.handle_join_request(reply, &request, env),
             Event::StoreStopped { reason } => self.handle_store_stopped(reason, env),
             Event::ForegroundLoad(load) => {
+                let limit =
+                    |repair: &RepairScheduler| repair.governor_status(env.now.mono).limit_bytes_per_second;
+                let previous_limit = limit(&self.repair);
                 self.repair.record_foreground_load(env.now.mono, load);
+                // The sessions of followers take their limit from the status.
+                self.node.status_dirty |= limit(&self.repair) != previous_limit;
                 // This event is periodic, so it also serves to refresh the reported progress of running
                 // repairs.
                 self.node.status_dirty |= self.repair.is_repairing();
